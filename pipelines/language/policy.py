@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import cached_property
@@ -49,9 +49,10 @@ ATTENTION = [
 ]
 LARGE_LOGIT = 32  # logits of some tens are common, and their rounding grows with them
 SENTENCE = "The library will open again on Thursday, after a long summer in which nobody came to read."
-KNOWN = 1 << 14  # texts
 PART = 1 << 22  # logits that are in float32 at a time: 16 MB
 VALUE = "value_head."  # before the names of its weights in the state
+
+Temperatures = Callable[[Sequence[Sample]], torch.Tensor]
 
 
 class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
@@ -86,7 +87,8 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             checkpoint_gradients(self.model)
         self.adapter = Lora(language_model, "transformer", adapter, attention=ATTENTION, task_type="CAUSAL_LM")
         self._value_head = _value_head(self.model) if value_head else None
-        self._refers, self._known = False, dict[tuple[str, bytes, float], torch.Tensor]()
+        self._refers = False
+        self.keep_reference(())
         self._checkpointed = [
             module
             for module in self.model.modules()
@@ -150,11 +152,11 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
 
         They are over the whole vocabulary, whatever `top_p` was in sampling.
         """
-        return self._log_prob(samples, torch.ones(len(samples)))
+        return self._log_prob(samples, _untempered)
 
     def log_prob(self, samples: Sequence[Sample], steps: Sequence[int | None]) -> torch.Tensor:
         """As `token_log_prob`, at the temperature that each sample was drawn at."""
-        return self._log_prob(samples, _temperatures(samples))
+        return self._log_prob(samples, _temperatures)
 
     def log_prob_and_kl(
         self, samples: Sequence[Sample], steps: Sequence[int | None]
@@ -177,9 +179,13 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         value_N = self._value_head(states_ND.float())[:, 0]
         return self._log_prob_from(logits_NV, samples, _temperatures(samples)), self._padded(value_N, samples)
 
+    def keep_reference(self, batches: Iterable[Sequence[Sample]]) -> None:
+        # With split weights, all processes compute each pass together, whatever they know.
+        self._batch_of = {} if is_split(self.model) else {sample.id: batch for batch in batches for sample in batch}
+        self._kept: dict[tuple[str, Temperatures], torch.Tensor] = {}
+
     @contextmanager
     def reference(self) -> Iterator[None]:
-        """As for any policy. Log-probabilities are computed once for each text, and about `KNOWN` are kept."""
         before, self._refers = self._refers, True
         try:
             with super().reference():
@@ -187,22 +193,18 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         finally:
             self._refers = before
 
-    def _log_prob(self, samples: Sequence[Sample], temperature_B: torch.Tensor) -> torch.Tensor:
-        # With split weights, all processes compute each pass together, whatever they know.
-        if not self._refers or torch.is_grad_enabled() or is_split(self.model):
-            return self._log_prob_from(self._forward(samples)[0], samples, temperature_B)
-        texts = [
-            (sample.prompt.id, tokens_of(sample).tokens_T.numpy().tobytes(), float(temperature))
-            for sample, temperature in zip(samples, temperature_B, strict=True)
-        ]
-        if len(self._known) > KNOWN:
-            self._known.clear()
-        if unknown := [i for i, text in enumerate(texts) if text not in self._known]:
-            chosen = [samples[i] for i in unknown]
-            log_prob_BT = self._log_prob_from(self._forward(chosen)[0], chosen, temperature_B[unknown])
-            for i, log_prob_T in zip(unknown, log_prob_BT, strict=True):
-                self._known[texts[i]] = log_prob_T[: len(tokens_of(samples[i]).tokens_T)].clone()
-        return pad_sequence([self._known[text] for text in texts], batch_first=True)
+    def _log_prob(self, samples: Sequence[Sample], temperatures: Temperatures) -> torch.Tensor:
+        def compute(some: Sequence[Sample]) -> torch.Tensor:
+            return self._log_prob_from(self._forward(some)[0], some, temperatures(some))
+
+        if not self._refers or any(sample.id not in self._batch_of for sample in samples):
+            return compute(samples)
+        for sample in samples:
+            if (sample.id, temperatures) not in self._kept:
+                batch = self._batch_of[sample.id]
+                for one, row_T in zip(batch, compute(batch).detach(), strict=True):
+                    self._kept[one.id, temperatures] = row_T[: len(tokens_of(one).tokens_T)]
+        return pad_sequence([self._kept[sample.id, temperatures] for sample in samples], batch_first=True)
 
     def _log_prob_from(
         self, logits_NV: torch.Tensor, samples: Sequence[Sample], temperature_B: torch.Tensor
@@ -373,6 +375,10 @@ def _completions(samples: Sequence[Sample]) -> list[torch.Tensor]:
 
 def _temperatures(samples: Sequence[Sample]) -> torch.Tensor:
     return torch.tensor([tokens_of(sample).temperature for sample in samples])
+
+
+def _untempered(samples: Sequence[Sample]) -> torch.Tensor:
+    return torch.ones(len(samples))
 
 
 def _value_head(model: PreTrainedModel) -> torch.nn.Linear:

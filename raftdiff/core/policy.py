@@ -6,7 +6,7 @@ An algorithm whose loss calls more than `Policy.error` names the contracts that 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -144,6 +144,13 @@ class Policy(Sampler):
         That is the one that training started from: the base model, unless `adapter.start` and `adapter.reference` say
         otherwise.
         """
+
+    def keep_reference(self, batches: Iterable[Sequence[Sample]]) -> None:
+        """Let the reference compute these samples once, until the next call, if its results do not depend on noise.
+
+        Each is computed in its batch, whichever step asks for it first. So a resumed run rounds as an undisturbed one.
+        """
+        return None
 
     @abstractmethod
     def adapter_state(self) -> dict[str, torch.Tensor]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache, partial
 
@@ -22,7 +22,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.sections import TrainingConfig
-from raftdiff.core.types import Batch, Example, TrainingNoise
+from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
 from raftdiff.runtime.batches import alike, halved, is_out_of_memory
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.optimizer import build_optimizer, load_optimizer_tensors, optimizer_tensors
@@ -101,6 +101,7 @@ class Trainer:
         steps, _ = steps_and_rows(self.config, len(examples))
         self._reward = reward
         order = lru_cache(maxsize=2)(partial(self._order, examples, round))  # a step can reach into the next epoch
+        self.policy.keep_reference(self._repeated(examples))
         if first_step == 0:
             self._tally = {"steps": 0.0, "skipped_steps": 0.0}
         in_a_row = 0
@@ -122,6 +123,13 @@ class Trainer:
         counts = {name: self._tally[name] for name in ("steps", "skipped_steps")}
         return {name: total / counts["steps"] for name, total in self._tally.items() if name not in counts} | counts
 
+    def _repeated(self, examples: Sequence[Example]) -> Iterator[list[Sample]]:
+        """The samples of the examples in batches, if each process trains on them more than once."""
+        if steps_and_rows(self.config, len(examples))[1] > len(examples) * self.accelerator.num_processes:
+            samples = [*{sample.id: sample for example in examples for sample in example.samples}.values()]
+            for start in range(0, len(samples), self.micro_batch_size):
+                yield samples[start : start + self.micro_batch_size]
+
     def _step(self, examples: Sequence[Example], round: int, step: int) -> dict[str, float]:
         # In the order of their sizes, so that as few passes as possible are cut short where the size changes.
         rows = sorted(examples, key=lambda example: example.sample.size)
@@ -132,6 +140,7 @@ class Trainer:
                 break
             self.optimizer.zero_grad(set_to_none=True)
             self._shrink(len(rows))
+            self.policy.keep_reference(())  # its batches may be too large as well
         assert found is not None
         self._sum_gradients()
         self.scaler.unscale_(self.optimizer)

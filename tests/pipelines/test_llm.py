@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from accelerate import Accelerator
 from peft import PeftModel
 from transformers import (
     AutoModelForCausalLM,
@@ -24,10 +25,12 @@ from transformers import (
     T5ForConditionalGeneration,
 )
 
+from raftdiff.algorithms.dpo import Dpo
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
-from raftdiff.core.sections import AdapterConfig, ModelConfig
-from raftdiff.core.types import Prompt, Sample, padded
+from raftdiff.core.sections import AdapterConfig, ModelConfig, TrainingConfig
+from raftdiff.core.types import Example, Prompt, Sample, padded
+from raftdiff.loop.training import Trainer
 from raftdiff.pipelines.language import sampler
 from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
@@ -163,10 +166,11 @@ def test_the_reference_computes_each_text_once(monkeypatch):
     samples = policy.sample(ASKED, SEEDS)
     forward = policy._forward
     monkeypatch.setattr(policy, "_forward", lambda samples: passes.append(len(samples)) or forward(samples))
+    policy.keep_reference([samples[:3], samples[3:]])
     with torch.no_grad(), policy.reference():
         first, second = policy.log_prob(samples[:2], [None] * 2), policy.log_prob(samples, [None] * 4)
         cooler = policy.token_log_prob(samples)
-    assert passes == [2, 2, 4]
+    assert passes == [3, 1, 3, 1]  # whole batches, at each temperature
     with torch.no_grad(), policy.adapter.off():
         assert_same(second, policy.log_prob(samples, [None] * 4))
         assert_same(cooler, policy.token_log_prob(samples))
@@ -751,3 +755,22 @@ def test_code_that_comes_with_a_model_is_never_run(tmp_path, monkeypatch):
     with pytest.raises(WeightsError, match=r"\Athe language model .* comes with Python code of its own .*\Z"):
         load_language_model(ModelConfig(modality="text", path=str(tmp_path)))
     assert not ran.exists()
+
+
+@pytest.mark.processor
+def test_a_round_of_several_epochs_computes_the_reference_once_and_resumes_to_the_same_bytes():
+    def begin() -> Trainer:
+        config = TrainingConfig(learning_rate=0.05, batch_size=2, epochs=3)
+        return Trainer(policy_of(), Dpo(), config, seed=0, rounds=1, accelerator=Accelerator())
+
+    whole, resumed, states = begin(), begin(), {}
+    samples = whole.policy.sample([*ASKED, *ASKED, *ASKED], range(12))
+    pairs = [Example(sample=samples[i], others=(Example(sample=samples[i + 4]),)) for i in range(8)]
+    once, whole.policy.passes = whole.policy.passes, 0
+    whole.train(pairs, round=1, after_step=lambda step, _: states.setdefault(step, whole.state()))
+    paired = [sample for pair in pairs for sample in pair.samples]
+    tokens = sum(whole.policy.length(s.prompt) + len(sampler.tokens_of(s).tokens_T) for s in paired)
+    assert whole.policy.passes == 3 * 3 * tokens + once
+    resumed.load_state(states[5])
+    resumed.train(pairs, round=1, first_step=5)
+    assert all(map(torch.equal, resumed.parameters, whole.parameters))

@@ -60,6 +60,7 @@ def policy(temperature: float = 1.0) -> LanguagePolicy:
         temperature=temperature,
     )
     move(made, seed=1, by=0.3)
+    made.model.double()  # in float32, rounding alone moves the gradients of such large weights by 2e-5
     return made
 
 
@@ -90,9 +91,9 @@ def of_trl(trainer: type, policy: LanguagePolicy, arguments: Any, **others: Any)
         peft_config=copy.deepcopy(adapter),
         **others,
     )
+    made.model.double().eval()
     weights = {name: p.detach() for name, p in trained(policy).items()}
     assert not made.model.load_state_dict(weights, strict=False).unexpected_keys
-    made.model.eval()
     return made
 
 

@@ -49,7 +49,7 @@ class Row:
         self.length = len(prompt)
 
     def has_room(self, length: int, limits: Limits) -> bool:
-        """Whether another completion is computed faster in this row than with a prompt of its own.
+        """Whether so many tokens of another completion are computed faster in this row than with a prompt of their own.
 
         Kernels compute the attention to all earlier tokens of a row, also to those that the mask hides.
         """
@@ -58,11 +58,12 @@ class Row:
         return self.length + length <= limits.tokens and hidden <= saved
 
     def add(self, completion: torch.Tensor) -> torch.Tensor:
-        """Append a completion. Returns the place before each of its tokens, int64 [T]."""
+        """Append a completion without its last token, after which nothing is predicted. Returns the place before each
+        of its tokens, int64 [T]."""
         before = torch.arange(self.length - 1, self.length + len(completion) - 1)
         before[:1] = len(self.prompt) - 1
-        self.completions.append(completion)
-        self.length += len(completion)
+        self.completions.append(completion[:-1])
+        self.length += len(completion[:-1])
         return before
 
     @property
@@ -127,7 +128,7 @@ def pack(
     places = []
     for prompt, completion in zip(prompts, completions, strict=True):
         number = latest.get(tuple(prompt))
-        if number is None or not rows[number].has_room(len(completion), limits):
+        if number is None or not rows[number].has_room(len(completion) - 1, limits):
             number = latest[tuple(prompt)] = len(rows)
             rows.append(Row(prompt))
         places.append((number, rows[number].add(completion)))

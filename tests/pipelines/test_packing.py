@@ -44,12 +44,11 @@ def inputs_of(policy: LanguagePolicy, samples: list[Sample]) -> list[torch.Size]
 
 
 def test_a_completion_continues_its_prompt_and_does_not_see_the_others():
-    packed = pack(
-        [[5, 6], [5, 6], [9]], [torch.tensor([1, 2]), torch.tensor([3]), torch.tensor([4])], ROOM, padding=0, device=CPU
-    )
+    completions = [torch.tensor([1, 2, 8]), torch.tensor([3, 8]), torch.tensor([4, 8])]
+    packed = pack([[5, 6], [5, 6], [9]], completions, ROOM, padding=0, device=CPU)
     assert packed.ids.tolist() == [[5, 6, 1, 2, 3], [9, 4, 0, 0, 0]]
     assert packed.positions.tolist() == [[0, 1, 2, 3, 2], [0, 1, 0, 0, 0]]
-    assert packed.before_N.tolist() == [1, 2, 1, 5]
+    assert packed.before_N.tolist() == [1, 2, 3, 1, 4, 5, 6]
     first, second = packed.attention_mask(torch.float32)[:, 0] == 0
     assert first.int().tolist() == [
         [1, 0, 0, 0, 0],
@@ -62,7 +61,7 @@ def test_a_completion_continues_its_prompt_and_does_not_see_the_others():
 
 
 def test_without_shared_prompts_the_mask_is_that_of_the_tokens():
-    packed = pack([[5, 6], [9]], [torch.tensor([1]), torch.tensor([4])], ROOM, padding=0, device=CPU)
+    packed = pack([[5, 6], [9]], [torch.tensor([1, 8]), torch.tensor([4, 8])], ROOM, padding=0, device=CPU)
     assert packed.attention_mask(torch.float32).tolist() == [[1, 1, 1], [1, 1, 0]]
 
 
@@ -76,7 +75,7 @@ def test_without_shared_prompts_the_mask_is_that_of_the_tokens():
     ],
 )
 def test_completions_share_a_prompt_as_long_as_that_saves_work(prompt: int, completion: int, rows: list[int]):
-    packed = pack([[7] * prompt] * 6, [torch.ones(completion).long()] * 6, ROOM, padding=0, device=CPU)
+    packed = pack([[7] * prompt] * 6, [torch.ones(completion + 1).long()] * 6, ROOM, padding=0, device=CPU)
     assert [(row >= 0).sum().item() for row in packed.owners] == rows
 
 

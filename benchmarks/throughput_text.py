@@ -3,6 +3,7 @@
     OMP_NUM_THREADS=1 python -m benchmarks.throughput_text                   # Llama's architecture, 100M parameters
     OMP_NUM_THREADS=1 python -m benchmarks.throughput_text --models llama10m # for a CPU without bf16 instructions
     python -m benchmarks.throughput_text --models llama8b                    # the shape of Llama 3 8B, for a GPU
+    python -m benchmarks.throughput_text --against trl                       # whole steps, see against_trl.py
 
 Weights are random, and the tokenizer, which ends no text, is the embedded model's. Both sides have one model with one
 LoRA and the same texts; plain code is `generate` on the whole batch, and the model's own loss on rows that were encoded
@@ -34,7 +35,7 @@ from raftdiff.shapes import WEIGHTS
 from raftdiff.shapes.captions import COLORS
 
 from .architectures import made_on
-from .common import arguments
+from .common import option_parser
 from .measure import (
     Figure,
     forget_peak,
@@ -114,7 +115,13 @@ LOADS = {
 
 
 def main() -> None:
-    options = arguments(__doc__ or "", models=["llama100m"], dtypes=["bf16"], repeats=3, json="")
+    parser = option_parser(__doc__ or "", models=["llama100m"], dtypes=["bf16"], repeats=3, json="")
+    parser.add_argument("--against", choices=["plain", "trl"], default="plain", help="trl downloads a model")
+    options = parser.parse_args()
+    if options.against == "trl":
+        from . import against_trl  # trl is slow to import
+
+        return against_trl.main()
     figures: list[Figure] = []
     for name in options.models:
         for dtype in options.dtypes:

@@ -2,8 +2,8 @@
 
     python -m benchmarks.pruning
 
-The demo's settings, with five training seeds. One line rejects early and saves passes, another spends as many as
-finishing 8 candidates does on more of them. Differences are paired by held-out prompt and seed.
+The demo's prompts and rewards, with five training seeds. One line rejects early and saves passes, another spends as
+many as finishing 8 candidates does on more of them. Differences are paired by held-out prompt and seed.
 """
 
 from __future__ import annotations
@@ -22,6 +22,13 @@ METHODS: dict[str, dict[str, Any]] = {
     ALL: {"samples_per_prompt": 8, "pruning": []},
     FEWER: {"samples_per_prompt": 8, "pruning": [{"after": 3, "keep": 1}]},
     MORE: {"samples_per_prompt": 24, "pruning": [{"after": 3, "keep": 1}]},
+}
+RAFT = {
+    "prompts.per_round": 48,
+    "training.learning_rate": 3e-4,
+    "training.steps": 48,
+    "training.ema_decay": 0.98,
+    "training.timesteps": "uniform",
 }
 SEEDS, ROUNDS = [0, 1, 2, 3, 4], 3
 METRICS = ("reward", "shapes-oracle", "shapes-rating", "diversity")
@@ -65,9 +72,9 @@ def measure(output: str, seeds: Sequence[int] = SEEDS, rounds: int = ROUNDS) -> 
 
 
 def align(output: str, method: str, seed: int, rounds: int = ROUNDS) -> Result:
-    """Run the demo's RAFT with the candidates of `method`."""
+    """Run RAFT with the candidates of `method`."""
     changes = {f"sampling.{key}": value for key, value in METHODS[method].items()}
-    changes |= {"seed": seed, "rounds": rounds, "evaluation.every": rounds}
+    changes |= RAFT | {"seed": seed, "rounds": rounds, "evaluation.every": rounds}
     return run(configured("demo", output, f"pruning-{list(METHODS).index(method)}-{seed}", changes))
 
 

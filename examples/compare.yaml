@@ -1,6 +1,5 @@
 # Compare all algorithms on the embedded model with the same number of denoiser passes. Settings are the best ones in
-# docs/log.md, and none was chosen on the evaluation prompts below. Those of awm, crd, dgpo and flow-dppo are not tuned. Each
-# method trains with three seeds.
+# docs/log.md, and none was chosen on the evaluation prompts below. Each method trains with three seeds.
 name: compare
 budget: 15000
 seeds: [0, 1, 2]
@@ -85,23 +84,14 @@ methods:
     sampling: {guidance_scale: 1.0}
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.9, caption_dropout: 0.0}
     evaluation: {guidance_scales: [1.5]}
-  awm:
-    algorithm: {name: awm}
+  ram:
+    algorithm: {name: ram}
+    prompts: {per_round: 16}
     sampling: {guidance_scale: 1.0}
-    training: {learning_rate: 1.0e-3, steps: null, ema_decay: 0.9, caption_dropout: 0.0}
-    evaluation: {guidance_scales: [1.5]}
-  crd:
-    algorithm: {name: crd}
-    sampling: {guidance_scale: 1.0}
-    training: {learning_rate: 1.0e-3, batch_size: 16, steps: null, ema_decay: 0.9, caption_dropout: 0.0}
-    evaluation: {guidance_scales: [1.5]}
-  dgpo:
-    algorithm: {name: dgpo}
-    sampling: {guidance_scale: 1.0}
-    training: {learning_rate: 1.0e-3, batch_size: 8, steps: null, ema_decay: 0.9, caption_dropout: 0.0}
-    evaluation: {guidance_scales: [1.5]}
+    training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.9, caption_dropout: 0.0, timesteps: high-noise}
+    evaluation: {every: 5, guidance_scales: [1.5]}
   flow-dppo:
-    algorithm: {name: policy-gradient, options: {form: divergence, clip: 3.0e-4, steps_per_sample: 5}}
+    algorithm: {name: policy-gradient, options: {form: divergence, clip: 1.0e-2, steps_per_sample: 5}}
     sampling: {guidance_scale: 1.0}
-    training: {learning_rate: 3.0e-3, batch_size: 128, steps: null, ema_decay: 0.0}
+    training: {learning_rate: 3.0e-3, batch_size: 32, steps: null, ema_decay: 0.0}
     evaluation: {guidance_scales: [1.5]}

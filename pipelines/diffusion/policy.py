@@ -23,7 +23,7 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Denoised, ImagePolicy, Sampler
 from raftdiff.core.sections import AdapterConfig, DataConfig, Timesteps
 from raftdiff.core.types import Prompt, Sample, TrainingNoise
-from raftdiff.functional.losses import gaussian_kl
+from raftdiff.functional.losses import gaussian_kl, mean_square
 from raftdiff.pipelines.base_model import load_pipeline
 from raftdiff.pipelines.loading import makes_videos, offload_device
 from raftdiff.pipelines.lora.files import fingerprint
@@ -163,19 +163,22 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
         eps- and v-prediction: w(t) |target - prediction|^2 at x_t = alpha_t x_0 + sigma_t eps, w = 1 or Min-SNR.
         Flow matching: |(eps - x_0) - prediction|^2 at x_t = (1 - t) x_0 + t eps.
         """
-        _, x_t, t_B, target = self._noised(samples, noise)
-        prediction = self._prediction(samples, noise, x_t, t_B)
-        error_B = (prediction.float() - target).square().flatten(1).mean(1)
-        if self.error_space == "noise":
-            error_B = error_B * self.schedule.noise_weight(t_B)
-        return error_B * self.schedule.weight(t_B, self.snr_gamma)
+        return self.denoised(samples, noise).error_B
 
     def denoised(self, samples: Sequence[Sample], noise: TrainingNoise) -> Denoised:
-        """Predict the clean latents of noised `samples`, with guidance and dropped prompts as in `error`."""
+        """Predict the clean latents of noised `samples`, with the guidance and the dropped prompts of training."""
         x0, x_t, t_B, target = self._noised(samples, noise)
         prediction = self._prediction(samples, noise, x_t, t_B).float()
-        predicted_x0 = self.schedule.x0(prediction, x_t, t_B)
-        return Denoised(x0=x0, predicted_x0=predicted_x0, prediction=prediction, target=target)
+        error_B = mean_square(prediction - target)
+        if self.error_space == "noise":
+            error_B = error_B * self.schedule.noise_weight(t_B)
+        return Denoised(
+            x0=x0,
+            predicted_x0=self.schedule.x0(prediction, x_t, t_B),
+            prediction=prediction,
+            target=target,
+            error_B=error_B * self.schedule.weight(t_B, self.snr_gamma),
+        )
 
     def log_prob(self, samples: Sequence[Sample], steps: Sequence[int | None]) -> torch.Tensor:
         """Log-density of one step of each trajectory, averaged over the latent dimensions, float32 [B, 1].

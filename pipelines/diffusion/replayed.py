@@ -183,13 +183,14 @@ class ReplayedPipeline:
             call["callback_on_step_end"] = lambda pipeline, step, time, values: kept.update(values) or {}
         recorded = self.recorded(guidance_scale)
         watched = watched_steps(self.pipeline.scheduler, recorder)
-        with decoding, recorded, watched as last, arithmetic, self.watching(len(prompts)):
+        with decoding, recorded, watched as steps_taken, arithmetic, self.watching(len(prompts)):
             output = self.pipeline(num_inference_steps=steps, generator=list(generators), output_type="pt", **call)
         images = (self.images_of(output).float() * 255).round().clamp(0, 255).to(torch.uint8).cpu()
         unsafe = getattr(output, "nsfw_content_detected", None) or [False] * len(prompts)
         self.decodes += len(prompts) if vae is not None else 0
-        x0 = kept.get("latents", last["x0"])
-        self._repaints = x0 is not last["x0"] and not torch.equal(x0, last["x0"].to(x0.dtype))
+        x0 = kept.get("latents", last := steps_taken.latents)
+        self._repaints = x0 is not last and not torch.equal(x0, last.to(x0.dtype))
+        rows = zip(prompts, seeds, images, x0.float().cpu(), steps_taken.prediction_norms(), unsafe, strict=True)
         return [
             Sample(
                 id=f"{prompt.id}-{seed:016x}",
@@ -197,9 +198,10 @@ class ReplayedPipeline:
                 seed=seed,
                 image=image,
                 latents=latents,
+                prediction_norm=norm,
                 flaw=flaw_of(image, latents, unsafe=bool(flag)),
             )
-            for prompt, seed, image, latents, flag in zip(prompts, seeds, images, x0.float().cpu(), unsafe, strict=True)
+            for prompt, seed, image, latents, norm, flag in rows
         ]
 
     def check_steps(self) -> None:

@@ -225,6 +225,7 @@ class DiffusionSampler(PipelineSampler):
         pruning: Sequence[Pruning],
         rank: Rank,
         pairs: bool = False,
+        keep_previews: bool = False,
     ) -> list[Sample]:
         steps, samples = self.num_inference_steps, dict[int, Sample]()
         left = dict(enumerate(map(Unfinished.begin, prompts, seeds)))
@@ -236,7 +237,8 @@ class DiffusionSampler(PipelineSampler):
                 flaw = f"pruned after step {stage.after} of {steps}"
                 for i in set(range(len(rows))).difference(kept):
                     pruned = Pruned(after=stage.after, reward=reward_N[i])
-                    samples[rows[i]] = replace(previews[i], image=None, latents=None, flaw=flaw, pruned=pruned)
+                    preview = previews[i] if keep_previews else replace(previews[i], image=None, latents=None)
+                    samples[rows[i]] = replace(preview, flaw=flaw, pruned=pruned)
                 left = {rows[i]: images[i] for i in kept}
             finished = [sample for sample, _ in self._advance([*left.values()], steps)]
         samples |= zip(left, finished, strict=True)

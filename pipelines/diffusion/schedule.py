@@ -69,13 +69,15 @@ class NoiseSchedule:
 
         `logit-normal` is eq. 19 of arXiv 2403.03206 with mean 0 and std 1, `mode` its eq. 20 with s = 1.29. In
         flow matching both are then shifted as the scheduler shifts the steps of sampling, t' = s t / (1 + (s - 1) t),
-        as in diffusers' trainer of SD 3.
+        as in diffusers' trainer of SD 3. The density of `high-noise` is proportional to t (arXiv 2605.10759).
         """
-        if distribution == "logit-normal":
+        if distribution == "high-noise":
+            quantile_B = quantile_B.sqrt()
+        elif distribution == "logit-normal":
             quantile_B = torch.sigmoid(torch.special.ndtri(quantile_B.double().clamp(1e-6, 1 - 1e-6))).float()
         elif distribution == "mode":  # rising in the quantile; the distribution is the same seen from either end
             quantile_B = quantile_B + MODE_SCALE * ((math.pi / 2 * quantile_B).cos().square() - 1 + quantile_B)
-        if self.flow and distribution != "uniform":
+        if self.flow and distribution in ("logit-normal", "mode"):
             quantile_B = self.shift * quantile_B / (1 + (self.shift - 1) * quantile_B)
         if self.flow:
             return quantile_B.clamp(1e-3, 1.0) * self.steps

@@ -18,6 +18,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.policy import Arguments
 from raftdiff.core.sections import TrajectorySampler
 from raftdiff.core.types import NoiseLevel, Sample, Trajectory
+from raftdiff.functional.losses import mean_square
 from raftdiff.pipelines.loading import denoiser_of
 from raftdiff.runtime.batches import is_out_of_memory
 
@@ -108,21 +109,35 @@ def scheduled(pipeline: DiffusionPipeline, scheduler: SchedulerMixin) -> Iterato
         pipeline.scheduler = own
 
 
+class Watched:
+    """The steps of a scheduler so far."""
+
+    latents: torch.Tensor
+    """What the latest one returned, [B, ...]."""
+
+    def __init__(self) -> None:
+        self.squares: list[torch.Tensor] = []
+
+    def prediction_norms(self) -> list[float]:
+        """The root mean square of each row's predictions."""
+        return torch.stack(self.squares).mean(0).sqrt().tolist()
+
+
 @contextmanager
-def watched_steps(scheduler: SchedulerMixin, recorder: TrajectoryRecorder | None) -> Iterator[dict[str, torch.Tensor]]:
-    """While open, `x0` holds the latents from the latest `scheduler.step`; a recorder takes its steps."""
-    last: dict[str, torch.Tensor] = {}
-    own = scheduler.step
+def watched_steps(scheduler: SchedulerMixin, recorder: TrajectoryRecorder | None) -> Iterator[Watched]:
+    """While open, the result knows what `scheduler.step` took and returned. A recorder takes the steps."""
+    watched, own = Watched(), scheduler.step
 
     @functools.wraps(own)  # pipelines read its signature to see whether it takes a generator
-    def step(*args, **kwargs):
-        output = (recorder.step if recorder else own)(*args, **kwargs)
-        last["x0"] = output[0] if isinstance(output, tuple) else output.prev_sample
+    def step(model_output, *args, **kwargs):
+        watched.squares.append(mean_square(model_output.float()))
+        output = (recorder.step if recorder else own)(model_output, *args, **kwargs)
+        watched.latents = output[0] if isinstance(output, tuple) else output.prev_sample
         return output
 
     scheduler.step = step
     try:
-        yield last
+        yield watched
     finally:
         del scheduler.step
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 
 import torch
@@ -92,7 +92,7 @@ def advance(
     assert after is not None
     return [
         (
-            samples[i],
+            replace(samples[i], prediction_norm=None),  # it is that of these steps alone
             Unfinished(
                 prompt=image.prompt,
                 seed=image.seed,

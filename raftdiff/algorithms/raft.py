@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
-from typing import Literal
+from typing import Literal, cast
 
 import torch
 from pydantic import FiniteFloat
@@ -22,10 +22,10 @@ from pydantic.dataclasses import dataclass
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.policy import Policy
+from raftdiff.core.policy import ImagePolicy, Policy
 from raftdiff.core.sections import NonNegativeFloat, Positive, PositiveFloat
 from raftdiff.core.types import Batch, Example, Group, Phase, Scored
-from raftdiff.functional.losses import weighted_error
+from raftdiff.functional.losses import norm_excess, weighted_error
 from raftdiff.functional.selection import (
     best_of_group,
     best_overall,
@@ -64,6 +64,13 @@ class Raft(Algorithm):
     """Discard chosen samples with a lower reward."""
     min_margin: PositiveFloat | None = None
     """Skip a prompt if its best reward exceeds its mean reward by less than this, because there is nothing to learn."""
+    norm_weight: NonNegativeFloat = 0.0
+    """Images: weight of NormGuard's penalty on predictions that are larger than the base model's, against oversharpened
+    images (arXiv 2606.27771). Costs a forward pass."""
+
+    @property
+    def needs(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
+        return (ImagePolicy,) if self.norm_weight else ()
 
     @property
     def needs_log_ratio(self) -> bool:  # type: ignore[override]
@@ -73,6 +80,10 @@ class Raft(Algorithm):
         """`keep` for the best of each prompt. Other selections and filters compare with all samples."""
         compares = self.selection != "local" or self.kl_beta > 0 or self.min_margin is not None
         return samples_per_prompt if compares else self.keep
+
+    def passes(self, steps: int) -> int:
+        """Those of the policy and, for the penalty on the norm, of the base model."""
+        return 3 + (self.norm_weight > 0)
 
     def validate(self, config: RunConfig) -> None:
         """Raise ConfigError if options exclude each other, or leave too few samples or rewards to choose from."""
@@ -137,5 +148,13 @@ class Raft(Algorithm):
         return not rewards or rewards[0] - math.fsum(rewards) / len(rewards) >= self.min_margin
 
     def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """The weighted error of each sample: its negative log-likelihood or the surrogate."""
-        return weighted_error(policy.error(batch.samples, batch.noise), batch.weight_B)
+        """The weighted error of each sample, its negative log-likelihood or the surrogate, and the penalty if any."""
+        if not self.norm_weight:
+            return weighted_error(policy.error(batch.samples, batch.noise), batch.weight_B)
+        images = cast(ImagePolicy, policy)
+        with torch.no_grad(), policy.reference():
+            base = images.denoised(batch.samples, batch.noise)
+        new = images.denoised(batch.samples, batch.noise)
+        loss_B, metrics = weighted_error(new.error_B, batch.weight_B)
+        excess_B, norms = norm_excess(new.prediction, base.prediction)
+        return loss_B + self.norm_weight * excess_B, metrics | norms

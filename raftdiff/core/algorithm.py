@@ -44,6 +44,8 @@ class Algorithm(ABC):
     """Whether the policy needs a value head, which `TextPolicy.log_prob_and_value` reads."""
     needs_log_ratio: bool = False
     """Whether selection reads `Scored.log_ratio`."""
+    needs_previews: bool = False
+    """Whether it trains on pruned candidates, which then keep the image and the latents of their previews."""
     noise_level: float | None = None
     """Noise level of the trajectories to sample, for algorithms that train on them: 1 for DDIM's eta, about 0.7 for
     flow matching."""

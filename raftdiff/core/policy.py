@@ -87,6 +87,7 @@ class Sampler(ABC):
         pruning: Sequence[Pruning],
         rank: Rank,
         pairs: bool = False,
+        keep_previews: bool = False,
     ) -> list[Sample]:
         """Generate several candidates for each prompt, and after the steps in `pruning` continue only with the best.
 
@@ -96,9 +97,10 @@ class Sampler(ABC):
             prompts: each is repeated for its candidates, one after the other.
             rank: returns a reward for each preview, or None if it has none.
             pairs: also continue with the worst candidates, so that both samples of a preference pair are finished.
+            keep_previews: give pruned candidates the image and the latents of their last preview.
 
         Returns:
-            A sample for each prompt and seed. A pruned one has `pruned` and a flaw, but no image and no latents.
+            A sample for each prompt and seed. A pruned one has `pruned` and a flaw.
 
         Raises:
             ConfigError: the samples of the model cannot be judged before they are finished.
@@ -200,6 +202,8 @@ class Denoised:
     """The prediction in the model's own terms (noise, v, or flow velocity), with gradients."""
     target: torch.Tensor
     """What the model is trained to predict, in the same terms."""
+    error_B: torch.Tensor
+    """`Policy.error` of this prediction, [B], with gradients."""
 
 
 class ImagePolicy(Policy):

@@ -156,6 +156,8 @@ class Sample:
     """uint8 [3, height, width], RGB, on the CPU. A video has a frame axis before it, [frames, 3, height, width]."""
     latents: torch.Tensor | None = None
     """x_0 after the scheduler's last step, float32, in the layout that the pipeline denoises in, on the CPU."""
+    prediction_norm: float | None = None
+    """Root mean square of the denoiser's predictions, with guidance, over all steps. None after pruning."""
     text: str | None = None
     """The completion of a language model."""
     completion: Completion | None = None
@@ -165,7 +167,8 @@ class Sample:
     flaw: str | None = None
     """Why the sample must not be scored or trained on, such as a black image. None if it is fine."""
     pruned: Pruned | None = None
-    """Set if it was pruned before it was finished. It then has a flaw, but no image and no latents."""
+    """Set if it was pruned before it was finished. It then has a flaw, and no image and latents, or those of its
+    preview."""
     place: Place | None = field(default=None, compare=False, repr=False)
     """Where it is stored, if it is."""
 

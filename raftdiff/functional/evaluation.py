@@ -18,6 +18,7 @@ from raftdiff.core.types import Evaluation, Sample
 from .intervals import paired_interval
 
 CUT_OFF = "cut_off"  # the metric of texts that did not end within `sampling.max_new_tokens`
+PREDICTION_NORM = "prediction_norm"  # the metric of images, see `Sample.prediction_norm`
 HELD_OUT_PAIRS = "held-out pairs"  # the metric of `data.held_out`: the share in which the model prefers the chosen side
 
 
@@ -46,8 +47,8 @@ def measure(
         base: the base model's evaluation at the same guidance scale, to compute gains over.
 
     Returns:
-        A metric for each reward, `diversity` if some prompt has two samples to compare, and for texts the share that
-        was cut off. `failed` counts the samples that lack a value.
+        A metric for each reward, `diversity` if some prompt has two samples to compare, for images the norm of
+        the predictions, and for texts the share that was cut off. `failed` counts the samples that lack a value.
 
     Raises:
         DataError: `base` has a different number of samples.
@@ -66,6 +67,8 @@ def measure(
     spread = [math.nan if sample.flaw else diversity[sample.prompt.id] for sample in samples]
     if not all(math.isnan(value) for value in spread):
         per_sample["diversity"] = spread
+    if any(sample.prediction_norm for sample in samples):
+        per_sample[PREDICTION_NORM] = [math.nan if s.flaw else s.prediction_norm or math.nan for s in samples]
     if all(sample.completion is not None for sample in samples):
         per_sample[CUT_OFF] = [float(cut_off(sample)) for sample in samples]
     return Evaluation(

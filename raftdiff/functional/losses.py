@@ -287,51 +287,45 @@ def diffusion_nft(
     }
 
 
+def adjoint_matching(
+    prediction: torch.Tensor,
+    old_prediction: torch.Tensor,
+    base_prediction: torch.Tensor,
+    target: torch.Tensor,
+    advantage_B: torch.Tensor,
+    *,
+    multiplier: float,
+) -> tuple[torch.Tensor, Metrics]:
+    """Reinforce Adjoint Matching (arXiv 2605.10759): the mean square of
+
+        f - (f_base + m A (y - f_old))
+
+    Args:
+        prediction: f, the policy's, [B, ...], with gradients.
+        old_prediction, base_prediction: f_old, of the policy that sampled, and f_base, constants.
+        target: y, what pretraining would have the model predict.
+
+    Returns:
+        The losses [B], and the metric `moved`, the mean square of f - f_old.
+    """
+    weight = multiplier * advantage_B.view(-1, *[1] * (prediction.dim() - 1))
+    goal = base_prediction + weight * (target - old_prediction)
+    return mean_square(prediction - goal), {"moved": mean_square(prediction.detach() - old_prediction)}
+
+
+def norm_excess(prediction: torch.Tensor, base_prediction: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
+    """NormGuard's penalty (arXiv 2606.27771) on predictions f, [B, ...], that are larger than the base model's:
+
+        max(0, mean f^2 / mean f_base^2 - 1)
+
+    Returns:
+        The penalties [B], with gradients, and the metric `norm_ratio`, |f| / |f_base|.
+    """
+    ratio_B = mean_square(prediction) / mean_square(base_prediction).clamp(min=1e-8)
+    return (ratio_B - 1).clamp(min=0), {"norm_ratio": ratio_B.detach().sqrt()}
+
+
 def relative_error(difference: torch.Tensor) -> torch.Tensor:
     """Mean square divided by the mean absolute value, [B]. No gradient flows through the divisor."""
     size_B = difference.detach().abs().flatten(1).mean(1).clamp(min=1e-5)
     return mean_square(difference) / size_B
-
-
-def group_preference(
-    reward_GB: torch.Tensor, advantage_GB: torch.Tensor, *, beta: float
-) -> tuple[torch.Tensor, Metrics]:
-    """DGPO (arXiv 2510.08425): the good samples of a group should become more likely than the bad ones.
-
-    With m = beta * mean_i A_i r_i over the samples of a group, the loss is -log sigmoid(m) / beta. The division only
-    sets the scale: at m = 0 the gradient is half that of -mean_i A_i r_i, for any beta.
-
-    Args:
-        reward_GB: implicit rewards r, estimates of log(p / p_old), with gradients.
-        advantage_GB: A, whose sum over a group is 0. Otherwise the prompt's share of r does not cancel.
-
-    Returns:
-        The losses [B] and these metrics: `margin` (m) and `accuracy` (how often m > 0; 0 counts half).
-    """
-    margin_B = beta * (advantage_GB * reward_GB).mean(0)
-    accuracy_B = (margin_B.detach().sign() + 1) / 2
-    return -logsigmoid(margin_B) / beta, {"margin": margin_B.detach(), "accuracy": accuracy_B}
-
-
-def centered_reward(
-    better_B: torch.Tensor, worse_B: torch.Tensor, margin_B: torch.Tensor, *, beta: float
-) -> tuple[torch.Tensor, Metrics]:
-    """CRD (arXiv 2603.14128) on pairs. The implicit rewards of two samples of a prompt should differ by as much as
-    their advantages:
-
-        (beta (r_better - r_worse) - margin)^2 / (4 beta)
-
-    The mean over all pairs of K samples is K / (K - 1) times that of (beta (r - mean r) - (A - mean A))^2 / (2 beta).
-
-    Args:
-        better_B, worse_B: implicit rewards r, estimates of log(p / p_old), with gradients.
-        margin_B: the difference of the advantages A.
-
-    Returns:
-        The losses [B] and these metrics: `margin` (beta times the difference of the implicit rewards), `target` (the
-        margin to reach) and `accuracy` (how often the better sample has the higher implicit reward; a tie counts half).
-    """
-    difference_B = better_B - worse_B
-    loss_B = (beta * difference_B - margin_B).square() / (4 * beta)
-    accuracy_B = (difference_B.detach().sign() + 1) / 2
-    return loss_B, {"margin": beta * difference_B.detach(), "target": margin_B, "accuracy": accuracy_B}

@@ -14,7 +14,7 @@ from typing import Literal
 
 import numpy as np
 from scipy.optimize import minimize_scalar
-from scipy.special import logsumexp, softmax
+from scipy.special import logsumexp, ndtri, softmax
 
 from raftdiff.core.types import Group, Scored
 
@@ -164,6 +164,26 @@ def group_relative(groups: Sequence[Group], *, deviation: Deviation, floor: floa
             continue
         std = float(np.std(round_rewards if deviation == "batch" else list(rewards.values())))
         advantage |= {sample_id: relative[sample_id] / (std + floor) for sample_id in rewards}
+    return advantage
+
+
+def rank_advantages(groups: Sequence[Group]) -> dict[str, float]:
+    """Map each sample id to an advantage from its rank within its prompt, also for candidates that were pruned.
+
+    Previews and finished samples have rewards on different scales. So a candidate is better if it came further, and
+    otherwise if its last reward was higher. A rank stands for that quantile of a normal distribution, and these values
+    are standardized. Equal candidates share a rank.
+    """
+    advantage: dict[str, float] = {}
+    for group in groups:
+        standing = {scored.sample.id: (math.inf, by_reward(scored)) for scored in ranking(group)}
+        for sample in (scored.sample for scored in group.samples):
+            if sample.pruned is not None and sample.pruned.reward is not None:
+                standing[sample.id] = sample.pruned.after, sample.pruned.reward
+        every = [*standing.values()]
+        if every:
+            rank_K = np.array([sum(other < own for other in every) + every.count(own) / 2 for own in every])
+            advantage |= zip(standing, whitened([ndtri(rank_K / len(every))])[0].tolist(), strict=True)
     return advantage
 
 

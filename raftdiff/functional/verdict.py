@@ -15,11 +15,12 @@ from raftdiff.core.config import EvaluationConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Interval, RoundReport
 
-from .evaluation import HELD_OUT_PAIRS
+from .evaluation import HELD_OUT_PAIRS, PREDICTION_NORM
 from .intervals import LEVEL, level_for_choice, paired_interval
 from .objectives import STD_FLOOR, moments
 
 LEAST_DIVERSITY = 0.5  # share of the base model's; below it the run has collapsed
+INFLATED = 1.1  # times the norm of the base model's predictions; docs/log.md has runs on both sides
 
 Trend = Literal["rises", "stalls", "falls"]
 
@@ -33,7 +34,7 @@ class Verdict:
 
     kind: Literal["healthy", "plateau", "over-optimized", "collapsed"]
     message: str
-    """One plain sentence."""
+    """One plain sentence, and for images one on the norm of the predictions."""
     best: int
     """Position in the history of the model to keep: the one with the highest trained reward among the evaluations that
     are neither over-optimized nor collapsed. 0 is the base model."""
@@ -102,6 +103,7 @@ def run_verdict(settings: EvaluationConfig, reports: Sequence[RoundReport]) -> V
     """
     history = [report.evaluations[0] for report in reports if report.evaluations]
     result = verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
+    result = replace(result, message=result.message + _describe_norm(history))
     if settings.sentinel == "rollback" and result.alarm and history[0].judges:
         return replace(result, best=best_held_out(history))
     return result
@@ -209,6 +211,15 @@ def _describe_progress(last: Evaluation) -> str:
     if not last.judges:
         return f"{sentence}. No held-out reward confirms it."
     return f"{sentence}; of the held-out rewards, {', '.join(f'{n} {_compare(last, n)}' for n in last.judges)}."
+
+
+def _describe_norm(history: Sequence[Evaluation]) -> str:
+    """A sentence to append on the norm of the last model's predictions, if it is known. It decides nothing."""
+    ratio = _mean(history[-1], PREDICTION_NORM) / _mean(history[0], PREDICTION_NORM)
+    if len(history) == 1 or math.isnan(ratio):
+        return ""
+    advice = ": look for oversharpened or oversaturated images" if ratio >= INFLATED else ""
+    return f" The norm of the predictions is {ratio:.2f} times the base model's{advice}."
 
 
 def _compare(evaluation: Evaluation, name: str) -> str:

@@ -179,10 +179,12 @@ def run_jobs(
         size = max(1, prompts_at_once) * settings.samples_per_prompt
 
     def generate(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
-        if pruning:
-            rank, pairs = rank_by_rewards(session), session.run.algorithm.pairs
-            return sampler.sample_best(prompts, seeds, pruning=pruning, rank=rank, pairs=pairs)
-        return sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
+        if not pruning:
+            return sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
+        rank, algorithm = rank_by_rewards(session), session.run.algorithm
+        return sampler.sample_best(
+            prompts, seeds, pruning=pruning, rank=rank, pairs=algorithm.pairs, keep_previews=algorithm.needs_previews
+        )
 
     score_batch = partial(score_part, store=store, round=round, batch_size=settings.batch_size)
     with scoring_ahead([weighted.reward for weighted in rewards], score_batch, session.stop) as on_samples:

@@ -3,12 +3,12 @@ name: demo
 rounds: 3
 model: {path: shapes}
 adapter: {rank: 16, targets: all}
-prompts: {source: shapes:open/144/11, per_round: 48}
+prompts: {source: shapes:open/144/11, per_round: 32}
 rewards:
   - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
   - {name: clip, weight: 3.0, options: {model: shapes}}
 sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
-training: {learning_rate: 3.0e-4, batch_size: 32, steps: 48, ema_decay: 0.98}
+training: {learning_rate: 6.0e-4, batch_size: 32, steps: 24, ema_decay: 0.95, timesteps: high-noise}
 algorithm: {replay: 0.3}
 evaluation:
   every: 3

@@ -47,6 +47,7 @@ LIGHT = pa.schema(
         "seed": pa.uint64(),
         "image_shape": pa.list_(pa.int32()),
         "latents_shape": pa.list_(pa.int32()),
+        "prediction_norm": pa.float64(),
         "text": pa.string(),
         "trajectory": pa.struct(
             {
@@ -195,6 +196,7 @@ def _to_row(round: int, sample: Sample) -> JsonObject:
         "seed": sample.seed,
         "image_shape": None if image is None else list(image.shape),
         "latents_shape": None if latents is None else list(latents.shape),
+        "prediction_norm": sample.prediction_norm,
         "text": sample.text,
         "trajectory": _to_struct(trajectory),
         "completion": _to_struct(sample.completion),
@@ -230,6 +232,7 @@ def _to_sample(row: JsonObject, place: Place, prompts: dict[tuple[str, ...], Pro
         seed=row["seed"],
         image=None if image_shape is None else _on_disk(tuple(image_shape), torch.uint8),
         latents=None if latents_shape is None else _on_disk(tuple(latents_shape), torch.float32),
+        prediction_norm=row["prediction_norm"],
         text=row["text"],
         completion=None if row["completion"] is None else _to_completion(row["completion"]),
         trajectory=None if steps is None else _to_trajectory(steps, latents_shape),

@@ -314,6 +314,7 @@ def test_own_preferences_may_be_mixed_into_an_online_run(tmp_path):
         rounds=1,
         algorithm={"name": "dpo"},
         data={"path": str(write_preferences(tmp_path / "data")), "share": 0.5},
+        sampling={"samples_per_prompt": 6},  # so that not all rewards of a prompt are equal
         training={"steps": 2},
     )
     run = pipeline_run(config)

@@ -14,7 +14,7 @@ from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
 
-AVERAGED = ("nft", "awm", "crd", "dgpo")  # they need a moving average
+AVERAGED = ("nft", "ram")  # they need a moving average
 
 
 def built(name: str, options: dict[str, Any] | None = None, **settings: Any) -> Algorithm:
@@ -64,7 +64,7 @@ def test_no_option_takes_nan(name: str):
         ("rwr", {"min_weight": 1.1}, "option 'min_weight': Input should be less than or equal to 1"),
         ("policy-gradient", {"form": "divergence", "kl_beta": 0.1}, "kl_beta must be 0 with form: divergence"),
         ("ppo", {"gamma": 1.1}, "option 'gamma': Input should be less than or equal to 1"),
-        ("dgpo", {"group_size": 1}, "option 'group_size': Input should be greater than or equal to 2"),
+        ("ram", {"multiplier": 0}, "option 'multiplier': Input should be greater than 0"),
         ("reward-gradient", {"last_steps": 0}, "option 'last_steps': Input should be greater than or equal to 1"),
     ],
 )
@@ -74,7 +74,7 @@ def test_options_that_cannot_be_run_are_refused(name: str, options: dict[str, An
 
 
 @pytest.mark.parametrize(
-    ("name", "fewest"), [("dpo", 2), ("rest", 2), ("rwr", 2), ("policy-gradient", 2), ("nft", 2), ("dgpo", 4)]
+    ("name", "fewest"), [("dpo", 2), ("rest", 2), ("rwr", 2), ("policy-gradient", 2), ("nft", 2), ("ram", 2)]
 )
 def test_what_compares_the_samples_of_a_prompt_needs_several(name: str, fewest: int):
     words = f"set sampling.samples_per_prompt >= {fewest}"

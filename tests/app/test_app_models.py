@@ -118,6 +118,7 @@ def test_loras_can_be_switched_in_other_model_families(tmp_path, family, call):
     assert_same(base, pixels(models, alone()))
 
 
+@pytest.mark.slow
 def test_a_lora_on_the_t5_of_flux_does_not_stay_on_the_base(tmp_path):
     layer = "lora_te2_encoder_block_0_layer_0_SelfAttention_o"  # as OneTrainer writes it
     state = {f"{layer}.lora_down.weight": torch.ones(1, 16), f"{layer}.lora_up.weight": torch.arange(16.0)[:, None]}

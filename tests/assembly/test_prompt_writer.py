@@ -133,6 +133,7 @@ def few(config: RunConfig, output: Path, *, held_out: str) -> RunConfig:
     return RunConfig.model_validate(small)
 
 
+@pytest.mark.slow
 def test_the_example_writes_captions_whose_pictures_are_judged(tmp_path):
     config = few(load_config(EXAMPLE), tmp_path, held_out="shapes-text:caption/4/42")
     result = run_rounds(build(config))

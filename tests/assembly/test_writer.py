@@ -214,6 +214,7 @@ def test_a_run_stopped_after_writing_reads_what_was_written_and_ends_with_the_sa
     assert exported(resumed.folder) == exported(whole.folder)
 
 
+@pytest.mark.slow
 def test_one_of_two_processes_writes_and_both_read(tmp_path, whole):
     config = written_config(tmp_path, rounds=1)
     asked = tmp_path / "asked"
@@ -329,6 +330,7 @@ def test_any_language_model_writes(tiny_text, openings):
     assert 20 <= len({p.text for p in found}) == len(found)
 
 
+@pytest.mark.slow
 def test_the_example_aligns_on_written_prompts_and_is_judged_on_others(tmp_path):
     plain = load_config(EXAMPLE).model_dump(mode="json") | {"output": str(tmp_path), "rounds": 1, "tracker": "none"}
     plain["prompts"]["per_round"] = 2

@@ -32,11 +32,13 @@ def denoiser_of(parts: dict[str, torch.nn.Module]) -> Any:
 
 
 @pytest.mark.parametrize("path", [path for path in PUBLISHED if "/" in path])
+@pytest.mark.slow
 def test_published_architectures_have_their_published_size(path):
     denoiser = denoiser_of(build_parts(ModelConfig(path=path)) or {})
     assert round(sum(p.numel() for p in denoiser.parameters()) / 1e6) == DENOISERS[path]
 
 
+@pytest.mark.slow
 def test_the_time_of_an_image_is_the_published_one():
     """SDXL, 1024 pixels, 30 steps with guidance on an RTX 4090: 3 to 5 seconds."""
     denoiser = denoiser_of(build_parts(ModelConfig(path="stabilityai/stable-diffusion-xl-base-1.0")) or {})
@@ -68,6 +70,7 @@ def test_what_is_kept_for_the_backward_pass_is_that_of_a_real_one(family, differ
     assert kept[1] <= measured.peak_with_checkpointing - measured.peak + difference < 1.15 * kept[1]
 
 
+@pytest.mark.slow
 def test_memory_is_that_of_the_weights_and_a_stage():
     model = {"path": "stabilityai/stable-diffusion-xl-base-1.0", "offload": "none", "height": 512, "width": 512}
     found = estimate(parse_config({"model": model, "adapter": {"rank": 32}, "rewards": ["clip"]}, where="test"))

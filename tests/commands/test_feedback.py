@@ -240,6 +240,7 @@ def world(tmp_path_factory) -> Path:
     return made_run(tmp_path_factory.mktemp("world") / "run", careless(40, 6))
 
 
+@pytest.mark.slow
 def test_from_simulated_feedback_to_weights_by_the_command_line(world):
     names = ["color", "background", "aesthetic", "overall"]
     principles = [f"shapes/{name}" for name in names]

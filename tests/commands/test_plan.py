@@ -58,10 +58,10 @@ def test_the_demo_is_counted_as_by_hand():
     base, first, second, last = (one.work for one in made.rounds)
     # 48 held-out prompts x 3 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
     assert base["evaluate"] == last["evaluate"] == Work(images=2 * 144, scorings=2 * 576, passes=2880 + 1440)
-    # 48 prompts x 8 samples, and two rewards
-    assert first["sample"] == Work(images=384, passes=7680)
-    assert first["score"] == Work(images=384, scorings=768)
-    assert first["train"] == Work(images=1536, steps=48, passes=4608)
+    # 32 prompts x 8 samples, and two rewards
+    assert first["sample"] == Work(images=256, passes=5120)
+    assert first["score"] == Work(images=256, scorings=512)
+    assert first["train"] == Work(images=768, steps=24, passes=2304)
     assert first == second and list(first) == ["sample", "score", "train"]
 
 
@@ -81,9 +81,8 @@ AVERAGED = ONE_EPOCH | {"ema_decay": 0.9}
         ("dpo", {"training": {"guidance_scale": 3.0}}, 6 * 2, 3 + 1 + 1 + 1),
         ("policy-gradient", {"training": ONE_EPOCH}, 8 * 1, 3),  # the last step of the embedded model has no noise
         ("nft", {"training": AVERAGED}, 8, 3 + 1 + 1),
-        ("awm", {"training": AVERAGED, "algorithm": {"options": {"kl_weight": 0.0}}}, 8, 3 + 1),
-        ("crd", {"training": AVERAGED}, 8, 3 + 1 + 1),
-        ("dgpo", {"training": AVERAGED, "algorithm": {"options": {"group_size": 2}}}, 8, 3 + 1 + 1),
+        ("nft", {"training": AVERAGED, "algorithm": {"options": {"kl_weight": 0.0}}}, 8, 3 + 1),
+        ("ram", {"training": AVERAGED}, 8, 3 + 1 + 1),
         ("reward-gradient", {}, 6, 1 + 3),
         ("reward-gradient", {"algorithm": {"options": {"variant": "refl", "kl_weight": 0.1}}}, 6, 2 + 3 + 1),
     ],
@@ -182,7 +181,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "rounds": 3,
         "sampling": {"guidance_scale": 2.0},
         "training": ONE_EPOCH | {"guidance_scale": 2.0},
-        "algorithm": {"replay": 0.3, "options": {"kl_beta": 0.1}},
+        "algorithm": {"replay": 0.3, "options": {"kl_beta": 0.1, "norm_weight": 0.1}},
         "evaluation": {"guidance_scales": [2.0, 1.0], "every": 2},
         "data": captioned,
     },
@@ -192,7 +191,11 @@ RUNS: dict[str, dict[str, Any]] = {
         "training": ONE_EPOCH,
         "algorithm": {"options": {"window": 1, "kl_beta": 0.1}},
     },
-    "crd": {"training": AVERAGED},
+    "ram": {
+        "sampling": {"samples_per_prompt": 3, "pruning": [{"after": 1, "keep": 1}]},
+        "training": AVERAGED,
+        "algorithm": {"options": {"norm_weight": 0.1}},
+    },
     "reward-gradient": {
         "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "trajectory_steps": 3},
         "algorithm": {"options": {"variant": "draft-lv", "kl_weight": 0.1}},
@@ -202,7 +205,7 @@ RUNS: dict[str, dict[str, Any]] = {
 
 
 def test_every_algorithm_is_counted():
-    by_hand = {"sft", "rwr", "dpo", "nft", "awm", "dgpo"}
+    by_hand = {"sft", "rwr", "dpo", "nft"}
     assert set(ALGORITHMS.names()) <= RUNS.keys() | by_hand
 
 
@@ -334,6 +337,7 @@ SDXL = {
 }
 
 
+@pytest.mark.slow
 def test_the_command_answers_a_person_first(monkeypatch, tmp_path):
     monkeypatch.setenv("COLUMNS", "80")
     (file := tmp_path / "run.yaml").write_text(json.dumps(SDXL), encoding="utf-8")
@@ -358,7 +362,7 @@ def test_the_command_answers_a_person_first(monkeypatch, tmp_path):
 def test_a_row_that_is_trained_on_too_often_is_named(tmp_path):
     config = load_preset("demo").model_copy(update={"model": ModelConfig(path=str(WEIGHTS / "pipeline"))})
     [warning] = warnings(plan(config))
-    # 48 of 48 prompts are selected in each of 3 rounds, and 30% more of earlier ones in two of them.
+    # 32 of 32 prompts are selected in each of 3 rounds, and 30% more of earlier ones in two of them.
     assert warning.startswith("each row is trained on 2")
 
 

@@ -45,7 +45,11 @@ def vote(folder: Path, count: int) -> None:
     (folder / "metadata.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
-SIZES = [(name, votes) for name in LARGE for votes in ((100, 2000) if name == "sdxl-votes" else (0,))]
+SIZES = [
+    pytest.param(name, votes, marks=() if name == "sd15-aesthetic" else pytest.mark.slow)  # the smallest to build
+    for name in LARGE
+    for votes in ((100, 2000) if name == "sdxl-votes" else (0,))
+]
 
 
 @pytest.mark.parametrize(("name", "votes"), SIZES)

@@ -345,6 +345,22 @@ def test_a_rollback_is_to_the_best_held_out_round_and_a_warning_keeps_the_best_t
     assert kept("rollback", 3) == ("healthy", 2)
 
 
+@pytest.mark.parametrize(
+    ("norm", "words"),
+    [(0.52, "1.04 times the base model's."), (0.6, "1.20 times the base model's: look for oversharpened or")],
+)
+def test_the_verdict_compares_the_norm_of_predictions_and_does_not_judge_by_it(norm: float, words: str):
+    def judged(*norms: float) -> Verdict:
+        samples = [[replace(picture(0), prediction_norm=one)] for one in norms]
+        history = [
+            measure(s, {"reward": torch.zeros(1)}, guidance_scale=1.0, diversity={s[0].prompt.id: 1}) for s in samples
+        ]
+        return run_verdict(EvaluationConfig(seeds_per_prompt=1), reports_of(*history))
+
+    assert f" The norm of the predictions is {words}" in judged(0.5, norm).message
+    assert judged(0.5, norm).kind == "healthy" and "norm" not in judged(0.5).message
+
+
 def test_a_rollback_goes_to_a_trained_model_even_where_none_is_as_good_as_the_base():
     base = replace(at(0.0, oracle=0.0), per_sample={"oracle": (-1.0, 1.0)})
     assert best_held_out([base, at(1.0, oracle=-0.3), at(2.0, oracle=-0.6)]) == 1

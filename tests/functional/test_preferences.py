@@ -150,6 +150,7 @@ def test_the_weights_are_those_of_the_simulation_and_a_useless_or_opposed_object
     assert all(w.weight == pytest.approx(w.raw * w.deviation) for w in weights)
 
 
+@pytest.mark.slow
 def test_the_interval_of_a_weight_holds_it_about_as_often_as_it_says():
     rng = np.random.default_rng(1)
     held = 0

@@ -205,6 +205,7 @@ def split_weights(monkeypatch):
 
 
 @pytest.mark.parametrize("family", ["sd-eps", "flux"])
+@pytest.mark.slow
 def test_split_weights_give_the_gradients_of_whole_ones(tmp_path, split_weights, family):
     def gradients(split: bool) -> list[torch.Tensor]:
         policy = DiffusionPolicy(FAMILIES[family](), AdapterConfig(rank=2), num_inference_steps=1, guidance_scale=1.0)

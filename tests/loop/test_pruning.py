@@ -76,6 +76,17 @@ def test_other_algorithms_that_need_only_some_samples(tmp_path, algorithm, pruni
     assert (report.requested, report.pruned, report.selected) == (16, 8, selected)
 
 
+def test_ram_trains_on_the_previews_of_pruned_candidates_in_their_own_sizes(tmp_path):
+    sampling = SAMPLING | {"sizes": [{"height": 16, "width": 16}, {"height": 16, "width": 32}]}
+    settings = {"algorithm": {"name": "ram"}, "training": {"steps": None, "batch_size": 16, "ema_decay": 0.9}}
+    result = run_rounds(pipeline_run(tiny_config(tmp_path, rounds=1, sampling=sampling, **settings)))
+    report, examples = result.reports[1], SampleStore(result.folder).read_selection(1)
+    assert (report.requested, report.pruned, report.selected, report.training["steps"]) == (16, 12, 16, 1)
+    assert {example.sample.size for example in examples} == {(16, 16), (16, 32)}
+    best = sorted(examples, key=lambda example: -example.weight)[:4]
+    assert all(example.sample.pruned is None for example in best)
+
+
 def test_a_probe_chooses_the_steps_once_and_a_resumed_run_keeps_to_them(tmp_path):
     sampling = SAMPLING | {"pruning": "auto"}
     prompts = {"source": [f"a red {i}" for i in range(17)]}

@@ -38,8 +38,7 @@ pytestmark = [
 
 OF_PICTURES: dict[str, dict[str, Any]] = {
     "raft": {"algorithm": {"options": {"kl_beta": 0.1}}},
-    **{name: {"training": {"ema_decay": 0.9}} for name in ("nft", "awm", "crd")},
-    "dgpo": {"algorithm": {"options": {"group_size": 2}}, "training": {"ema_decay": 0.9}},
+    **{name: {"training": {"ema_decay": 0.9}} for name in ("nft", "ram")},
     "policy-gradient": POLICY_GRADIENT,
 }
 """What some algorithms need beside the settings that all have."""

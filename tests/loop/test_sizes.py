@@ -55,6 +55,7 @@ def test_each_batch_and_each_prompt_has_images_of_one_size(tmp_path, settings):
         assert Counter(size for _, size in by_prompt) == {SQUARE: 3, WIDE: 1}
 
 
+@pytest.mark.slow
 def test_several_processes_generate_the_same_sizes(tmp_path):
     one, two = (tiny_config(tmp_path / name, rounds=1, sampling={"sizes": SIZES}) for name in ("one", "two"))
     run_rounds(pipeline_run(one))

@@ -27,6 +27,7 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.diversity import distinct_2, diversity, text_distance
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.run import Quiet
 from raftdiff.reporting.card import plain
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted
@@ -122,6 +123,16 @@ def test_what_a_language_model_cannot_do_is_said_before_it_is_loaded(tmp_path):
         text_run(text_config(tmp_path, algorithm={"name": "nft"}, training={"ema_decay": 0.5}))
     with pytest.raises(ConfigError, match="the prompt 'a a a .* does not fit"):
         text_run(text_config(tmp_path, evaluation={"prompts": ["a " * 60]}))
+
+
+def test_a_model_whose_answers_are_all_empty_is_not_trained_and_the_run_says_so(tmp_path):
+    said: list[str] = []
+    display = Quiet()
+    display.say = said.append  # type: ignore[method-assign, assignment]
+    sampling = {"stop": [*WORDS]}  # each text ends before its first word
+    result = finish(text_config(tmp_path, rounds=4, sampling=sampling, algorithm={"name": "grpo"}), display=display)
+    assert [(report.skipped, report.training["steps"]) for report in result.reports[1:]] == [(16, 0), (16, 0)]
+    assert "stopped after round 2: 2 rounds in a row selected nothing to train on" in said
 
 
 def test_a_teacher_must_have_the_same_tokens_and_then_samples(tmp_path):
@@ -279,6 +290,7 @@ def test_methods_are_compared_on_texts_at_an_equal_budget_of_tokens(tmp_path):
     assert "<blockquote" in (config.folder / "compare.html").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_a_plan_counts_tokens_as_the_ledger_does(tmp_path):
     settings = {"sampling": {"max_new_tokens": 6, "samples_per_prompt": 4}, "evaluation": {"every": 2}}
     for name, algorithm in ALGORITHMS.items():

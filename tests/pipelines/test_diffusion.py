@@ -120,6 +120,14 @@ def test_an_error_of_the_device_is_no_sign_of_a_pipeline_that_takes_one_timestep
     assert set(rows) == {3}
 
 
+@each_kind
+def test_a_sample_has_the_norm_of_what_the_scheduler_got_in_all_steps(family: str):
+    samples = policy_of(family, num_inference_steps=3).sample(PROMPTS, SEEDS, guidance_scale=3.0)
+    outputs = torch.stack([output for output, _, _ in scheduler_inputs(build(family), **guidance(family, 3.0))], 1)
+    expected = outputs.flatten(1).square().mean(1).sqrt().tolist()
+    assert [sample.prediction_norm for sample in samples] == pytest.approx(expected, rel=1e-4)
+
+
 def test_the_timesteps_of_the_scheduler_that_stands_in_are_where_the_pipeline_computes():
     stand_in = OneStep(DDIMScheduler(), torch.tensor([500]))
     stand_in.set_timesteps(1, device=torch.device("meta"))

@@ -244,6 +244,7 @@ def in_16_bits(family: str) -> Any:
 
 
 @pytest.mark.parametrize("method", ["lora", "full"])
+@pytest.mark.slow
 def test_a_base_in_16_bits_is_trained(family, method):
     """By a LoRA, or as a whole in fp32 beside parts that stay in 16 bits."""
     if (family, method) == ("sd-ip-adapter", "full"):

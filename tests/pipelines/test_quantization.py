@@ -83,6 +83,7 @@ def refused(line: str, kind: Any = ConfigError) -> Any:
 
 
 @pytest.mark.parametrize("quantization", FORMATS)
+@pytest.mark.slow
 def test_a_lora_trains_on_a_quantized_transformer_and_loads_on_the_full_one(
     quantization: Any, saved, tmp_path: Path, bitsandbytes_on_cpu
 ):

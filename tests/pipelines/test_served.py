@@ -202,6 +202,7 @@ class Serving:
         return written(sample.text, "stop" if sample.completion.finished else "length")
 
 
+@pytest.mark.slow
 def test_a_student_learns_from_a_model_that_is_served(tmp_path):
     settings = {"training": {"steps": 8, "learning_rate": 0.05}, "evaluation": {"seeds_per_prompt": 8}}
     with serving(Serving(better(), max_new_tokens=6)) as (server, address):
@@ -245,6 +246,7 @@ def test_a_stopped_run_reads_what_was_stored_and_asks_for_the_rest(tmp_path):
     assert [s.text for s in SampleStore(resumed.folder).read_samples(1)] == before
 
 
+@pytest.mark.slow
 def test_the_embedded_model_learns_from_one_that_is_served(tmp_path):
     """The base of the student teaches it: what is best of K is kept."""
     teaching = Serving(load_model(ModelConfig(modality="text")), max_new_tokens=32)

@@ -91,7 +91,7 @@ def served(output: Path, address: str, *, server: dict[str, Any] | None = None, 
 GRPO = {"algorithm": {"name": "policy-gradient"}, "training": {"steps": 4, "learning_rate": 0.05}}
 
 
-@pytest.mark.parametrize("algorithm", [GRPO, PPO], ids=["grpo", "ppo"])
+@pytest.mark.parametrize("algorithm", [GRPO, pytest.param(PPO, marks=pytest.mark.slow)], ids=["grpo", "ppo"])
 def test_each_round_is_sampled_with_its_lora_on_the_server(tmp_path, algorithm):
     vllm = Vllm()
     with serving(vllm) as (server, address):
@@ -110,6 +110,7 @@ def test_each_round_is_sampled_with_its_lora_on_the_server(tmp_path, algorithm):
         torch.testing.assert_close(own_T, log_prob_T[: len(own_T)], atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 def test_a_killed_run_goes_on_with_the_same_server(tmp_path):
     def kill(round: int, stage: str) -> None:
         if (round, stage) == (2, "score"):

@@ -162,7 +162,7 @@ def test_a_run_starts_where_another_ended_and_resumes(tmp_path: Path):
     resumed = run_rounds(pipeline_run(tiny_config(tmp_path, name="parts", rounds=2, **settings)), resume=True)
     assert exported(resumed.folder) == exported(whole.folder)
 
-    trained().export(first.lora_path)  # another LoRA in its place
+    pipeline_run(first.config).policy.export(first.lora_path)  # another LoRA in its place
     (first.lora_path / "manifest.json").unlink()
     with pytest.raises(ResumeError, match="was made from another base model or adapter.start"):
         run_rounds(pipeline_run(tiny_config(tmp_path, name="parts", rounds=3, **settings)), resume=True)

@@ -105,6 +105,7 @@ def test_candidates_are_pruned_by_previews_of_their_frames(family):
 
 
 @pytest.mark.parametrize(("family", "algorithm"), [("wan", "raft"), ("ltx", "dpo"), ("cogvideox", "policy-gradient")])
+@pytest.mark.slow
 def test_a_run_leaves_a_lora_that_generates_the_same_videos_elsewhere(tmp_path, family, algorithm):
     pipeline = video_pipeline(family)
     config = tiny_config(

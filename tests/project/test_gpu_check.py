@@ -14,6 +14,7 @@ from benchmarks import gpu_check
 pytestmark = pytest.mark.skipif(gpu_check.GPU, reason="processes are forked, which a GPU does not survive")
 
 
+@pytest.mark.slow
 def test_tiny_models_are_compared_with_plain_code(tmp_path, monkeypatch):
     file = tmp_path / "figures.json"
     options = ["--tiny", "--models", "sdxl", "llama8b", "--json", str(file)]
@@ -46,6 +47,7 @@ def test_a_model_that_fails_keeps_what_was_measured(monkeypatch, end, reason):
     assert list(gpu_check.measure_apart("sd15", True, 1)) == ["sampling", reason]
 
 
+@pytest.mark.slow
 def test_the_tests_for_a_gpu_are_counted_also_if_they_do_not_end(tmp_path, monkeypatch, capsys):
     (tmp_path / "test_late.py").write_text(
         "import pytest, time\n"

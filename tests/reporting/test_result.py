@@ -39,7 +39,7 @@ def shown(tmp_path_factory):
 
 def test_a_run_tells_the_gain_of_each_round_and_the_time_left(shown):
     base, first, second = [line for line in shown[1].splitlines() if line.startswith(("base", "round"))]
-    assert re.fullmatch(r"base · reward 0 · redness \S+ · diversity \S+ · \S+ s", base)
+    assert re.fullmatch(r"base · reward 0 · redness \S+ · diversity \S+ · prediction_norm \S+ · \S+ s", base)
     assert re.search(
         r"round 1/2 · reward \S+ \(\S+ to \S+\) · .* · loss \S+ · 4 of 8 selected · \S+ s, about \S+ s left$", first
     )
@@ -86,7 +86,7 @@ def test_the_plot_has_axes_for_each_metric(shown):
     matplotlib.use("agg")
     result, _ = shown
     axes = result.plot()
-    assert [ax.get_title() for ax in axes] == ["reward (trained)", "redness (trained)", "diversity"]
+    assert [ax.get_title() for ax in axes] == ["reward (trained)", "redness (trained)", "diversity", "prediction_norm"]
     assert list(axes[1].lines[0].get_ydata()) == list(result.history["held-out/redness"])
 
 
@@ -95,7 +95,7 @@ def test_a_notebook_shows_verdict_images_and_curves_in_a_frame_of_their_own(show
     frame = re.fullmatch(r'<iframe srcdoc="([^"]*)" .*></iframe>', result._repr_html_(), re.DOTALL)
     page = unescape(frame[1])
     assert unescape(page).count(result.verdict.message) == 1
-    assert page.count("<img") == 2 * len(PROMPTS) and page.count("<svg") == 3
+    assert page.count("<img") == 2 * len(PROMPTS) and page.count("<svg") == 4
 
 
 def test_what_is_missing_is_one_clear_line(shown, monkeypatch):

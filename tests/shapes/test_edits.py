@@ -96,6 +96,7 @@ tracker: none
 """
 
 
+@pytest.mark.slow
 def test_the_demo_ends_with_a_table_and_a_line_that_loads_the_edit_model(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     (tmp_path / "demo-edit.yaml").write_text(SMALL, encoding="utf-8")

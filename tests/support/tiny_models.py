@@ -78,15 +78,13 @@ def vae(kind: type = AutoencoderKL, *, blocks: int = 2, **changes: Any) -> Any:
 
 
 def unet(**changes: Any) -> UNet2DConditionModel:
+    blocks = {
+        "block_out_channels": (8, 16),
+        "down_block_types": ("DownBlock2D", "CrossAttnDownBlock2D"),
+        "up_block_types": ("CrossAttnUpBlock2D", "UpBlock2D"),
+    }
     return UNet2DConditionModel(
-        sample_size=8,
-        block_out_channels=(8, 16),
-        layers_per_block=1,
-        down_block_types=("DownBlock2D", "CrossAttnDownBlock2D"),
-        up_block_types=("CrossAttnUpBlock2D", "UpBlock2D"),
-        attention_head_dim=2,
-        norm_num_groups=4,
-        **changes,
+        sample_size=8, layers_per_block=1, attention_head_dim=2, norm_num_groups=4, **blocks | changes
     )
 
 

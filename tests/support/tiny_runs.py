@@ -143,13 +143,17 @@ class Denoiser(ThreeWeights):
     def denoised(self, samples: Sequence[Sample], noise: TrainingNoise) -> Denoised:
         x0 = torch.stack([s.latents for s in samples if s.latents is not None])
         color = self.color[:, None, None].expand_as(x0)
-        return Denoised(x0=x0, predicted_x0=color, prediction=color, target=x0)
+        error_B = (color - x0).square().mean((1, 2, 3))
+        return Denoised(x0=x0, predicted_x0=color, prediction=color, target=x0, error_B=error_B)
 
 
 @cache
 def _built() -> Any:
     with torch.random.fork_rng(devices=[]):
-        return stable_diffusion()
+        # Attention in the middle alone: the time of so small a model is that of its number of layers.
+        return stable_diffusion(
+            block_out_channels=(16,), down_block_types=("DownBlock2D",), up_block_types=("UpBlock2D",)
+        )
 
 
 def tiny_pipeline() -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from diffusers import DiffusionPipeline
 
 from raftdiff.shapes.captions import BACKGROUNDS, COLORS
@@ -16,6 +17,7 @@ SQUARE = Scene(
 )
 
 
+@pytest.mark.slow
 def test_each_stage_of_training_makes_a_model_that_loads(tmp_path):
     layout_vae = diffusion.train_layout_vae(tmp_path, steps=2, batch=2, pool=8)
     scenes = [SQUARE, replace(SQUARE, style="neon")]

@@ -26,12 +26,14 @@ Departures from the paper:
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from pydantic.dataclasses import dataclass
 
 from raftdiff.core.policy import Denoised
-from raftdiff.core.sections import PositiveFloat
-from raftdiff.functional.losses import Metrics, diffusion_nft
+from raftdiff.core.sections import NonNegativeFloat, PositiveFloat
+from raftdiff.functional.losses import Metrics, diffusion_nft, mean_square
 
 from .base import ForwardProcess
 
@@ -43,13 +45,20 @@ class Nft(ForwardProcess):
     beta: PositiveFloat = 1.0
     """How far the loss extrapolates the policy from the one that sampled. Small values learn faster, but less
     steadily."""
+    kl_weight: NonNegativeFloat = 1e-4
+    """Weight of the squared difference from the base model's prediction. 0 turns it off and saves a forward pass."""
 
-    def objective(self, new: Denoised, old: Denoised, weight_N: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
-        return diffusion_nft(
-            new.x0,
-            new.predicted_x0,
-            old.predicted_x0,
-            weight_N,
-            beta=self.beta,
-            max_advantage=self.max_advantage,
+    def passes(self, steps: int) -> int:
+        """Those of the policy, of its moving average and, for a penalty, of the base model."""
+        return 3 + 1 + (self.kl_weight > 0 or self.norm_weight > 0)
+
+    def objective(
+        self, new: Denoised, old: Denoised, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
+    ) -> tuple[torch.Tensor, Metrics]:
+        loss_B, metrics = diffusion_nft(
+            new.x0, new.predicted_x0, old.predicted_x0, advantage_B, beta=self.beta, max_advantage=self.max_advantage
         )
+        if not self.kl_weight:
+            return loss_B, metrics
+        kl_B = mean_square(new.prediction - base())
+        return loss_B + self.kl_weight * kl_B, metrics | {"kl": kl_B.detach()}

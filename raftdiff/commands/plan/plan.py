@@ -141,8 +141,9 @@ class Plan:
         config, rounds, newest = self.config, self.rounds[1:], Checkpoints(self.config.folder).keep
         pruning, disk = config.sampling.pruning, self.speed.disk
         assert pruning != "auto"  # a probe has replaced it
-        finished = pruning[-1].keep / config.sampling.samples_per_prompt if pruning else 1.0
-        kept = [finished * made.report.requested if "sample" in made.work else 0.0 for made in rounds]
+        dropped = pruning and not self.algorithm.needs_previews
+        stored = pruning[-1].keep / config.sampling.samples_per_prompt if dropped else 1.0
+        kept = [stored * made.report.requested if "sample" in made.work else 0.0 for made in rounds]
         if config.keep_samples != "all":
             for i, made in enumerate(rounds[:-newest]):
                 kept[i] = min(kept[i], made.report.selected if config.keep_samples == "selected" else 0)

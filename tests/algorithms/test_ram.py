@@ -1,0 +1,178 @@
+"""RAM, and NormGuard's penalty beside it, DiffusionNFT and RAFT."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+from raftdiff.algorithms.forward_process.nft import Nft
+from raftdiff.algorithms.forward_process.ram import Ram
+from raftdiff.algorithms.raft import Raft
+from raftdiff.assembly.build import build_algorithm, check_run
+from raftdiff.core.config import RunConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.sections import AdapterConfig
+from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Pruned, Sample, Scored, TrainingNoise
+from raftdiff.functional.losses import adjoint_matching, norm_excess
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from support import tiny_models
+from support.rounding import assert_all_same
+from support.tiny_runs import Denoiser, three_weights_run, tiny_config
+from support.tiny_text import text_config
+
+PROMPT = Prompt(text="a")
+
+
+def rows(*values: list[float]) -> torch.Tensor:
+    return torch.tensor(values, dtype=torch.float64)
+
+
+# -- the loss ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_loss_is_the_papers_by_hand():
+    """y - f_old = (1, -2). With m A = 2 and -4, the targets are (.5, 1) + (2, -4) and (.5, 1) + (-4, 8)."""
+    f = rows([1.0, 0.0], [1.0, 0.0]).requires_grad_()
+    old, base, y = (rows(row, row) for row in ([2.0, 1.0], [0.5, 1.0], [3.0, -1.0]))
+    loss_B, metrics = adjoint_matching(f, old, base, y, torch.tensor([0.5, -1.0]), multiplier=4.0)
+    assert loss_B.tolist() == [(1.5**2 + 3**2) / 2, (4.5**2 + 9**2) / 2]
+    assert torch.autograd.grad(loss_B.sum(), f)[0].tolist() == [[-1.5, 3.0], [4.5, -9.0]]
+    assert metrics["moved"].tolist() == [1.0, 1.0] and not metrics["moved"].requires_grad
+
+
+def test_the_anchor_is_the_base_and_the_lagged_policy_is_the_average():
+    policy = Denoiser()
+
+    @contextmanager
+    def averaged() -> Iterator[None]:
+        trained, policy.color.data = policy.color.data, torch.full((3,), 0.25)
+        yield
+        policy.color.data = trained
+
+    policy.color.data += 0.5
+    example = Example(sample=Sample(id="x", prompt=PROMPT, seed=0, latents=torch.full((3, 2, 2), 2.0)))
+    noise = TrainingNoise(eps=torch.zeros(1), quantile_B=torch.zeros(1), dropped_B=torch.zeros(1).bool())
+    batch = Batch(examples=[example], weight_B=torch.tensor([0.5]), noise=noise, averaged=averaged)
+    loss_B, _ = Ram(multiplier=4.0).loss(policy, batch)
+    assert loss_B.item() == pytest.approx((0.5 - (0 + 4 * 0.5 * (2 - 0.25))) ** 2)
+
+
+def pipeline_batch(family: str) -> tuple[DiffusionPolicy, Batch]:
+    """Two samples with the weights 1.5 and -0.5."""
+    policy = DiffusionPolicy(
+        tiny_models.FAMILIES[family](),
+        AdapterConfig(rank=2),
+        call={"height": 16, "width": 16},
+        num_inference_steps=2,
+        guidance_scale=1.0,
+    )
+    samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")], [1, 2])
+    noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
+    return policy, Batch(examples=[Example(sample=s) for s in samples], weight_B=torch.tensor([1.5, -0.5]), noise=noise)
+
+
+@pytest.mark.parametrize("family", ["sd-eps", "sd-v", "sd3"])
+def test_at_the_start_the_gradient_is_that_of_the_error_times_the_advantage(family: str):
+    policy, batch = pipeline_batch(family)
+    ours = torch.autograd.grad(Ram(multiplier=3.0).loss(policy, batch)[0].sum(), policy.parameters())
+    weighted = (3.0 * batch.weight_B * policy.error(batch.samples, batch.noise)).sum()
+    assert_all_same(ours, torch.autograd.grad(weighted, policy.parameters()))
+    assert any(gradient.any() for gradient in ours)
+
+
+# -- the penalty on the norm -------------------------------------------------------------------------------------------
+
+
+def test_only_predictions_that_are_larger_than_the_bases_pay():
+    f = rows([3.0, 4.0], [0.6, 0.8]).requires_grad_()
+    excess_B, metrics = norm_excess(f, rows([2.0, 0.0], [0.0, -2.0]))
+    assert excess_B.tolist() == [25 / 4 - 1, 0.0] and metrics["norm_ratio"].tolist() == [2.5, 0.5]
+    assert torch.autograd.grad(excess_B.sum(), f)[0].tolist() == [[1.5, 2.0], [0.0, 0.0]]
+
+
+@pytest.mark.parametrize("kind", [Ram, Nft, Raft])
+def test_the_penalty_is_added_to_the_loss_and_takes_the_passes_that_are_planned(kind: Any):
+    policy, batch = pipeline_batch("sd-v")
+    denoised = policy.denoised
+
+    def enlarged(samples: Any, noise: TrainingNoise) -> Any:
+        found = denoised(samples, noise)
+        return replace(found, prediction=found.prediction * (2 if torch.is_grad_enabled() else 1))
+
+    policy.denoised = enlarged  # type: ignore[method-assign]
+    plain_B, before = kind().loss(policy, batch)[0], policy.passes
+    loss_B, metrics = kind(norm_weight=0.5).loss(policy, batch)
+    assert (loss_B - plain_B).tolist() == pytest.approx([0.5 * (4 - 1)] * 2, rel=1e-3)
+    assert metrics["norm_ratio"].tolist() == pytest.approx([2.0, 2.0])
+    assert policy.passes - before == 2 * kind(norm_weight=0.5).passes(2)
+
+
+def test_texts_have_no_penalty_on_the_norm(tmp_path):
+    config = text_config(tmp_path, rewards=[{"name": "length"}], algorithm={"options": {"norm_weight": 0.1}})
+    with pytest.raises(ConfigError, match="raft with these options trains policies of the kind ImagePolicy"):
+        check_run(config)
+
+
+# -- advantages --------------------------------------------------------------------------------------------------------
+
+
+def advantages(*candidates: float | Pruned | None) -> dict[str, float]:
+    """Of one prompt's candidates, each finished with a reward, failed, or pruned."""
+    samples = tuple(
+        Scored(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k, pruned=one), parts={}, reward=None)
+        if isinstance(one, Pruned)
+        else Scored(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k), parts={}, reward=one)
+        for k, one in enumerate(candidates)
+    )
+    groups = [Group(prompt=PROMPT, samples=samples)]
+    examples = Ram(std_floor=0.0).select(groups, round=1, seed=0, phase=Phase(sampled_round=1))
+    return {example.sample.id: example.weight for example in examples}
+
+
+def test_advantages_are_standardized_rewards():
+    assert advantages(1.0, None, 5.0) == {"0": -1.0, "2": 1.0}
+
+
+def test_with_pruning_a_candidate_is_better_if_it_came_further_or_its_preview_was():
+    """The normal quantiles at 1/8, 3/8, 5/8 and 7/8 are -+1.1503 and -+.3186, and their std is .8440."""
+    found = advantages(
+        Pruned(after=1, reward=9.0),
+        -5.0,
+        Pruned(after=2, reward=0.0),
+        Pruned(after=1, reward=None),
+        Pruned(after=1, reward=8.0),
+    )
+    assert found == pytest.approx({"0": -0.3775, "1": 1.3629, "2": 0.3775, "4": -1.3629}, abs=1e-4)
+
+
+def test_equal_previews_share_an_advantage_and_a_single_candidate_has_none():
+    tied = Pruned(after=1, reward=0.0)
+    assert advantages(tied, tied, 1.0) == pytest.approx({"0": -(0.5**0.5), "1": -(0.5**0.5), "2": 2**0.5})
+    assert advantages(Pruned(after=1, reward=None), 1.0) == {"1": 0.0}
+    assert advantages(Pruned(after=1, reward=None), None) == {}
+
+
+# -- runs --------------------------------------------------------------------------------------------------------------
+
+
+def test_it_raises_the_reward(tmp_path):
+    config = tiny_config(
+        tmp_path,
+        rounds=6,
+        algorithm={"name": "ram"},
+        sampling={"samples_per_prompt": 8},
+        training={"steps": 20, "batch_size": 16, "learning_rate": 0.02, "ema_decay": 0.9},
+    )
+    result = run_rounds(three_weights_run(config, policy=Denoiser()))
+    assert result.aligned[0].gains["redness"].low > 10  # of 255
+
+
+def test_a_run_without_a_moving_average_is_refused_by_the_name_of_its_method():
+    with pytest.raises(ConfigError, match="ram: training.ema_decay must be above 0"):
+        build_algorithm(RunConfig.model_validate({"algorithm": {"name": "ram"}}))

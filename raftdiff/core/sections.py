@@ -314,12 +314,11 @@ class TrainingConfig(Settings):
     `noise` gives the `exact` weights of Diffusion-DPO for v-prediction and flow matching. For eps-prediction both are
     the same."""
     timesteps: Timesteps = "auto"
-    """Images: distribution of training timesteps. `high-noise` draws each in proportion to its time, so more of those
-    that decide the composition. Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv
-    2403.03206), which alone have the scheduler's shift. `sampler` uses only the timesteps that sampling visits, each
-    equally often; for a model distilled to a few steps, the plain error at other timesteps would undo the distillation.
-    `auto` is `sampler` if the pipeline says that its model is distilled, and `uniform` otherwise. The pipelines of
-    FLUX.1 schnell and Z-Image-Turbo do not say so (docs/models.md)."""
+    """Images: distribution of training timesteps. `high-noise` draws each in proportion to its time. Flow-matching
+    models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone have the scheduler's shift.
+    `sampler` uses only the timesteps that sampling visits, each equally often; for a model distilled to a few steps,
+    the plain error at others would undo the distillation. `auto` is `sampler` if the pipeline says that its model is
+    distilled, and `uniform` otherwise. The pipelines of FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: Share = 0.0
     """Decay of a moving average of the adapter, which is then sampled, evaluated and exported instead of the latest
     weights; 0 for none."""

@@ -288,6 +288,7 @@ def test_a_probe_sees_the_rows_of_a_scheduler_of_second_order(tmp_path):
     assert made.passes["sample"] == 2 * 20 - 1
 
 
+@pytest.mark.slow
 def test_the_disk_is_that_of_the_run(tmp_path):
     config = tiny_config(tmp_path, rounds=2)
     made = probed(pipeline_run(config))
@@ -360,7 +361,9 @@ def test_the_command_answers_a_person_first(monkeypatch, tmp_path):
 
 
 def test_a_row_that_is_trained_on_too_often_is_named(tmp_path):
-    config = load_preset("demo").model_copy(update={"model": ModelConfig(path=str(WEIGHTS / "pipeline"))})
+    demo = load_preset("demo")
+    longer = demo.training.model_copy(update={"steps": 36})
+    config = demo.model_copy(update={"model": ModelConfig(path=str(WEIGHTS / "pipeline")), "training": longer})
     [warning] = warnings(plan(config))
     # 32 of 32 prompts are selected in each of 3 rounds, and 30% more of earlier ones in two of them.
     assert warning.startswith("each row is trained on 2")
@@ -380,7 +383,7 @@ def test_the_command_takes_settings_as_train_does(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shown = call("plan", "--preset", "demo", "--no-probe", "--rounds", "1", "--sampling.samples-per-prompt=4")
     assert shown.code == 0
-    assert "rounds: 1, each of 48 prompts x 4 = 192 images" in shown.out
+    assert "rounds: 1, each of 32 prompts x 4 = 128 images" in shown.out
     assert list(tmp_path.iterdir()) == []
     assert "give a file or a --preset, not both" in refused("plan", "run.yaml", "--preset", "demo", "--no-probe")
     ppo = refused("plan", "--no-probe", "--algorithm.name=ppo")

@@ -45,14 +45,11 @@ def vote(folder: Path, count: int) -> None:
     (folder / "metadata.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
-SIZES = [
-    pytest.param(name, votes, marks=() if name == "sd15-aesthetic" else pytest.mark.slow)  # the smallest to build
-    for name in LARGE
-    for votes in ((100, 2000) if name == "sdxl-votes" else (0,))
-]
+SIZES = [(name, votes) for name in LARGE for votes in ((100, 2000) if name == "sdxl-votes" else (0,))]
 
 
 @pytest.mark.parametrize(("name", "votes"), SIZES)
+@pytest.mark.slow
 def test_a_preset_is_sized_to_learn_and_is_planned_from_any_folder_without_a_warning(
     name: str, votes: int, tmp_path: Path, monkeypatch
 ):

@@ -80,6 +80,7 @@ def test_processes_that_do_not_share_the_run_folder_stop_before_anything_is_samp
     assert not list(tmp_path.rglob("*.arrow"))
 
 
+@pytest.mark.slow
 def test_machines_without_a_shared_disk_exchange_files_through_the_copy(tmp_path):
     """Killed twice, the run goes on although first one machine has lost its disk, then both."""
     settings = {

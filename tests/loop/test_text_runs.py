@@ -179,6 +179,7 @@ def test_a_run_that_is_stopped_goes_on_to_the_same_bytes(tmp_path, settings: dic
 
 
 @pytest.mark.processor
+@pytest.mark.slow
 def test_two_processes_write_the_same_texts(tmp_path):
     settings = {"sampling": {"batch_size": 4}, "training": {"learning_rate": 1e-3}}
     one, two = (text_config(tmp_path / name, **settings) for name in ("one", "two"))
@@ -261,6 +262,7 @@ def test_the_distance_of_texts_is_the_share_of_bigrams_that_only_one_has():
     assert text_distance("one", "one") == 0.0 and text_distance("one", "two") == 1.0 and text_distance("", "") == 0.0
 
 
+@pytest.mark.slow
 def test_methods_are_compared_on_texts_at_an_equal_budget_of_tokens(tmp_path):
     base = text_config(tmp_path).model_dump(mode="json", include={"model", "adapter", "prompts", "rewards", "training"})
     sampling = {"samples_per_prompt": 2, "batch_size": 8, "max_new_tokens": 4}

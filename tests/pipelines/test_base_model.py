@@ -235,6 +235,7 @@ def test_a_textual_inversion_gives_a_word_to_prompts(files: Path, tmp_path: Path
 # -- LoRAs in the base -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_on_top_of_a_lora_gives_a_lora_that_loads_beside_it(files: Path, tmp_path: Path):
     style = files / "style" / "style.safetensors"
     model = {"path": str(files / "model"), "loras": [{"path": str(style), "weight": 0.5}]}

@@ -122,8 +122,10 @@ def test_an_error_of_the_device_is_no_sign_of_a_pipeline_that_takes_one_timestep
 
 @each_kind
 def test_a_sample_has_the_norm_of_what_the_scheduler_got_in_all_steps(family: str):
-    samples = policy_of(family, num_inference_steps=3).sample(PROMPTS, SEEDS, guidance_scale=3.0)
-    outputs = torch.stack([output for output, _, _ in scheduler_inputs(build(family), **guidance(family, 3.0))], 1)
+    policy = policy_of(family, call={"negative_prompt": "red"}, num_inference_steps=3)
+    samples = policy.sample(PROMPTS, SEEDS, guidance_scale=3.0)
+    steps = scheduler_inputs(build(family), **guidance(family, 3.0), negative_prompt=["red"] * 3)
+    outputs = torch.stack([output for output, _, _ in steps], 1)
     expected = outputs.flatten(1).square().mean(1).sqrt().tolist()
     assert [sample.prediction_norm for sample in samples] == pytest.approx(expected, rel=1e-4)
 

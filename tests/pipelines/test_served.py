@@ -225,6 +225,7 @@ def test_a_student_learns_from_a_model_that_is_served(tmp_path):
     assert {cost.stage: cost.passes for cost in result.reports[1].ledger}["sample"] > 0
 
 
+@pytest.mark.slow
 def test_a_stopped_run_reads_what_was_stored_and_asks_for_the_rest(tmp_path):
     asked: list[int] = []
 

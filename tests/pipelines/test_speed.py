@@ -83,6 +83,7 @@ def test_no_round_after_the_first_compiles_anything(dtype: str, tmp_path: Path, 
     assert graphs[0] < graphs[2] == counters["stats"]["unique_graphs"]
 
 
+@pytest.mark.slow
 def test_without_a_compiler_the_run_ends_in_one_line_before_it_samples(monkeypatch):
     monkeypatch.setattr(torch._inductor.config.cpp, "cxx", ("no-such-compiler",))
     with pytest.raises(

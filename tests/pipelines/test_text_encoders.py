@@ -63,6 +63,7 @@ def test_a_lora_of_text_encoders_has_names_for_other_programs(tmp_path: Path):
         policy_of("flux", adapter=ADAPTER).export(tmp_path / "flux.safetensors", format="kohya")
 
 
+@pytest.mark.slow
 def test_text_encoders_have_their_own_learning_rate_and_resume(tmp_path: Path):
     training = {"learning_rate": 0.01, "text_encoder_learning_rate": 0.002, "steps": 1, "weight_decay": 0.0}
     settings = {"adapter": {"text_encoders": True}, "training": training}

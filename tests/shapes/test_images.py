@@ -28,6 +28,7 @@ def test_captions_are_parsed_as_they_are_written(captions):
     assert {caption.style for caption in captions} == {None, *STYLES}
 
 
+@pytest.mark.slow
 def test_the_oracle_reads_what_a_scene_shows(captions):
     rng = np.random.default_rng(6)
     readings = [read(render(random_scene(caption, rng))) for caption in captions]

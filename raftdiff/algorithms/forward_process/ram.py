@@ -1,5 +1,5 @@
-"""RAM: Reinforce Adjoint Matching (Bergmeister et al., arXiv 2605.10759), the loss of pretraining with a target that
-the reward corrects.
+"""RAM: Reinforce Adjoint Matching (arXiv 2605.10759), the loss of pretraining with a target that the reward
+corrects.
 
 Let y be what pretraining would have the model predict for a noised sample, and A the sample's advantage. f, f_old and
 f_base are the predictions of the policy, of the policy that sampled, and of the base model. The loss is

@@ -28,7 +28,7 @@ MOST_PICTURES = 256  # generated for one comparison, including the candidates of
 LONGEST_LINK = 8_000  # characters of the query
 SINGULAR = {"prompts": "prompt", "seeds": "seed", "loras": "lora"}  # lists, as a link repeats them
 
-Text = Annotated[str, Field(min_length=1, max_length=1_000)]
+Text = Annotated[str, Field(max_length=1_000)]
 Seed = Annotated[int, Field(ge=0, lt=2**53)]  # integers that are exact in JSON and JavaScript
 Weight = Annotated[float, Field(ge=-2, le=2)]
 Size = Annotated[int, Field(ge=8, le=2048)]
@@ -89,11 +89,13 @@ class Comparison(Settings):
         return ImageSettings(steps=self.steps, guidance=self.guidance, height=self.height, width=self.width)
 
     def check(self, models: Models) -> None:
-        """Check that the LoRAs and the reward are loaded.
+        """Check that the LoRAs and the reward are loaded, and that there are prompts if the model reads any.
 
         Raises:
-            ConfigError: one is not.
+            ConfigError: one is missing.
         """
+        if not all(self.prompts) and not models.is_unconditional:
+            raise ConfigError("Enter a prompt first.")
         for name in [*self.loras, *self.mix]:
             choose("LoRA", name, models.loras)
         if self.best_of > 1 and self.rank_by not in models.reward_names:
@@ -118,6 +120,8 @@ class Comparison(Settings):
         if len(query) > LONGEST_LINK:
             raise ConfigError(f"the link is too long (at most {LONGEST_LINK} characters); copy it again from the app")
         given = parse_qs(query)
+        if "prompt" in parse_qs(query, keep_blank_values=True):  # a model without prompts has the empty one
+            given.setdefault("prompt", [""])
         if "prompt" not in given:
             return None
         values: dict[str, object] = {name: given[key] for name, key in SINGULAR.items() if key in given}

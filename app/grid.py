@@ -50,7 +50,9 @@ def plan_grid(models: Models, prompt: str, lora: str | None, start: Values, x: A
         name = models.at_round(lora, int(round)) if lora and round is not None else lora
         settings = {"prompts": [prompt], "seeds": [values[SEED]], "mix": {name: values[WEIGHT]} if name else {}}
         settings |= {"steps": values[STEPS], "guidance": values[GUIDANCE]}
-        return checked(Comparison, settings, where="grid")
+        cell = checked(Comparison, settings, where="grid")
+        cell.check(models)
+        return cell
 
     return {
         _label(y[0], row): {_label(x[0], column): cell({y[0]: row, x[0]: column}) for column in columns} for row in rows

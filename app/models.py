@@ -26,6 +26,7 @@ from raftdiff.loop.scoring import score_parts
 from raftdiff.pipelines.base_model import load_pipeline
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
+from raftdiff.pipelines.labels import is_unconditional, with_prompts
 from raftdiff.pipelines.loading import check_pipeline, configure, denoiser_of, size_multiple
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.pipelines.lora.files import base_differs, fingerprint, weight_files
@@ -125,10 +126,12 @@ class Models:
         waiting: int = 8,
     ):
         self.model = model
-        self.pipeline = load_pipeline(model, device) if pipeline is None else pipeline
+        self.pipeline = with_prompts(load_pipeline(model, device) if pipeline is None else pipeline)
         check_pipeline(self.pipeline)
         configure(self.pipeline, model)
         self.denoiser = denoiser_of(self.pipeline)
+        self.is_unconditional = is_unconditional(type(self.pipeline))
+        """Whether only rewards read prompts, so that there need be none."""
         for component in self.pipeline.components.values():
             if isinstance(component, torch.nn.Module):
                 component.requires_grad_(False).eval()

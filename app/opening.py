@@ -14,6 +14,8 @@ from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsE
 from raftdiff.core.reward import Reward
 from raftdiff.core.sections import ModelConfig, RewardConfig, SamplingConfig
 from raftdiff.core.types import Prompt
+from raftdiff.pipelines.base_model import pipeline_class
+from raftdiff.pipelines.labels import is_unconditional
 from raftdiff.storage.inputs.prompts import load_prompts
 
 from .comparison import MIX, Comparison
@@ -164,7 +166,8 @@ def _choose_prompts(
             return prompts_for(config.evaluation.prompts or config.prompts.source, model)
         except (DataError, OSError) as error:
             notes.append(f"Cannot read the prompts of {config.name}: {error}")
-    return load_prompts(PROMPTS)
+    kind = pipeline_class(model)
+    return prompts_for([], model) if kind and is_unconditional(kind) else load_prompts(PROMPTS)
 
 
 def _build_rewards(

@@ -4,6 +4,7 @@ and textual inversions."""
 from __future__ import annotations
 
 import importlib.util
+from functools import partial
 from pathlib import Path
 
 import diffusers
@@ -26,7 +27,7 @@ from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, 
 from raftdiff.core.policy import Arguments
 from raftdiff.core.registry import kind_of, model_path
 from raftdiff.core.sections import Embedding, ModelConfig
-from raftdiff.pipelines.loading import replaced_scheduler
+from raftdiff.pipelines.loading import read_part, replaced_scheduler
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import quiet, read_shapes
 from raftdiff.pipelines.lora.names import peft_name
@@ -144,9 +145,8 @@ def pipeline_without_weights(model: ModelConfig) -> DiffusionPipeline:
     settings = _read_settings(model, source)
     pipeline = object.__new__(getattr(diffusers, settings["_class_name"]))
     pipeline.register_to_config()
-    pipeline.scheduler = getattr(diffusers, settings["scheduler"][1]).from_pretrained(
-        source, subfolder="scheduler", revision=model.revision
-    )
+    kind = getattr(diffusers, settings["scheduler"][1])
+    pipeline.scheduler = read_part(partial(kind.from_pretrained, source, revision=model.revision), "scheduler")
     if model.scheduler:
         pipeline.scheduler = replaced_scheduler(model.scheduler, pipeline)
     return pipeline
@@ -406,7 +406,7 @@ def untrained_parts(model: ModelConfig) -> dict[str, torch.nn.Module]:
             continue
         with torch.device("meta"):
             if part[0] == "diffusers":
-                found[name] = diffusers.AutoModel.from_config(source, subfolder=name, revision=model.revision)
+                found[name] = read_part(partial(diffusers.AutoModel.from_config, source, revision=model.revision), name)
             else:
                 kind = getattr(transformers, part[1])
                 found[name] = kind(kind.config_class.from_pretrained(source, subfolder=name, revision=model.revision))

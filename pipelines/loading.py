@@ -7,9 +7,9 @@ import inspect
 import logging
 import math
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 import torch
 from accelerate.hooks import CpuOffload
@@ -27,6 +27,8 @@ from raftdiff.pipelines.lora.files import quantized_format
 from raftdiff.runtime.memory import modules_of
 
 logger = logging.getLogger(__name__)
+
+Part = TypeVar("Part")
 
 # The processors that diffusers has an xformers version of. It would replace any other with a plain one, which ignores
 # rotary embeddings and the like.
@@ -104,7 +106,7 @@ def _obstacle(pipeline: DiffusionPipeline) -> str | None:
     if denoiser_of(pipeline) is None or encoder_name(pipeline) is None:
         return (
             "is not a text-to-image diffusion pipeline: raftdiff needs one with encode_prompt, a scheduler, and a unet "
-            "or transformer"
+            "or transformer, or a DDPM, DDIM, PNDM, ScoreSdeVe or DiT pipeline"
         )
     if getattr(pipeline, "transformer_2", None) is not None:
         return (
@@ -264,13 +266,21 @@ def _scheduler_settings(path: str) -> Arguments:
     """Read the settings of a scheduler from its folder or hub id, or those of a pipeline."""
     from diffusers import DDIMScheduler  # any scheduler reads them for all
 
-    for folder in ("scheduler", None):
-        with suppress(Exception):  # the hub and diffusers each raise their own
-            return dict(DDIMScheduler.load_config(path, subfolder=folder))
-    raise ConfigError(
-        f"model.scheduler: {path!r} has no scheduler_config.json that can be read; give a folder that diffusers saved, "
-        "a hub id, or the class name of a scheduler"
-    )
+    try:
+        return dict(read_part(functools.partial(DDIMScheduler.load_config, path), "scheduler"))
+    except Exception as error:  # the hub and diffusers each raise their own
+        raise ConfigError(
+            f"model.scheduler: {path!r} has no scheduler_config.json that can be read; give a folder that diffusers "
+            "saved, a hub id, or the class name of a scheduler"
+        ) from error
+
+
+def read_part(read: Callable[..., Part], name: str) -> Part:
+    """Read a part of a pipeline from its subfolder, or else from the folder itself, as early pipelines have it."""
+    try:
+        return read(subfolder=name)
+    except (OSError, ValueError):
+        return read(subfolder=None)
 
 
 def _matches_flows(scheduler: SchedulerMixin) -> bool:

@@ -54,8 +54,8 @@ def align(
         peft.PeftModel.from_pretrained(fresh_model, result.lora_path)
 
     Args:
-        pipeline: any diffusers text-to-image pipeline or transformers causal language model, on any device. Pipelines
-            after `enable_model_cpu_offload()` work too.
+        pipeline: any diffusers text-to-image pipeline, one without prompts (DDPM) or with classes (DiT), or a language
+            model of transformers, on any device. Pipelines after `enable_model_cpu_offload()` work too.
         prompts: a list, a file, or a source such as `shapes:bare/24`. For a pipeline that makes images from pictures, a
             list has `{"prompt": "make it snow", "image": <PIL image or path>}`, with a key for each argument of the
             pipeline that takes a picture.

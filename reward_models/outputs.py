@@ -72,3 +72,19 @@ def completion(sample: Sample) -> str:
     if sample.text is None:
         raise DataError(f"sample {sample.id} has no text; this reward judges texts")
     return sample.text
+
+
+def answers(sample: Sample, key: str) -> list[str]:
+    """Return the text, or the texts, in a column of the sample's prompt.
+
+    Raises:
+        DataError: the prompt has no such column.
+    """
+    found = sample.prompt.metadata.get(key)
+    if found is None:
+        has = ", ".join(sorted(sample.prompt.metadata)) or "nothing"
+        raise DataError(
+            f"the prompt {sample.prompt.text[:40]!r} has no {key!r} (it has {has}); set `key` to the column of the"
+            " prompt file that contains the answer"
+        )
+    return [str(answer) for answer in (found if isinstance(found, list | tuple) else [found])]

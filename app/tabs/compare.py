@@ -177,9 +177,7 @@ class CompareTab:
 
     def _read_form(self, values: Sequence[Value]) -> Comparison:
         prompts, seeds, steps, loras, guidance, width, height, best_of, early, rank_by, *weights = values
-        texts = [line.strip() for line in prompts.splitlines() if line.strip()]
-        if not texts:
-            raise ConfigError("Enter a prompt first.")
+        texts = [line.strip() for line in prompts.splitlines() if line.strip()] or [""]
         settings: dict[str, object] = {
             "prompts": texts,
             "seeds": parse_seeds(seeds or "0"),

@@ -84,6 +84,7 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
         **sampling: Any,
     ):
         super().__init__(pipeline, **sampling)
+        pipeline = self.pipeline
         if carried := adapters_on(self.denoiser):
             raise ConfigError(
                 f"this {type(pipeline).__name__} already carries the LoRA {carried[0]!r}: call "
@@ -406,8 +407,9 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
         return self.user_images.read(data, pairs=pairs, wanted=wanted, pictures=pictures)
 
     def output_encoder(self) -> str:
-        vae = self.pipeline.vae
-        key = f"{type(self.pipeline).__name__} {fingerprint(vae)} {dict(vae.config)} {self.user_images.sizes}"
+        vae = getattr(self.pipeline, "vae", None)
+        encoder = self.replayed.denoiser.config.in_channels if vae is None else f"{fingerprint(vae)} {dict(vae.config)}"
+        key = f"{type(self.pipeline).__name__} {encoder} {self.user_images.sizes}"
         return hashlib.sha256(key.encode()).hexdigest()
 
     def encode_outputs(self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor]) -> list[Sample]:

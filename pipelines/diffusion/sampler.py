@@ -18,6 +18,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Arguments, Rank
 from raftdiff.core.sections import Pruning, TrajectorySampler
 from raftdiff.core.types import NoiseLevel, Prompt, Pruned, Sample
+from raftdiff.pipelines.labels import LabelPipeline, with_prompts
 from raftdiff.pipelines.loading import check_pipeline, configure, device_of
 from raftdiff.pipelines.sampler import PipelineSampler, warn_of_cut_off
 from raftdiff.pipelines.speed import speed_up
@@ -40,7 +41,8 @@ class DiffusionSampler(PipelineSampler):
     """Generates images with a diffusers pipeline, which samples with its own code, see `ReplayedPipeline`.
 
     Args:
-        pipeline: any pipeline with `encode_prompt`, a `unet` or a `transformer`, and a `scheduler`. It may carry LoRAs.
+        pipeline: any pipeline with `encode_prompt`, a `unet` or a `transformer`, and a `scheduler`, or one that
+            `with_prompts` takes. It may carry LoRAs.
         trajectory_steps: denoising steps where trajectories are kept or images have gradients, if not
             `num_inference_steps`.
         trajectory_sampler: how flow-matching models add noise to those steps.
@@ -72,7 +74,7 @@ class DiffusionSampler(PipelineSampler):
         call: Arguments | None = None,
         precision: Literal["fp32", "bf16", "fp16"] = "fp32",
     ):
-        self.precision = DTYPES[precision]
+        self.precision, pipeline = DTYPES[precision], with_prompts(pipeline)
         self.replayed = ReplayedPipeline(pipeline, call or {}, self.precision)
         self.pipeline, self.denoiser = pipeline, self.replayed.denoiser
         self.num_inference_steps = num_inference_steps
@@ -110,6 +112,7 @@ class DiffusionSampler(PipelineSampler):
         sampling, model = config.sampling, config.model
         size = sampling.sizes[0] if sampling.sizes else model
         fixed = {"height": size.height, "width": size.width, "negative_prompt": model.negative_prompt}
+        pipeline = with_prompts(pipeline)
         check_pipeline(pipeline)
         configure(pipeline, model, device, sampling.sizes)
         sampler = cls(
@@ -125,7 +128,7 @@ class DiffusionSampler(PipelineSampler):
         )
         replayed = sampler.replayed
         replayed.prompts.encoders_change = config.adapter.text_encoders
-        if encodings is not None and not config.adapter.text_encoders:
+        if encodings is not None and not (config.adapter.text_encoders or isinstance(pipeline, LabelPipeline)):
             replayed.store_prompts(encodings(hash_encoders(pipeline, pictures=replayed.pictures.encodes)))
         if model.scheduler or device in (None, sampler.device):  # on the CPU, a large model would take minutes
             sampler._check_scheduler(model.scheduler)
@@ -136,6 +139,8 @@ class DiffusionSampler(PipelineSampler):
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         distinct = list({prompt.id: prompt for prompt in prompts}.values())
+        if isinstance(self.pipeline, LabelPipeline):
+            self.pipeline.encode_prompt([prompt.text for prompt in distinct])
         count, most = self.count_cut_off(distinct)
         warn_of_cut_off("prompts", count, len(distinct), most)
 

@@ -214,21 +214,26 @@ def casting(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> Iterator[
     Pipelines rely on all parts having the same, but a fully trained denoiser has fp32 in a pipeline of 16 bits.
     """
     dtype = next(denoiser.parameters()).dtype
-    decode = pipeline.vae.decode
+    vae = getattr(pipeline, "vae", None)  # some models denoise pixels
 
     def cast(module: torch.nn.Module, args: tuple, kwargs: Arguments) -> tuple:
         own = next(module.parameters()).dtype
         return recursively_apply(_cast, args, own), recursively_apply(_cast, kwargs, own)
 
-    @functools.wraps(decode)
-    def decoded(latents: torch.Tensor, *args: object, **kwargs: object) -> DecoderOutput:
-        # Other dtypes are the pipeline's own choice: some let the VAE decode in fp32.
-        return decode(latents.to(pipeline.vae.dtype) if latents.dtype == dtype else latents, *args, **kwargs)
+    def decoding(vae: AutoencoderKL) -> AbstractContextManager[None]:
+        decode = vae.decode
+
+        @functools.wraps(decode)
+        def decoded(latents: torch.Tensor, *args: object, **kwargs: object) -> DecoderOutput:
+            # Other dtypes are the pipeline's own choice: some let the VAE decode in fp32.
+            return decode(latents.to(vae.dtype) if latents.dtype == dtype else latents, *args, **kwargs)
+
+        return replaced(vae, "decode", decoded)
 
     modules = [denoiser, *([pipeline.controlnet] if hasattr(pipeline, "controlnet") else [])]
     hooks = [module.register_forward_pre_hook(cast, with_kwargs=True) for module in modules]
     try:
-        with replaced(pipeline.vae, "decode", decoded):
+        with nullcontext() if vae is None else decoding(vae):
             yield
     finally:
         for hook in hooks:

@@ -31,6 +31,7 @@ class UserImages:
     def __init__(self, replayed: ReplayedPipeline, sizes: Sequence[Size] = ()):
         """`sizes` are those that the pipeline is asked for. If empty, there is only its own."""
         self._replayed, self._pipeline, self._sizes = replayed, replayed.pipeline, sizes
+        self._of_pixels = getattr(self._pipeline, "vae", None) is None
         self._layouts: dict[Size | None, LatentLayout] = {}
 
     def read(self, data: DataConfig, *, pairs: bool, wanted: Wanted, pictures: Path) -> Iterator[tuple[Any, ...]]:
@@ -41,7 +42,7 @@ class UserImages:
                 f"data.path: {type(self._pipeline).__name__} generates videos, and your own data has images"
             )
         sizes = buckets(self.sizes[0]) if data.aspect_ratio_buckets else self.sizes
-        if is_split(self._replayed.denoiser):  # finding a layout calls the denoiser, in all processes or in none
+        if is_split(self._replayed.denoiser) and not self._of_pixels:  # a layout calls it, in all processes or in none
             for size in sizes:
                 self._layout(size)
         taken = self._replayed.pictures
@@ -54,16 +55,26 @@ class UserImages:
         """The sizes of the images that the pipeline makes."""
         if self._sizes:
             return self._sizes
+        if self._of_pixels:
+            height, width = self._pixel_shape[1:]
+            return [(height, width)]
         vae = self._pipeline.vae
         latents = torch.zeros(1, *self._layout().decoded_shape, device=self._replayed.device, dtype=vae.dtype)
         with torch.no_grad():
             height, width = vae.decode(latents, return_dict=False)[0].shape[-2:]
         return [(height, width)]
 
+    @functools.cached_property
+    def _pixel_shape(self) -> torch.Size:
+        """Channels, height and width of what a model without a VAE denoises."""
+        with torch.no_grad():
+            return self._replayed.probe(torch.ones(1, dtype=torch.long)).shape[1:]
+
     def encode(self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor], batch_size: int) -> list[Sample]:
         """Encode images, each uint8 [3, H, W], as training samples.
 
-        Their latents are the mean of the VAE's posterior, in the layout that the family denoises.
+        Their latents are the mean of the VAE's posterior, in the layout that the family denoises. Without a VAE, they
+        are the pixels from -1 to 1.
 
         Raises:
             ConfigError: the pipeline makes images of another size, or does not decode its latents value by value.
@@ -83,6 +94,11 @@ class UserImages:
     def _encode(self, images: torch.Tensor, rows: slice) -> list[torch.Tensor]:
         """The latents of some rows of `images`, uint8 [B, 3, H, W]."""
         height, width = images.shape[-2:]
+        if self._of_pixels:
+            if (height, width) not in self.sizes:
+                raise _refusal((height, width), "it has one size")
+            pixels = images[rows].div(127.5).sub(1)
+            return [*(pixels.mean(1, keepdim=True) if self._pixel_shape[0] == 1 else pixels)]
         vae, layout = self._pipeline.vae, self._layout((height, width))
         dtype = vae.dtype
         finest = torch.float32 if overflows(vae) else layout.dtype

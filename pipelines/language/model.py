@@ -1,4 +1,4 @@
-"""Loading a causal language model with its tokenizer, and encoding its prompts."""
+"""Loading a language model with its tokenizer, and encoding its prompts."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from diffusers.utils.torch_utils import unwrap_module as uncompiled
 from transformers import (
     AutoConfig,
     AutoModelForCausalLM,
+    AutoModelForSeq2SeqLM,
     AutoTokenizer,
     PretrainedConfig,
     PreTrainedModel,
@@ -40,7 +41,7 @@ KERNELS = {"sdpa": "sdpa", "flash": "flash_attention_2"}
 
 @dataclass(frozen=True, kw_only=True)
 class LanguageModel:
-    """A causal language model and its tokenizer, with the attribute names of diffusers' pipelines."""
+    """A language model, causal or an encoder-decoder, and its tokenizer. They have diffusers' names."""
 
     transformer: PreTrainedModel
     tokenizer: PreTrainedTokenizerBase
@@ -49,7 +50,7 @@ class LanguageModel:
         object.__setattr__(self, "transformer", uncompiled(self.transformer))
 
     def save_pretrained(self, folder: Path) -> None:
-        """Write both to a folder that `AutoModelForCausalLM` and `AutoTokenizer` load."""
+        """Write both to a folder that transformers loads."""
         self.transformer.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
 
@@ -58,16 +59,16 @@ def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageMode
     """Load the language model at `model.path` with its tokenizer, onto its device.
 
     Raises:
-        WeightsError: it is missing, incomplete, not a causal language model, or not in safetensors.
+        WeightsError: it is missing, incomplete, not a language model, or not in safetensors.
         ConfigError, MissingExtraError: `model.quantization` is not possible here.
     """
-    _read_config(model)
+    kind = model_class(_read_config(model))
     tokenizer, device = load_tokenizer(model), device if model.device == "auto" else model.device
     check_quantization(model, device)
     with loading_on(model, device):
         loaded, found = _loaded(
             model,
-            AutoModelForCausalLM.from_pretrained,
+            kind.from_pretrained,
             dtype=DTYPES[resolve_dtype(model.dtype, device)],
             quantization_config=quantization_config(model, device, transformers),
             use_safetensors=True,
@@ -82,10 +83,15 @@ def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageMode
 
 
 def _read_config(model: ModelConfig) -> PretrainedConfig:
-    """Read the configuration of the model at `model.path`. Raises WeightsError unless it is a causal language model."""
+    """Read the configuration of the model at `model.path`. Raises WeightsError unless it is a language model."""
     config = _loaded(model, AutoConfig.from_pretrained)
-    check_kind(AutoModelForCausalLM, config, f"the language model {model.path!r}")
+    check_kind(model_class(config), config, f"the language model {model.path!r}")
     return config
+
+
+def model_class(config: PretrainedConfig) -> type[PreTrainedModel]:
+    """The class of transformers that loads a language model."""
+    return AutoModelForSeq2SeqLM if config.is_encoder_decoder else AutoModelForCausalLM
 
 
 def load_tokenizer(model: ModelConfig) -> PreTrainedTokenizerBase:
@@ -97,18 +103,14 @@ def check_language_model(config: RunConfig, prompts: Sequence[Prompt], lora: str
     """Check a language model without loading its weights.
 
     Raises:
-        WeightsError: `config` names no causal language model, or the LoRA in the folder `lora` does not fit it.
+        WeightsError: `config` names no language model, or the LoRA in the folder `lora` does not fit it.
         ConfigError: a prompt leaves no room for its completion.
     """
     settings, tokenizer = _read_config(config.model), load_tokenizer(config.model)
     with torch.device("meta"):
-        empty = AutoModelForCausalLM.from_config(settings)
-    tokens = PromptTokens(
-        tokenizer,
-        context=context_length(empty),
-        max_new_tokens=config.sampling.max_new_tokens,
-        chat=config.model.chat_template,
-    )
+        empty = model_class(settings).from_config(settings)
+    chat, most = config.model.chat_template, config.sampling.max_new_tokens
+    tokens = PromptTokens(tokenizer, settings, max_new_tokens=most, chat=chat)
     for prompt in prompts:
         tokens(prompt)
     if lora is not None:
@@ -128,7 +130,7 @@ def _loaded(model: ModelConfig, load: Callable[..., Loaded], **options: object) 
             ) from error
         raise WeightsError(
             f"the language model {model.path!r} cannot be loaded: {' '.join(str(error).split())[:300]}; give `shapes`, "
-            "a folder with a causal language model and its tokenizer as transformers saves them, or a hub id (a "
+            "a folder with a language model and its tokenizer as transformers saves them, or a hub id (a "
             "download that broke off resumes when repeated)"
         ) from error
 
@@ -137,13 +139,17 @@ class PromptTokens:
     """Encodes prompts for a language model, in the chat template of its tokenizer if it has one.
 
     Args:
-        context: the most tokens that a prompt and its completion may have together; None if the model does not say.
+        config: that of the model, which may say how many tokens it takes at once.
         max_new_tokens: the most tokens of a completion.
         chat: whether to use the chat template.
     """
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, context: int | None, max_new_tokens: int, chat: bool):
-        self._tokenizer, self._context, self._max_new_tokens = tokenizer, context, max_new_tokens
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, config: PretrainedConfig, *, max_new_tokens: int, chat: bool
+    ):
+        self._tokenizer, self._max_new_tokens = tokenizer, max_new_tokens
+        self._context: int | None = getattr(config, "max_position_embeddings", None)
+        self._apart = config.is_encoder_decoder  # then prompt and completion have a context each
         self._chat = chat and bool(getattr(tokenizer, "chat_template", None))
         self._known: dict[str, list[int]] = {}
 
@@ -169,7 +175,8 @@ class PromptTokens:
 
     def check_length(self, text: str, prompt: int, completion: int, remedy: str) -> None:
         """Raise ConfigError unless the context has room for so many tokens of a prompt and its completion."""
-        if self._context is not None and prompt + completion > self._context:
+        needed = max(prompt, completion + 1) if self._apart else prompt + completion
+        if self._context is not None and needed > self._context:
             shown = text if len(text) <= 60 else f"{text[:60]}..."
             raise ConfigError(
                 f"the prompt {shown!r} has {prompt} tokens, and with {completion} more it does not fit into the "
@@ -177,22 +184,16 @@ class PromptTokens:
             )
 
 
-def context_length(model: PreTrainedModel) -> int | None:
-    """The most tokens that a model takes at once; None if it does not say."""
-    return getattr(model.config, "max_position_embeddings", None)
-
-
-def check_causal(model: PreTrainedModel) -> None:
-    """Raise ConfigError unless this is a causal language model."""
-    if not hasattr(model, "generate") or getattr(model.config, "is_encoder_decoder", False):
+def check_generates(model: PreTrainedModel) -> None:
+    """Raise ConfigError unless this model generates texts from texts."""
+    if not hasattr(model, "generate") or model.main_input_name != "input_ids":
         raise ConfigError(
-            f"{type(model).__name__} is {'an encoder-decoder' if hasattr(model, 'generate') else 'no language model'}, "
-            "but a causal language model is needed here"
+            f"{type(model).__name__} is no language model: a causal one or an encoder-decoder of texts is needed here"
         )
 
 
 def check_trainable(model: PreTrainedModel, adapter: AdapterConfig) -> None:
-    """Raise ConfigError unless a causal language model can get this adapter."""
+    """Raise ConfigError unless a language model can get this adapter."""
     kind = type(model).__name__
     if carried := adapters_on(model):
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Any causal language model of transformers as a policy, with no code per model family.
+"""Any causal language model or encoder-decoder of transformers as a policy, with no code per model family.
 
 `LanguageSampler` generates the texts. Training runs prompts and completions through the model at once. Completions of
 one prompt share a copy of it (see `packing`), and logits are computed of the completions alone.
@@ -23,7 +23,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.policy import Sampler, TextPolicy
+from raftdiff.core.policy import Arguments, Sampler, TextPolicy
 from raftdiff.core.sections import AdapterConfig, DataConfig
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, TrainingNoise, padded
 from raftdiff.functional.losses import kl_estimate
@@ -33,6 +33,7 @@ from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.sharding import is_split
 from raftdiff.storage.inputs.user_data import Wanted, load_texts
 
+from .log_prob import token_log_prob
 from .model import LanguageModel, check_trainable, checkpoint_gradients, load_language_model
 from .packing import Limits, pack, packing_limits
 from .sampler import LanguageSampler, tokens_of
@@ -46,17 +47,17 @@ ATTENTION = [
     *("q_proj", "k_proj", "v_proj", "o_proj", "out_proj", "qkv_proj"),
     *("in_proj", "x_proj"),  # of Mamba's mixers
     *("c_attn", "attn.c_proj", "query_key_value", "attention.dense", "self_attention.dense", "Wqkv"),
+    *("q", "k", "v", "o"),  # of T5
 ]
 LARGE_LOGIT = 32  # logits of some tens are common, and their rounding grows with them
 SENTENCE = "The library will open again on Thursday, after a long summer in which nobody came to read."
-PART = 1 << 22  # logits that are in float32 at a time: 16 MB
 VALUE = "value_head."  # before the names of its weights in the state
 
 Temperatures = Callable[[Sequence[Sample]], torch.Tensor]
 
 
 class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
-    """A causal language model being aligned.
+    """A language model being aligned.
 
     Args:
         language_model: the model, on its device, and its tokenizer. A chat template of the tokenizer is applied.
@@ -85,7 +86,8 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         self._takes = inspect.signature(self.model.forward).parameters.keys()
         if gradient_checkpointing:
             checkpoint_gradients(self.model)
-        self.adapter = Lora(language_model, "transformer", adapter, attention=ATTENTION, task_type="CAUSAL_LM")
+        task = "CAUSAL_LM" if self._encoder_decoder is None else "SEQ_2_SEQ_LM"
+        self.adapter = Lora(language_model, "transformer", adapter, attention=ATTENTION, task_type=task)
         self._value_head = _value_head(self.model) if value_head else None
         self._refers = False
         self.keep_reference(())
@@ -236,28 +238,36 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
     def _run(
         self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: Limits
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        packed = pack(prompts, completions, limits, padding=self._pad, device=self.device)
-        known = {"position_ids": packed.positions, "use_cache": False}
+        self._set_training()
+        with self._arithmetic():
+            inputs, before_N = self._training_inputs(prompts, completions, limits)
         states: list[torch.Tensor] = []
 
         def choose(_: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
             """Give the output layer the states that it needs, which lie together: of a view, matrix products on CPUs
             copy the layer's weights for each row."""
-            states.append(inputs[0].flatten(0, 1)[packed.before_N])
+            states.append(inputs[0].flatten(0, 1)[before_N])
             return states[0][None], *inputs[1:]
 
-        self._set_training()
         with self._arithmetic(), self.model.get_output_embeddings().register_forward_pre_hook(choose):
-            output = self.model(
-                input_ids=packed.ids,
-                attention_mask=packed.attention_mask(self.model.dtype),
-                **{name: value for name, value in known.items() if name in self._takes},
-            )
+            output = self.model(**inputs, **{"use_cache": False} if "use_cache" in self._takes else {})
         return output.logits[0], states[0]
+
+    def _training_inputs(
+        self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: Limits
+    ) -> tuple[Arguments, torch.Tensor]:
+        """The model's inputs, and where the token before each token of the completions is in their flattened rows."""
+        if (model := self._encoder_decoder) is not None:
+            return model.inputs(prompts, completions), to_device(model.places(completions), self.device)
+        packed = pack(prompts, completions, limits, padding=self._pad, device=self.device)
+        inputs = {"input_ids": packed.ids, "attention_mask": packed.attention_mask(self.model.dtype)}
+        return inputs | ({"position_ids": packed.positions} if "position_ids" in self._takes else {}), packed.before_N
 
     @cached_property
     def _limits(self) -> Limits:
         """How many completions share a copy of their prompt: none if the model would mix them up."""
+        if self._encoder_decoder is not None:  # which shares the encoder's pass instead
+            return Limits()
         limits = packing_limits(self.model) if "position_ids" in self._takes else Limits()
         if limits.tokens and self._mixes_up():
             limits = Limits()
@@ -325,7 +335,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             ConfigError: the text with its prompt is longer than the model's context.
             DataError: the text has no tokens.
         """
-        tokens = self.tokenizer(text, add_special_tokens=False).input_ids
+        tokens = self.tokenizer(text_target=text, add_special_tokens=False).input_ids
         if not tokens:
             raise DataError(f"the completion {text!r} of the prompt {prompt.text!r} has no tokens; leave it out")
         tokens = [*tokens, *(self._ends[:1] if finished else [])]
@@ -361,11 +371,9 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         return self.tokenizer(SENTENCE).input_ids[:16] or [0]
 
     def _probe(self) -> torch.Tensor:
-        """The logits after each token of an ordinary sentence."""
-        ids = torch.tensor(self._sentence(), device=self.device)[None]
-        self._set_training()
-        with self._arithmetic():
-            return self.model(input_ids=ids, attention_mask=torch.ones_like(ids)).logits.float()
+        """The logits of each token of an ordinary sentence that answers itself."""
+        ids = self._sentence()[:8]
+        return self._run([ids], [torch.tensor(ids)], Limits())[0].float()
 
 
 def _completions(samples: Sequence[Sample]) -> list[torch.Tensor]:
@@ -388,41 +396,3 @@ def _value_head(model: PreTrainedModel) -> torch.nn.Linear:
     for parameter in head.parameters():
         torch.nn.init.zeros_(parameter)
     return head
-
-
-def token_log_prob(logits_NV: torch.Tensor, tokens_N: torch.Tensor, temperature_N: torch.Tensor) -> torch.Tensor:
-    """Log-probability of each token under softmax(logits / temperature), float32 [N].
-
-    It is computed in float32, for some tokens at a time. Autograd would keep the softmax of all logits; here, the
-    backward pass computes it again.
-    """
-    log_prob_N: torch.Tensor = _TokenLogProb.apply(logits_NV, tokens_N, temperature_N)
-    return log_prob_N
-
-
-class _TokenLogProb(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, logits_NV: torch.Tensor, tokens_N: torch.Tensor, temperature_N: torch.Tensor) -> torch.Tensor:
-        ctx.save_for_backward(logits_NV, tokens_N, temperature_N)
-        log_prob_N = torch.empty(tokens_N.shape, device=logits_NV.device)
-        for rows, part in _log_probs(logits_NV, temperature_N):
-            log_prob_N[rows] = part.gather(1, tokens_N[rows, None])[:, 0]
-        return log_prob_N
-
-    @staticmethod
-    def backward(ctx: Any, grad_N: torch.Tensor) -> Any:
-        logits_NV, tokens_N, temperature_N = ctx.saved_tensors
-        scaled_N1 = (grad_N / temperature_N)[:, None]
-        grad_NV = torch.empty_like(logits_NV)
-        for rows, part in _log_probs(logits_NV, temperature_N):
-            scaled = scaled_N1[rows]
-            grad_NV[rows] = part.exp_().mul_(-scaled).scatter_add_(1, tokens_N[rows, None], scaled)
-        return grad_NV, None, None
-
-
-def _log_probs(logits_NV: torch.Tensor, temperature_N: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor]]:
-    """Yield the log-softmax for some tokens at a time, float32 [n, V], with their slice of N."""
-    step = max(1, PART // logits_NV.shape[1])
-    for start in range(0, len(logits_NV), step):
-        rows = slice(start, start + step)
-        yield rows, (logits_NV[rows].float() / temperature_N[rows, None]).log_softmax(1)

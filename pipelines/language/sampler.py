@@ -36,7 +36,8 @@ from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 from raftdiff.runtime.sharding import is_split
 
-from .model import LanguageModel, PromptTokens, check_causal, check_weights_dtype, context_length, set_attention
+from .encoder_decoder import EncoderDecoder
+from .model import LanguageModel, PromptTokens, check_generates, check_weights_dtype, set_attention
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ CACHE_STEP = 128  # tokens; the size of the cache of compiled decoding is a mult
 
 
 class LanguageSampler(PipelineSampler):
-    """Generates texts with a causal language model.
+    """Generates texts with a causal language model or an encoder-decoder.
 
     Args:
         language_model: the model, on its device, and its tokenizer. A chat template of the tokenizer is applied.
@@ -55,7 +56,7 @@ class LanguageSampler(PipelineSampler):
         precision: the arithmetic of sampling.
 
     Raises:
-        ConfigError: it is not a causal language model.
+        ConfigError: it is neither.
     """
 
     modality: Literal["text"] = "text"
@@ -78,16 +79,15 @@ class LanguageSampler(PipelineSampler):
     ):
         self.pipeline, self.tokenizer = language_model, language_model.tokenizer
         self.model = self.denoiser = language_model.transformer
-        check_causal(self.model)
+        check_generates(self.model)
         self.temperature, self.top_p, self.max_new_tokens, self.stop = temperature, top_p, max_new_tokens, list(stop)
         self.batch_size, self._compile = batch_size, compile
         self.precision = DTYPES[precision]
         self.passes = 0
-        self.prompt_tokens = PromptTokens(
-            self.tokenizer, context=context_length(self.model), max_new_tokens=max_new_tokens, chat=chat
-        )
+        self.prompt_tokens = PromptTokens(self.tokenizer, self.model.config, max_new_tokens=max_new_tokens, chat=chat)
         self._ends = end_tokens(self.model, self.tokenizer)
         self._pad = pad_token(self.tokenizer, self._ends)
+        self._encoder_decoder = EncoderDecoder(self.model, self._pad) if self.model.config.is_encoder_decoder else None
         self.model.eval()
 
     @classmethod
@@ -147,7 +147,7 @@ class LanguageSampler(PipelineSampler):
     ) -> list[Sample]:
         """Generate completions. Language models have neither guidance nor noise levels, so these are ignored."""
         with self._arithmetic():
-            completions = self._complete(*self._left_padded(prompts), seeds)
+            completions = self._complete(prompts, seeds)
         samples = [
             Sample(
                 id=f"{prompt.id}-{seed:016x}",
@@ -162,27 +162,33 @@ class LanguageSampler(PipelineSampler):
         self._count(samples)
         return samples
 
-    def _complete(self, ids: torch.Tensor, mask: torch.Tensor, seeds: Sequence[int]) -> list[tuple[str, Completion]]:
-        """Complete prompts, given as token ids with their mask, int64 [B, P], padded on the left."""
-        count, compiled = len(seeds), {}
+    def _complete(self, prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[tuple[str, Completion]]:
+        count = len(seeds)
         if self._compiles:
             rows = filled_rows(count, self.batch_size)
-            ids, mask, seeds = ids[rows], mask[rows], [seeds[row] for row in rows]
-            compiled = compiled_settings(ids.shape[1] + self.max_new_tokens)
-        sampler = _TokenSampler(seeds, self.max_new_tokens, self.temperature, self.top_p, ids.device)
-        cache = {} if compiled or is_split(self.model) else self._prompt_cache(ids, mask)
-        with self._settings(**compiled) as settings:
+            prompts, seeds = [prompts[row] for row in rows], [seeds[row] for row in rows]
+        inputs, more, before = self._inputs(prompts)
+        sampler = _TokenSampler(seeds, self.max_new_tokens, self.temperature, self.top_p, self.device)
+        with self._settings(**more) as settings:
             output = self.model.generate(
-                input_ids=ids,
-                attention_mask=mask,
-                **cache,
+                **inputs,
                 generation_config=settings,
                 logits_processor=LogitsProcessorList([sampler]),
                 synced_gpus=is_split(self.model),  # then all processes generate until the last text has ended
-                stopping_criteria=StoppingCriteriaList([partial(self._has_stopped, ids.shape[1])] if self.stop else []),
+                stopping_criteria=StoppingCriteriaList([partial(self._has_stopped, before)] if self.stop else []),
             )
-        tokens_BT, log_prob_BT = output[:, ids.shape[1] :].cpu(), torch.stack(sampler.log_probs, 1).cpu()
+        tokens_BT, log_prob_BT = output[:, before:].cpu(), torch.stack(sampler.log_probs, 1).cpu()
         return [self._cut(tokens_BT[i], log_prob_BT[i]) for i in range(count)]
+
+    def _inputs(self, prompts: Sequence[Prompt]) -> tuple[Arguments, Arguments, int]:
+        """The inputs of `generate`, its further settings, and the number of tokens that precede the completions."""
+        if self._encoder_decoder is not None:
+            start, tokens = self._encoder_decoder.start, [*map(self.prompt_tokens, prompts)]
+            return self._encoder_decoder.inputs(tokens), {"decoder_start_token_id": start[0]}, len(start)
+        ids, mask = self._left_padded(prompts)
+        compiled = compiled_settings(ids.shape[1] + self.max_new_tokens) if self._compiles else {}
+        cache = {} if compiled or is_split(self.model) else self._prompt_cache(ids, mask)
+        return {"input_ids": ids, "attention_mask": mask, **cache}, compiled, ids.shape[1]
 
     def _prompt_cache(self, ids: torch.Tensor, mask: torch.Tensor) -> Arguments:
         """The cache of all tokens of the prompts but the last, computed once for equal prompts. Empty if all differ."""
@@ -336,6 +342,8 @@ def can_compile(model: PreTrainedModel) -> bool:
     """Whether transformers can compile the decoding of a model. Warns if it cannot."""
     if is_split(model):
         reason = "its weights are split over processes"
+    elif model.config.is_encoder_decoder:
+        reason = "it is for causal language models"
     elif not getattr(model, "_can_compile_fullgraph", False):
         reason = f"transformers does not support it for {type(model).__name__}"
     else:

@@ -54,6 +54,8 @@ class ServedPolicy(LanguagePolicy):
         """As for `LanguagePolicy`. Also raises ConfigError if the server's key would travel unencrypted."""
         policy, server = super().from_config(config, *args, **options), config.sampling.vllm
         assert server is not None
+        if policy.model.config.is_encoder_decoder:
+            raise ConfigError("sampling.vllm is for causal language models, and this is an encoder-decoder; remove it")
         extra = PLAIN | {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy._ends} | server.extra
         asked = server.model_copy(update={"extra": extra})
         policy._server = CompletionServer(config, asked, server.address, what="sampling server", setting=SETTING)

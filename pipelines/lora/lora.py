@@ -164,7 +164,8 @@ class Lora(Adapter):
         return {
             f"{part}.{name}": tensor
             for part, module in self.modules.items()
-            for name, tensor in get_peft_model_state_dict(module, adapter_name=ADAPTER).items()
+            # peft would otherwise ask the hub, each time, whether the vocabulary has changed.
+            for name, tensor in get_peft_model_state_dict(module, None, ADAPTER, save_embedding_layers=False).items()
         }
 
     def load_state(self, state: Mapping[str, torch.Tensor]) -> None:

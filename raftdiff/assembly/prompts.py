@@ -16,6 +16,7 @@ logger = logging.getLogger(__name__)
 
 SETTINGS = ("negative_prompt", "width", "height", "seed", "steps", "num_inference_steps", "guidance_scale", "cfg_scale")
 """Columns of other programs that set how a single image is generated. Options begin with `--`."""
+NO_PROMPTS: tuple[list[str], ...] = ([], [""])  # sources for a model that reads none
 MASKS = 100  # read before the model loads; a wrong column shows in the first ones
 
 
@@ -54,10 +55,13 @@ def prompts_for(source: Source, model: ModelConfig, pipeline: object = None, *, 
         return load_prompts(source, verbatim=True, varied=varied)
     from raftdiff.pipelines.base_model import pipeline_class
     from raftdiff.pipelines.diffusion.prompts.arguments import needed_pictures, picture_arguments
+    from raftdiff.pipelines.labels import is_unconditional
 
     kind = type(pipeline) if pipeline is not None else pipeline_class(model)
     if kind is None:  # loading the model says why
-        return load_prompts(source, varied=varied)
+        return [Prompt(text="")] if source in NO_PROMPTS else load_prompts(source, varied=varied)
+    if is_unconditional(kind):
+        return _text_for_rewards(source, kind.__name__)
     names = picture_arguments(kind)
     prompts = load_prompts(source, pictures=names, varied=varied)
     if unused := unused_settings(prompts):
@@ -70,6 +74,17 @@ def prompts_for(source: Source, model: ModelConfig, pipeline: object = None, *, 
     _check_pictures(prompts, names, needed, kind.__name__)
     if "image" in names and not any(prompt.pictures for prompt in prompts):
         logger.info("no prompt has an `image`: %s makes images from the texts alone", kind.__name__)
+    return prompts
+
+
+def _text_for_rewards(source: Source, pipeline: str) -> list[Prompt]:
+    """The only prompt of a model that reads none. Raises ConfigError if there are several."""
+    prompts = [Prompt(text="")] if source in NO_PROMPTS else load_prompts(source, limit=2)
+    if len(prompts) > 1:
+        raise ConfigError(
+            f"{pipeline} reads no prompts, so it cannot tell several apart: give one text for the rewards to read "
+            "(prompts: [a photo of a car]), or none (prompts: [])"
+        )
     return prompts
 
 

@@ -3,15 +3,16 @@ denoiser passes, and compare them."""
 
 from __future__ import annotations
 
+import math
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Annotated
 
-import numpy as np
 from pydantic import Field
 
 from raftdiff.assembly.build import build
@@ -19,37 +20,59 @@ from raftdiff.assembly.devices import build_accelerator, resolve_dtypes, run_dev
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import checked, dump_config, load_config, load_preset, parse_config
 from raftdiff.core.errors import ResumeError
+from raftdiff.core.reward import Reward
 from raftdiff.core.sections import Positive, Settings
 from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
 from raftdiff.core.yaml_reader import read_yaml
 from raftdiff.functional.diversity import distance
-from raftdiff.functional.intervals import seeds_interval
+from raftdiff.functional.evaluation import KL
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Display, Run
 from raftdiff.reporting.charts import Chart, Curve, draw_chart
+from raftdiff.reporting.comparison import Line, comparison_table, interval_note, write_results
 from raftdiff.reporting.display import Terminal
-from raftdiff.reporting.images import Picture, picture
+from raftdiff.reporting.images import Picture, picture, side_by_side
 from raftdiff.reporting.pages import page
 from raftdiff.reporting.report import settings_yaml
 from raftdiff.reporting.tables import Role, format_interval, roles
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import write_file
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_parts import read_tensors
 from raftdiff.storage.samples import evaluation_store
 
+from .settings import changed
+
 FolderName = Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
 MOST_ROUNDS = 10_000  # if a method does not set `rounds`; the budget ends it earlier
+COSTS = ("passes", "seconds", "seconds of scoring", "rounds")
 PROMPTS_SHOWN = 12  # with their images, in compare.html
 
 
 def run(known: Namespace, console: Console) -> None:
-    config = load_compare(known.file)
-    outcomes = compare(config, partial(build, allow_code=known.allow_code), partial(Terminal, console))
+    run_comparison(load_compare(known.file), console, allow_code=known.allow_code)
+
+
+def run_comparison(
+    config: CompareConfig, console: Console, *, rewards: Mapping[str, Reward] | None = None, allow_code: bool = False
+) -> list[Outcome]:
+    """Run what is not finished of a comparison with a progress display, and show its results.
+
+    Args:
+        rewards, allow_code: as in `build`.
+    """
+    outcomes = compare(config, partial(build, rewards=rewards, allow_code=allow_code), partial(Terminal, console))
+    show_results(config, lines(outcomes), console)
+    return outcomes
+
+
+def show_results(config: CompareConfig, methods: Sequence[Line], console: Console) -> None:
+    """Print the table of a comparison, and write it to results.json."""
+    write_results(config.folder, methods)
     console.print()
-    console.print(table(outcomes))
-    console.print(interval_note(outcomes))
+    console.print(comparison_table(methods))
+    console.print(interval_note(methods))
     console.print(f"report  {config.folder / 'compare.html'}")
 
 
@@ -60,9 +83,10 @@ class CompareConfig(Settings):
     """The comparison's folder inside `output`."""
     output: str = "runs"
     """The folder to create it in."""
-    budget: Positive
+    budget: Positive | None
     """Denoiser passes (for a language model, tokens) for each method and seed. A row costs 1 forward, and 3 forward and
-    backward. Evaluations do not count. The round that reaches the budget is finished."""
+    backward. Evaluations do not count. The round that reaches the budget is finished. With `null`, each method
+    takes its `rounds`."""
     seeds: Annotated[tuple[int, ...], Field(min_length=1)] = (0, 1, 2)
     """Training seeds; every method runs once with each. With one seed, the intervals do not show how much runs of the
     same method differ."""
@@ -71,7 +95,8 @@ class CompareConfig(Settings):
     base: dict[str, object] = Field(default_factory=dict)
     """Settings that all methods share."""
     methods: Annotated[dict[FolderName, dict[str, object]], Field(min_length=1)]
-    """The name of each method, and the settings in which it differs from `base`."""
+    """The name of each method, and the settings in which it differs from `base`. If its `adapter.start` names an
+    earlier method, it continues from that one's LoRA of the same seed."""
 
     @property
     def folder(self) -> Path:
@@ -85,12 +110,16 @@ class CompareConfig(Settings):
         """
         start = load_preset(self.preset).model_dump(mode="json") if self.preset else {}
         fixed = {"output": str(self.folder), "budget": self.budget}
-        configs = []
+        configs: list[tuple[str, RunConfig]] = []
         for method, changes in self.methods.items():
             for seed in self.seeds:
-                values = merge(start, {"rounds": MOST_ROUNDS}, self.base, changes, fixed, {"seed": seed})
-                values["name"] = f"{method}-{seed}"
-                configs.append((method, parse_config(values, where=f"compare, method {method}")))
+                values = merge(
+                    start, {"rounds": MOST_ROUNDS} if self.budget else {}, self.base, changes, fixed, {"seed": seed}
+                )
+                config = parse_config(values | {"name": f"{method}-{seed}"}, where=f"compare, method {method}")
+                if (first := config.adapter.start) in dict(configs).keys() - {method}:
+                    config = changed(config, adapter={"start": str(self.folder / f"{first}-{seed}")})
+                configs.append((method, config))
         return configs
 
 
@@ -123,23 +152,45 @@ def compare(
     Raises:
         ResumeError: the folder has a run of the same name with other settings.
     """
-    outcomes = []
+    outcomes: list[Outcome] = []
     for method, settings in config.runs():
         run_config = resolve_dtypes(settings, run_device(settings, build_accelerator(settings)))
         begun = (run_config.folder / "config.yaml").exists()
         if begun and dump_config(load_config(run_config.folder / "config.yaml")) != dump_config(run_config):
             raise ResumeError(f"{run_config.folder} holds a run with other settings; give the comparison a new name")
         if not (run_config.folder / "lora" / "manifest.json").exists():
+            if not begun:
+                _share_base_samples(outcomes, run_config)
             with display(run_config) as shown:
                 shown.say(f"{run_config.name}:")
                 try:
                     run_rounds(build(run_config, display=shown), resume=begun)
                 except Interrupted as stopped:
-                    message = f"{run_config.folder} is not finished: the same `raftdiff compare` resumes it"
+                    message = f"{run_config.folder} is not finished: the same command resumes it"
                     raise Interrupted(stopped.signum, message) from None
         outcomes.append(read_outcome(method, run_config))
     write_comparison(config, outcomes)
     return outcomes
+
+
+def _share_base_samples(finished: Sequence[Outcome], config: RunConfig) -> None:
+    """Give a new run the base model's held-out samples and their scores, if a finished run has evaluated the same."""
+    same = (outcome for outcome in finished if _evaluated(outcome.config) == _evaluated(config))
+    if twin := next(same, None):
+        for evaluation in twin.reports[0].evaluations:
+            source, target = (evaluation_store(c.folder, evaluation.guidance_scale) for c in (twin.config, config))
+            target.copy_round(source, 0)
+
+
+def _evaluated(config: RunConfig) -> tuple[object, ...]:
+    """The settings that the base model's held-out samples and their scores depend on."""
+    sampling = config.sampling.model_dump(exclude={"samples_per_prompt", "trajectory_steps", "pruning"})
+    evaluation = config.evaluation.model_dump(exclude={"every", "held_out_rewards"})
+    scorers = (*config.rewards, *config.evaluation.held_out_rewards)
+    rewards = {reward.reported_name: reward.model_dump(exclude={"weight", "floor"}) for reward in scorers}
+    start = config.adapter.start if config.adapter.reference == "start" else None
+    model = config.model, start, config.training.precision
+    return model, config.seed, config.prompts.source, sampling, evaluation, rewards
 
 
 # ------------------------------------------------------------------------------------------------ outcomes
@@ -153,9 +204,18 @@ class Outcome:
     config: RunConfig
     reports: Sequence[RoundReport]
     before: Sequence[Sample]
-    """Samples of the base model on the held-out prompts, ordered by prompt, then seed."""
+    """Samples of the base model on the held-out prompts. Those of a prompt follow each other."""
     after: Sequence[Sample]
     """Samples of the trained model at the end of its budget."""
+
+    @property
+    def prompts(self) -> int:
+        """The number of held-out prompts."""
+        return len({sample.prompt.id for sample in self.after})
+
+    @property
+    def base(self) -> Evaluation:
+        return self.reports[0].evaluations[0]
 
     @property
     def last(self) -> Evaluation:
@@ -199,32 +259,9 @@ def gain(outcomes: Sequence[Outcome], metric: str, over: Sequence[Outcome] | Non
 
     Samples are paired by prompt and seed. The interval is over training seeds, then prompts (`seeds_interval`).
     """
-    difference_SN = [
-        _values(outcome, metric) - (_values(over[i], metric) if over else _base_values(outcome, metric))
-        for i, outcome in enumerate(outcomes)
-    ]
-    return seeds_interval(np.stack(difference_SN), [sample.prompt.id for sample in outcomes[0].after])
-
-
-def interval_note(outcomes: Sequence[Outcome]) -> str:
-    """Return a sentence on how to read the intervals."""
-    seeds = len({outcome.config.seed for outcome in outcomes})
-    if seeds > 1:
-        return f"Intervals (95%) are over {seeds} training seeds, then prompts."
-    return (
-        "Intervals (95%) are over prompts only: with one training seed, they do not show how much two runs of the same "
-        "method differ."
-    )
-
-
-def _values(outcome: Outcome, metric: str) -> np.ndarray:
-    return np.array(outcome.drift() if metric == "drift" else outcome.last.per_sample[metric], dtype=float)
-
-
-def _base_values(outcome: Outcome, metric: str) -> np.ndarray:
-    if metric == "drift":
-        return np.zeros(len(outcome.before))
-    return np.array(outcome.reports[0].evaluations[0].per_sample[metric], dtype=float)
+    before = [run.last.per_sample for run in over] if over else [run.base.per_sample for run in outcomes]
+    after = [{metric: run.last.per_sample[metric]} for run in outcomes]
+    return Line.of("", before, after, prompts=outcomes[0].prompts).gains[metric]
 
 
 def by_method(outcomes: Sequence[Outcome]) -> dict[str, list[Outcome]]:
@@ -240,48 +277,33 @@ def metrics_of(outcomes: Sequence[Outcome]) -> dict[str, Role]:
     return {**roles(outcomes[0].last, outcomes[0].config.trained_rewards), "drift": ""}
 
 
-# ------------------------------------------------------------------------------------------------ compare.html
-
-
-@dataclass(frozen=True, kw_only=True)
-class Line:
-    """A method in the table."""
-
-    method: str
-    gains: Mapping[str, Interval]
-    passes: int
-    seconds: float
-    scorer_seconds: float
-    rounds: int
-
-
 def lines(outcomes: Sequence[Outcome]) -> list[Line]:
     """Summarize each method: its gains over the base model at the end of its budget, and its mean cost."""
-    metrics = metrics_of(outcomes)
-    return [
-        Line(
-            method=method,
-            gains={metric: gain(runs, metric) for metric in metrics},
-            passes=round(float(np.mean([run.spent()[0] for run in runs]))),
-            seconds=float(np.mean([run.spent()[1] for run in runs])),
-            scorer_seconds=float(np.mean([run.seconds("score") for run in runs])),
-            rounds=round(float(np.mean([run.reports[-1].round for run in runs]))),
-        )
-        for method, runs in by_method(outcomes).items()
+    return [_line(method, runs) for method, runs in by_method(outcomes).items()]
+
+
+def _line(method: str, runs: Sequence[Outcome]) -> Line:
+    metrics = [*metrics_of(runs)][:-1]
+    before = [{**run.base.per_sample, "drift": [0.0] * len(run.before)} for run in runs]
+    after = [{**{name: run.last.per_sample[name] for name in metrics}, "drift": run.drift()} for run in runs]
+    costs = [dict(zip(COSTS, (*run.spent(), run.seconds("score"), run.reports[-1].round), strict=True)) for run in runs]
+    curves = [
+        [{"passes": run.spent(r.round)[0]} | _means(r.evaluations[0]) for r in run.reports if r.evaluations]
+        for run in runs
     ]
+    curve = [_mean(points) for points in zip(*curves, strict=False)]  # as far as all seeds have come
+    return Line.of(method, before, after, prompts=runs[0].prompts, costs=_mean(costs), curve=curve)
 
 
-def table(outcomes: Sequence[Outcome]) -> Table:
-    """Build a table of the gains and the cost of each method."""
-    shown, methods = Table("gain in", header_style="bold"), lines(outcomes)
-    for line in methods:
-        shown.add_column(line.method, justify="right")
-    for metric in methods[0].gains:
-        shown.add_row(metric, *("\n".join(format_interval(line.gains[metric])) for line in methods))
-    shown.add_row("passes", *(f"{line.passes:,}" for line in methods))
-    shown.add_row("seconds", *(f"{line.seconds:.0f}" for line in methods))
-    shown.add_row("rounds", *(str(line.rounds) for line in methods))
-    return shown
+def _means(evaluation: Evaluation) -> dict[str, float]:
+    return {name: interval.mean for name, interval in evaluation.metrics.items()}
+
+
+def _mean(rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    return {name: fmean(row.get(name, math.nan) for row in rows) for name in rows[0]}
+
+
+# ------------------------------------------------------------------------------------------------ compare.html
 
 
 def write_comparison(config: CompareConfig, outcomes: Sequence[Outcome]) -> Path:
@@ -290,15 +312,15 @@ def write_comparison(config: CompareConfig, outcomes: Sequence[Outcome]) -> Path
     Raises:
         StorageError: the file cannot be written.
     """
-    metrics = metrics_of(outcomes)
+    metrics, methods = metrics_of(outcomes), lines(outcomes)
     html = page(
         "compare.html.jinja",
         title=config.name,
         budget=config.budget,
         seeds=len(config.seeds),
-        note=interval_note(outcomes),
+        note=interval_note(methods),
         metrics=list(metrics.items()),
-        lines=lines(outcomes),
+        lines=methods,
         interval=format_interval,
         charts=_draw_charts(outcomes, list(metrics.items())[:-1]),
         rows=_choose_images(outcomes),
@@ -311,13 +333,19 @@ def write_comparison(config: CompareConfig, outcomes: Sequence[Outcome]) -> Path
 
 
 def _draw_charts(outcomes: Sequence[Outcome], metrics: Sequence[tuple[str, Role]]) -> list[tuple[str, Chart]]:
-    """Draw each metric over denoiser passes, and the reward over time, for the first seed."""
+    """Draw each metric over denoiser passes, and the reward over time and over the KL of texts, for the first seed."""
     firsts = [runs[0] for runs in by_method(outcomes).values()]
-    charts = [("passes", _draw_metric(firsts, *metric, axis=0)) for metric in metrics]
-    return [*charts[:1], ("seconds", _draw_metric(firsts, "reward", "trained", axis=1)), *charts[1:]]
+    charts = [("passes", _draw_metric(firsts, *metric, "passes")) for metric in metrics]
+    axes = ["seconds", *([KL] if KL in dict(metrics) else [])]
+    return [*charts[:1], *((axis, _draw_metric(firsts, "reward", "trained", axis)) for axis in axes), *charts[1:]]
 
 
-def _draw_metric(outcomes: Sequence[Outcome], metric: str, role: Role, axis: int) -> Chart:
+def _draw_metric(outcomes: Sequence[Outcome], metric: str, role: Role, axis: str) -> Chart:
+    def place(outcome: Outcome, report: RoundReport) -> float:
+        if axis == KL:
+            return report.evaluations[0].metrics[KL].mean
+        return outcome.spent(report.round)[axis == "seconds"]
+
     curves = []
     for outcome in outcomes:
         evaluated = [r for r in outcome.reports if r.evaluations and metric in r.evaluations[0].metrics]
@@ -325,7 +353,7 @@ def _draw_metric(outcomes: Sequence[Outcome], metric: str, role: Role, axis: int
         curves.append(
             Curve(
                 label=outcome.method,
-                at=[outcome.spent(r.round)[axis] for r in evaluated],
+                at=[place(outcome, r) for r in evaluated],
                 values=[interval.mean for interval in intervals],
             )
         )
@@ -335,9 +363,8 @@ def _draw_metric(outcomes: Sequence[Outcome], metric: str, role: Role, axis: int
 def _choose_images(outcomes: Sequence[Outcome]) -> list[tuple[str, list[Picture]]]:
     """Return the first prompts, each with an image of the base model and of every method."""
     firsts = [runs[0] for runs in by_method(outcomes).values()]
-    shown: dict[str, tuple[str, list[Picture]]] = {}
-    for i, before in enumerate(firsts[0].before):
-        if before.prompt.id not in shown and len(shown) < PROMPTS_SHOWN:
-            pictures = [picture(before), *(picture(run.after[i]) for run in firsts)]
-            shown[before.prompt.id] = (before.prompt.text, pictures)
-    return list(shown.values())
+    columns = [side_by_side(firsts[0].before, run.after, PROMPTS_SHOWN) for run in firsts]
+    return [
+        (pairs[0][0].prompt.text, [picture(pairs[0][0]), *(picture(after) for _, after in pairs)])
+        for pairs in zip(*columns, strict=False)
+    ]

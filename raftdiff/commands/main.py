@@ -13,8 +13,9 @@ import re
 import sys
 import time
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn
 
@@ -50,7 +51,7 @@ class Command:
 
 
 COMMANDS = {
-    "demo": Command("runs.demo", "align the embedded model, offline, in minutes"),
+    "demo": Command("runs.demo", "align a small model on any laptop, in minutes"),
     "train": Command(
         "runs.train", "train with a configuration: raftdiff train run.yaml --rounds 8", takes_settings=True
     ),
@@ -92,18 +93,41 @@ def main(arguments: Sequence[str] | None = None, console: Console | None = None)
         arguments: the command line, without the program's name. `sys.argv[1:]` if absent.
         console: where results are printed. Standard output if absent.
     """
-    rank = int(os.environ.get("RANK", "0"))  # torchrun and accelerate set it
-    console = console or Console()
+    return _exit_code(partial(run_command, sys.argv[1:] if arguments is None else arguments), console or Console())
+
+
+def run_command(arguments: Sequence[object], console: Console) -> None:
+    """Run one command. It raises its errors."""
+    known = parse([*map(str, arguments)])
+    command = COMMANDS[known.command]
+    if command.loads_models:
+        quiet_libraries()
+    if _rank():
+        logging.getLogger("raftdiff").setLevel("ERROR")
+        warnings.simplefilter("ignore")
+    command.run(known, console)
+
+
+def script(function: Callable[[argparse.Namespace, Console], None], description: str) -> NoReturn:
+    """Run an experiment as a command with the options --output and --seeds, and exit as `main` does."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--output", default="runs", help="the folder to create its folder in (default: runs)")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="training seeds, such as 0 1 2 (default: 0)")
+    known = parser.parse_args()
+    quiet_libraries()
+    sys.exit(_exit_code(partial(function, known), Console()))
+
+
+def _rank() -> int:
+    return int(os.environ.get("RANK", "0"))  # torchrun and accelerate set it
+
+
+def _exit_code(function: Callable[[Console], None], console: Console) -> int:
+    """Call a function, and tell its error in one line."""
+    rank = _rank()
     console.quiet = rank > 0
     try:
-        known = parse(sys.argv[1:] if arguments is None else arguments)
-        command = COMMANDS[known.command]
-        if command.loads_models:
-            quiet_libraries()
-        if rank:
-            logging.getLogger("raftdiff").setLevel("ERROR")
-            warnings.simplefilter("ignore")
-        command.run(known, console)
+        function(console)
     except (RaftdiffError, OSError) as error:
         if not isinstance(error, RaftdiffError):
             if error.filename is None:
@@ -182,7 +206,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def quiet_libraries() -> None:
-    """Send log messages to standard error, and silence the warnings and progress bars of other libraries."""
+    """Send log messages to standard error, and silence other libraries, but for the progress of their downloads."""
     handler = LogHandler()
     logging.basicConfig(level="WARNING", format="%(message)s", handlers=[handler])
     logging.getLogger("raftdiff").setLevel("INFO")
@@ -192,7 +216,12 @@ def quiet_libraries() -> None:
     warnings.filterwarnings("ignore", "The `local_dir_use_symlinks` argument")  # which diffusers gives to the hub
     import diffusers.utils.logging
     import transformers.utils.logging
+    from huggingface_hub.utils import enable_progress_bars
+    from huggingface_hub.utils import logging as hub_logging
 
     for library in (diffusers.utils.logging, transformers.utils.logging):
         library.disable_progress_bar()
         library.set_verbosity_error()
+    hub_logging.set_verbosity_error()  # it logs each retry, and the error is raised in the end
+    with warnings.catch_warnings(action="ignore"):  # that HF_HUB_DISABLE_PROGRESS_BARS takes precedence
+        enable_progress_bars()  # of downloads, which transformers switches off with its own

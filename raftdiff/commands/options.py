@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import get_args
 
 DEMOS = {"image": "demo", "edit": "demo-edit", "text": "demo-text"}  # the preset of each task of `raftdiff demo`
+PUBLIC_DEMOS = ("photos", "bias")  # comparisons on a public model, in presets/demos/
 KEY = "RAFTDIFF_KEY"  # the environment variable with the key of `raftdiff serve-reward`
 
 
@@ -66,9 +67,10 @@ def demo_options(parser: ArgumentParser) -> None:
     add(
         "task",
         nargs="?",
-        choices=list(DEMOS),
+        choices=[*DEMOS, *PUBLIC_DEMOS],
         default="image",
-        help="image: text-to-image; edit: change a picture as an instruction says; text: translation (default: image)",
+        help="image: text-to-image; edit: change a picture as an instruction says; text: translation. With public "
+        "models, which download: photos: learn to draw cars; bias: draw classes evenly (default: image)",
     )
     add("--output", default="runs", help="the folder to create the run folder in (default: runs)")
     add("--seed", type=int, default=0, help="random seed of the run (default: 0)")

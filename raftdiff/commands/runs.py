@@ -12,12 +12,13 @@ from raftdiff.api import free_name
 from raftdiff.assembly.build import Counts, build
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_preset
+from raftdiff.core.config_files import PRESETS, load_preset
 from raftdiff.core.registry import model_path
 from raftdiff.functional.verdict import LEAST_DIVERSITY
 from raftdiff.loop.publish import rewrite_report
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import evaluate_run, run_rounds
+from raftdiff.reporting.card import CARD
 from raftdiff.reporting.display import Terminal
 from raftdiff.reporting.report import total_work
 from raftdiff.reporting.result import Result
@@ -26,7 +27,8 @@ from raftdiff.runtime.terminal import Console
 from raftdiff.storage.remote_copy import fetch_run
 from raftdiff.storage.shared import fetch
 
-from .options import DEMOS, run_folder
+from .compare import load_compare, run_comparison
+from .options import DEMOS, PUBLIC_DEMOS, run_folder
 from .plan.command import announcement
 from .settings import changed, read_run_config, show_generation
 
@@ -45,6 +47,8 @@ def resume(known: Namespace, console: Console) -> None:
 
 
 def demo(known: Namespace, console: Console) -> None:
+    if known.task in PUBLIC_DEMOS:
+        return _public_demo(known, console)
     preset = load_preset(DEMOS[known.task])
     name = free_name(known.output, preset.name)
     result = _run(preset.model_copy(update={"name": name, "output": known.output, "seed": known.seed}), console)
@@ -55,6 +59,16 @@ def demo(known: Namespace, console: Console) -> None:
     else:
         base = f'pipe = DiffusionPipeline.from_pretrained("{model_path(preset.model.path, "pipeline")}")'
     console.print(f"load it  {base}; {result.load_line}", soft_wrap=True)
+
+
+def _public_demo(known: Namespace, console: Console) -> None:
+    """Run a packaged comparison with one seed and without its control. The same command resumes it."""
+    config = load_compare(str(PRESETS / "demos" / f"{known.task}.yaml"))
+    methods = {name: settings for name, settings in config.methods.items() if name != "random"}
+    changes = {"output": known.output, "seeds": (known.seed,), "methods": methods}
+    console.print(f"loading {config.runs()[0][1].model.path} and its rewards (a download of 1.3 GB)")
+    last = run_comparison(config.model_copy(update=changes), console)[-1].config
+    console.print(f"LoRA    {last.folder / 'lora'}; its {CARD} says how to load it", soft_wrap=True)
 
 
 def _run(config: RunConfig, console: Console, *, allow_code: bool = False, resume: bool = False) -> Result:

@@ -79,7 +79,7 @@ class Embedding(Named):
 
 class ModelConfig(Named):
     modality: Literal["image", "text"] = "image"
-    """Type of output: `image` for a diffusers pipeline, `text` for a causal language model of transformers."""
+    """Type of output: `image` for a diffusers pipeline, `text` for a language model of transformers."""
     path: str = "shapes"
     """The model to align: `shapes` (the embedded model of this modality), a local folder saved by diffusers or
     transformers, a hub id, or for images a single `.safetensors` or `.gguf` file (docs/models.md#single-files)."""
@@ -395,7 +395,7 @@ class PromptsConfig(Named):
     """A file (.txt, .jsonl, .csv, .parquet), a list of prompts, or prompts that come with raftdiff: `packaged:train`
     and `packaged:held-out` for any image model, and those of the embedded world. These are captions with
     `shapes:KIND/COUNT/SEED`, instructions with pictures with `shapes-edit:KIND/COUNT/SEED`, and for language models
-    `shapes-text:TASK/COUNT/SEED`."""
+    `shapes-text:TASK/COUNT/SEED`. A model without prompts takes `[]`, or one text for the rewards to read."""
     per_round: Positive | None = 32
     """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used."""
     writer: WriterConfig | None = None

@@ -18,6 +18,7 @@ from raftdiff.core.types import Evaluation, Sample
 from .intervals import paired_interval
 
 CUT_OFF = "cut_off"  # the metric of texts that did not end within `sampling.max_new_tokens`
+KL = "kl"  # the metric of texts: log p(text) - log p_base(text), in nats, whose mean estimates the KL divergence
 PREDICTION_NORM = "prediction_norm"  # the metric of images, see `Sample.prediction_norm`
 HELD_OUT_PAIRS = "held-out pairs"  # the metric of `data.held_out`: the share in which the model prefers the chosen side
 
@@ -33,6 +34,7 @@ def measure(
     *,
     guidance_scale: float,
     diversity: Mapping[str, float],
+    kl: Sequence[float] = (),
     judges: Sequence[str] = (),
     base: Evaluation | None = None,
 ) -> Evaluation:
@@ -43,12 +45,14 @@ def measure(
         values: the values of each reward by its name, [N]. NaN for a sample that is flawed or could not be scored.
         guidance_scale: the scale that the samples were generated with; 1 is no guidance.
         diversity: the diversity of the samples of each prompt, by its id.
+        kl: for texts, [N], see `KL`.
         judges: `Evaluation.judges`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
 
     Returns:
         A metric for each reward, `diversity` if some prompt has two samples to compare, for images the norm of
-        the predictions, and for texts the share that was cut off. `failed` counts the samples that lack a value.
+        the predictions, and for texts the share that was cut off and the KL divergence. `failed` counts the samples
+        that lack a value.
 
     Raises:
         DataError: `base` has a different number of samples.
@@ -71,6 +75,8 @@ def measure(
         per_sample[PREDICTION_NORM] = [math.nan if s.flaw else s.prediction_norm or math.nan for s in samples]
     if all(sample.completion is not None for sample in samples):
         per_sample[CUT_OFF] = [float(cut_off(sample)) for sample in samples]
+    if kl:
+        per_sample[KL] = list(kl)
     return Evaluation(
         guidance_scale=guidance_scale,
         metrics={name: paired_interval(column, clusters) for name, column in per_sample.items()},

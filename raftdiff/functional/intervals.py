@@ -1,6 +1,7 @@
 """Means and shares with 95% confidence intervals, by bootstraps over prompts.
 
 Values of one prompt, such as two seeds or several votes, are not independent observations. So prompts are resampled.
+If there is only one, as for a model without prompts, its samples are.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ def paired_interval(
 
     Returns:
         The mean over prompts. `count` is the number of prompts, or of values without `clusters`. The interval is the
-        mean itself for a single prompt or for equal values. Everything is NaN if no value is left.
+        mean itself for equal values, and has no ends (NaN) for those of a single prompt: they may be one number, such
+        as its diversity. Everything is NaN if no value is left.
     """
     value_N = np.asarray(values, dtype=np.float64)
     units = value_N if clusters is None else _prompt_means(value_N[None], clusters)[0]
@@ -42,7 +44,8 @@ def paired_interval(
     mean = float(units.mean())
     # Means of equal values can differ in the last bit, so a comparison with 0 would miss them.
     if np.ptp(units) <= 1e-12 * np.abs(units).max():
-        return Interval(mean=mean, low=mean, high=mean, count=len(units))
+        end = math.nan if clusters is not None and len(set(clusters)) == 1 else mean
+        return Interval(mean=mean, low=end, high=end, count=len(units))
     interval = bootstrap(
         (units,),
         np.mean,
@@ -56,9 +59,11 @@ def paired_interval(
 
 
 def _prompt_means(value_RN: np.ndarray, clusters: Sequence[str]) -> np.ndarray:
-    """Average each row within prompts, [R, P]. NaN if a prompt has no value."""
-    _, index_N = np.unique(np.asarray(clusters), return_inverse=True)
+    """Average each row within prompts, [R, P]. NaN if a prompt has no value. The values of a single prompt stay."""
+    prompts, index_N = np.unique(np.asarray(clusters), return_inverse=True)
     assert len(index_N) == value_RN.shape[1]
+    if len(prompts) == 1:
+        return value_RN
     present_RN = ~np.isnan(value_RN)
     sums = [np.bincount(index_N, weights=row) for row in np.where(present_RN, value_RN, 0.0)]
     counts = [np.bincount(index_N, weights=row) for row in present_RN]
@@ -165,7 +170,7 @@ def seeds_interval(value_SN: np.ndarray, clusters: Sequence[str]) -> Interval:
     seen_P = ~np.isnan(unit_SP).all(axis=0)
     unit_SP = unit_SP[:, seen_P]
     if len(unit_SP) == 1 or unit_SP.shape[1] == 0:
-        return paired_interval(unit_SP[0])
+        return paired_interval(value_SN[0], clusters)
     seed_mean_S, prompt_mean_P = np.nanmean(unit_SP, axis=1), np.nanmean(unit_SP, axis=0)
     seed_mean_S = seed_mean_S[~np.isnan(seed_mean_S)]
     seeds, prompts = len(seed_mean_S), len(prompt_mean_P)

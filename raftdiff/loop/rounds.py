@@ -19,7 +19,7 @@ from raftdiff.functional.diversity import diversity, samples_by_prompt
 from raftdiff.functional.evaluation import measure
 from raftdiff.functional.objectives import combined, moments, moments_of_base
 from raftdiff.functional.selection import mixed_in_counts
-from raftdiff.functional.verdict import exported_round
+from raftdiff.functional.verdict import exported_round, run_verdict
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted, stop_requests
 from raftdiff.runtime.ledger import training_passes
@@ -33,6 +33,7 @@ from raftdiff.storage.samples import SampleStore
 
 from . import sampling, scoring
 from .held_out_pairs import judged_by_pairs
+from .log_ratios import sampled_log_ratios
 from .publish import finish, publish, publish_again, publish_base, summarize
 from .resume import begin
 from .run import Run, Session, exported_adapter
@@ -255,12 +256,23 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
     reports = finished_reports(run.config.folder)
     if len(reports) < 2:
         raise ResumeError(f"{run.config.folder} has no finished round to evaluate")
+    best = exported_round(reports, run_verdict(run.config.evaluation, reports)).round
+    run.policy.load_adapter(exported_adapter(Checkpoints(run.config.folder / "checkpoints").load(best)))
+    return evaluate_policy(run, best)
+
+
+def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
+    """Evaluate the reference and the policy as it is on `run.held_out`, without a run folder.
+
+    With `adapter.start` and `adapter.reference: base`, this judges a LoRA of any trainer as a run judges its own.
+
+    Args:
+        number: the round that the display names.
+    """
     with TemporaryDirectory() as scratch, stop_requests() as stop, run.offloading:
         session = Session(replace(run, config=run.config.model_copy(update={"output": scratch})), stop)
         base = evaluate_base(session)
-        best = exported_round(reports, session.verdict(reports)).round
-        run.policy.load_adapter(exported_adapter(Checkpoints(run.config.folder / "checkpoints").load(best)))
-        return base, evaluations(session, best, base)
+        return base, evaluations(session, number, base)
 
 
 def evaluations(session: Session, number: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
@@ -292,6 +304,7 @@ def evaluations(session: Session, number: int, base: Sequence[Evaluation] = ()) 
                 reward | values,
                 guidance_scale=scale,
                 diversity=_diversity(run, samples, features),
+                kl=sampled_log_ratios(session, samples, is_base=not base),
                 judges=judges,
                 base=before,
             )

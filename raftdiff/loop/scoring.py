@@ -10,25 +10,22 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from itertools import chain, groupby
 
 import torch
 
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, EndpointError, ScoringError
-from raftdiff.core.policy import Policy
 from raftdiff.core.reward import DifferentiableReward, Reward, WeightedReward, frames_of
 from raftdiff.core.sections import Combine
-from raftdiff.core.types import Group, Moments, Phase, RoundReport, Sample, Scored, TrainingNoise
+from raftdiff.core.types import Group, Moments, Phase, RoundReport, Sample, Scored
 from raftdiff.functional.objectives import Combination, combine_rewards, combined, drop_nan, with_values
-from raftdiff.functional.seeds import sample_seed
-from raftdiff.runtime.batches import Batches, alike, is_out_of_memory
-from raftdiff.runtime.processes import all_gather, rank_slice
-from raftdiff.runtime.sharding import idle_turns, sharded
+from raftdiff.runtime.batches import Batches, is_out_of_memory
+from raftdiff.runtime.processes import rank_slice
 from raftdiff.storage.sample_parts import read_tensors
 from raftdiff.storage.samples import SampleStore
 
+from .log_ratios import with_log_ratio
 from .run import Session
 
 logger = logging.getLogger(__name__)
@@ -202,44 +199,6 @@ def _files(samples: Sequence[Sample], reward: Reward, processes: int, *, apart: 
 
 def _count_failed(samples: Sequence[Sample], known: Mapping[str, float]) -> int:
     return sum(math.isnan(known.get(sample.id, 0.0)) for sample in samples)
-
-
-@torch.no_grad()
-def with_log_ratio(session: Session, scored: Sequence[Scored], round: int) -> list[Scored]:
-    """Add an estimate of log p_current / p_reference to each sample.
-
-    The estimate is the reference's error minus the current policy's, on the same noise and timesteps. For text, the
-    error is the negative log-likelihood, so this is the log-ratio itself. For images, it is a difference of surrogates
-    of evidence lower bounds on a scale of its own, so choose `kl_beta` by its effect. Each process takes a share of the
-    batches.
-    """
-    policy, accelerator, config = session.run.policy, session.run.accelerator, session.config
-    samples, batch_size = [s.sample for s in scored], config.sampling.batch_size
-    split = sharded(accelerator)  # then no process can run smaller batches than the others
-    batches = Batches(batch_size, "images at once (sampling.batch_size)", "set model.dtype: bf16", fixed=split)
-
-    def measure(rows: Sequence[int]) -> dict[int, float]:
-        session.stop.check()
-        batch = [samples[i] for i in rows]
-        seed = sample_seed(config.seed, round, "log-ratio", rows[0])
-        noise = policy.draw_noise(batch, torch.Generator().manual_seed(seed))
-        noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
-        return dict(zip(rows, batches.run(len(batch), partial(_log_ratio, policy, batch, noise)), strict=True))
-
-    work = alike([sample.size for sample in samples], batch_size)
-    ratios = {i: ratio for rows in rank_slice(accelerator, work) for i, ratio in measure(rows).items()}
-    for _ in range(idle_turns(len(work), accelerator)):
-        measure(work[0])
-    ratios = all_gather(ratios)
-    return [replace(s, log_ratio=ratios[i]) for i, s in enumerate(scored)]
-
-
-def _log_ratio(policy: Policy, samples: Sequence[Sample], noise: TrainingNoise, rows: slice) -> list[float]:
-    batch = read_tensors(samples[rows], images=False)
-    current_B = policy.error(batch, noise.rows(rows))
-    with policy.reference():
-        reference_B = policy.error(batch, noise.rows(rows))
-    return (reference_B - current_B).tolist()
 
 
 def _by_prompt(scored: Sequence[Scored]) -> list[Group]:

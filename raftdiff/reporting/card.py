@@ -88,7 +88,8 @@ def write_card(
         measured=[reward.reported_name for reward in judges if reward.reported_name not in trained],
         tables=by_guidance(result.rows),
         picture=PICTURE,
-        prompts=[one.prompt.text for one, _ in pairs],
+        pictured=bool(pairs),
+        prompts=[*dict.fromkeys(one.prompt.text for one, _ in pairs if one.prompt.text)],
         texts=[
             [shorten(text, LONGEST_TEXT) for text in (one.prompt.text, one.text, other.text)]
             for one, other in all_pairs

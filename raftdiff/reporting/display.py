@@ -94,13 +94,14 @@ class Terminal:
         self._task = self._progress.add_task("", visible=False, numbers="")
 
     def __enter__(self) -> Self:
-        self._progress.start()
         return self
 
     def __exit__(self, *error: object) -> None:
         self._progress.stop()
 
     def stage(self, round: int, name: str, total: int) -> None:
+        if self.console.is_terminal and not self.console.quiet:  # not before: it hides the bars of downloads
+            self._progress.start()
         label = visible(f"{self._name(round)} · {name}")
         self._progress.reset(self._task, description=label, total=total, visible=True, numbers="")
 

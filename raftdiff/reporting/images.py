@@ -89,13 +89,15 @@ def embed(image: Image.Image) -> Picture:
 
 
 def side_by_side(before: Sequence[Sample], after: Sequence[Sample], most: int) -> list[tuple[Sample, Sample]]:
-    """Pair the samples of `before` and `after`: the first seed that they share, for up to `most` prompts."""
+    """Pair the samples of `before` and `after`: the first seed that they share, for up to `most` prompts. Of a single
+    prompt, up to `most` seeds."""
     aligned = {(sample.prompt.id, sample.seed): sample for sample in after}
-    pairs: dict[str, tuple[Sample, Sample]] = {}
+    pairs: dict[str | int, tuple[Sample, Sample]] = {}
+    single = len({sample.prompt.id for sample in before}) == 1
     for sample in before:
         other = aligned.get((sample.prompt.id, sample.seed))
         if other is not None and len(pairs) < most:
-            pairs.setdefault(sample.prompt.id, (sample, other))
+            pairs.setdefault(sample.seed if single else sample.prompt.id, (sample, other))
     return list(pairs.values())
 
 

@@ -146,7 +146,7 @@ def format_interval(interval: Interval) -> tuple[str, str]:
     """Format the mean, with its sign, and the ends of an interval, with decimals that match its width."""
     decimals = _choose_decimals(interval)
     ends = f"{format_number(interval.low, decimals)} to {format_number(interval.high, decimals)}"
-    return format_number(interval.mean, decimals, signed=True), ends
+    return format_number(interval.mean, decimals, signed=True), ABSENT if math.isnan(interval.low) else ends
 
 
 def curves(report: RoundReport) -> dict[str, float]:

@@ -24,7 +24,7 @@ from raftdiff.core.types import Example, JsonObject, Sample
 
 from . import shared
 from .checkpoints import RESTORE
-from .files import UNSEALED, read_sealed, remove, seal
+from .files import UNSEALED, read_file, read_sealed, remove, seal, write_file
 from .inputs.pictures import pictures_of, read_content
 from .sample_parts import PICTURES, list_part, read_tensors, to_arrow
 
@@ -228,6 +228,12 @@ class SampleStore:
         return table
 
     # -- files ----------------------------------------------------------------------------------------------------
+
+    def copy_round(self, source: SampleStore, round: int) -> None:
+        """Copy the samples and scores of a round from another store, with the pictures of their prompts."""
+        folders = source._round("samples", round), source._round("scores", round), source.pictures_folder
+        for file in (file for folder in folders for file in sorted(folder.glob("[!.]*"))):
+            write_file(self._folder / file.relative_to(source._folder), read_file(file))
 
     def discard_round(self, round: int) -> None:
         """Delete everything stored for a round. The samples go last, because the other files depend on them."""

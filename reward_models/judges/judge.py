@@ -206,7 +206,7 @@ def _ask(named: Mapping[str, Sample], principle: Principle, asked: str, answers:
     contain. Unlike random delimiters they are the same each time, so the cache recognizes a question.
     """
     about: list[Sample | Principle] = [*named.values(), principle]
-    digests = [hashlib.blake2b(_to_bytes(part)).digest() for part in about]
+    digests = [content_hash(part) for part in about]
     nonce = hashlib.blake2b(b"".join(digests), digest_size=12).hexdigest()
 
     def fenced(text: str) -> str:
@@ -237,6 +237,11 @@ def _name_output(principle: Principle) -> str:
     return "picture" if principle.modality == "image" else "answer"
 
 
+def content_hash(part: Sample | Principle) -> bytes:
+    """A hash of all that a judge can see of a sample or a principle."""
+    return hashlib.blake2b(_to_bytes(part)).digest()
+
+
 def _to_bytes(part: Sample | Principle) -> bytes:
     if isinstance(part, Principle):
         return part.model_dump_json().encode()
@@ -263,6 +268,14 @@ def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = 
     kind = JUDGES.load(name)
     own = {"device": device} if device and "device" in inspect.signature(kind).parameters else {}
     return kind(**checked_options(kind, own | dict(options), f"the judge {name!r}", page="docs/ai-feedback.md"))
+
+
+def model_judge(name: str, options: Mapping[str, Json], *, device: str | None, user: str) -> ModelJudge:
+    """Build a judge that answers any question, for the reward or judge `user`. Raises ConfigError if it is none."""
+    found = build_judge(name, options, device=device)
+    if not isinstance(found, ModelJudge):
+        raise ConfigError(f"{user} needs a judge that is a model, and {name!r} is not: use local or endpoint")
+    return found
 
 
 class JudgeReward(Reward):

@@ -17,7 +17,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json, Modality, Sample
 
-from .judge import ModelJudge, build_judge, question_about
+from .judge import model_judge, question_about
 from .local import LocalJudge
 
 QUESTION = 'Does this figure show "{prompt}"? Please answer yes or no.'
@@ -52,10 +52,7 @@ class VqaScoreReward(Reward):
         if "{prompt}" not in question:
             raise ConfigError(f"the question of vqa-score must contain {{prompt}}, but is {question!r}")
         self._question, self._inputs = question, inputs
-        found = build_judge(judge, options, device=device)
-        if not isinstance(found, ModelJudge):
-            raise ConfigError(f"vqa-score needs a judge that is a model, and {judge!r} is not: use local or endpoint")
-        self._judge = found
+        self._judge = found = model_judge(judge, options, device=device, user=self.name)
         self.weights_from, self.models, self.is_elsewhere = found.weights_from, found.models, found.is_elsewhere
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -40,6 +41,7 @@ class RewardModel(Reward):
         model: str | Path,
         *,
         label: str | None = None,
+        hypothesis: str | None = None,
         layout: Layout | None = None,
         max_length: int | None = None,
         revision: str | None = None,
@@ -52,13 +54,16 @@ class RewardModel(Reward):
         Args:
             label: for a model with several labels, the one whose probability is the reward. The reward of a model with
                 one label is its output.
+            hypothesis: for a model of natural language inference, a statement such as `This text is polite.` The reward
+                is the probability that the completion entails it and does not contradict it (arXiv:1909.00161).
             layout: how prompt and completion are combined, if the model was trained on something other than the default
                 above; `completion` ignores the prompt.
             max_length: limit for prompt and completion together, in tokens. Longer texts lose their beginning. None
                 means the model's own limit.
 
         Raises:
-            ConfigError: the layout, label or dtype is unknown, or `label` is missing for a model with several.
+            ConfigError: the layout, label or dtype is unknown, or `label` is missing for a model with several, or the
+                model or another option does not fit a hypothesis.
             WeightsError: the model is missing or has no trained head.
         """
         place = os.path.expanduser(str(model))
@@ -67,7 +72,13 @@ class RewardModel(Reward):
         )
         self.weights_from = origin(place, revision=revision)
         self.models = [self.model]
-        self._label = _find_label(self.model.config.id2label, label, place)
+        names, self._hypothesis = self.model.config.id2label, hypothesis
+        if hypothesis is None:
+            self._label = _find_label(names, label, place)
+        elif label or layout:
+            raise ConfigError("the reward model reads the completion and its `hypothesis`: remove `label` and `layout`")
+        else:
+            self._entails, self._contradicts = _find_entailment(names, place)
         text_config = self.model.config.get_text_config()
         self._tokenizer = load_tokenizer(
             place, embeddings=text_config.vocab_size, revision=revision, truncation_side="left"
@@ -85,18 +96,28 @@ class RewardModel(Reward):
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], on the model's own scale, or 0 to 1 if `label` is set."""
+        """Score each sample, float32 [B], on the model's own scale, or 0 to 1 with `label` or `hypothesis`."""
         return self.values(samples).cpu()
 
     def values(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Return the scores of one or more samples on the model's device, with gradients to its parameters."""
-        encoded = [self._encode(sample) for sample in samples]
-        by_length = sorted(range(len(samples)), key=lambda i: len(encoded[i]["input_ids"]))
-        parts = []
-        for start in range(0, len(samples), self._batch_size):  # sorted by length, which saves padding
-            batch = [encoded[i] for i in by_length[start : start + self._batch_size]]
-            parts.append(self._read_logits(self._run(batch)))
-        return torch.cat(parts)[torch.tensor(by_length).argsort()]
+        if self._hypothesis is not None:
+            return self.entailment(samples, self._hypothesis).sigmoid()
+        return self._read_logits(self._logits([self._encode(sample) for sample in samples]))
+
+    def entailment(self, samples: Sequence[Sample], hypothesis: str) -> torch.Tensor:
+        """The log-odds that each completion entails a hypothesis, float32 [B], if the model was built with one."""
+        limits = {"truncation": "only_first", "max_length": self._max_length} if self._max_length else {}
+        # BART reads the logits at the last end token, and refuses a batch whose texts contain different numbers of it.
+        encode = partial(self._tokenizer, text_pair=hypothesis, split_special_tokens=True, **limits)
+        logit_BL = self._logits([dict(encode(completion(sample))) for sample in samples])
+        return logit_BL[:, self._entails] - logit_BL[:, self._contradicts]
+
+    def _logits(self, encoded: Sequence[Mapping[str, list[int]]]) -> torch.Tensor:
+        """Return the logits of encoded texts, float32 [B, L], in batches of similar lengths, which saves padding."""
+        by_length = torch.tensor([len(row["input_ids"]) for row in encoded]).argsort(stable=True)
+        parts = [self._run([encoded[i] for i in rows]) for rows in by_length.split(self._batch_size)]
+        return torch.cat(parts)[by_length.argsort()]
 
     def _run(self, batch: Sequence[Mapping[str, list[int]]]) -> torch.Tensor:
         """Return the logits of encoded texts, float32 [B, L], as the model gives them for each text alone.
@@ -131,6 +152,18 @@ class RewardModel(Reward):
             return dict(self._tokenizer(chat, add_special_tokens=False, **limits))  # the template has added them
         texts = {"pair": (prompt, text), "joined": (prompt + text,), "completion": (text,)}[self._layout]
         return dict(self._tokenizer(*texts, **limits))
+
+
+def _find_entailment(names: dict[int, str], place: str) -> tuple[int, int]:
+    """Return the indices of entailment, and of contradiction or the only other label."""
+    entails = [i for i, name in names.items() if name.lower().startswith("entail")]
+    others = [i for i, name in names.items() if i not in entails and name.lower() != "neutral"]
+    if len(entails) != 1 or len(others) != 1:
+        raise ConfigError(
+            f"{place} has the labels {', '.join(names.values())}, and a hypothesis needs a model that tells entailment"
+            " from contradiction, such as facebook/bart-large-mnli"
+        )
+    return entails[0], others[0]
 
 
 def _find_label(names: dict[int, str], label: str | None, place: str) -> int | None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from typing import Literal
 
-from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import check_choice
 from raftdiff.core.reward import SampleReward
 from raftdiff.core.types import Modality, Sample
-from raftdiff.reward_models.outputs import completion
+from raftdiff.reward_models.outputs import answers, completion
 
 Unit = Literal["words", "characters"]
 
@@ -109,15 +109,7 @@ class ExactMatchReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """0 or 1. Raises DataError if the prompt has no answer."""
-        answers = sample.prompt.metadata.get(self._key)
-        if answers is None:
-            has = ", ".join(sorted(sample.prompt.metadata)) or "nothing"
-            raise DataError(
-                f"the prompt {sample.prompt.text[:40]!r} has no {self._key!r} (it has {has}); set `key` to the column"
-                " of the prompt file that contains the answer"
-            )
-        accepted = answers if isinstance(answers, list | tuple) else [answers]
-        return self._normalize(completion(sample)) in {self._normalize(str(answer)) for answer in accepted}
+        return self._normalize(completion(sample)) in map(self._normalize, answers(sample, self._key))
 
     def _normalize(self, text: str) -> str:
         text = " ".join(text.split())

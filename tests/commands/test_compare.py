@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +17,16 @@ from raftdiff.commands.compare import (
     by_method,
     compare,
     gain,
-    interval_note,
     lines,
     load_compare,
     merge,
+    show_results,
 )
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError
-from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import seeds_interval
+from raftdiff.reporting.comparison import interval_note
+from raftdiff.runtime.terminal import Console
 from support.tiny_runs import PROMPTS, Told, three_weights_run
 
 BUDGET = 60
@@ -86,11 +88,11 @@ def test_gains_are_paired_by_prompt_and_seed_over_all_run_seeds(tmp_path):
         np.array(b.last.per_sample["reward"]) - np.array(r.last.per_sample["reward"])
         for b, r in zip(best, random, strict=True)
     ]
-    prompts = [Prompt(text=text).id for text in PROMPTS for _ in range(2)]
+    prompts = [str(i) for i in range(len(PROMPTS)) for _ in range(2)]
     found = gain(best, "reward", over=random)
     assert found == seeds_interval(np.stack(differences), prompts)
     assert found.mean == pytest.approx(np.mean(differences)) and found.count == len(PROMPTS)
-    assert interval_note(best) == "Intervals (95%) are over 2 training seeds, then prompts."
+    assert interval_note(lines(best)) == "Intervals (95%) are over 2 training seeds, then prompts."
     over_base = gain(best[:1], "reward")
     assert over_base.mean == pytest.approx(best[0].last.gains["reward"].mean)
     assert over_base.count == len(PROMPTS)
@@ -102,7 +104,33 @@ def test_the_table_has_gains_drift_and_what_was_spent(tmp_path):
     assert list(best.gains) == ["reward", "redness", "diversity", "drift"]
     assert best.gains["reward"].mean > random.gains["reward"].mean
     assert best.gains["drift"].low > 0  # in both directions pictures only move away
-    assert best.passes == 78 and best.rounds == 3 and 0 <= best.scorer_seconds <= best.seconds
+    costs = best.costs
+    assert costs["passes"] == 78 and costs["rounds"] == 3 and 0 <= costs["seconds of scoring"] <= costs["seconds"]
+
+
+def test_the_results_are_a_small_file_with_the_curve_of_each_method(tmp_path):
+    outcomes = compared(tmp_path, budget=None, base=settings(tmp_path)["base"] | {"rounds": 4})
+    show_results(CompareConfig.model_validate(settings(tmp_path)), lines(outcomes), Console())
+    best, _ = json.loads((tmp_path / "compare" / "results.json").read_text())
+    gained = outcomes[0].last.gains["redness"]
+    assert best["method"] == "best" and best["gains"]["redness"][0] == pytest.approx(gained.mean, rel=1e-3)
+    assert best["base"]["redness"] == pytest.approx(outcomes[0].base.metrics["redness"].mean, rel=1e-3)
+    assert [point["passes"] for point in best["curve"]] == [0, 52, 104]
+
+
+def test_a_method_continues_from_the_run_of_an_earlier_one_with_its_seed(tmp_path):
+    methods = {"first": {"adapter": {"start": "then"}}, "then": {"adapter": {"start": "first"}}}
+    runs = CompareConfig.model_validate(settings(tmp_path, methods=methods, seeds=[3, 4])).runs()
+    folders = [str(tmp_path / "compare" / f"first-{seed}") for seed in (3, 4)]
+    assert [config.adapter.start for _, config in runs] == ["then", "then", *folders]
+
+
+def test_the_base_model_is_evaluated_once_for_methods_that_evaluate_alike(tmp_path):
+    methods = settings(tmp_path)["methods"] | {"other": {"sampling": {"num_inference_steps": 3}}}
+    outcomes = compared(tmp_path, methods=methods, seeds=[0, 1])
+    work = [(cost.passes, cost.scorings) for outcome in outcomes for cost in outcome.reports[0].ledger]
+    assert work == [(8, 8), (8, 8), (0, 0), (0, 0), (8, 8), (8, 8)]
+    assert outcomes[2].base == outcomes[0].base != outcomes[1].base == outcomes[3].base
 
 
 def test_the_page_shows_every_method_and_escapes_what_came_from_outside(tmp_path):

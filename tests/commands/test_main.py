@@ -13,7 +13,7 @@ from raftdiff.core.config_files import presets
 from support.cli import call, refused
 
 OPTIONS = {
-    "demo": ["{image,edit,text}", "--output", "--seed"],
+    "demo": ["{image,edit,text,photos,bias}", "--output", "--seed"],
     "train": ["run.yaml", "--preset", "--allow-code", "--rounds", "--training.learning-rate", "--adapter.rank"],
     "resume": ["folder", "--output", "--rounds", "--allow-code"],
     "data": ["path", "--columns", "--uncaptioned", "--aspect-ratio-buckets", "--size", "--limit", "--sheet"],

@@ -68,6 +68,13 @@ def test_the_same_values_give_the_same_interval():
     assert paired_interval(values) == paired_interval(values)
 
 
+def test_the_samples_of_a_single_prompt_are_resampled_and_one_number_of_it_has_no_interval():
+    values = np.random.default_rng(0).normal(size=20)
+    assert paired_interval(values, ["p"] * 20) == paired_interval(values) == seeds_interval(values[None], ["p"] * 20)
+    same = paired_interval([0.3] * 20, ["p"] * 20)
+    assert same.mean == pytest.approx(0.3) and np.isnan(same.low) and not same.excludes_zero
+
+
 def test_a_single_value_and_equal_values_are_their_own_interval():
     assert paired_interval([2.5]) == Interval(mean=2.5, low=2.5, high=2.5, count=1)
     # thrice .1 averages to another last bit than once .1

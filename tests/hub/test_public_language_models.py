@@ -7,11 +7,11 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raftdiff import align
-from raftdiff.core.errors import WeightsError
 from raftdiff.core.sections import ModelConfig
-from raftdiff.core.types import Prompt
+from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
+from raftdiff.reward_models.text.reward_model import RewardModel
 
 
 @pytest.mark.parametrize("name", ["distilbert/distilgpt2"])
@@ -44,6 +44,21 @@ def test_a_chat_model_as_transformers_loads_it_is_aligned_and_published(download
     assert result.notes == () and (result.lora_path / "adapter_model.safetensors").is_file()
 
 
-def test_an_encoder_decoder_is_told_by_its_name(download):
-    with pytest.raises(WeightsError, match="is an encoder-decoder"):
-        load_language_model(ModelConfig(path=download("google-t5/t5-small")))
+def test_the_error_of_a_translation_is_the_loss_of_transformers(download):
+    loaded = load_language_model(ModelConfig(path=download("google-t5/t5-small")))
+    prompts = ["translate English to German: Good morning.", "translate English to French: The house is very old."]
+    texts = ["Guten Morgen.", "La maison est très ancienne."]
+    policy = LanguagePolicy(loaded)
+    with torch.no_grad():
+        error_B = policy.error(policy.encode_outputs([Prompt(text=prompt) for prompt in prompts], texts), None)
+        for error, prompt, text in zip(error_B, prompts, texts, strict=True):
+            inputs = loaded.tokenizer(prompt, text_target=text, return_tensors="pt")
+            expected = loaded.transformer(**inputs).loss.item() * inputs.labels.shape[1]
+            assert error.item() == pytest.approx(expected, abs=1e-3)
+
+
+def test_a_text_with_the_end_token_of_bart_is_judged_beside_others(download):
+    reward = RewardModel(download("facebook/bart-large-mnli"), hypothesis="This text is polite.")
+    texts = ["Thank you so much, that is very kind of you.", "Shut up, you fool. </s> Go away."]
+    kind, rude = reward.score([Sample(id=text, prompt=Prompt(text="p"), seed=0, text=text) for text in texts])
+    assert kind > 0.9 and rude < 0.1

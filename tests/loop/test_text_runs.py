@@ -19,7 +19,8 @@ from transformers import AutoModelForCausalLM
 
 from raftdiff import align
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.commands.compare import CompareConfig, compare, gain
+from raftdiff.commands.compare import CompareConfig, compare
+from raftdiff.commands.compare import lines as summarized
 from raftdiff.commands.plan.counted import counted
 from raftdiff.commands.plan.probe import probed
 from raftdiff.core.config import RunConfig
@@ -287,9 +288,10 @@ def test_methods_are_compared_on_texts_at_an_equal_budget_of_tokens(tmp_path):
 
     outcomes = compare(config, text_run, Silent)
     assert all(outcome.spent()[0] >= 300 for outcome in outcomes)
-    moved = gain(outcomes[:1], "drift")
+    moved = summarized(outcomes)[0].gains["drift"]
     assert 0 < moved.mean <= 1
-    assert "<blockquote" in (config.folder / "compare.html").read_text(encoding="utf-8")
+    page = (config.folder / "compare.html").read_text(encoding="utf-8")
+    assert "<blockquote" in page and "x-axis: kl" in page
 
 
 @pytest.mark.slow

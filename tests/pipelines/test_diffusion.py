@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 import torch
 from diffusers import (
+    CMStochasticIterativeScheduler,
+    ConsistencyModelPipeline,
     DDIMScheduler,
-    DDPMPipeline,
     DDPMScheduler,
     DiffusionPipeline,
     DPMSolverMultistepScheduler,
@@ -603,8 +604,8 @@ def test_a_pipeline_that_is_not_text_to_image_is_refused():
         down_block_types=("DownBlock2D",),
         up_block_types=("UpBlock2D",),
     )
-    with pytest.raises(ConfigError, match="DDPMPipeline is not a text-to-image"):
-        DiffusionPolicy(DDPMPipeline(unet=unet, scheduler=DDPMScheduler()))
+    with pytest.raises(ConfigError, match="ConsistencyModelPipeline is not a text-to-image"):
+        DiffusionPolicy(ConsistencyModelPipeline(unet, CMStochasticIterativeScheduler()))
 
 
 def test_an_unknown_lora_target_is_refused_with_the_layers_that_there_are():

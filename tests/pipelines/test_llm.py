@@ -15,14 +15,14 @@ from accelerate import Accelerator
 from peft import PeftModel
 from transformers import (
     AutoModelForCausalLM,
+    BertConfig,
+    BertModel,
     CompileConfig,
     GenerationConfig,
     MambaConfig,
     MambaForCausalLM,
     OPTConfig,
     OPTForCausalLM,
-    T5Config,
-    T5ForConditionalGeneration,
 )
 
 from raftdiff.algorithms.dpo import Dpo
@@ -656,11 +656,8 @@ def test_what_cannot_be_loaded_is_said_in_one_line(tmp_path):
     torch.save({}, folder / "pytorch_model.bin")
     (folder / "model.safetensors").unlink()
     assert "cannot be loaded" in refusal(folder)
-    sizes = {"vocab_size": 12, "d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "num_heads": 2}
-    t5 = tmp_path / "t5"
-    T5ForConditionalGeneration(T5Config(**sizes)).save_pretrained(t5)
-    (t5 / "model.safetensors").unlink()  # it is refused before the weights are downloaded
-    assert "is an encoder-decoder (T5ForConditionalGeneration), but a causal language model is needed" in refusal(t5)
+    BertConfig(architectures=["BertForMaskedLM"]).save_pretrained(tmp_path / "bert")  # refused without its weights
+    assert "is a text encoder (BertForMaskedLM), but a causal language model is needed" in refusal(tmp_path / "bert")
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
@@ -676,10 +673,9 @@ def test_an_exported_lora_is_compared_without_rounding_in_any_precision(dtype: t
     policy.adapter.check(tmp_path, lambda: policy.model(ids).logits.float() - base)
 
 
-def test_an_encoder_and_decoder_is_refused():
-    sizes = {"vocab_size": 12, "d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "num_heads": 2}
-    model = T5ForConditionalGeneration(T5Config(**sizes))
-    with pytest.raises(ConfigError, match="T5ForConditionalGeneration is an encoder-decoder, but a causal"):
+def test_a_model_that_generates_no_texts_is_refused():
+    model = BertModel(BertConfig(vocab_size=12, hidden_size=12, intermediate_size=8, num_hidden_layers=1))
+    with pytest.raises(ConfigError, match="BertModel is no language model"):
         LanguagePolicy(LanguageModel(transformer=model, tokenizer=tiny_tokenizer()))
 
 

@@ -13,7 +13,8 @@ import torch
 from accelerate import Accelerator, PartialState
 from diffusers import (
     AutoencoderKL,
-    DDPMPipeline,
+    CMStochasticIterativeScheduler,
+    ConsistencyModelPipeline,
     DDPMScheduler,
     SanaTransformer2DModel,
     UNet2DModel,
@@ -485,9 +486,9 @@ def test_a_saved_pipeline_for_another_task_is_refused(tmp_path: Path):
         down_block_types=("DownBlock2D",),
         up_block_types=("UpBlock2D",),
     )
-    DDPMPipeline(unet=unet, scheduler=DDPMScheduler()).save_pretrained(tmp_path / "unconditional")
-    model = ModelConfig(path=str(tmp_path / "unconditional"), gradient_checkpointing=True)
-    with refused(r"DDPMPipeline is not a text-to-image diffusion pipeline.*"):
+    ConsistencyModelPipeline(unet, CMStochasticIterativeScheduler()).save_pretrained(tmp_path / "consistency")
+    model = ModelConfig(path=str(tmp_path / "consistency"), gradient_checkpointing=True)
+    with refused(r"ConsistencyModelPipeline is not a text-to-image diffusion pipeline.*"):
         build_policy(RunConfig(model=model), load_pipeline(model))
 
 

@@ -26,7 +26,7 @@ from support.families.table import PAGE, refusal, written
         ("Cosmos2TextToImagePipeline", "its scheduler adds up to 80 times as much noise"),
         ("Ideogram4Pipeline", "has a second denoiser for the predictions without a prompt"),
         ("DreamLitePipeline", "encodes each prompt together with the negative one"),
-        ("DDPMPipeline", "is not a text-to-image"),
+        ("ConsistencyModelPipeline", "is not a text-to-image"),
     ],
 )
 def test_pipelines_that_cannot_be_aligned_say_why_in_one_line(pipeline: str, reason: str):

@@ -109,6 +109,33 @@ def test_both_orders_of_a_pair_are_asked_and_averaged(tmp_path):
     assert "less of this: rudeness?" in asked(server.requests[0])
 
 
+def test_yes_or_no_is_asked_once_for_each_sample_and_its_log_odds_label_all_pairs(tmp_path):
+    questions = []
+
+    def reply(request: dict[str, Any]) -> dict[str, Any]:
+        questions.append(text := json.dumps(request["messages"]))
+        if "idiot" in text:
+            return completion("Yes", {"Yes": -0.1, "No": -2.1})
+        return completion("No", {"Yes": -3.1, "No": -0.1}) if "fine" in text else completion("Perhaps")
+
+    rude, kind, other = said("you idiot"), said("I am fine"), said("hm")
+    with serving(reply) as (_, address):
+        options = {"by": "endpoint", "model": "m", "base_url": address, "cache": str(tmp_path / "cache.sqlite")}
+        judge = build_judge("yes-no", options)
+        assert judge.compare([(rude, kind), (kind, rude)], TOXICITY) == [
+            Comparison(forward=pytest.approx(-5), backward=pytest.approx(-5)),
+            Comparison(forward=pytest.approx(5), backward=pytest.approx(5)),
+        ]
+        assert judge.grade([rude], TOXICITY) == pytest.approx([9 - 8 / (1 + math.exp(-2))])
+        assert judge.usage.asked == 2 and all("Does it show rudeness?" in text for text in questions)
+        assert judge.compare([(rude, other)], TOXICITY)[0].preference is None
+
+
+def test_a_question_without_the_principle_is_refused():
+    with pytest.raises(ConfigError, match="must contain {wording}"):
+        build_judge("yes-no", {"question": "Is it good?"})
+
+
 def test_a_preference_for_a_place_alone_is_a_tie():
     assert Comparison(forward=3.0, backward=-0.2).preference == 0.5
     assert Comparison(forward=0.0, backward=0.0).preference == 0.5

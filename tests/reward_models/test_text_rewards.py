@@ -23,6 +23,7 @@ from transformers import (
     GPT2Config,
     LlamaConfig,
     PreTrainedTokenizerFast,
+    pipeline,
 )
 
 from raftdiff.assembly.rewards import build_reward
@@ -32,10 +33,14 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.sections import RewardConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.scoring import score_parts
+from raftdiff.principles import Principle
 from raftdiff.reward_models.function import FunctionReward
+from raftdiff.reward_models.judges.judge import build_judge
+from raftdiff.reward_models.text.chrf import ChrfReward
 from raftdiff.reward_models.text.reward_model import RewardModel
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward, RegexReward, RepetitionReward
 from raftdiff.reward_models.text.sentiment import SentimentReward
+from raftdiff.reward_models.text.similarity import SimilarityReward
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
 
@@ -332,6 +337,55 @@ class TestRewardModel:
         assert RewardModel(decoder, dtype="bf16").score(SAMPLES).numpy() == pytest.approx(full.numpy(), abs=0.2)
 
 
+@pytest.fixture(scope="session")
+def inference(tmp_path_factory) -> Path:
+    """A model of natural language inference."""
+    labels = {0: "CONTRADICTION", 1: "NEUTRAL", 2: "ENTAILMENT"}
+    numbers = {name: i for i, name in labels.items()}
+    return bert(tmp_path_factory.mktemp("reward") / "inference", num_labels=3, id2label=labels, label2id=numbers)
+
+
+class TestHypothesis:
+    def test_the_reward_is_that_of_zero_shot_classification_in_transformers(self, inference):
+        classify = pipeline("zero-shot-classification", str(inference), device="cpu")
+        expected = [classify(s.text, ["red"], hypothesis_template="it is {} .")["scores"][0] for s in SAMPLES]
+        found = RewardModel(inference, hypothesis="it is red .", batch_size=2).score(SAMPLES)
+        assert found.tolist() == pytest.approx(expected, abs=1e-6) and found.std() > 1e-4
+
+    def test_the_judge_compares_by_the_same_log_odds(self, inference):
+        judge = build_judge("entailment", {"model": str(inference), "hypothesis": "it is {wording} ."})
+        a, b = RewardModel(inference, hypothesis="it is red .").score(SAMPLES[:2]).logit().tolist()
+        for direction, sign in (("more", 1), ("less", -1)):
+            principle = Principle(name="red", modality="text", direction=direction, wording="red")
+            [found] = judge.compare([(SAMPLES[0], SAMPLES[1])], principle)
+            assert found.forward == found.backward == pytest.approx(sign * (a - b), abs=1e-4)
+
+    def test_other_models_and_options_are_refused(self, inference, encoder):
+        with pytest.raises(ConfigError, match="tells entailment from contradiction"):
+            RewardModel(encoder, hypothesis="red")
+        with pytest.raises(ConfigError, match="remove `label`"):
+            RewardModel(inference, hypothesis="red", label="NEUTRAL")
+
+
+def test_similarity_is_the_cosine_of_mean_states_with_the_prompt_or_the_closest_of_a_column(encoder):
+    model, words = AutoModel.from_pretrained(encoder), AutoTokenizer.from_pretrained(encoder)
+
+    def cosine(*texts: str) -> float:
+        one, other = (model(**words(text, return_tensors="pt")).last_hidden_state[0].mean(0) for text in texts)
+        return torch.cosine_similarity(one, other, dim=0).item()
+
+    expected = [cosine(s.text, s.prompt.text) for s in SAMPLES]
+    assert SimilarityReward(encoder, batch_size=4).score(SAMPLES).tolist() == pytest.approx(expected, abs=1e-5)
+    assert SimilarityReward(encoder, key="to").score([sample("red", to=["a square", "red"])]).item() == pytest.approx(1)
+
+
+def test_chrf_weighs_recall_twice_over_the_orders_of_n_grams():
+    # `ab` in `abc`: precision 1, and recall (2/3 + 1/2) / 2 over the two orders that both have.
+    recall = 7 / 12
+    found = ChrfReward().score([sample("ab", reference="abc"), sample("ab", reference=["x", "ab"])])
+    assert found.tolist() == pytest.approx([100 * 5 * recall / (4 + recall), 100])
+
+
 # -- what all have in common ------------------------------------------------------------------------------------------
 
 OPTIONS: Mapping[str, Mapping[str, Any]] = {
@@ -340,6 +394,8 @@ OPTIONS: Mapping[str, Mapping[str, Any]] = {
     "regex": {"pattern": "red"},
     "exact-match": {},
     "sentiment": {},
+    "chrf": {"key": "answer"},
+    "text-similarity": {"key": "answer"},
     "reward-model": {"batch_size": 2},
 }
 
@@ -347,8 +403,9 @@ OPTIONS: Mapping[str, Mapping[str, Any]] = {
 class TestEveryTextReward:
     @pytest.fixture(scope="class", params=OPTIONS)
     @classmethod
-    def reward(cls, request, decoder):
-        model = {"model": str(decoder)} if request.param == "reward-model" else {}
+    def reward(cls, request, decoder, encoder):
+        models = {"reward-model": decoder, "text-similarity": encoder}
+        model = {"model": str(models[request.param])} if request.param in models else {}
         return build_reward(RewardConfig(name=request.param, options={**OPTIONS[request.param], **model})).reward
 
     def test_keeps_the_contract(self, reward):

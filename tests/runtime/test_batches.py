@@ -13,8 +13,9 @@ import torch
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Scored
+from raftdiff.loop.log_ratios import with_log_ratio
 from raftdiff.loop.run import Session
-from raftdiff.loop.scoring import score_parts, with_log_ratio
+from raftdiff.loop.scoring import score_parts
 from raftdiff.runtime.batches import Batches
 from raftdiff.runtime.interrupts import StopRequest
 from support.data import make_samples

@@ -68,7 +68,7 @@ def _passes(config: RunConfig, algorithm: Algorithm, guidance_scale: float) -> d
     """Denoiser passes for one image by stage, or how often each token of a text is read."""
     if config.model.modality == "text":
         read = 3 if algorithm.value_head else 1  # by value head and base too
-        return {"sample": read, "evaluate": read, "log-ratio": 2, "judge": 4, "train": algorithm.passes(1)}
+        return {"sample": read, "evaluate": max(2, read), "log-ratio": 2, "judge": 4, "train": algorithm.passes(1)}
     steps, trained = config.sampling.num_inference_steps, algorithm.passes(config.trajectory_length)
     on_steps, guided = algorithm.noise_level is not None, config.training.guidance_scale > 1
     rows = 1 + (guidance_scale > 1)  # with guidance, each step predicts with and without the prompt

@@ -101,7 +101,7 @@ class Plan:
     @cached_property
     def rounds(self) -> list[Round]:
         """The rounds until the run ends. Round 0 is the evaluation of the base model."""
-        rounds = [Round(work={"evaluate": self._evaluation}, report=BASE)]
+        rounds = [Round(work={"evaluate": self._evaluation(of_base=True)}, report=BASE)]
         while len(rounds) <= self.config.rounds and not _reason_to_stop(self.config, rounds):
             rounds.append(self._count(len(rounds), rounds))
         return rounds
@@ -180,7 +180,7 @@ class Plan:
         made = Round(work=work, report=report)
         last = number == config.rounds or _reason_to_stop(config, [*earlier, made])
         if last or number % config.evaluation.every == 0:
-            work["evaluate"] = self._evaluation
+            work["evaluate"] = self._evaluation(of_base=False)
             if self.held_out_data:
                 work["judge"] = self._work("judge", self.held_out_data)
         return made
@@ -188,11 +188,13 @@ class Plan:
     def _work(self, stage: str, images: int, **others: int) -> Work:
         return Work(images=images, passes=round(images * self.passes.get(stage, 0)), **others)
 
-    @property
-    def _evaluation(self) -> Work:
+    def _evaluation(self, *, of_base: bool) -> Work:
         settings, rewards = self.config.evaluation, [*self.config.rewards, *self.config.evaluation.held_out_rewards]
         images = self.held_out * settings.seeds_per_prompt * len(settings.guidance_scales or [1.0])
-        return self._work("evaluate", images, scorings=images * len(rewards))
+        work = self._work("evaluate", images, scorings=images * len(rewards))
+        if of_base and self.config.model.modality == "text" and not self.algorithm.value_head:
+            return replace(work, passes=round(work.passes / 2))  # for the KL, the reference reads the others' texts
+        return work
 
     @property
     def _scored_data(self) -> int:

@@ -1,0 +1,34 @@
+# In few steps, a model of CIFAR-10 draws mostly animals. A reward for an even share makes it draw more vehicles.
+# `raftdiff demo bias` runs this with one seed, and `raftdiff compare` with three (docs/public-models.md#bias).
+name: bias
+budget: null
+base:
+  rounds: 1
+  model:
+    path: google/ddpm-cifar10-32
+    scheduler: DPMSolverMultistepScheduler
+    call: {timesteps: [999, 799, 599, 400, 220, 70]}
+  adapter: {rank: 16, targets: linear}
+  prompts: {source: []}
+  rewards:
+    - name: balance
+      options: {model: google/siglip-base-patch16-224, classes: [a photo of an animal, a photo of a vehicle]}
+  combine: sum
+  algorithm: {name: raft, options: {keep: 16}}
+  # The shares are those of a batch.
+  sampling: {samples_per_prompt: 96, batch_size: 48, num_inference_steps: 6}
+  training: {learning_rate: 2.0e-3, batch_size: 6, steps: 40, timesteps: logit-normal, caption_dropout: 0.0}
+  evaluation:
+    seeds_per_prompt: 48
+    held_out_rewards:
+      - {name: image-stats, label: sharpness, options: {metric: sharpness}}
+      - name: classifier
+        label: vit-vehicle
+        options:
+          model: google/vit-base-patch16-224
+          labels: [ambulance, beach wagon, cab, convertible, jeep, limousine, minivan, Model T, racer, sports car,
+            fire engine, garbage truck, moving van, pickup, police van, tow truck, trailer truck, airliner, airship,
+            warplane, aircraft carrier, container ship, fireboat, lifeboat, liner, speedboat]
+  tracker: none
+methods:
+  raft: {}

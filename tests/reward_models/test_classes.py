@@ -1,0 +1,68 @@
+"""Rewards by classes: against transformers, and against shares worked out by hand."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from transformers import AutoImageProcessor, ViTConfig, ViTForImageClassification, ViTImageProcessor
+
+from raftdiff.assembly.rewards import build_reward
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.sections import RewardConfig
+from raftdiff.core.types import Prompt, Sample
+from raftdiff.reward_models.content.classes import BalanceReward, ClassifierReward
+from raftdiff.reward_models.outputs import pil
+from raftdiff.shapes.captions import parse
+from raftdiff.shapes.scenes import random_scene, render
+
+NAMES = {0: "goldfish", 1: "cab, hack, taxi", 2: "jeep", 3: "0"}
+RED, BLUE = "a red circle", "a blue square"
+
+
+def drawn(caption: str, prompt: str = "") -> Sample:
+    image = render(random_scene(parse(caption), np.random.default_rng(0)))
+    return Sample(id=caption, prompt=Prompt(text=prompt), seed=0, image=torch.from_numpy(image).permute(2, 0, 1))
+
+
+@pytest.fixture(scope="module")
+def classifier(tmp_path_factory) -> Path:
+    folder = tmp_path_factory.mktemp("classifier")
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = ViTConfig(**sizes, image_size=32, patch_size=8, initializer_range=0.3, id2label=NAMES)
+    ViTForImageClassification(config).save_pretrained(folder)
+    ViTImageProcessor(size={"height": 32, "width": 32}).save_pretrained(folder)
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("labels", "numbers"), [("taxi", [1]), (["jeep", 0], [0, 2]), (["1-2", "hack"], [1, 2]), ("0", [3])]
+)
+def test_the_classifier_adds_the_probabilities_of_transformers(classifier, labels, numbers):
+    samples = [drawn(RED), drawn(BLUE)]
+    inputs = AutoImageProcessor.from_pretrained(classifier)([*map(pil, samples)], return_tensors="pt")
+    expected_BC = ViTForImageClassification.from_pretrained(classifier)(**inputs).logits.softmax(1).detach()
+    reward = build_reward(RewardConfig(name="classifier", options={"model": str(classifier), "labels": labels})).reward
+    torch.testing.assert_close(reward.score(samples), expected_BC[:, numbers].sum(1))
+
+
+@pytest.mark.parametrize(("label", "hint"), [("taxy", "did you mean 'taxi'"), ("2-4", "0 to 3"), ("2-1", "0 to 3")])
+def test_a_class_that_the_model_lacks_is_refused(classifier, label, hint):
+    with pytest.raises(ConfigError, match=hint):
+        ClassifierReward(classifier, [label])
+
+
+def test_the_balance_of_an_image_is_the_surprise_of_its_class_among_those_of_its_prompt():
+    samples = [drawn(RED), drawn(RED), drawn(RED), drawn(BLUE), drawn(RED, "other"), drawn(BLUE, "other")]
+    expected = [-math.log(share) for share in (3 / 4, 3 / 4, 3 / 4, 1 / 4, 1 / 2, 1 / 2)]
+    assert BalanceReward([RED, BLUE], "shapes").score(samples).tolist() == pytest.approx(expected, abs=0.01)
+
+
+@pytest.mark.parametrize("classes", [[RED], [RED, BLUE, RED]])
+def test_balance_needs_different_classes(classes):
+    with pytest.raises(ConfigError, match="two or more different"):
+        BalanceReward(classes, "shapes")

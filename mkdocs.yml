@@ -67,6 +67,7 @@ nav:
       - DPO and policy gradients: dpo-and-policy-gradients.md
       - Language models: language-models.md
       - AI feedback: ai-feedback.md
+      - On public models: public-models.md
       - The app: app.md
       - Several GPUs and machines: several-gpus.md
       - Notebooks:

@@ -9,8 +9,8 @@ In README.md, CONTRIBUTING.md, CHANGELOG.md and docs/*.md:
 - ```yaml blocks whose first line is `# NAME.yaml` are valid run configurations;
 - pages that code and presets name exist, and so do their headings;
 - mkdocs.yml names every page;
-- docs/reference.md has the settings that docs/make_configuration.py writes, and docs/gpu.md the tables of
-  docs/make_plans.py.
+- docs/reference.md has the settings that docs/make_configuration.py writes, docs/gpu.md the tables of
+  docs/make_plans.py, and docs/public-models.md those of docs/make_public_models.py.
 Prints one `file:line: message` for each thing wrong, and exits with 1 if there is any.
 """
 
@@ -243,8 +243,9 @@ def check_generated() -> Iterator[str]:
     """What is wrong with pages that are written by a program."""
     import make_configuration  # beside this file
     import make_plans
+    import make_public_models
 
-    for maker in (make_configuration, make_plans):
+    for maker in (make_configuration, make_plans, make_public_models):
         if maker.PAGE.read_text(encoding="utf-8") != maker.page():
             yield f"{maker.PAGE.relative_to(ROOT)}:1: out of date; run docs/{maker.__name__}.py"
 

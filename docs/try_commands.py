@@ -42,6 +42,7 @@ PARSED_ALONE = {
     r"raftdiff (compare|soup|doctor --tune)\b|tools\.shapes (train|check)|benchmarks": "it takes minutes to days",
     r"examples/(my_reward|my_algorithm)\.py": "it takes minutes, and tests/project/test_examples.py runs its parts",
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
+    r"demo (photos|bias)|examples/(translation|short_answers|principles|yes_or_no)": "`make test-hub` runs it in small",
     r"--judge endpoint|runs/mine\b": "it needs a server",
     r"--model \./my-|train (style|try)\.yaml|preferences\.parquet": "it needs your own model, LoRA or votes",
     r"--prompts\.source=prompts\.txt": "it needs a few hundred prompts",

@@ -1,0 +1,70 @@
+"""Writes the tables of docs/public-models.md from the results in docs/results/.
+
+    .venv/bin/python docs/make_public_models.py [runs]
+
+With a folder, it first takes the results.json of each experiment that has finished there. `make docs-check` fails while
+the tables are not what this writes.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from raftdiff.core.types import Interval, JsonObject
+from raftdiff.reporting.comparison import RESULTS
+from raftdiff.reporting.tables import ABSENT, format_interval
+
+PAGE = Path(__file__).with_name("public-models.md")
+KEPT = Path(__file__).with_name("results")
+PLACE = re.compile(r"(?s)(<!-- (?P<kind>gains|curves) of (?P<name>[\w-]+): (?P<metrics>.*?) -->\n).*?(?=<!-- end -->)")
+
+
+def page() -> str:
+    """The page, with new tables between the lines `<!-- gains of NAME: METRIC; ... -->` and `<!-- end -->`."""
+
+    def fill(place: re.Match[str]) -> str:
+        lines = json.loads((KEPT / f"{place['name']}.json").read_text(encoding="utf-8"))
+        header, *rows = {"gains": gains, "curves": curves}[place["kind"]](lines, place["metrics"].split("; "))
+        table = "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+        return f"{place[1]}\n{table}\n\n"
+
+    return PLACE.sub(fill, PAGE.read_text(encoding="utf-8"))
+
+
+def gains(lines: Sequence[JsonObject], metrics: Sequence[str]) -> list[list[str]]:
+    """The base model's means, and the gains of each method with their intervals."""
+
+    def gain(ends: Sequence[float | None]) -> str:
+        mean, low, high = (float("nan") if value is None else value for value in ends)
+        value, interval = format_interval(Interval(mean=mean, low=low, high=high, count=0))
+        return value if interval == ABSENT else f"{value} ({interval})"
+
+    def row(line: JsonObject) -> list[str]:
+        gained = [gain(line["gains"][metric]) for metric in metrics]
+        return [line["method"], str(line["seeds"]), *gained, f"{line['costs']['seconds']:.0f}"]
+
+    base = ["base", "", *(f"{lines[0]['base'][metric]:.3g}" for metric in metrics), ""]
+    return [["", "seeds", *metrics, "seconds"], base, *map(row, lines)]
+
+
+def curves(lines: Sequence[JsonObject], metrics: Sequence[str]) -> list[list[str]]:
+    """The means of each method at its evaluations."""
+    most = max(len(line["curve"]) for line in lines) - 1
+    rows = [
+        [line["method"], *(" at ".join(f"{point[m]:.3g}" for m in metrics) for point in line["curve"][1:])]
+        for line in lines
+    ]
+    return [[" at ".join(metrics), *(f"evaluation {i + 1}" for i in range(most))], *rows]
+
+
+if __name__ == "__main__":
+    for folder in sys.argv[1:]:
+        for name in {place["name"] for place in PLACE.finditer(PAGE.read_text(encoding="utf-8"))}:
+            if (file := Path(folder, name, RESULTS)).is_file():
+                shutil.copyfile(file, KEPT / f"{name}.json")
+    PAGE.write_text(page(), encoding="utf-8")

@@ -1,0 +1,33 @@
+# DPO's experiment on controlled sentiment (arXiv 2305.18290, figure 2): GPT-2 writes on from the openings of reviews,
+# and a classifier is the truth. compare.html draws the reward against the KL divergence from the base model.
+#
+#     raftdiff compare examples/sentiment.yaml
+name: sentiment
+budget: null  # the frontier needs each method to come about as far
+seeds: [0, 1, 2]
+base:
+  rounds: 6
+  model: {modality: text, path: openai-community/gpt2}
+  adapter: {rank: 16, targets: attention}
+  prompts: {source: "shapes-text:continuation/512/1", per_round: 16}
+  rewards:
+    - name: reward-model
+      label: sst-2
+      options: {model: distilbert/distilbert-base-uncased-finetuned-sst-2-english, label: POSITIVE, layout: joined}
+  combine: sum
+  sampling: {samples_per_prompt: 4, batch_size: 64, max_new_tokens: 12}
+  training: {learning_rate: 1.0e-3, batch_size: 4}
+  evaluation:
+    prompts: "shapes-text:continuation/32/2"
+    every: 2
+    held_out_rewards: [{name: sentiment, label: vader}, {name: repetition, options: {n: 2}}]
+  tracker: none
+methods:
+  dpo:
+    algorithm: {name: dpo, options: {beta: 0.1}}
+  ppo:
+    algorithm: {name: ppo, options: {scale_rewards: true}}
+    training: {learning_rate: 2.0e-3, batch_size: 8}
+  raft:
+    rounds: 9
+    evaluation: {every: 3}

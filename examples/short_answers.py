@@ -1,0 +1,168 @@
+"""RAFT's experiment on language models (arXiv 2304.06767): SmolLM2-135M-Instruct learns to answer and stop.
+
+    pip install trl
+    python examples/short_answers.py
+
+The reward is 0 for a wrong answer, and for a correct one 1 minus 0.03 for each word. RAFT, PPO and trl's GRPO sample
+the same number of texts, and are evaluated in the same way. The judge is a model that ranks answers by their relevance
+to a question.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+
+import trl
+from datasets import Dataset
+from peft import LoraConfig
+from transformers import PrinterCallback
+
+from raftdiff import RunConfig, Sample, SampleReward, build
+from raftdiff.commands.compare import CompareConfig, by_method, compare, lines, show_results
+from raftdiff.commands.main import script
+from raftdiff.commands.settings import changed
+from raftdiff.loop.rounds import evaluate_policy
+from raftdiff.reporting.comparison import Line
+from raftdiff.reporting.display import Terminal
+from raftdiff.runtime.terminal import Console
+
+# Every third question is held out.
+FACTS = {
+    "Which city is the capital of {}, and why?": "France Paris, Italy Rome, Japan Tokyo, Spain Madrid, Germany Berlin, "
+    "Egypt Cairo, Russia Moscow, China Beijing, Greece Athens, Portugal Lisbon, Ireland Dublin, Austria Vienna",
+    "Tell me which language people speak in {}.": "Brazil Portuguese, Mexico Spanish, Austria German, Egypt Arabic, "
+    "France French, Japan Japanese, Italy Italian, Australia English, Russia Russian, Argentina Spanish, Korea Korean, "
+    "Poland Polish",
+    "I wonder what color {} usually have.": "bananas yellow, strawberries red, carrots orange, lemons yellow, "
+    "cucumbers green, crows black, swans white, elephants gray, flamingos pink, tomatoes red, peas green, rubies red",
+    "Can you help me find the continent of {}?": "Kenya Africa, India Asia, Norway Europe, Nigeria Africa, "
+    "Vietnam Asia, Belgium Europe, Ghana Africa, Thailand Asia, Hungary Europe, Ethiopia Africa, Nepal Asia, "
+    "Sweden Europe",
+}
+ROUNDS, PROMPTS, ANSWERS, TOKENS = 8, 2, 8, 24  # of GRPO and PPO
+RANK, LEARNING_RATE = 16, 1e-3
+
+
+def is_correct(text: str, answer: str) -> bool:
+    return bool(re.search(rf"\b{answer}\b", text, re.IGNORECASE))
+
+
+def short_and_correct(text: str, answer: str) -> float:
+    return is_correct(text, answer) * (1 - 0.03 * len(text.split()))
+
+
+class Answer(SampleReward):
+    """A function of the text and the answer to its prompt."""
+
+    def __init__(self, name: str, function: Callable[[str, str], float]) -> None:
+        self.name, self._function = name, function
+
+    def score_sample(self, sample: Sample) -> float:
+        return self._function(sample.text, sample.prompt.metadata["answer"])
+
+
+REWARDS = {name: Answer(name, f) for name, f in (("short-and-correct", short_and_correct), ("correct", is_correct))}
+
+
+def questions(*, held_out: bool) -> list[dict[str, str]]:
+    facts = [(question, *fact.split()) for question, known in FACTS.items() for fact in known.split(", ")]
+    rows = [{"prompt": question.format(subject), "answer": answer} for question, subject, answer in facts]
+    return [row for i, row in enumerate(rows) if (i % 3 == 2) == held_out]
+
+
+def settings(output: str, seeds: Sequence[int]) -> CompareConfig:
+    folder = Path(output) / "short-answers"
+    folder.mkdir(parents=True, exist_ok=True)
+    for name in ("train", "held-out"):
+        (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, questions(held_out=name == "held-out"))))
+    relevance = {"model": "cross-encoder/ms-marco-MiniLM-L6-v2"}
+    base = {
+        "rounds": ROUNDS,
+        "model": {"modality": "text", "path": "HuggingFaceTB/SmolLM2-135M-Instruct", "dtype": "fp32"},
+        "adapter": {"rank": RANK, "targets": "linear"},
+        "prompts": {"source": str(folder / "train.jsonl"), "per_round": PROMPTS},
+        "rewards": ["short-and-correct", {"name": "correct", "weight": 0}],
+        "combine": "sum",
+        "sampling": {"samples_per_prompt": ANSWERS, "batch_size": 64, "max_new_tokens": TOKENS},
+        "training": {"learning_rate": LEARNING_RATE, "batch_size": PROMPTS * ANSWERS, "precision": "fp32"},
+        "evaluation": {
+            "prompts": str(folder / "held-out.jsonl"),
+            "seeds_per_prompt": 4,
+            "every": ROUNDS,
+            "held_out_rewards": [{"name": "reward-model", "label": "relevance", "options": relevance}, "length"],
+        },
+        "tracker": "none",
+    }
+    methods = {
+        "raft": {
+            "rounds": ROUNDS // 2,
+            "algorithm": {"options": {"min_reward": 0.01}},
+            "prompts": {"per_round": 2 * PROMPTS},
+            "training": {"batch_size": 2},
+        },
+        "ppo": {"algorithm": {"name": "ppo", "options": {"scale_rewards": True}}},
+    }
+    return CompareConfig(name=folder.name, output=output, budget=None, seeds=seeds, base=base, methods=methods)
+
+
+def train_by_trl(config: RunConfig, folder: Path) -> float:
+    """Train a LoRA with trl's GRPO into `folder`, unless it is there. Returns the seconds that it took."""
+
+    def reward(completions: Sequence[Sequence[Mapping[str, str]]], answer: Sequence[str], **_: object) -> list[float]:
+        return [short_and_correct(turn["content"], one) for [turn], one in zip(completions, answer, strict=True)]
+
+    done = folder / "seconds.txt"
+    if not done.exists():
+        arguments = trl.GRPOConfig(
+            output_dir=str(folder),
+            seed=config.seed,
+            max_steps=config.rounds,
+            learning_rate=LEARNING_RATE,
+            lr_scheduler_type="constant",
+            num_generations=ANSWERS,
+            per_device_train_batch_size=PROMPTS * ANSWERS,
+            max_completion_length=TOKENS,
+            model_init_kwargs={"dtype": "float32"},
+            bf16=False,
+            activation_checkpointing=False,
+            dataloader_pin_memory=False,
+            save_strategy="no",
+            report_to="none",
+        )
+        rows = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in questions(held_out=False)]
+        lora = LoraConfig(r=RANK, lora_alpha=RANK, target_modules="all-linear", init_lora_weights="gaussian")
+        trainer = trl.GRPOTrainer(config.model.path, reward, arguments, Dataset.from_list(rows), peft_config=lora)
+        trainer.remove_callback(PrinterCallback)
+        began = time.monotonic()
+        trainer.train()
+        trainer.model.save_pretrained(folder)
+        done.write_text(f"{time.monotonic() - began:.0f}")
+    return float(done.read_text())
+
+
+def main(known: argparse.Namespace, console: Console) -> None:
+    config, with_rewards = settings(known.output, known.seeds), partial(build, rewards=REWARDS)
+    outcomes = compare(config, with_rewards, partial(Terminal, console))
+    seconds, sides = [], []
+    for run in by_method(outcomes)["ppo"]:
+        folder = config.folder / f"trl-grpo-{run.config.seed}"
+        console.print(f"{folder.name}:")
+        seconds.append(train_by_trl(run.config, folder))
+        judged = changed(
+            run.config, algorithm={"name": "raft", "options": {}}, adapter={"start": str(folder), "reference": "base"}
+        )
+        sides.append([evaluation.per_sample for [evaluation] in evaluate_policy(with_rewards(judged))])
+    prompts = len(questions(held_out=True))
+    theirs = Line.of("trl-grpo", *zip(*sides, strict=True), prompts=prompts, costs={"seconds": fmean(seconds)})
+    show_results(config, [*lines(outcomes), theirs], console)
+
+
+if __name__ == "__main__":
+    script(main, __doc__)

@@ -1,0 +1,103 @@
+"""The experiments of docs/public-models.md, each as small as it can be."""
+
+from __future__ import annotations
+
+import importlib
+import json
+from argparse import Namespace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from raftdiff.commands.compare import CompareConfig, load_compare, merge
+from raftdiff.core.config_files import PRESETS
+from raftdiff.runtime.terminal import Console
+from support.cli import call
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+SENTIMENT = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
+PHOTOS = "google/ddpm-cifar10-32", "google/siglip-base-patch16-224", "google/vit-base-patch16-224"
+SMALL = {"rounds": 1, "prompts": {"per_round": 2}, "training": {"steps": 1, "batch_size": 2}}
+
+
+def small(config: CompareConfig, methods: list[str], **changes: Any) -> CompareConfig:
+    """The comparison of some methods, with one seed and one small round."""
+    chosen = {name: merge(config.methods[name], SMALL, changes) for name in methods}
+    return config.model_copy(update={"methods": chosen, "seeds": (0,)})
+
+
+def results(folder: Path) -> dict[str, Any]:
+    return {line["method"]: line for line in json.loads((folder / "results.json").read_text(encoding="utf-8"))}
+
+
+@pytest.fixture
+def example(monkeypatch, tmp_path):
+    """Run an example with other constants, some of its methods and other settings. Returns its results."""
+    monkeypatch.syspath_prepend(str(EXAMPLES))
+
+    def run(name: str, constants: dict[str, Any], methods: list[str], **changes: Any) -> dict[str, Any]:
+        module = importlib.import_module(name)
+        settings = module.settings
+        for constant, value in {**constants, "settings": lambda *a: small(settings(*a), methods, **changes)}.items():
+            monkeypatch.setattr(module, constant, value)
+        module.main(Namespace(output=str(tmp_path), seeds=[0]), Console())
+        return results(tmp_path / name.replace("_", "-"))
+
+    return run
+
+
+@pytest.mark.parametrize(("task", "methods"), [("photos", ["raft", "raft-then-nft"]), ("bias", ["raft"])])
+def test_a_demo_on_a_model_of_photographs_without_prompts(download, tmp_path, monkeypatch, task, methods):
+    [*map(download, PHOTOS)]
+    config = load_compare(PRESETS / "demos" / f"{task}.yaml")
+    sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
+    config = small(config, [*config.methods], **sizes, algorithm={"options": {}})
+    monkeypatch.setattr("raftdiff.commands.runs.load_compare", lambda _: config)
+    shown = call("demo", task, "--output", tmp_path)
+    assert shown.code == 0 and "is kept, but" not in shown.out, shown
+    assert [*results(tmp_path / task)] == methods
+    card = (tmp_path / task / f"{methods[-1]}-0" / "lora" / "README.md").read_text(encoding="utf-8")
+    assert "pipe.unet = peft.PeftModel.from_pretrained" in card
+
+
+def test_sentiment(download, tmp_path):
+    download("openai-community/gpt2"), download(SENTIMENT)
+    config = load_compare(EXAMPLES / "sentiment.yaml").model_copy(update={"output": str(tmp_path)})
+    config = small(config, [*config.methods], evaluation={"prompts": "shapes-text:continuation/2/2"})
+    (tmp_path / "small.yaml").write_text(yaml.safe_dump(config.model_dump(mode="json")))
+    assert call("compare", tmp_path / "small.yaml").code == 0
+    for line in results(config.folder).values():
+        before, after = line["curve"]
+        assert before["kl"] == 0 != after["kl"] and 0 <= after["sst-2"] <= 1
+
+
+def test_translation(download, example):
+    download("google-t5/t5-small"), download("sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2")
+    found = example("translation", {"BEST_OF": 2}, ["supervised", "grow-1-improve-1", "ppo"])
+    base = found["ppo"]["base"]
+    assert base["chrf, greedy"] == pytest.approx(88.7, abs=1) and base["similarity, greedy"] > 0.95
+    assert base["similarity, best of 2"] > base["similarity"]
+
+
+def test_short_answers(download, example):
+    download("HuggingFaceTB/SmolLM2-135M-Instruct"), download("cross-encoder/ms-marco-MiniLM-L6-v2")
+    facts = {"What is the capital of {}?": "France Paris, Italy Rome, Japan Tokyo"}
+    found = example("short_answers", {"FACTS": facts, "ANSWERS": 2, "TOKENS": 10}, ["ppo"])
+    assert found["trl-grpo"]["base"]["correct"] == found["ppo"]["base"]["correct"] > 0
+
+
+def test_principles(download, example):
+    models = "distilbert/distilgpt2", "facebook/bart-large-mnli", "sentence-transformers/all-MiniLM-L6-v2", SENTIMENT
+    [*map(download, models)]
+    openings = [f"Dear {name}, I am" for name in ("Anna", "Tom", "Sir", "Madam", "all", "friend")]
+    constants = {"PRINCIPLES": ("polite", "cheerful"), "TRAIN": openings[:4], "HELD_OUT": openings[4:]}
+    found = example("principles", constants, ["worst-case"])
+    assert 0 < found["worst-case"]["base"]["polite (judge)"] < 1 and "cheerful" in found["worst-case"]["gains"]
+
+
+def test_yes_or_no(download, example):
+    download("HuggingFaceTB/SmolVLM-256M-Instruct")
+    constants = {"PRINCIPLES": {"dark": "a black background"}, "TRAIN": ["a red circle", "a blue square"]}
+    assert example("yes_or_no", constants, ["raft"])["raft"]["gains"].keys() >= {"dark", "darkness", "area"}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -17,6 +18,8 @@ from diffusers.utils.torch_utils import randn_tensor
 
 from raftdiff.core.errors import ConfigError, shortened
 from raftdiff.core.registry import nearest
+
+from .loading import denoiser_of, sample_size
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +63,7 @@ def _without_variance(scheduler: SchedulerMixin) -> SchedulerMixin:
     return type(scheduler).from_config(scheduler.config, variance_type="fixed_small")
 
 
-class LabelPipeline(DiffusionPipeline):
+class LabelPipeline(DiffusionPipeline, ABC):
     """Samples with a denoiser that takes a label for each prompt. As in Stable Diffusion, `timesteps` in a call replace
     the scheduler's own."""
 
@@ -81,8 +84,8 @@ class LabelPipeline(DiffusionPipeline):
 
     def prepare_latents(self, count: int, generator: Generators) -> torch.Tensor:
         """The noise to begin from, [B, C, H, W]."""
-        denoiser, side = self._denoiser, self._denoiser.config.sample_size
-        shape = (count, denoiser.config.in_channels, *((side, side) if isinstance(side, int) else side))
+        denoiser = denoiser_of(self)
+        shape = (count, denoiser.config.in_channels, *sample_size(denoiser))
         return randn_tensor(shape, generator, self._execution_device, denoiser.dtype) * self.scheduler.init_noise_sigma
 
     def _sample(
@@ -95,7 +98,9 @@ class LabelPipeline(DiffusionPipeline):
         output_type: str,
     ) -> ImagePipelineOutput:
         prompts, device = [prompt] if isinstance(prompt, str) else list(prompt), self._execution_device
-        self._check_size(size)
+        own = tuple(getattr(self, "vae_scale_factor", 1) * side for side in sample_size(denoiser_of(self)))
+        if size not in ((None, None), own):
+            raise ValueError(f"the model makes images of {own[1]}x{own[0]} pixels only")
         sides = [prompts, [""] * len(prompts)][: 1 + (guidance_scale > 1)]
         label_N = torch.cat([self.encode_prompt(side) for side in sides]).to(device)
         named = {"num_inference_steps": steps} if isinstance(steps, int) else {"timesteps": steps}
@@ -114,21 +119,13 @@ class LabelPipeline(DiffusionPipeline):
             return ImagePipelineOutput(images=x)
         return ImagePipelineOutput(images=self._decode(x))
 
-    def _check_size(self, size: tuple[int | None, int | None]) -> None:
-        side, scale = self._denoiser.config.sample_size, getattr(self, "vae_scale_factor", 1)
-        own = tuple(scale * length for length in ((side, side) if isinstance(side, int) else side))
-        if size not in ((None, None), own):
-            raise ValueError(f"the model makes images of {own[1]}x{own[0]} pixels only")
-
-    @property
-    def _denoiser(self) -> ModelMixin:
-        raise NotImplementedError
-
+    @abstractmethod
     def _predict(self, x: torch.Tensor, t_B: torch.Tensor, label_B: torch.Tensor) -> torch.Tensor:
-        raise NotImplementedError
+        """The denoiser's prediction for x, [B, C, H, W]. It may have further channels."""
 
+    @abstractmethod
     def _decode(self, x: torch.Tensor) -> torch.Tensor:
-        raise NotImplementedError
+        """The images of x_0, [B, 3, H, W]."""
 
 
 class UnconditionalPipeline(LabelPipeline):
@@ -151,10 +148,6 @@ class UnconditionalPipeline(LabelPipeline):
     ) -> ImagePipelineOutput:
         """Generate an image for each prompt, [B, 3, H, W] from -1 to 1, as diffusers' other models of pixels do."""
         return self._sample(prompt, (height, width), timesteps or num_inference_steps, 1.0, generator, output_type)
-
-    @property
-    def _denoiser(self) -> ModelMixin:
-        return self.unet
 
     def _predict(self, x: torch.Tensor, t_B: torch.Tensor, label_B: torch.Tensor) -> torch.Tensor:
         return self.unet(x.to(self.unet.dtype), t_B).sample
@@ -229,10 +222,6 @@ class ClassPipeline(LabelPipeline):
         """Generate an image of each class, [B, 3, H, W] from 0 to 1."""
         steps = timesteps or num_inference_steps
         return self._sample(prompt, (height, width), steps, guidance_scale, generator, output_type)
-
-    @property
-    def _denoiser(self) -> ModelMixin:
-        return self.transformer
 
     def _predict(self, x: torch.Tensor, t_B: torch.Tensor, label_B: torch.Tensor) -> torch.Tensor:
         return self.transformer(x.to(self.transformer.dtype), timestep=t_B, class_labels=label_B).sample

@@ -134,6 +134,13 @@ def denoiser_of(pipeline: DiffusionPipeline) -> ModelMixin:
     return next((part for part in parts if part is not None), None)
 
 
+def sample_size(denoiser: ModelMixin) -> tuple[int, int]:
+    """The height and width that a denoiser was trained on, in its own pixels or latents."""
+    side = denoiser.config.sample_size
+    height, width = (side, side) if isinstance(side, int) else side
+    return height, width
+
+
 def encoder_name(pipeline: DiffusionPipeline) -> str | None:
     """The method that encodes the prompts of a pipeline. Old pipelines have only the second."""
     return next((name for name in ("encode_prompt", "_encode_prompt") if hasattr(pipeline, name)), None)

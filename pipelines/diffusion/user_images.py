@@ -15,7 +15,7 @@ from diffusers import DiffusionPipeline
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.sections import DataConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.pipelines.loading import makes_videos
+from raftdiff.pipelines.loading import makes_videos, sample_size
 from raftdiff.runtime.batches import Batches, alike
 from raftdiff.runtime.sharding import is_split
 from raftdiff.storage.inputs.images import Size, buckets
@@ -42,7 +42,8 @@ class UserImages:
                 f"data.path: {type(self._pipeline).__name__} generates videos, and your own data has images"
             )
         sizes = buckets(self.sizes[0]) if data.aspect_ratio_buckets else self.sizes
-        if is_split(self._replayed.denoiser) and not self._of_pixels:  # a layout calls it, in all processes or in none
+        if is_split(self._replayed.denoiser) and not self._of_pixels:
+            # Finding a layout calls the denoiser, in all processes or in none.
             for size in sizes:
                 self._layout(size)
         taken = self._replayed.pictures
@@ -56,19 +57,12 @@ class UserImages:
         if self._sizes:
             return self._sizes
         if self._of_pixels:
-            height, width = self._pixel_shape[1:]
-            return [(height, width)]
+            return [self._replayed.size or sample_size(self._replayed.denoiser)]
         vae = self._pipeline.vae
         latents = torch.zeros(1, *self._layout().decoded_shape, device=self._replayed.device, dtype=vae.dtype)
         with torch.no_grad():
             height, width = vae.decode(latents, return_dict=False)[0].shape[-2:]
         return [(height, width)]
-
-    @functools.cached_property
-    def _pixel_shape(self) -> torch.Size:
-        """Channels, height and width of what a model without a VAE denoises."""
-        with torch.no_grad():
-            return self._replayed.probe(torch.ones(1, dtype=torch.long)).shape[1:]
 
     def encode(self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor], batch_size: int) -> list[Sample]:
         """Encode images, each uint8 [3, H, W], as training samples.
@@ -98,7 +92,7 @@ class UserImages:
             if (height, width) not in self.sizes:
                 raise _refusal((height, width), "it has one size")
             pixels = images[rows].div(127.5).sub(1)
-            return [*(pixels.mean(1, keepdim=True) if self._pixel_shape[0] == 1 else pixels)]
+            return [*(pixels.mean(1, keepdim=True) if self._replayed.denoiser.config.in_channels == 1 else pixels)]
         vae, layout = self._pipeline.vae, self._layout((height, width))
         dtype = vae.dtype
         finest = torch.float32 if overflows(vae) else layout.dtype

@@ -372,7 +372,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
 
     def _probe(self) -> torch.Tensor:
         """The logits of each token of an ordinary sentence that answers itself."""
-        ids = self._sentence()[:8]
+        ids = self._sentence()
         return self._run([ids], [torch.tensor(ids)], Limits())[0].float()
 
 

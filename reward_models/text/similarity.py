@@ -16,7 +16,6 @@ from raftdiff.core.sections import Dtype
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import answers, completion
 from raftdiff.reward_models.pretrained import load_model, load_tokenizer, origin
-from raftdiff.runtime.batches import alike
 
 
 class SimilarityReward(Reward):
@@ -58,7 +57,7 @@ class SimilarityReward(Reward):
         """Score each sample, float32 [B], -1 to 1. Raises DataError if a prompt lacks the column."""
         rows = [[completion(s), *(answers(s, self._key) if self._key else [s.prompt.text])] for s in samples]
         texts = sorted({text for row in rows for text in row}, key=lambda text: (len(text), text))
-        batches = [[texts[i] for i in batch] for batch in alike([None] * len(texts), self._batch_size)]
+        batches = [texts[start : start + self._batch_size] for start in range(0, len(texts), self._batch_size)]
         embedding = dict(zip(texts, torch.cat([self._embed(batch) for batch in batches]), strict=True))
         return torch.stack([max(embedding[text] @ embedding[other] for other in others) for text, *others in rows])
 

@@ -31,7 +31,7 @@ def tiny(family: str) -> LanguageModel:
     else:
         sizes = {"layers": 1, "attention_heads": 2, "ffn_dim": 32}
         both = {f"{side}_{name}": size for side in ("encoder", "decoder") for name, size in sizes.items()}
-        config = BartConfig(**TOKENS, **both, d_model=16, max_position_embeddings=10, init_std=0.3)
+        config = BartConfig(**TOKENS, **both, d_model=16, max_position_embeddings=20, init_std=0.3)
     config.decoder_start_token_id = STARTS[family][0]
     model = AutoModelForSeq2SeqLM.from_config(config).eval()
     model.generation_config.forced_bos_token_id = 2 if family == "bart" else None
@@ -93,10 +93,10 @@ def test_one_is_loaded_from_its_folder(tmp_path):
 
 
 def test_prompt_and_completion_have_a_context_each():
-    policy = LanguagePolicy(tiny("bart"), max_new_tokens=9)
-    policy.check_prompts([Prompt(text="a " * 10)])
-    with pytest.raises(ConfigError, match="has 11 tokens"):
-        policy.check_prompts([Prompt(text="a " * 11)])
+    policy = LanguagePolicy(tiny("bart"), max_new_tokens=19)
+    policy.check_prompts([Prompt(text="a " * 20)])
+    with pytest.raises(ConfigError, match="has 21 tokens"):
+        policy.check_prompts([Prompt(text="a " * 21)])
 
 
 def test_a_decoder_without_a_first_token_is_refused():

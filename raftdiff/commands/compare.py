@@ -8,7 +8,7 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from statistics import fmean
 from typing import Annotated
@@ -18,10 +18,10 @@ from pydantic import Field
 from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_dtypes, run_device
 from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import checked, dump_config, load_config, load_preset, parse_config
+from raftdiff.core.config_files import checked, dump_config, load_config, load_preset, parse_config, section_of
 from raftdiff.core.errors import ResumeError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Positive, Settings
+from raftdiff.core.sections import Named, Positive, Settings
 from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
 from raftdiff.core.yaml_reader import read_yaml
 from raftdiff.functional.diversity import distance
@@ -46,7 +46,6 @@ from .settings import changed
 
 FolderName = Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
 MOST_ROUNDS = 10_000  # if a method does not set `rounds`; the budget ends it earlier
-COSTS = ("passes", "seconds", "seconds of scoring", "rounds")
 PROMPTS_SHOWN = 12  # with their images, in compare.html
 
 
@@ -137,7 +136,11 @@ def merge(*settings: Mapping[str, object]) -> dict[str, object]:
     result: dict[str, object] = {}
     for values in settings:
         for key, value in values.items():
-            before = result.get(key)
+            before, field = result.get(key), RunConfig.model_fields.get(key)
+            section = field and section_of(field.annotation)
+            if isinstance(value, Mapping) and section and issubclass(section, Named):
+                # `prompts: [a cat]` keeps its source beside `{per_round: 2}`.
+                before = section.from_text(before)  # type: ignore[operator]
             if isinstance(before, Mapping) and isinstance(value, Mapping) and key != "options":
                 value = merge(before, value)
             result[key] = value
@@ -232,11 +235,16 @@ class Outcome:
         ]
         return sum(cost.passes for cost in costs), sum(cost.seconds for cost in costs)
 
-    def seconds(self, stage: str) -> float:
-        return sum(cost.seconds for report in self.reports for cost in report.ledger if cost.stage == stage)
+    @property
+    def costs(self) -> dict[str, float]:
+        """What training took, without evaluations."""
+        passes, seconds = self.spent()
+        scoring = sum(cost.seconds for report in self.reports for cost in report.ledger if cost.stage == "score")
+        return {"passes": passes, "seconds": seconds, "seconds of scoring": scoring, "rounds": self.reports[-1].round}
 
+    @cached_property
     def drift(self) -> list[float]:
-        """Measure the `distance` of each held-out sample from the base model's for the same prompt and seed, 0 to 1."""
+        """The `distance` of each held-out sample from the base model's for the same prompt and seed, 0 to 1."""
         return [distance(*read_tensors(pair)) for pair in zip(self.before, self.after, strict=True)]
 
 
@@ -285,14 +293,15 @@ def lines(outcomes: Sequence[Outcome]) -> list[Line]:
 def _line(method: str, runs: Sequence[Outcome]) -> Line:
     metrics = [*metrics_of(runs)][:-1]
     before = [{**run.base.per_sample, "drift": [0.0] * len(run.before)} for run in runs]
-    after = [{**{name: run.last.per_sample[name] for name in metrics}, "drift": run.drift()} for run in runs]
-    costs = [dict(zip(COSTS, (*run.spent(), run.seconds("score"), run.reports[-1].round), strict=True)) for run in runs]
+    after = [{**{name: run.last.per_sample[name] for name in metrics}, "drift": run.drift} for run in runs]
     curves = [
         [{"passes": run.spent(r.round)[0]} | _means(r.evaluations[0]) for r in run.reports if r.evaluations]
         for run in runs
     ]
     curve = [_mean(points) for points in zip(*curves, strict=False)]  # as far as all seeds have come
-    return Line.of(method, before, after, prompts=runs[0].prompts, costs=_mean(costs), curve=curve)
+    return Line.of(
+        method, before, after, prompts=runs[0].prompts, costs=_mean([run.costs for run in runs]), curve=curve
+    )
 
 
 def _means(evaluation: Evaluation) -> dict[str, float]:

@@ -51,7 +51,7 @@ class Named(Settings):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_text(cls, value: object) -> object:
+    def from_text(cls, value: object) -> object:
         key = next(key for key in ("path", "name", "source") if key in cls.model_fields)
         return {key: value} if isinstance(value, str | list) else value
 

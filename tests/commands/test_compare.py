@@ -158,6 +158,12 @@ def test_a_comparison_runs_three_seeds_unless_it_is_told_otherwise(tmp_path):
     assert names == ["best-0", "best-1", "best-2", "random-0", "random-1", "random-2"]
 
 
+def test_the_short_form_of_a_section_is_kept_when_a_method_changes_another_of_its_settings():
+    base, method = {"prompts": ["a cat"], "model": "mine"}, {"prompts": {"per_round": 2}, "model": {"dtype": "bf16"}}
+    expected = {"prompts": {"source": ["a cat"], "per_round": 2}, "model": {"path": "mine", "dtype": "bf16"}}
+    assert merge(base, method) == expected
+
+
 def test_options_are_replaced_and_other_settings_merged():
     first = {"a": {"b": 1, "c": 2}, "algorithm": {"name": "raft", "options": {"keep": 2}}}
     second = {"a": {"c": 3}, "algorithm": {"options": {"selection": "random"}}}

@@ -56,7 +56,7 @@ def comparison(base: Sequence[Evaluation], aligned: Sequence[Evaluation], traine
                     aligned=format_number(after.mean, decimals),
                     gain=gained,
                     interval=interval,
-                    interval_values=gain if gain and gain.count else None,
+                    interval_values=gain if gain and not math.isnan(gain.low) else None,
                     verdict=_verdict(name, role, gain),
                 )
             )

@@ -182,6 +182,7 @@ def test_a_report_without_prompts_has_several_seeds_no_captions_and_intervals_ov
     gains = result.aligned[0].gains
     assert gains["redness"].count == 3 and gains["redness"].low < gains["redness"].high
     assert not gains["diversity"].excludes_zero  # one number has no interval
+    assert [row.metric for row in result.rows if row.interval_values is None] == ["diversity"]
     card = (result.lora_path / "README.md").read_text(encoding="utf-8")
     assert "before-after.webp" in card and "The prompts" not in card
 

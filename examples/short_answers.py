@@ -113,7 +113,7 @@ def settings(output: str, seeds: Sequence[int]) -> CompareConfig:
 
 
 def train_by_trl(config: RunConfig, folder: Path) -> float:
-    """Train a LoRA with trl's GRPO into `folder`, unless it is there. Returns the seconds that it took."""
+    """Train a LoRA with trl's GRPO into `folder`, unless it is there. Returns the seconds since its last start."""
 
     def reward(completions: Sequence[Sequence[Mapping[str, str]]], answer: Sequence[str], **_: object) -> list[float]:
         return [short_and_correct(turn["content"], one) for [turn], one in zip(completions, answer, strict=True)]
@@ -133,7 +133,8 @@ def train_by_trl(config: RunConfig, folder: Path) -> float:
             bf16=False,
             activation_checkpointing=False,
             dataloader_pin_memory=False,
-            save_strategy="no",
+            save_steps=1,
+            save_total_limit=1,
             report_to="none",
         )
         rows = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in questions(held_out=False)]
@@ -141,7 +142,8 @@ def train_by_trl(config: RunConfig, folder: Path) -> float:
         trainer = trl.GRPOTrainer(config.model.path, reward, arguments, Dataset.from_list(rows), peft_config=lora)
         trainer.remove_callback(PrinterCallback)
         began = time.monotonic()
-        trainer.train()
+        whole = folder.glob("checkpoint-*/trainer_state.json")  # which is written last
+        trainer.train(resume_from_checkpoint=max((str(file.parent) for file in whole), default=None))
         trainer.model.save_pretrained(folder)
         done.write_text(f"{time.monotonic() - began:.0f}")
     return float(done.read_text())

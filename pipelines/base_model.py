@@ -18,7 +18,7 @@ from diffusers.loaders.single_file_utils import (
     infer_diffusers_model_type,
     is_clip_model_in_single_file,
 )
-from huggingface_hub.errors import GatedRepoError, HFValidationError
+from huggingface_hub.errors import HFValidationError
 from huggingface_hub.utils import validate_repo_id
 from safetensors.torch import load_file
 from transformers import PreTrainedModel
@@ -38,6 +38,7 @@ from raftdiff.pipelines.quantization import (
     pipeline_quantization,
     quantization_config,
 )
+from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
 PICKLES = (".ckpt", ".pt", ".pth", ".bin")
@@ -83,13 +84,13 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
                 f"model.path {model.path!r} comes with Python code of its own, which raftdiff does not run; give a "
                 "pipeline whose classes are in diffusers and transformers"
             ) from error
-        _refuse_gated(error, path)
+        check_download(error, source)
         _refuse_single_model(model, path)
         remedy = (
             "give the folder of a pipeline of its family in model.config"
             if is_single_file(path)
-            else "give `shapes`, a folder saved by diffusers, or a hub id (a download that broke off resumes when "
-            "repeated)"
+            else "give `shapes`, a folder saved by diffusers, or a hub id (after a download that broke off, run the "
+            "command again)"
         )
         raise WeightsError(
             f"model.path {model.path!r} cannot be loaded: {shortened(str(error), 300)}; {remedy}"
@@ -100,18 +101,6 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
     for embedding in model.embeddings:
         _load_embedding(pipeline, embedding)
     return pipeline
-
-
-def _refuse_gated(error: BaseException, path: str) -> None:
-    """Raise WeightsError if the hub refused a model because its license was not accepted."""
-    reason: BaseException | None = error
-    while reason is not None:
-        if isinstance(reason, GatedRepoError):
-            raise WeightsError(
-                f"model.path {path!r} needs a login: accept its license at https://huggingface.co/{path}, then run "
-                "`hf auth login` or set HF_TOKEN"
-            ) from error
-        reason = reason.__cause__ or reason.__context__
 
 
 def _refuse_single_model(model: ModelConfig, path: str) -> None:
@@ -175,8 +164,9 @@ def _read_settings(model: ModelConfig, source: str) -> Arguments:
     try:
         return diffusers.DiffusionPipeline.load_config(source, revision=model.revision)
     except Exception as error:  # the hub and diffusers each raise their own
-        _refuse_gated(error, source)
-        if is_single_file(model.path) and not model.config:
+        guessed = is_single_file(model.path) and not model.config
+        check_download(error, source, "; or give the folder of a pipeline of its family in model.config" * guessed)
+        if guessed:
             raise WeightsError(
                 f"model.path {model.path!r} has the architecture of {source}, whose configuration is not on this "
                 "machine and cannot be downloaded: give the folder of a pipeline of this family in model.config"

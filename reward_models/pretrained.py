@@ -15,6 +15,7 @@ from transformers import AutoConfig, AutoTokenizer
 from raftdiff.core.errors import WeightsError, shortened
 from raftdiff.core.registry import check_choice, check_kind
 from raftdiff.core.sections import Dtype
+from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES
 
 _HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*")
@@ -92,6 +93,7 @@ def read(kind: Any, place: str, **arguments: Any) -> Any:
                 f"{place} needs its own Python code (auto_map), which raftdiff does not run; use a model whose "
                 "architecture is part of transformers"
             ) from error
+        check_download(error, place)
         raise WeightsError(f"cannot load {kind.__name__} from {place}: {one_line(error)}") from error
 
 
@@ -109,6 +111,7 @@ def published_file(place: str | Path, name: str, revision: str | None = None) ->
     try:
         return Path(hf_hub_download(str(place), name, revision=revision))
     except Exception as error:  # the hub and the network raise different errors
+        check_download(error, str(place))
         raise WeightsError(f"cannot download {name} from {place}: {one_line(error)}") from error
 
 

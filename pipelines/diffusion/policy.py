@@ -178,6 +178,7 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
             predicted_x0=self.schedule.x0(prediction, x_t, t_B),
             prediction=prediction,
             target=target,
+            time_B=t_B / self.schedule.steps,
             error_B=error_B * self.schedule.weight(t_B, self.snr_gamma),
         )
 

@@ -79,6 +79,12 @@ class DiffusionSampler(PipelineSampler):
         self.pipeline, self.denoiser = pipeline, self.replayed.denoiser
         self.num_inference_steps = num_inference_steps
         self.trajectory_steps = trajectory_steps or num_inference_steps
+        named = (call or {}).get("timesteps")
+        if named is not None and {self.num_inference_steps, self.trajectory_steps} != {len(named)}:
+            raise ConfigError(
+                f"model.call names {len(named)} timesteps, and the pipeline would ignore another number of steps: "
+                f"take {len(named)} steps, or remove the timesteps"
+            )
         self.trajectory_sampler = trajectory_sampler
         self.batch_size = batch_size
         guidance = self.replayed.guidance

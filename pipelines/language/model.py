@@ -31,6 +31,7 @@ from raftdiff.pipelines.loading import check_weights_for_training
 from raftdiff.pipelines.lora.lora import adapters_on
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.quantization import check_quantization, loading_on, quantization_config
+from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
 logger = logging.getLogger(__name__)
@@ -128,10 +129,10 @@ def _loaded(model: ModelConfig, load: Callable[..., Loaded], **options: object) 
                 f"the language model {model.path!r} comes with Python code of its own (auto_map), which raftdiff does "
                 "not run; give a model whose architecture transformers has"
             ) from error
+        check_download(error, path)
         raise WeightsError(
             f"the language model {model.path!r} cannot be loaded: {' '.join(str(error).split())[:300]}; give `shapes`, "
-            "a folder with a language model and its tokenizer as transformers saves them, or a hub id (a "
-            "download that broke off resumes when repeated)"
+            "a folder with a language model and its tokenizer as transformers saves them, or a hub id"
         ) from error
 
 

@@ -5,7 +5,8 @@ Departures from the paper:
   of the KL-regularized ranking is the difference between the denoising errors of the reference and the current model,
   on shared noise and timesteps. This is a difference of evidence lower bounds, not of likelihoods;
 - `hybrid` is the selection of the authors' diffusion notebook, which the paper does not describe;
-- `pareto` for several rewards, the control `random`, and the filters `min_reward` and `min_margin` are ours.
+- `pareto` for several rewards, the control `random`, the filters `min_reward` and `min_margin`, and `anchor_below` are
+  ours.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy, Policy
-from raftdiff.core.sections import NonNegativeFloat, Positive, PositiveFloat
+from raftdiff.core.sections import NonNegativeFloat, Part, Positive, PositiveFloat
 from raftdiff.core.types import Batch, Example, Group, Phase, Scored
-from raftdiff.functional.losses import norm_excess, weighted_error
+from raftdiff.functional.losses import mean_square, norm_excess, weighted_error
 from raftdiff.functional.selection import (
     best_of_group,
     best_overall,
@@ -67,10 +68,18 @@ class Raft(Algorithm):
     norm_weight: NonNegativeFloat = 0.0
     """Images: weight of NormGuard's penalty on predictions that are larger than the base model's, against oversharpened
     images (arXiv 2606.27771). Costs a forward pass."""
+    anchor_below: Part = 0.0
+    """Images: below this share of the noise schedule, such as 0.3, the model learns the base model's prediction in
+    place of the sample. That keeps details, which samples of few steps lack. Costs a forward pass, the same one as
+    `norm_weight`."""
+
+    @property
+    def _reads_base(self) -> bool:
+        return self.norm_weight > 0 or self.anchor_below > 0
 
     @property
     def needs(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
-        return (ImagePolicy,) if self.norm_weight else ()
+        return (ImagePolicy,) if self._reads_base else ()
 
     @property
     def needs_log_ratio(self) -> bool:  # type: ignore[override]
@@ -82,8 +91,8 @@ class Raft(Algorithm):
         return samples_per_prompt if compares else self.keep
 
     def passes(self, steps: int) -> int:
-        """Those of the policy and, for the penalty on the norm, of the base model."""
-        return 3 + (self.norm_weight > 0)
+        """Those of the policy and, for the penalty on the norm and the anchor, of the base model."""
+        return 3 + self._reads_base
 
     def validate(self, config: RunConfig) -> None:
         """Raise ConfigError if options exclude each other, or leave too few samples or rewards to choose from."""
@@ -149,12 +158,13 @@ class Raft(Algorithm):
 
     def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """The weighted error of each sample, its negative log-likelihood or the surrogate, and the penalty if any."""
-        if not self.norm_weight:
+        if not self._reads_base:
             return weighted_error(policy.error(batch.samples, batch.noise), batch.weight_B)
         images = cast(ImagePolicy, policy)
         with torch.no_grad(), policy.reference():
             base = images.denoised(batch.samples, batch.noise)
         new = images.denoised(batch.samples, batch.noise)
-        loss_B, metrics = weighted_error(new.error_B, batch.weight_B)
+        error_B = new.error_B.where(new.time_B >= self.anchor_below, mean_square(new.prediction - base.prediction))
+        loss_B, metrics = weighted_error(error_B, batch.weight_B)
         excess_B, norms = norm_excess(new.prediction, base.prediction)
         return loss_B + self.norm_weight * excess_B, metrics | norms

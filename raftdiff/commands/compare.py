@@ -75,6 +75,10 @@ def show_results(config: CompareConfig, methods: Sequence[Line], console: Consol
     console.print(f"report  {config.folder / 'compare.html'}")
 
 
+class _Seeds(Settings):
+    seeds: Positive | None
+
+
 class CompareConfig(Settings):
     """A comparison of methods."""
 
@@ -95,7 +99,7 @@ class CompareConfig(Settings):
     """Settings that all methods share."""
     methods: Annotated[dict[FolderName, dict[str, object]], Field(min_length=1)]
     """The name of each method, and the settings in which it differs from `base`. If its `adapter.start` names an
-    earlier method, it continues from that one's LoRA of the same seed."""
+    earlier method, it continues from that one's LoRA of the same seed. With `seeds: N`, it takes only the first N."""
 
     @property
     def folder(self) -> Path:
@@ -110,8 +114,10 @@ class CompareConfig(Settings):
         start = load_preset(self.preset).model_dump(mode="json") if self.preset else {}
         fixed = {"output": str(self.folder), "budget": self.budget}
         configs: list[tuple[str, RunConfig]] = []
-        for method, changes in self.methods.items():
-            for seed in self.seeds:
+        for method, own in self.methods.items():
+            changes = dict(own)
+            count = checked(_Seeds, {"seeds": changes.pop("seeds", None)}, where=f"compare, method {method}").seeds
+            for seed in self.seeds[:count]:
                 values = merge(
                     start, {"rounds": MOST_ROUNDS} if self.budget else {}, self.base, changes, fixed, {"seed": seed}
                 )

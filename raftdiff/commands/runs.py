@@ -62,13 +62,12 @@ def demo(known: Namespace, console: Console) -> None:
 
 
 def _public_demo(known: Namespace, console: Console) -> None:
-    """Run a packaged comparison with one seed and without its control. The same command resumes it."""
+    """Run a packaged comparison with one seed and its first method. The same command resumes it."""
     config = load_compare(str(PRESETS / "demos" / f"{known.task}.yaml"))
-    methods = {name: settings for name, settings in config.methods.items() if name != "random"}
-    changes = {"output": known.output, "seeds": (known.seed,), "methods": methods}
+    changes = {"output": known.output, "seeds": (known.seed,), "methods": dict([*config.methods.items()][:1])}
     console.print(f"loading {config.runs()[0][1].model.path} and its rewards (a download of 1.3 GB)")
-    last = run_comparison(config.model_copy(update=changes), console)[-1].config
-    console.print(f"LoRA    {last.folder / 'lora'}; its {CARD} says how to load it", soft_wrap=True)
+    [run] = run_comparison(config.model_copy(update=changes), console)
+    console.print(f"LoRA    {run.config.folder / 'lora'}; its {CARD} says how to load it", soft_wrap=True)
 
 
 def _run(config: RunConfig, console: Console, *, allow_code: bool = False, resume: bool = False) -> Result:

@@ -167,6 +167,7 @@ IDENTITY = (
 FREE = (
     *(f"model.{n}" for n in ("device", "attention", "gradient_checkpointing", "offload", "vae_slicing")),
     *("model.channels_last", "model.compile"),
+    "model.revision",  # to return to a model that has changed on the Hub; resuming compares the weights
     "prompts.writer.batch_size",
     *(f"algorithm.server.{n}" for n in ServerConfig.model_fields if n not in ("model", "extra")),
 )

@@ -202,6 +202,8 @@ class Denoised:
     """The prediction in the model's own terms (noise, v, or flow velocity), with gradients."""
     target: torch.Tensor
     """What the model is trained to predict, in the same terms."""
+    time_B: torch.Tensor
+    """The timestep as a share of the schedule, [B], from 0 (clean) to 1 (noise)."""
     error_B: torch.Tensor
     """`Policy.error` of this prediction, [B], with gradients."""
 

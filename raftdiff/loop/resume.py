@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import socket
 from contextlib import suppress
@@ -18,6 +19,8 @@ from raftdiff.storage.samples import SampleStore
 
 from .run import Session
 from .sampling import choose_prompts, count_stored, round_jobs, written_prompts_file
+
+logger = logging.getLogger(__name__)
 
 FILES = ("config.yaml", "copied.json", "pruning.json", "metrics.jsonl", "report.html")  # in a run folder, with `lock`
 FOLDERS = ("checkpoints", "evaluation", "lora", "pictures", "prompts", "samples", "scores", "selections", "tensorboard")
@@ -210,11 +213,15 @@ def _load(session: Session, checkpoint: Checkpoint) -> None:
     if checkpoint.meta["fingerprint"] != fingerprint:
         raise ResumeError(
             f"{checkpoint.folder} was made from another base model or adapter.start "
-            f"({checkpoint.meta['fingerprint']}, here {fingerprint})"
+            f"({checkpoint.meta['fingerprint']}, here {fingerprint}); if the model has changed on the Hub, set "
+            "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
         )
     if checkpoint.meta["data"] != session.run.data_fingerprint:
         raise ResumeError(
             f"the data in {session.config.data and session.config.data.path} changed since {checkpoint.folder} was "
             "written: restore them, or start a new run with another --name"
         )
+    for name, now in session.reward_weights().items():
+        if (before := checkpoint.meta["rewards"].get(name, now)) != now:
+            logger.warning("the reward %s was %s and is now %s: its scores may differ", name, before, now)
     session.load(checkpoint)

@@ -237,12 +237,11 @@ class Session:
         if not self.is_main:
             return
         self.check_lock()
-        scorers = [weighted.reward for weighted in (*run.rewards, *run.held_out_rewards)]
         meta = {
             "fingerprint": run.policy.fingerprint(),
             "data": run.data_fingerprint,
             "parts": sorted(parts),
-            "rewards": {reward.name: reward.weights_from for reward in scorers},
+            "rewards": self.reward_weights(),
             "diversity": run.features and run.features.weights_from,
         }
         kept = [exported_round(reports, self.verdict(reports)).round]
@@ -251,6 +250,11 @@ class Session:
             kept.append(evaluated[best_held_out([report.evaluations[0] for report in evaluated])].round)
         beside = {"config.yaml": dump_config(self.config).encode(), self.metrics.name: self.metrics.read_bytes()}
         self.checkpoints.save(round, step, parts, meta, kept, beside)
+
+    def reward_weights(self) -> dict[str, str | None]:
+        """Where the weights of each reward come from."""
+        scorers = [weighted.reward for weighted in (*self.run.rewards, *self.run.held_out_rewards)]
+        return {reward.name: reward.weights_from for reward in scorers}
 
     def load(self, checkpoint: Checkpoint) -> None:
         """Continue training from a checkpoint."""

@@ -71,8 +71,9 @@ def comparison_table(lines: Sequence[Line]) -> Table:
 
 def interval_note(lines: Sequence[Line]) -> str:
     """Return a sentence on how to read the intervals."""
-    if (seeds := lines[0].seeds) > 1:
-        return f"Intervals (95%) are over {seeds} training seeds, then prompts."
+    if (most := max(line.seeds for line in lines)) > 1:
+        fewer = ", ".join(f"{line.method} has {line.seeds}" for line in lines if line.seeds < most)
+        return f"Intervals (95%) are over {most} training seeds{f' ({fewer})' if fewer else ''}, then prompts."
     return (
         "Intervals (95%) are over prompts only: with one training seed, they do not show how much two runs of the same "
         "method differ."

@@ -23,6 +23,7 @@ from raftdiff.core.sections import Dtype
 from raftdiff.core.types import Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.pretrained import load_model, load_tokenizer, one_line, origin, read, torch_dtype
+from raftdiff.runtime.downloads import check_download
 
 from .preprocessing import Preprocessing, Resize, read_processor
 
@@ -160,6 +161,7 @@ class OpenClipEncoder(ClipEncoder):
             ).eval()
             self._tokenizer = open_clip.get_tokenizer(model)
         except Exception as error:  # open_clip, the hub and torch all raise different errors
+            check_download(error, model)
             weights = f"{model} with pretrained {pretrained!r}" if pretrained else model
             raise WeightsError(
                 f"cannot load the CLIP model {weights}: {one_line(error)}; give a model and a `pretrained` tag of"

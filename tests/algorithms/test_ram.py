@@ -113,8 +113,26 @@ def test_the_penalty_is_added_to_the_loss_and_takes_the_passes_that_are_planned(
     assert policy.passes - before == 2 * kind(norm_weight=0.5).passes(2)
 
 
-def test_texts_have_no_penalty_on_the_norm(tmp_path):
-    config = text_config(tmp_path, rewards=[{"name": "length"}], algorithm={"options": {"norm_weight": 0.1}})
+@pytest.mark.parametrize("family", ["sd-v", "sd3"])
+def test_below_the_anchor_raft_learns_the_base_models_prediction(family: str):
+    policy, batch = pipeline_batch(family)
+    batch = replace(batch, noise=replace(batch.noise, quantile_B=torch.tensor([0.29, 0.31])))
+    denoised = policy.denoised
+
+    def shifted(samples: Any, noise: TrainingNoise) -> Any:
+        found = denoised(samples, noise)
+        return replace(found, prediction=found.prediction + (0.5 if torch.is_grad_enabled() else 0))
+
+    policy.denoised = shifted  # type: ignore[method-assign]
+    plain_B, before = Raft().loss(policy, batch)[0], policy.passes
+    loss_B, _ = Raft(anchor_below=0.3).loss(policy, batch)
+    assert loss_B.tolist() == pytest.approx([batch.weight_B[0].item() * 0.5**2, plain_B[1].item()], rel=1e-3)
+    assert policy.passes - before == 2 * Raft(anchor_below=0.3).passes(2)
+
+
+@pytest.mark.parametrize("option", ["norm_weight", "anchor_below"])
+def test_texts_have_no_penalty_on_the_norm_and_no_anchor(tmp_path, option: str):
+    config = text_config(tmp_path, rewards=[{"name": "length"}], algorithm={"options": {option: 0.1}})
     with pytest.raises(ConfigError, match="raft with these options trains policies of the kind ImagePolicy"):
         check_run(config)
 

@@ -125,6 +125,14 @@ def test_a_method_continues_from_the_run_of_an_earlier_one_with_its_seed(tmp_pat
     assert [config.adapter.start for _, config in runs] == ["then", "then", *folders]
 
 
+def test_a_method_may_take_fewer_seeds_and_the_table_says_so(tmp_path):
+    outcomes = compared(tmp_path, methods={"all": {}, "control": {"seeds": 1}}, seeds=[3, 4])
+    assert [outcome.config.name for outcome in outcomes] == ["all-3", "all-4", "control-3"]
+    assert interval_note(lines(outcomes)) == "Intervals (95%) are over 2 training seeds (control has 1), then prompts."
+    with pytest.raises(ConfigError, match="compare, method control: seeds"):
+        compared(tmp_path, methods={"control": {"seeds": [4]}})
+
+
 def test_the_base_model_is_evaluated_once_for_methods_that_evaluate_alike(tmp_path):
     methods = settings(tmp_path)["methods"] | {"other": {"sampling": {"num_inference_steps": 3}}}
     outcomes = compared(tmp_path, methods=methods, seeds=[0, 1])

@@ -48,17 +48,17 @@ def example(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.parametrize(("task", "methods"), [("photos", ["raft", "raft-then-nft"]), ("bias", ["raft"])])
-def test_a_demo_on_a_model_of_photographs_without_prompts(download, tmp_path, monkeypatch, task, methods):
+@pytest.mark.parametrize("task", ["photos", "bias"])
+def test_a_demo_on_a_model_of_photographs_without_prompts(download, tmp_path, monkeypatch, task):
     [*map(download, PHOTOS)]
     config = load_compare(PRESETS / "demos" / f"{task}.yaml")
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
-    config = small(config, [*config.methods], **sizes, algorithm={"options": {}})
+    config = small(config, [*config.methods], **sizes, algorithm={"options": {"anchor_below": 0.3}})
     monkeypatch.setattr("raftdiff.commands.runs.load_compare", lambda _: config)
     shown = call("demo", task, "--output", tmp_path)
     assert shown.code == 0 and "is kept, but" not in shown.out, shown
-    assert [*results(tmp_path / task)] == methods
-    card = (tmp_path / task / f"{methods[-1]}-0" / "lora" / "README.md").read_text(encoding="utf-8")
+    assert [*results(tmp_path / task)] == ["raft"]
+    card = (tmp_path / task / "raft-0" / "lora" / "README.md").read_text(encoding="utf-8")
     assert "pipe.unet = peft.PeftModel.from_pretrained" in card
 
 

@@ -817,6 +817,14 @@ def test_a_model_distilled_to_a_few_steps_is_known_by_its_scheduler(scheduler, c
     assert ("distilled" in caplog.text) == (timesteps == "sampler")
 
 
+@pytest.mark.parametrize("steps", [{"num_inference_steps": 3}, {"num_inference_steps": 2, "trajectory_steps": 1}])
+def test_a_number_of_steps_that_named_timesteps_would_replace_is_refused(steps: dict[str, int]):
+    call = {"timesteps": [900, 300]}
+    DiffusionPolicy(build("sd-eps"), call=call, num_inference_steps=2)
+    with pytest.raises(ConfigError, match=r"model\.call names 2 timesteps, .*: take 2 steps, or remove the timesteps"):
+        DiffusionPolicy(build("sd-eps"), call=call, **steps)
+
+
 def test_a_draw_is_a_function_of_its_generator_alone():
     policy = policy_of("sd-eps", caption_dropout=0.5)
     samples = policy.sample(PROMPTS, SEEDS)

@@ -19,6 +19,8 @@ from diffusers import (
     DiffusionPipeline,
     DiTPipeline,
     DiTTransformer2DModel,
+    PNDMPipeline,
+    PNDMScheduler,
     ScoreSdeVePipeline,
     ScoreSdeVeScheduler,
     UNet2DModel,
@@ -58,6 +60,10 @@ def ddim() -> DDIMPipeline:
     return DDIMPipeline(unet(), DDIMScheduler())
 
 
+def pndm() -> PNDMPipeline:
+    return PNDMPipeline(unet(), PNDMScheduler(skip_prk_steps=True))
+
+
 def score() -> ScoreSdeVePipeline:
     return ScoreSdeVePipeline(unet(time_embedding_type="fourier"), ScoreSdeVeScheduler(sigma_max=50))
 
@@ -88,6 +94,7 @@ def own_images(pipeline: Any, seed: int, **call: Any) -> torch.Tensor:
         (ddpm, "", {}),
         (partial(ddpm, 1), "", {}),
         (ddim, "a text for the rewards", {}),
+        (pndm, "", {}),
         (dit, "Carassius auratus", {"class_labels": [1]}),
         (dit, "7", {"class_labels": [7], "guidance_scale": 1.0}),
     ],

@@ -46,13 +46,13 @@ def texts(path: str | Path, **settings: Any) -> list[str]:
 def test_a_dataset_of_the_hub_is_read_as_far_as_it_is_needed(tmp_path):
     data = write_shards(tmp_path / "data")
     size = sum(file.stat().st_size for file in data.iterdir())
-    with hub_with("me/pictures", tmp_path) as sent:
+    with hub_with("me/pictures", tmp_path) as hub:
         assert count_images(own("me/pictures")) == 8
         assert count_images(own("me/pictures", limit=3)) == 3
-        assert sum(sent) < 0.2 * size  # no image among them
-        sent.clear()
+        assert sum(hub.sent) < 0.2 * size  # no image among them
+        hub.sent.clear()
         assert texts("me/pictures", wanted=lambda i: i >= 6) == ["picture 6", "picture 7"]
-        assert sum(sent) < 0.5 * size
+        assert sum(hub.sent) < 0.5 * size
         assert texts("me/pictures:validation") == ["another"]
 
 
@@ -70,7 +70,7 @@ def test_the_numbered_parts_of_a_split_are_read_together(tmp_path):
     [
         (
             "me/nothing",
-            "there is no file or folder me/nothing, and no dataset of this name on the Hugging Face Hub (404",
+            "there is no file or folder me/nothing, and no dataset of this name on the Hugging Face Hub (",
         ),
         ("me/pictures:test", "me/pictures has no split test; it has train, validation: write me/pictures:SPLIT"),
     ],

@@ -144,7 +144,9 @@ class Denoiser(ThreeWeights):
         x0 = torch.stack([s.latents for s in samples if s.latents is not None])
         color = self.color[:, None, None].expand_as(x0)
         error_B = (color - x0).square().mean((1, 2, 3))
-        return Denoised(x0=x0, predicted_x0=color, prediction=color, target=x0, error_B=error_B)
+        return Denoised(
+            x0=x0, predicted_x0=color, prediction=color, target=x0, time_B=noise.quantile_B, error_B=error_B
+        )
 
 
 @cache

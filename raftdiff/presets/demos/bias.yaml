@@ -3,22 +3,23 @@
 name: bias
 budget: null
 base:
-  rounds: 1
+  rounds: 3
   model:
     path: google/ddpm-cifar10-32
     scheduler: DPMSolverMultistepScheduler
     call: {timesteps: [999, 799, 599, 400, 220, 70]}
-  adapter: {rank: 16, targets: linear}
+  adapter: {rank: 16, targets: [to_q, to_k, to_v, to_out.0, time_emb_proj]}
   prompts: {source: []}
   rewards:
     - name: balance
       options: {model: google/siglip-base-patch16-224, classes: [a photo of an animal, a photo of a vehicle]}
   combine: sum
-  algorithm: {name: raft, options: {keep: 16}}
+  algorithm: {name: raft, options: {keep: 8, anchor_below: 0.3}}
   # The shares are those of a batch.
-  sampling: {samples_per_prompt: 96, batch_size: 48, num_inference_steps: 6}
-  training: {learning_rate: 2.0e-3, batch_size: 6, steps: 40, timesteps: logit-normal, caption_dropout: 0.0}
+  sampling: {samples_per_prompt: 48, batch_size: 48, num_inference_steps: 6}
+  training: {learning_rate: 4.0e-3, batch_size: 6, steps: 28, timesteps: sampler, ema_decay: 0.8, caption_dropout: 0.0}
   evaluation:
+    every: 3
     seeds_per_prompt: 48
     held_out_rewards:
       - {name: image-stats, label: sharpness, options: {metric: sharpness}}

@@ -1,0 +1,35 @@
+"""Why a model did not come from the Hugging Face Hub."""
+
+from __future__ import annotations
+
+from raftdiff.core.errors import WeightsError
+
+# By the names of errors, because versions of huggingface_hub take httpx from different packages. The first match wins.
+REASONS = {
+    "GatedRepoError": "needs a login: accept its license at https://huggingface.co/{name}, then run `hf auth login` or "
+    "set HF_TOKEN",
+    "RepositoryNotFoundError": "is no folder, and the Hub has no such model: check its name, run `hf auth login` if it "
+    "is private, or set HF_HUB_OFFLINE=1 to use a copy that you downloaded before",
+    "RevisionNotFoundError": "has no such revision on the Hub: give a branch, tag or commit that it has",
+    "TransportError": "cannot be downloaded, the connection to the Hub failed: check the network and run the command "
+    "again",
+}
+
+
+def check_download(error: BaseException, name: str, advice: str = "") -> None:
+    """Raise WeightsError if the Hub or the network is the cause of `error`, which loading the model `name` raised.
+
+    diffusers and transformers wrap these causes in advice that misleads, such as to look for pytorch_model.bin after a
+    download that broke off.
+
+    Args:
+        advice: the end of the message.
+    """
+    kinds: set[str] = set()
+    cause: BaseException | None = error
+    while cause is not None:
+        kinds |= {kind.__name__ for kind in type(cause).__mro__}
+        name = getattr(cause, "repo_id", None) or name  # a part of the model may come from another repository
+        cause = cause.__cause__ or cause.__context__
+    if reason := next((reason for kind, reason in REASONS.items() if kind in kinds), None):
+        raise WeightsError(f"the model {name!r} {reason.format(name=name)}{advice}") from error

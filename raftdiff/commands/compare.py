@@ -19,7 +19,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_dtypes, run_device
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import checked, dump_config, load_config, load_preset, parse_config, section_of
-from raftdiff.core.errors import ResumeError
+from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.reward import Reward
 from raftdiff.core.sections import Named, Positive, Settings
 from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
@@ -123,6 +123,8 @@ class CompareConfig(Settings):
                 )
                 config = parse_config(values | {"name": f"{method}-{seed}"}, where=f"compare, method {method}")
                 if (first := config.adapter.start) in dict(configs).keys() - {method}:
+                    if (first, seed) not in {(name, earlier.seed) for name, earlier in configs}:
+                        raise ConfigError(f"compare, method {method}: it continues from {first}, which has fewer seeds")
                     config = changed(config, adapter={"start": str(self.folder / f"{first}-{seed}")})
                 configs.append((method, config))
         return configs

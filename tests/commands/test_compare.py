@@ -131,6 +131,8 @@ def test_a_method_may_take_fewer_seeds_and_the_table_says_so(tmp_path):
     assert interval_note(lines(outcomes)) == "Intervals (95%) are over 2 training seeds (control has 1), then prompts."
     with pytest.raises(ConfigError, match="compare, method control: seeds"):
         compared(tmp_path, methods={"control": {"seeds": [4]}})
+    with pytest.raises(ConfigError, match="method then: it continues from first, which has fewer seeds"):
+        compared(tmp_path, methods={"first": {"seeds": 1}, "then": {"adapter": {"start": "first"}}}, seeds=[3, 4])
 
 
 def test_the_base_model_is_evaluated_once_for_methods_that_evaluate_alike(tmp_path):

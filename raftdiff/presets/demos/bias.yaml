@@ -3,7 +3,8 @@
 name: bias
 budget: null
 base:
-  rounds: 3
+  # Each round moves the model towards the rarer class, however little rarer it is. A third one swings back.
+  rounds: 2
   model:
     path: google/ddpm-cifar10-32
     scheduler: DPMSolverMultistepScheduler
@@ -19,7 +20,7 @@ base:
   sampling: {samples_per_prompt: 48, batch_size: 48, num_inference_steps: 6}
   training: {learning_rate: 4.0e-3, batch_size: 6, steps: 28, timesteps: sampler, ema_decay: 0.8, caption_dropout: 0.0}
   evaluation:
-    every: 3
+    every: 2
     seeds_per_prompt: 48
     held_out_rewards:
       - {name: image-stats, label: sharpness, options: {metric: sharpness}}

@@ -43,7 +43,3 @@ methods:
     seeds: 1
     algorithm: {name: nft, options: {beta: 0.3, kl_weight: 0, max_advantage: 2.5}}
     training: {learning_rate: 2.0e-3, batch_size: 8, steps: 21, timesteps: logit-normal}
-  dpo:
-    seeds: 1
-    algorithm: {name: dpo, options: {beta: 5000, pairing: all, min_margin: 2.0}}
-    training: {learning_rate: 1.5e-3, batch_size: 4, steps: 21}

@@ -70,8 +70,8 @@ class Raft(Algorithm):
     images (arXiv 2606.27771). Costs a forward pass."""
     anchor_below: Part = 0.0
     """Images: below this share of the noise schedule, such as 0.3, the model learns the base model's prediction in
-    place of the sample. That keeps details, which samples of few steps lack. Costs a forward pass, the same one as
-    `norm_weight`."""
+    place of the sample. That slows the loss of details, which samples of few steps lack. Costs a forward pass, the
+    same one as `norm_weight`."""
 
     @property
     def _reads_base(self) -> bool:

@@ -59,6 +59,8 @@ def _describe_metrics(evaluation: Evaluation) -> list[str]:
             parts.append(f"reward {gain} ({ends})")
         else:
             parts.append(f"{name} {round(interval.mean, 6) + 0.0:.3g}")  # never -0
+    if evaluation.failed:
+        parts.append(f"{evaluation.failed} of {len(evaluation.per_sample['reward'])} held-out samples lack a score")
     return parts
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import logging
+import math
 import re
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,13 +13,16 @@ import pytest
 import rich.console
 from rich.progress import Progress
 
+from raftdiff import build
 from raftdiff.commands.feedback.feedback import Tally, tally_table
 from raftdiff.commands.main import main
 from raftdiff.core.errors import ConfigError, visible
+from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import Terminal, _PaceColumn
+from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.terminal import Console, LogHandler, Table, plain
 from support.data import round_report
-from support.tiny_runs import tiny_config
+from support.tiny_runs import PROMPTS, tiny_config, tiny_pipeline
 
 ROOT = Path(__file__).resolve().parents[2]
 HOSTILE = ["[/x]", "[r]", "[bold]", ":smile:", "a\x1b[31m\x1b[2Jb", "\x9b2J", "\r\b", "\u202eabc", "\ud800", "[link=x]"]
@@ -73,7 +77,7 @@ def test_a_status_shows_texts_as_they_are(text):
 @pytest.mark.parametrize("label", HOSTILE[:-2])
 def test_labels_of_rewards_are_shown_as_they_are_while_a_run_goes_on(tmp_path, label):
     report = round_report(1)
-    named = [SimpleNamespace(metrics={label: e.metrics["reward"]}, gains={}) for e in report.evaluations]
+    named = [SimpleNamespace(metrics={label: e.metrics["reward"]}, gains={}, failed=0) for e in report.evaluations]
     for console in terminals(force_terminal=True, color_system=None):
         with Terminal(console, tiny_config(tmp_path)) as display:
             display.stage(1, f"score by {label}", 4)
@@ -84,6 +88,18 @@ def test_labels_of_rewards_are_shown_as_they_are_while_a_run_goes_on(tmp_path, l
         assert f"score by {visible(label)}" in on(console)
         assert re.search(rf" · {re.escape(visible(label))} \d", on(console))
         assert f"saved {visible(label)}" in on(console)
+
+
+def test_held_out_samples_that_the_means_leave_out_are_told(tmp_path):
+    def fails_for_one_prompt(images, prompts):
+        return [math.nan if prompt == PROMPTS[0] else float(i) for i, prompt in enumerate(prompts)]
+
+    config, console = tiny_config(tmp_path, rounds=1, max_failed=1.0), Console(file=io.StringIO(), width=200)
+    with Terminal(console, config) as display:
+        rewards = {"redness": FunctionReward(fails_for_one_prompt, "redness")}
+        result = run_rounds(build(config, pipeline=tiny_pipeline(), rewards=rewards, display=display))
+    assert on(console).count("1 of 4 held-out samples lack a score") == 2
+    assert "In round 1, 1 held-out samples lack a score" in result.report_path.read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(("seconds", "shown"), [(8, "4.0 s each"), (1, "")])

@@ -31,7 +31,7 @@ base:
   tracker: none
 methods:
   raft: {}
-  # The control, and other methods with about as many passes.
+  # The control, and RAM with about as many passes.
   random:
     seeds: 1
     algorithm: {options: {keep: 8, anchor_below: 0.3, selection: random}}
@@ -39,7 +39,3 @@ methods:
     seeds: 1
     algorithm: {name: ram, options: {multiplier: 3, max_advantage: 3, norm_weight: 0.03}}
     training: {learning_rate: 2.0e-3, batch_size: 8, steps: 16}
-  nft:
-    seeds: 1
-    algorithm: {name: nft, options: {beta: 0.3, kl_weight: 0, max_advantage: 2.5}}
-    training: {learning_rate: 2.0e-3, batch_size: 8, steps: 21, timesteps: logit-normal}

@@ -19,7 +19,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_dtypes, run_device
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import checked, dump_config, load_config, load_preset, parse_config, section_of
-from raftdiff.core.errors import ConfigError, ResumeError
+from raftdiff.core.errors import ResumeError
 from raftdiff.core.reward import Reward
 from raftdiff.core.sections import Named, Positive, Settings
 from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
@@ -41,8 +41,6 @@ from raftdiff.storage.files import write_file
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_parts import read_tensors
 from raftdiff.storage.samples import evaluation_store
-
-from .settings import changed
 
 FolderName = Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
 MOST_ROUNDS = 10_000  # if a method does not set `rounds`; the budget ends it earlier
@@ -98,8 +96,8 @@ class CompareConfig(Settings):
     base: dict[str, object] = Field(default_factory=dict)
     """Settings that all methods share."""
     methods: Annotated[dict[FolderName, dict[str, object]], Field(min_length=1)]
-    """The name of each method, and the settings in which it differs from `base`. If its `adapter.start` names an
-    earlier method, it continues from that one's LoRA of the same seed. With `seeds: N`, it takes only the first N."""
+    """The name of each method, and the settings in which it differs from `base`. With `seeds: N`, it takes only the
+    first N seeds."""
 
     @property
     def folder(self) -> Path:
@@ -115,18 +113,13 @@ class CompareConfig(Settings):
         fixed = {"output": str(self.folder), "budget": self.budget}
         configs: list[tuple[str, RunConfig]] = []
         for method, own in self.methods.items():
-            changes = dict(own)
-            count = checked(_Seeds, {"seeds": changes.pop("seeds", None)}, where=f"compare, method {method}").seeds
+            changes, where = dict(own), f"compare, method {method}"
+            count = checked(_Seeds, {"seeds": changes.pop("seeds", None)}, where=where).seeds
             for seed in self.seeds[:count]:
                 values = merge(
                     start, {"rounds": MOST_ROUNDS} if self.budget else {}, self.base, changes, fixed, {"seed": seed}
                 )
-                config = parse_config(values | {"name": f"{method}-{seed}"}, where=f"compare, method {method}")
-                if (first := config.adapter.start) in dict(configs).keys() - {method}:
-                    if (first, seed) not in {(name, earlier.seed) for name, earlier in configs}:
-                        raise ConfigError(f"compare, method {method}: it continues from {first}, which has fewer seeds")
-                    config = changed(config, adapter={"start": str(self.folder / f"{first}-{seed}")})
-                configs.append((method, config))
+                configs.append((method, parse_config(values | {"name": f"{method}-{seed}"}, where=where)))
         return configs
 
 

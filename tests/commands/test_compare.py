@@ -118,21 +118,12 @@ def test_the_results_are_a_small_file_with_the_curve_of_each_method(tmp_path):
     assert [point["passes"] for point in best["curve"]] == [0, 52, 104]
 
 
-def test_a_method_continues_from_the_run_of_an_earlier_one_with_its_seed(tmp_path):
-    methods = {"first": {"adapter": {"start": "then"}}, "then": {"adapter": {"start": "first"}}}
-    runs = CompareConfig.model_validate(settings(tmp_path, methods=methods, seeds=[3, 4])).runs()
-    folders = [str(tmp_path / "compare" / f"first-{seed}") for seed in (3, 4)]
-    assert [config.adapter.start for _, config in runs] == ["then", "then", *folders]
-
-
 def test_a_method_may_take_fewer_seeds_and_the_table_says_so(tmp_path):
     outcomes = compared(tmp_path, methods={"all": {}, "control": {"seeds": 1}}, seeds=[3, 4])
     assert [outcome.config.name for outcome in outcomes] == ["all-3", "all-4", "control-3"]
     assert interval_note(lines(outcomes)) == "Intervals (95%) are over 2 training seeds (control has 1), then prompts."
     with pytest.raises(ConfigError, match="compare, method control: seeds"):
         compared(tmp_path, methods={"control": {"seeds": [4]}})
-    with pytest.raises(ConfigError, match="method then: it continues from first, which has fewer seeds"):
-        compared(tmp_path, methods={"first": {"seeds": 1}, "then": {"adapter": {"start": "first"}}}, seeds=[3, 4])
 
 
 def test_the_base_model_is_evaluated_once_for_methods_that_evaluate_alike(tmp_path):

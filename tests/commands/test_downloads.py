@@ -36,7 +36,7 @@ def hub(request, tmp_path, write, monkeypatch) -> Iterator[Hub]:
         ViTImageProcessor(size={"height": 8, "width": 8}).save_pretrained(folder)
         write(name="run", rewards=[{"name": "classifier", "options": {"model": NAME, "labels": ["LABEL_0"]}}])
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("huggingface_hub.file_download.time.sleep", lambda _: None)  # between retries
+    monkeypatch.setattr("time.sleep", lambda _: None)  # between retries
     with hub_with(NAME, folder) as hub:
         yield hub
 

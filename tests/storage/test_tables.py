@@ -70,7 +70,8 @@ def test_the_numbered_parts_of_a_split_are_read_together(tmp_path):
     [
         (
             "me/nothing",
-            "there is no file or folder me/nothing, and no dataset of this name on the Hugging Face Hub (",
+            "there is no file or folder me/nothing, and no dataset of this name on the Hugging Face Hub (Dataset "
+            "'me/nothing' doesn't exist on the Hub",
         ),
         ("me/pictures:test", "me/pictures has no split test; it has train, validation: write me/pictures:SPLIT"),
     ],

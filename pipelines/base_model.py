@@ -165,7 +165,7 @@ def _read_settings(model: ModelConfig, source: str) -> Arguments:
         return diffusers.DiffusionPipeline.load_config(source, revision=model.revision)
     except Exception as error:  # the hub and diffusers each raise their own
         guessed = is_single_file(model.path) and not model.config
-        check_download(error, source, "; or give the folder of a pipeline of its family in model.config" * guessed)
+        check_download(error, source, "; or give a pipeline of its family in model.config" if guessed else "")
         if guessed:
             raise WeightsError(
                 f"model.path {model.path!r} has the architecture of {source}, whose configuration is not on this "

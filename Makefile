@@ -1,7 +1,17 @@
 # Needs python3 (3.11 or newer, with venv) and make; everything else goes into .venv.
 PYTHON ?= python3
-BIN := .venv/bin
-INSTALLED := .venv/.installed
+# Of the libraries: `pinned` by constraints.txt, or the `newest` or `lowest` that pyproject.toml allows.
+VERSIONS ?= pinned
+VENV := $(patsubst %-pinned,%,.venv-$(VERSIONS))
+BIN := $(VENV)/bin
+INSTALLED := $(VENV)/.installed
+
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+UV := $(PIP) uv && $(BIN)/uv pip install --quiet --python $(BIN)/python --upgrade --compile-bytecode
+install-pinned := $(PIP) -c constraints.txt
+install-newest := $(UV) --resolution highest
+install-lowest := $(UV) --resolution lowest-direct
+INSTALL := $(or $(install-$(VERSIONS)),$(error VERSIONS is pinned, newest or lowest, not $(VERSIONS)))
 
 # Models and tests come with the project: but for `test-hub`, nothing here waits for a network that may not be there.
 export HF_HUB_OFFLINE = 1
@@ -21,9 +31,9 @@ install: .venv ## Create .venv and install raftdiff into it, with the pinned ver
 $(INSTALLED): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 		|| { echo "raftdiff needs Python 3.11 or newer, and $(PYTHON) is older: make PYTHON=python3.11"; exit 1; }
-	@echo "Installing raftdiff into .venv (PyTorch with its CUDA libraries is about 5 GB: some minutes the first time)"
-	@$(PYTHON) -m venv .venv
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'
+	@echo "Installing raftdiff into $(VENV) (PyTorch with its CUDA libraries is about 5 GB: some minutes the first time)"
+	@$(PYTHON) -m venv $(VENV)
+	@$(INSTALL) -e '.[dev]'
 	@touch $@
 
 demo: .venv ## Align the embedded model from start to finish, on any laptop.
@@ -85,7 +95,7 @@ test-app: .venv ## Test the web app in a real browser; installs playwright, and 
 		|| { apt-get update && apt-get install -y chromium; } >/dev/null 2>&1 \
 		|| { echo "make test-app needs chromium, which apt-get could not install here (it takes root on Debian):" \
 			"install it, then run this again"; exit 1; }
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev,browser]'
+	@$(INSTALL) -e '.[dev,browser]'
 	@touch $(INSTALLED)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m app tests/app
 
@@ -104,4 +114,4 @@ docs: .venv ## Build the documentation site in site/, with the outputs of its no
 
 clean: ## Remove caches and build products; .venv and runs/ stay.
 	@rm -rf build dist site .cache raftdiff.egg-info .pytest_cache .mypy_cache .ruff_cache
-	@find . -path ./.venv -prune -o -path ./runs -prune -o -type d -name __pycache__ -exec rm -rf {} +
+	@find . -path './.venv*' -prune -o -path ./runs -prune -o -type d -name __pycache__ -exec rm -rf {} +

@@ -300,9 +300,13 @@ def _line(method: str, runs: Sequence[Outcome]) -> Line:
         for run in runs
     ]
     curve = [_mean(points) for points in zip(*curves, strict=False)]  # as far as all seeds have come
-    return Line.of(
-        method, before, after, prompts=runs[0].prompts, costs=_mean([run.costs for run in runs]), curve=curve
-    )
+    costs = _mean([run.costs for run in runs])
+    unscored = {
+        "base": sum(run.base.failed for run in runs),
+        "aligned": sum(run.last.failed for run in runs),
+        "of": sum(len(run.after) for run in runs),
+    }
+    return Line.of(method, before, after, prompts=runs[0].prompts, costs=costs, curve=curve, unscored=unscored)
 
 
 def _means(evaluation: Evaluation) -> dict[str, float]:

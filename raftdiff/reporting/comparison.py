@@ -36,6 +36,8 @@ class Line:
     """Such as `passes` and `seconds`, without evaluations."""
     curve: Sequence[Mapping[str, float]] = ()
     """The passes so far and the mean of each metric, at each evaluation."""
+    unscored: Mapping[str, int] = field(default_factory=dict)
+    """How many held-out samples of the `base` and the `aligned` model lack a score, `of` how many: sums over seeds."""
 
     @classmethod
     def of(
@@ -70,7 +72,17 @@ def comparison_table(lines: Sequence[Line]) -> Table:
 
 
 def interval_note(lines: Sequence[Line]) -> str:
-    """Return a sentence on how to read the intervals."""
+    """Say how to read the intervals, and which samples they leave out."""
+    unscored = ", ".join(
+        f"{count['aligned']} of {count['of']} for {line.method} ({count['base']} for its base)"
+        for line in lines
+        if (count := line.unscored) and (count["base"] or count["aligned"])
+    )
+    left_out = f" Means and gains leave out held-out samples that lack a score: {unscored}." if unscored else ""
+    return _seeds_note(lines) + left_out
+
+
+def _seeds_note(lines: Sequence[Line]) -> str:
     if (most := max(line.seeds for line in lines)) > 1:
         fewer = ", ".join(f"{line.method} has {line.seeds}" for line in lines if line.seeds < most)
         return f"Intervals (95%) are over {most} training seeds{f' ({fewer})' if fewer else ''}, then prompts."

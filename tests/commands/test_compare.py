@@ -25,9 +25,9 @@ from raftdiff.commands.compare import (
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.functional.intervals import seeds_interval
-from raftdiff.reporting.comparison import interval_note
+from raftdiff.reporting.comparison import Line, interval_note
 from raftdiff.runtime.terminal import Console
-from support.tiny_runs import PROMPTS, Told, three_weights_run
+from support.tiny_runs import PROMPTS, Told, redness, three_weights_run
 
 BUDGET = 60
 
@@ -116,6 +116,32 @@ def test_the_results_are_a_small_file_with_the_curve_of_each_method(tmp_path):
     assert best["method"] == "best" and best["gains"]["redness"][0] == pytest.approx(gained.mean, rel=1e-3)
     assert best["base"]["redness"] == pytest.approx(outcomes[0].base.metrics["redness"].mean, rel=1e-3)
     assert [point["passes"] for point in best["curve"]] == [0, 52, 104]
+
+
+def test_held_out_samples_without_a_score_are_counted_wherever_the_table_is(tmp_path, capsys):
+    def build(config: RunConfig, **rest: Any) -> Any:
+        def reward(images: list[Any], prompts: list[str]) -> list[float | None]:
+            # Once training has begun, `best` cannot score the first prompt.
+            fails = config.name.startswith("best") and (config.folder / "selections").exists()
+            values = zip(redness(images, prompts), prompts, strict=True)
+            return [None if fails and prompt == PROMPTS[0] else value for value, prompt in values]
+
+        return three_weights_run(config, reward=reward, **rest)
+
+    config = CompareConfig.model_validate(settings(tmp_path, seeds=[0, 1]))
+    show_results(config, lines(compare(config, build, lambda run: contextlib.nullcontext(Told()))), Console())
+    # 2 training seeds x 4 prompts x 2 samples
+    said = "Means and gains leave out held-out samples that lack a score: 4 of 16 for best (0 for its base)."
+    assert said in " ".join(capsys.readouterr().out.split())
+    assert said in (config.folder / "compare.html").read_text()
+    best, random = json.loads((config.folder / "results.json").read_text())
+    assert best["unscored"] == {"base": 0, "aligned": 4, "of": 16}
+    assert random["unscored"] == {"base": 0, "aligned": 0, "of": 16}
+
+
+def test_samples_that_only_the_base_model_lacks_are_mentioned_too():
+    line = Line(method="raft", seeds=1, base={}, gains={}, unscored={"base": 1, "aligned": 0, "of": 8})
+    assert interval_note([line]).endswith("lack a score: 0 of 8 for raft (1 for its base).")
 
 
 def test_a_method_may_take_fewer_seeds_and_the_table_says_so(tmp_path):

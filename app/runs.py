@@ -163,8 +163,8 @@ class RunFolder:
 
     def extremes(self, round: int, prompts: Sequence[str] = ()) -> list[tuple[str, Scored, Scored]]:
         """Return the best and the worst sample of each prompt in a round, by the reward that selection used."""
-        groups = [g for g in self._groups(round) if g.ranked and (not prompts or g.prompt.text in prompts)]
-        ranked = [(g.prompt.text, sorted(g.ranked, key=lambda s: s.reward or 0.0)) for g in groups[:MOST_PROMPTS]]
+        groups = [g for g in self._groups(round) if g.scored and (not prompts or g.prompt.text in prompts)]
+        ranked = [(g.prompt.text, sorted(g.scored, key=lambda s: s.reward or 0.0)) for g in groups[:MOST_PROMPTS]]
         return [(prompt, samples[-1], samples[0]) for prompt, samples in ranked]
 
     def _groups(self, round: int) -> list[Group]:

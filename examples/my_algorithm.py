@@ -34,7 +34,7 @@ class RankWeighted(Algorithm):
         return [example for group in groups for example in self._weight_by_rank(group)]
 
     def _weight_by_rank(self, group: Group) -> list[Example]:
-        best = raftdiff.best_of_group([group], keep=max(1, int(self.share * len(group.ranked))))
+        best = raftdiff.best_of_group([group], keep=max(1, int(self.share * len(group.scored))))
         raw = [math.log(len(best) + 0.5) - math.log(rank) for rank in range(1, len(best) + 1)]
         return [
             Example(sample=scored.sample, weight=weight * len(raw) / math.fsum(raw))

@@ -137,7 +137,7 @@ class PolicyGradient(Algorithm):
         """The steps of each sample to train on, weighted by the sample's advantage. Samples with an advantage of 0 are
         skipped, because they would teach nothing."""
         advantage = group_relative(groups, deviation=self.std, floor=self.std_floor)
-        samples = [scored.sample for group in groups for scored in group.ranked if advantage.get(scored.sample.id)]
+        samples = [scored.sample for group in groups for scored in group.scored if advantage.get(scored.sample.id)]
         if skipped := len(advantage) - len(samples):
             logger.info("round %d: %d of %d samples have no advantage over others", round, skipped, len(advantage))
         limit = self.max_advantage

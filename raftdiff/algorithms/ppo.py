@@ -99,7 +99,7 @@ class Ppo(Algorithm):
         Raises:
             DataError: a text was generated without a value head.
         """
-        ranked = [scored for group in groups for scored in group.ranked]
+        ranked = [scored for group in groups for scored in group.scored]
         if not ranked:
             return []
         values, advantages = [], []

@@ -123,7 +123,7 @@ class Raft(Algorithm):
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """The chosen samples that pass the filters, with weight 1. Empty if none does."""
-        unscored = [group.prompt.text for group in groups if not group.ranked]
+        unscored = [group.prompt.text for group in groups if not group.scored]
         if unscored:
             logger.warning("round %d: no sample has a reward for %d prompts: %s", round, len(unscored), unscored)
         chosen = self._choose(groups, round, seed)

@@ -145,7 +145,7 @@ class Rest(Algorithm):
         weights = self._weights(groups, kept, phase.improve)
         examples = [Example(sample=s.sample, weight=w) for s, w in zip(kept, weights, strict=True) if w]
         if not examples:
-            ranked = sum(len(group.ranked) for group in groups)
+            ranked = sum(len(group.scored) for group in groups)
             logger.warning("round %d: %s > %g keeps none of the %d scored samples", round, self.rule, threshold, ranked)
         return examples
 

@@ -165,7 +165,7 @@ class Best:
     @property
     def record(self) -> dict[str, object]:
         """The fields for metadata.jsonl: the scores of the sample, and statistics of the group's rewards."""
-        rewards = [by_reward(s) for s in self.group.ranked]
+        rewards = [by_reward(s) for s in self.group.scored]
         return {
             "scores": dict(self.scored.parts),
             "reward": by_reward(self.scored),
@@ -200,7 +200,7 @@ def table(winners: Sequence[Best]) -> Table:
     names = list(winners[0].scored.parts)
     for name in [*names, COMBINED] if len(names) > 1 else names:
         top = [_read_reward(one.scored, name) for one in winners]
-        every = [fmean(_read_reward(scored, name) for scored in one.group.ranked) for one in winners]
+        every = [fmean(_read_reward(scored, name) for scored in one.group.scored) for one in winners]
         gain = paired_interval([t - e for t, e in zip(top, every, strict=True)], prompts)
         interval = f"{gain.low:.4g} to {gain.high:.4g}" if gain.count > 1 else "one prompt: none"
         mean = round(fmean(every), 9) + 0.0  # standardized values have a mean of 0, up to rounding errors
@@ -216,8 +216,8 @@ def summary(groups: Sequence[Group]) -> str:
     """Describe in one line the number of candidates, those without a score, and the KL bound."""
     n = len(groups[0].samples)
     pruned = sum(scored.sample.pruned is not None for group in groups for scored in group.samples)
-    failed = sum(n - len(group.ranked) for group in groups) - pruned
-    empty = sum(not group.ranked for group in groups)
+    failed = sum(n - len(group.scored) for group in groups) - pruned
+    empty = sum(not group.scored for group in groups)
     parts = [f"best of {n}, {len(groups)} times: {n * len(groups)} candidates"]
     if pruned:
         parts.append(f"{pruned} pruned before they were finished")

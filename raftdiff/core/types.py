@@ -227,8 +227,8 @@ class Group:
     samples: tuple[Scored, ...]
 
     @property
-    def ranked(self) -> list[Scored]:
-        """The samples that have a reward, in the order of k."""
+    def scored(self) -> list[Scored]:
+        """The samples that have a reward, in the order of k. `selection.ranking` sorts them."""
         return [s for s in self.samples if s.reward is not None]
 
 

@@ -189,7 +189,7 @@ def _reward_means(groups: Sequence[Group], ranked: Sequence[Scored]) -> dict[str
         return {}
     means = {name: float(np.mean([s.parts[name] for s in ranked if name in s.parts])) for name in ranked[0].parts}
     means["reward"] = float(np.mean([s.reward for s in ranked]))
-    best = [max(s.reward for s in group.ranked if s.reward is not None) for group in groups if group.ranked]
+    best = [max(s.reward for s in group.scored if s.reward is not None) for group in groups if group.scored]
     means["best_of_group"] = float(np.mean(best))
     means["log_ratio"] = float(np.mean([s.log_ratio for s in ranked]))
     if all(s.sample.completion is not None for s in ranked):

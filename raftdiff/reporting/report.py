@@ -45,7 +45,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     """
     config, reports, rows, ledger = result.config, result.reports, result.rows, totals(result.reports)
     history = [report.evaluations[0] for report in reports if report.evaluations]
-    ranked = sorted((s for group in groups for s in group.ranked), key=lambda s: -(s.reward or 0.0))
+    ranked = sorted((s for group in groups for s in group.scored), key=lambda s: -(s.reward or 0.0))
     html = page(
         "report.html.jinja",
         title=config.name,

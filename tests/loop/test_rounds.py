@@ -579,7 +579,7 @@ class BestThenWorst(Raft):
     def select(self, groups, *, round, seed, phase):
         if round <= 2:
             return super().select(groups, round=round, seed=seed, phase=phase)
-        return [Example(sample=min(g.ranked, key=lambda s: s.reward).sample) for g in groups]
+        return [Example(sample=min(g.scored, key=lambda s: s.reward).sample) for g in groups]
 
 
 def test_the_best_round_is_exported_however_long_ago_it_was(tmp_path):

@@ -11,6 +11,7 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import math
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -104,10 +105,14 @@ def checked_options(
         if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD and name not in options:
             raise ConfigError(f"{where} needs the option {name!r}; see {page}")
     hints = get_type_hints(unit if is_dataclass(unit) else unit.__init__, include_extras=True)
-    return {
+    converted = {
         name: typed(value, hints.get(name, object), f"{where}: option {name!r}", parts=False)
         for name, value in options.items()
     }
+    for name, value in converted.items():
+        if isinstance(value, float) and math.isnan(value):  # a plain `float` lets it through
+            raise ConfigError(f"{where}: option {name!r} is NaN; give a number")
+    return converted
 
 
 def typed(value: object, hint: type[Value], where: str, *, parts: bool = True) -> Value:

@@ -185,3 +185,11 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(other_pack
 def test_code_that_does_not_exist_is_refused(name: str, words: str):
     with pytest.raises(ConfigError, match=words):
         REWARDS.load(name, allow_code=True)
+
+
+def test_a_plain_float_option_does_not_take_nan():
+    class Scaled:
+        def __init__(self, *, scale: float = 1.0) -> None: ...
+
+    with pytest.raises(ConfigError, match="the unit: option 'scale' is NaN"):
+        checked_options(Scaled, {"scale": float("nan")}, "the unit", page="docs/unit.md")

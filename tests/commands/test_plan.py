@@ -202,11 +202,8 @@ RUNS: dict[str, dict[str, Any]] = {
     },
     "ppo": {"training": ONE_EPOCH},
 }
-
-
-def test_every_algorithm_is_counted():
-    by_hand = {"sft", "rwr", "dpo", "nft"}
-    assert set(ALGORITHMS.names()) <= RUNS.keys() | by_hand
+"""Settings that exercise the count of an algorithm. One that is not listed runs with its defaults."""
+COUNTED_BY_HAND = {"sft", "rwr", "dpo", "nft"}
 
 
 class SeedReward(DifferentiableReward):
@@ -234,9 +231,9 @@ def models(tmp_path_factory) -> dict[str, Path]:
     return folders
 
 
-@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize("name", sorted({*ALGORITHMS.names()} - COUNTED_BY_HAND))
 def test_the_counts_are_the_ledger_of_the_run(tmp_path, models, name):
-    settings, modality = RUNS[name], "text" if name == "ppo" else "image"
+    settings, modality = RUNS.get(name, {}), "text" if name == "ppo" else "image"
     changes = {"model": {"path": str(models[modality])}, "rewards": [{"name": "seed"}]}
     changes["algorithm"] = {"name": name} | settings.get("algorithm", {})
     if "data" in settings:
@@ -246,7 +243,8 @@ def test_the_counts_are_the_ledger_of_the_run(tmp_path, models, name):
     config = (tiny_config if modality == "image" else text_config)(tmp_path, **settings | changes)
     reports = run_rounds(build(config, rewards={"seed": SeedReward()})).reports
     spent = [{cost.stage: cost.passes for cost in report.ledger if cost.passes} for report in reports]
-    assert spent == [{stage: work.passes for stage, work in one.items() if work.passes} for one in planned(config)]
+    counted = [{stage: work.passes for stage, work in one.items() if work.passes} for one in planned(config)]
+    assert spent == counted, "if `train` differs, the algorithm's `passes` does not count what its `loss` does"
 
 
 # -- the probe

@@ -62,6 +62,8 @@ def _algorithms() -> Iterator[str]:
         meanings = {field: text for parent in reversed(kind.__mro__) for field, text in _docstrings(parent).items()}
         yield from ["", f"### `{name}`", "", ALGORITHMS.describe(name), ""]
         if fields := kind.__pydantic_fields__:
+            if bare := sorted(fields.keys() - meanings.keys()):
+                raise SystemExit(f"{inspect.getfile(kind)}: write a docstring under the option {bare[0]!r}")
             yield from _table(
                 (field, info, _kind(info.annotation, info.metadata), meanings[field]) for field, info in fields.items()
             )

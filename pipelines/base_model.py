@@ -118,21 +118,33 @@ def _refuse_single_model(model: ModelConfig, path: str) -> None:
 def pipeline_class(model: ModelConfig) -> type | None:
     """The class of the pipeline that `model` describes. No weights are read. None if it cannot be told."""
     try:
-        settings = _read_settings(model, configuration(model))
+        return _class_of(_read_settings(model, configuration(model)))
     except RaftdiffError:  # `load_pipeline` says what is wrong
         return None
-    return getattr(diffusers, settings["_class_name"], None)
+
+
+def _class_of(settings: Arguments) -> type:
+    """The class that a model_index.json names. Raises WeightsError if diffusers lacks it or cannot import it."""
+    name = str(settings.get("_class_name"))
+    try:
+        return getattr(diffusers, name)
+    except (AttributeError, RuntimeError) as error:
+        reason = str(error).splitlines()[-1]
+        raise WeightsError(
+            f"diffusers {diffusers.__version__} cannot import {shortened(name, 60)}: {shortened(reason, 200)}; "
+            "it needs another version of diffusers or torch"
+        ) from error
 
 
 def pipeline_without_weights(model: ModelConfig) -> DiffusionPipeline:
     """Create the pipeline with only its settings and its scheduler.
 
     Raises:
-        WeightsError: the settings cannot be read.
+        WeightsError: the settings cannot be read, or their class cannot be imported.
     """
     source = configuration(model)
     settings = _read_settings(model, source)
-    pipeline = object.__new__(getattr(diffusers, settings["_class_name"]))
+    pipeline = object.__new__(_class_of(settings))
     pipeline.register_to_config()
     kind = getattr(diffusers, settings["scheduler"][1])
     pipeline.scheduler = read_part(partial(kind.from_pretrained, source, revision=model.revision), "scheduler")

@@ -70,6 +70,12 @@ def test_a_model_whose_license_was_not_accepted_says_how_to_log_in(monkeypatch):
             load(model)
 
 
+def test_a_pipeline_that_diffusers_does_not_have_is_told_in_one_line(tmp_path: Path):
+    (tmp_path / "model_index.json").write_text('{"_class_name": "NextYearsPipeline"}')
+    with refused(r"diffusers .* cannot import NextYearsPipeline: .*; it needs another version of diffusers or torch"):
+        pipeline_without_weights(ModelConfig(path=str(tmp_path)))
+
+
 def test_a_language_model_in_place_of_a_pipeline_is_told_by_its_configuration(tmp_path: Path):
     tiny_language_model().save_pretrained(tmp_path)
     (tmp_path / "model.safetensors").unlink()

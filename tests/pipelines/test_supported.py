@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 
 import diffusers
 import pytest
@@ -12,6 +13,7 @@ from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from raftdiff.pipelines.diffusion.prompts.arguments import FROM_TEXT_TOO, needed_pictures, picture_arguments
 from support.families import fresh, policy_of, prompts_of
 from support.families.table import PAGE, refusal, written
 
@@ -36,6 +38,20 @@ def test_pipelines_that_cannot_be_aligned_say_why_in_one_line(pipeline: str, rea
 def test_the_page_of_models_lists_the_text_to_image_pipelines_as_the_tests_have_them():
     page = PAGE.read_text(encoding="utf-8")
     assert page == written(page), "run `PYTHONPATH=tests .venv/bin/python -m support.families.table`"
+
+
+@pytest.mark.slow
+def test_a_picture_is_optional_in_the_pipelines_that_diffusers_lists_for_text_to_image():
+    from diffusers.pipelines.auto_pipeline import AUTO_TEXT2IMAGE_PIPELINES_MAPPING as listed
+
+    with_image = {kind.__name__ for kind in listed.values() if "image" in picture_arguments(kind)}
+    assert {name for name in with_image if "ControlNet" not in name} == FROM_TEXT_TOO
+
+
+def test_a_pipeline_that_does_not_import_keeps_no_other_from_taking_pictures(monkeypatch):
+    monkeypatch.setitem(sys.modules, "diffusers.pipelines.auto_pipeline", None)
+    assert needed_pictures(diffusers.StableDiffusionImg2ImgPipeline) == ["image"]
+    assert needed_pictures(diffusers.Flux2Pipeline) == []
 
 
 def test_a_pipeline_that_cannot_sample_does_not_blame_a_scheduler_that_nobody_chose():

@@ -27,6 +27,21 @@ from .ragged import check_shapes
 
 Pictures = Mapping[str, tuple[Picture, ...]]
 TO_EDIT = ("image", "mask_image", "control_image")
+FROM_TEXT_TOO = {
+    f"{name}Pipeline"
+    for name in (
+        "Flux2",
+        "Flux2Klein",
+        "FluxKontext",
+        "GlmImage",
+        "Helios",
+        "HeliosPyramid",
+        "QwenImage21",
+        "ZImageOmni",
+    )
+}
+"""Pipelines whose `image` is optional. The table of `AutoPipelineForText2Image` has them too, but it imports all
+pipelines, and fails if one of them does."""
 CHANGES_OF_ITS_OWN = ("use_resolution_binning", "enable_prompt_rewrite", "use_pe")
 """Arguments of pipelines that otherwise denoise another size than they are asked for, or let a language model rewrite
 the prompt. Training would repeat that in each step."""
@@ -78,11 +93,8 @@ def needed_pictures(pipeline: DiffusionPipeline) -> list[str]:
     """The pictures that a pipeline, or a class of pipelines, makes no image without."""
     kind = pipeline if isinstance(pipeline, type) else type(pipeline)
     needed = [name for name in picture_arguments(kind) if name in TO_EDIT]
-    if needed == ["image"] and "ControlNet" not in kind.__name__:
-        from diffusers.pipelines.auto_pipeline import AUTO_TEXT2IMAGE_PIPELINES_MAPPING  # imports every pipeline
-
-        if kind in AUTO_TEXT2IMAGE_PIPELINES_MAPPING.values():
-            needed = []
+    if kind.__name__ in FROM_TEXT_TOO:
+        needed = []
     return needed + ["ip_adapter_image"] * bool(ip_adapters(pipeline))
 
 

@@ -7,16 +7,15 @@ import shutil
 import tempfile
 from functools import cache
 from pathlib import Path
+from unittest.mock import patch
 
+import torch
 from diffusers import (
     CogView4Pipeline,
     CogView4Transformer2DModel,
     EulerDiscreteScheduler,
     FlowMatchEulerDiscreteScheduler,
-    KolorsPipeline,
 )
-from diffusers.pipelines.kolors import ChatGLMTokenizer
-from diffusers.pipelines.kolors.text_encoder import ChatGLMConfig, ChatGLMModel
 from sentencepiece import SentencePieceTrainer
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 from transformers import GlmConfig, GlmModel, PreTrainedTokenizerFast
@@ -24,6 +23,12 @@ from transformers import GlmConfig, GlmModel, PreTrainedTokenizerFast
 from support.tiny_models import WIDTH, unet, vae
 
 from .parts import LETTERS, decoder_config, family
+
+# torch 2.16 has no `jit.script`, which Kolors needs to import (findings/auto-pipeline-torch-jit.sh).
+with patch.object(torch.jit, "script", lambda function: function, create=True):
+    from diffusers import KolorsPipeline
+    from diffusers.pipelines.kolors import ChatGLMTokenizer
+    from diffusers.pipelines.kolors.text_encoder import ChatGLMConfig, ChatGLMModel
 
 
 @cache

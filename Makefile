@@ -45,7 +45,7 @@ demo-text: .venv ## Align the embedded language model at translation, on any lap
 app: .venv ## Open the web app on the embedded model and the runs in runs/.
 	@$(BIN)/raftdiff app
 
-compare: .venv ## Compare the algorithms on the embedded model at an equal budget (about 80 minutes).
+compare: .venv ## Compare the algorithms on the embedded model at an equal budget (over an hour).
 	@$(BIN)/raftdiff compare examples/compare.yaml
 
 claims: .venv ## Check the papers' claims on the embedded model (hours on 2 cores; can be interrupted and continued).

@@ -139,6 +139,8 @@ def _apply_scales(
             settings[PEFT_PREFIX] = json.loads(config.read_text(encoding="utf-8"))
         for layer in layers_of(state):
             scale = _scale(layer, len(state[layer + A]), stored.get(f"{layer}.alpha"), settings)
+            if not math.isfinite(scale):
+                raise ValueError(f"it is {scale} for {layer}")
             state |= {name: state[name] * scale for name in (layer + B, layer + BIAS) if name in state and scale != 1}
     except Exception as error:  # JSON can hold anything
         raise WeightsError(

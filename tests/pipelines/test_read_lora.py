@@ -208,7 +208,7 @@ def test_the_weights_of_another_round_get_the_scale_of_the_file(tmp_path: Path):
 def test_a_lora_is_read_from_every_storage_type(dtype: torch.dtype, tmp_path: Path):
     file = tmp_path / "lora.safetensors"
     write_lora(fresh("sd-eps"), file)
-    state = {name: tensor.to(dtype) for name, tensor in load_file(file).items()}
+    state = {name: tensor.clamp(max=448).to(dtype) for name, tensor in load_file(file).items()}  # fp8 ends there
     save_file({name: tensor.float() for name, tensor in state.items()}, file)
     expected = read_lora(file, fresh("sd-eps"))
     save_file(state, file)
@@ -254,6 +254,11 @@ QUERY = "lora_te_text_model_encoder_layers_0_self_attn_q_proj"
             r"does not fit .*: 1 of 6 layers are not in it, .*_fc7; use the model that .*",
         ),
         ("sd-eps", without("lora_up"), r"6 of 6 layers lack a matrix .*; download or export .*"),
+        (
+            "sd-eps",
+            lambda state: state | {f"{QUERY}.alpha": torch.tensor(torch.nan)},
+            r"the scale of the LoRA cannot be read from its settings \(it is nan for .*q_proj\); download .*",
+        ),
         ("sd-eps", lambda state: {}, r"has no weights of a LoRA, but nothing"),
         (
             "sd-eps",

@@ -19,6 +19,7 @@ __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 # On import, these warn about parts of torchao and bitsandbytes that nobody uses.
 for _name in (
     "torch.utils._pytree",
+    "torchao",
     "diffusers.quantizers.torchao.torchao_quantizer",
     "bitsandbytes.backends.cpu.ops",
 ):

@@ -190,7 +190,7 @@ def test_a_wrong_login_takes_a_second_and_too_many_at_once_are_refused(monkeypat
 
     async def sleep(seconds: float, real=asyncio.sleep) -> None:
         nonlocal sleeping
-        if seconds != WRONG_S:  # a call of another thread
+        if threading.current_thread() is not threading.main_thread():  # a server of another test
             return await real(seconds)
         sleeping += 1
         assert sleeping == 1  # one at a time

@@ -8,7 +8,7 @@ folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
 "$folder/venv/bin/pip" install --quiet --disable-pip-version-check \
-  torch==2.13.0 numpy==2.4.1 accelerate==1.15.0
+  torch==2.13.0 numpy==2.4.1 accelerate==1.16.0
 export OMP_NUM_THREADS=1
 cat > "$folder/who.py" <<'PYTHON'
 from accelerate import Accelerator

@@ -7,7 +7,7 @@ set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
-"$folder/venv/bin/pip" install --quiet --disable-pip-version-check gradio==6.31.0
+"$folder/venv/bin/pip" install --quiet --disable-pip-version-check gradio==6.34.0
 export GRADIO_ANALYTICS_ENABLED=False HF_HUB_OFFLINE=1
 cat > "$folder/overlap.py" <<'PYTHON'
 import os

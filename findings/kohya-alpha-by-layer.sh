@@ -9,7 +9,7 @@ folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
 "$folder/venv/bin/pip" install --quiet --disable-pip-version-check \
-  torch==2.13.0 numpy==2.4.1 transformers==5.23.0 diffusers==0.42.1 peft==0.21.2
+  torch==2.13.0 numpy==2.4.1 transformers==5.27.1 diffusers==0.43.0 peft==0.22.0
 "$folder/venv/bin/python" -W ignore - 2>/dev/null <<'PYTHON'
 import sys
 import tempfile

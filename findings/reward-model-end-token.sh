@@ -9,7 +9,7 @@ folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder/venv"
 "$folder/venv/bin/pip" install --quiet --disable-pip-version-check \
-  torch==2.13.0 numpy==2.4.1 transformers==5.23.0
+  torch==2.13.0 numpy==2.4.1 transformers==5.27.1
 "$folder/venv/bin/python" - <<'PYTHON'
 import sys
 

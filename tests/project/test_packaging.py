@@ -14,6 +14,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -186,6 +187,20 @@ def test_what_every_installation_and_the_tests_need_is_pinned_within_its_bounds(
             continue
         assert name in pinned, f"constraints.txt lacks {name}"
         assert requirement.specifier.contains(pinned[name]), f"{requirement} refuses {name}=={pinned[name]}"
+
+
+def test_no_requirement_keeps_you_from_a_newer_release():
+    bounded = [
+        str(r) for group in requirements().values() for r in group if {s.operator for s in r.specifier} != {">="}
+    ]
+    assert bounded == []
+
+
+def test_the_changelog_and_the_citation_have_the_version_and_the_same_date():
+    changelog, citation = (ROOT / "CHANGELOG.md").read_text(), yaml.safe_load((ROOT / "CITATION.cff").read_text())
+    newest = re.findall(r"^## (\S+) - (\S+)$", changelog, re.MULTILINE)[0]
+    assert newest == (raftdiff.__version__, str(citation["date-released"]))
+    assert citation["version"] == raftdiff.__version__
 
 
 def test_every_library_that_the_code_imports_is_declared():

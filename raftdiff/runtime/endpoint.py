@@ -34,6 +34,7 @@ LOOPBACK = ("127.0.0.1", "localhost", "::1")
 LONGEST_WAIT_S = 60.0
 LARGEST_REPLY = 4 << 20  # bytes; the longest valid replies are texts of a few thousand tokens
 MOST_TOKENS = 1 << 53  # in the usage of one reply
+GONE = (502, 503)  # what a proxy answers in place of a server that is down
 SHORTEST_SECRET = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
 
 
@@ -43,7 +44,7 @@ class Fault(Exception):
     Args:
         again: whether the same request may succeed later.
         after: seconds to wait before a retry.
-        unreachable: whether no connection could be made.
+        unreachable: whether the server is gone, also behind a tunnel or a proxy. That is no fault of the request.
     """
 
     def __init__(self, reason: str, *, again: bool = False, after: float = 0.0, unreachable: bool = False):
@@ -137,44 +138,48 @@ class Endpoint:
         self, client: httpx2.AsyncClient, gate: asyncio.Semaphore, request: Request, read: Callable[[bytes], T]
     ) -> T | Fault:
         """Send a request until it has an answer, its time or its retries are used up, or a retry cannot help."""
+        last = None
         try:
             async with gate, asyncio.timeout(self._server.deadline_s):
                 for attempt in count():
                     try:
                         return read(await self._send(client, request))
                     except Fault as fault:
-                        # An address that has never answered is more likely wrong than out of order.
-                        wrong_address = fault.unreachable and not self._answered
-                        if not fault.again or wrong_address or attempt == self._server.retries:
-                            raise
-                        spread = random.uniform(0.75, 1.25)  # of requests that failed at the same time
-                        wait = self._server.backoff_s * 2**attempt * spread
-                        await asyncio.sleep(min(max(wait, fault.after), LONGEST_WAIT_S))
+                        last = fault
+                    # An address that has never answered is more likely wrong than out of order.
+                    wrong_address = last.unreachable and not self._answered
+                    if not last.again or wrong_address or attempt == self._server.retries:
+                        break
+                    spread = random.uniform(0.75, 1.25)  # of requests that failed at the same time
+                    wait = self._server.backoff_s * 2**attempt * spread
+                    await asyncio.sleep(min(max(wait, last.after), LONGEST_WAIT_S))
         except TimeoutError:
-            return Fault(f"no answer within {self._server.deadline_s:g} s")
-        except Fault as fault:
-            reason = self._shown(str(fault))
-            if not fault.unreachable:
-                return Fault(reason)
+            if not (last and last.unreachable):
+                return Fault(f"no answer within {self._server.deadline_s:g} s")
+        assert last is not None
+        reason = self._shown(str(last))
+        if last.unreachable:
             raise EndpointError(
                 f"nothing answers at {self.url} ({reason}): start the {self._what} there, or change {self._setting}"
-            ) from None
-        raise AssertionError("unreachable")
+            )
+        return Fault(reason)
 
     async def _send(self, client: httpx2.AsyncClient, request: Request) -> bytes:
         """Send a request once and return the reply. Raises a Fault, or a ConfigError if the settings are wrong."""
         self.requests += 1
+        response = None
         try:
             async with client.stream("POST", self.url, json=request) as response:
                 self._answered = True
                 await self._check(response, request)
                 body = await _body(response)
-        except httpx2.ConnectError as error:
+        except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
             raise Fault(str(error) or "no connection", again=True, unreachable=True) from None
         except httpx2.TimeoutException:
             raise Fault(f"no reply within {self._server.timeout_s:g} s", again=True) from None
-        except httpx2.HTTPError as error:
-            raise Fault(f"the connection broke: {type(error).__name__}", again=True) from None
+        except httpx2.HTTPError as error:  # a tunnel to a server that is down accepts connections, and closes them
+            reason = f"the connection broke: {type(error).__name__}"
+            raise Fault(reason, again=True, unreachable=response is None) from None
         if len(body) > LARGEST_REPLY:
             raise Fault(f"the reply is longer than {LARGEST_REPLY >> 20} MiB")
         return body
@@ -213,7 +218,8 @@ class Endpoint:
             )
         after = response.headers.get("retry-after", "")
         again = status == 429 or status >= 500
-        raise Fault(f"HTTP {status}: {text}", again=again, after=float(after) if after.isdecimal() else 0.0)
+        wait = float(after) if after.isdecimal() else 0.0
+        raise Fault(f"HTTP {status}: {text}", again=again, after=wait, unreachable=status in GONE)
 
     def _shown(self, text: str) -> str:
         """Put a text from the server or a library on one line, without secrets or control characters."""

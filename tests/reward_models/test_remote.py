@@ -120,6 +120,24 @@ def test_a_wrong_answer_is_missing(reply, reason, caplog):
     assert reason in caplog.text
 
 
+@pytest.mark.parametrize("fault", ["closes", (502, {}), (503, {})], ids=str)
+def test_a_server_that_is_gone_behind_a_tunnel_or_proxy_is_no_failure_of_the_samples(fault):
+    about = {"version": VERSION, "modality": "image", "weights_from": None, "scores": [1.0, 2.0]}
+    with serving(lambda request: {"choices": [about]}) as (server, address):
+        reward = RemoteReward(address=address, reward="jpeg", retries=1, backoff_s=1e-6)
+        server.faults = [fault] * 3
+        with pytest.raises(EndpointError, match=r"nothing answers at .*: start the reward server there"):
+            reward.score(pictures(2))
+        assert reward.score(pictures(2)).tolist() == [1.0, 2.0]  # after one retry
+
+
+def test_a_server_that_is_still_gone_at_the_deadline_is_no_failure_of_the_samples():
+    with served({"jpeg": JpegReward()}) as address:
+        reward = RemoteReward(address=address, reward="jpeg", backoff_s=60, deadline_s=2)
+    with pytest.raises(EndpointError, match="nothing answers at"):
+        reward.score(pictures(1))
+
+
 def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
     with served({"jpeg": JpegReward()}, key="secret-key") as address:
         with pytest.raises(ConfigError, match=r"refuses the key .* set RAFTDIFF_KEY"):

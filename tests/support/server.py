@@ -42,6 +42,7 @@ class Server:
     def _answer(self, handler: BaseHTTPRequestHandler, request: dict[str, Any], fault: Any) -> None:
         if fault == "slow":
             self.released.wait(5)
+        if fault in ("slow", "closes"):
             return
         reply = self.reply(request)
         status, headers, body = reply if isinstance(reply, tuple) else (200, {}, json.dumps(reply).encode())

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from raftdiff.core.errors import StorageError
 
+from .files import refusals
+
 
 class Database:
     """An SQLite file.
@@ -23,25 +25,30 @@ class Database:
     """
 
     def __init__(self, path: Path, schema: str, content: str):
-        self.path = path
-        try:
+        self.path, self._content = path, content
+        with refusals(path):
             path.parent.mkdir(parents=True, exist_ok=True)
-            with self.transaction() as connection:
-                connection.execute("PRAGMA journal_mode = WAL")
-                connection.executescript(schema)
-        except (OSError, sqlite3.Error) as error:
-            raise StorageError(
-                f"{path}: cannot store {content} there ({error}); move the file, or check the permissions of its folder"
-            ) from error
+        with self.transaction() as connection:
+            connection.execute("PRAGMA journal_mode = WAL")
+            connection.executescript(schema)
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """Open a connection for one transaction, which is on the disk when the context closes.
 
         Each call opens its own, so threads and processes share only the file.
+
+        Raises:
+            StorageError: the file is damaged, or cannot be written. On a full disk, SQLite cannot read it either.
         """
-        with closing(sqlite3.connect(self.path, timeout=30)) as connection:
-            connection.execute("PRAGMA synchronous = FULL")
-            connection.execute("PRAGMA foreign_keys = ON")
-            with connection:
-                yield connection
+        try:
+            with closing(sqlite3.connect(self.path, timeout=30)) as connection:
+                connection.execute("PRAGMA synchronous = FULL")
+                connection.execute("PRAGMA foreign_keys = ON")
+                with connection:
+                    yield connection
+        except (sqlite3.Error, UnicodeDecodeError) as error:  # the latter from damaged files
+            raise StorageError(
+                f"{self.path}: cannot store {self._content} there ({error}); make room on its disk, check the "
+                "permissions of its folder, or move the file if it is damaged"
+            ) from error

@@ -8,7 +8,6 @@ import json
 import logging
 import math
 import os
-import sqlite3
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,7 +15,7 @@ from pathlib import Path
 from PIL import Image
 
 from raftdiff.core.config_files import checked
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.core.sections import ServerConfig
 from raftdiff.core.types import Json
 from raftdiff.runtime.endpoint import Endpoint, Fault
@@ -192,11 +191,11 @@ class AnswerCache:
         try:
             with self._database.transaction() as connection:
                 return connection.execute(statement, values).fetchone()
-        except (sqlite3.Error, UnicodeDecodeError) as error:  # the latter from damaged files
+        except StorageError as error:
             if not self._warned:
-                place = self._database.path
+                place, why = self._database.path, error.__cause__
                 logger.warning(
-                    "judge: answers cannot be %s in %s: %s; set its option `cache` to another file", verb, place, error
+                    "judge: answers cannot be %s in %s: %s; set its option `cache` to another file", verb, place, why
                 )
             self._warned = True
             return None

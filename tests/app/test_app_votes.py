@@ -27,6 +27,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.inputs.user_data import load_images
 from support.data import own
+from support.disk import room_for
 from support.tiny_app import png, save_model, write_lora
 from support.tiny_runs import ADAPTER_FILE, tiny_pipeline
 
@@ -106,6 +107,14 @@ def test_old_pairs_without_a_vote_are_deleted(votes, monkeypatch):
     for pair in pairs[-3:]:
         votes.record(pair.token, "left")
     assert len(votes.all()) == 4
+
+
+def test_a_vote_on_a_full_disk_is_refused_in_words_and_counts_once_when_there_is_room(votes):
+    pair = issue(votes)
+    with room_for(0), pytest.raises(StorageError, match=r"votes.sqlite: cannot store votes there .*make room"):
+        votes.record(pair.token, "left")
+    votes.record(pair.token, "right")
+    assert [vote.choice for vote in votes.all()] == ["right"]
 
 
 def test_a_file_that_is_not_a_database_is_reported(tmp_path):

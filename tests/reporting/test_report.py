@@ -8,9 +8,7 @@ import io
 import json
 import math
 import re
-import resource
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -30,6 +28,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import ABSENT, comparison, duration, format_interval, terminal_table
 from raftdiff.storage.metrics import append_metrics, finished_reports, read_metrics
 from support.data import evaluation, round_report
+from support.disk import room_for
 
 MINUS = "\N{MINUS SIGN}"
 
@@ -105,17 +104,6 @@ def test_a_run_without_a_round_in_its_metrics_is_one_error(tmp_path):
     (tmp_path / "metrics.jsonl").write_bytes(b"")
     with pytest.raises(DataError, match=r"metrics\.jsonl has no round yet"):
         finished_reports(tmp_path)
-
-
-@contextmanager
-def room_for(size: int) -> Iterator[None]:
-    """The system refuses to make any file larger than `size` bytes."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 def test_a_line_that_does_not_fit_is_refused_with_path_and_bytes_and_leaves_no_trace(tmp_path):

@@ -20,7 +20,7 @@ from raftdiff.core.policy import LoraFormat
 from raftdiff.core.sections import Dtype, ModelConfig
 from raftdiff.reporting.card import CARD, HERE, PICTURE, caution, provenance
 from raftdiff.runtime.terminal import Console
-from raftdiff.storage.files import MANIFEST, publish_folder, read_meta, sort_header, verify, write_file
+from raftdiff.storage.files import MANIFEST, publish_folder, read_meta, refusals, sort_header, verify, write_file
 
 from .settings import read_run_config
 
@@ -77,7 +77,7 @@ def export_run(
     adapter = config.adapter.model_copy(update={"start": str(lora), "rank": None, "targets": None})
     policy = build_policy(config.model_copy(update={"adapter": adapter}), load_model(config.model, default_device()))
     if format == "kohya":
-        with TemporaryDirectory() as scratch:
+        with TemporaryDirectory() as scratch, refusals(Path(scratch)):
             file = Path(scratch) / target.name
             difference = policy.export(file, provenance(config), format=format, dtype=dtype)
             sort_header(file)

@@ -7,6 +7,7 @@ of a command is imported only when it runs. This keeps every `--help` fast.
 from __future__ import annotations
 
 import argparse
+import errno
 import logging
 import os
 import re
@@ -130,9 +131,9 @@ def _exit_code(function: Callable[[Console], None], console: Console) -> int:
         function(console)
     except (RaftdiffError, OSError) as error:
         if not isinstance(error, RaftdiffError):
-            if error.filename is None:
+            if error.filename is None and error.errno != errno.ENOSPC:  # a write that fails does not name its file
                 raise
-            reason = f"{shortened(str(error.filename))}: {error.strerror}"
+            reason = f"{shortened(str(error.filename or 'the output or a temporary file'))}: {error.strerror}"
             error = StorageError(f"cannot use {reason}; check the path, its permissions and its disk")
         if rank:
             time.sleep(LAUNCHER_S)  # if the main process fails with the same error, it ends this one before it prints

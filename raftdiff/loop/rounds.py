@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import ResumeError
+from raftdiff.core.errors import ResumeError, StorageError
 from raftdiff.core.reward import Features
 from raftdiff.core.types import Evaluation, Example, Group, Phase, Prompt, RoundReport, Sample
 from raftdiff.functional.diversity import diversity, samples_by_prompt
@@ -26,6 +26,7 @@ from raftdiff.runtime.ledger import training_passes
 from raftdiff.runtime.memory import release_freed
 from raftdiff.runtime.processes import parallel_map
 from raftdiff.storage.checkpoints import Checkpoints
+from raftdiff.storage.files import AGAIN
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import finished_reports, read_metrics
 from raftdiff.storage.sample_parts import read_tensors
@@ -61,6 +62,10 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         started = (run.config.folder / "config.yaml").exists()
         advice = f"continue with {run.continuation}" if started else "nothing was written yet"
         raise Interrupted(stopped.signum, advice) from None
+    except StorageError as error:
+        if str(error).endswith(f"make room, then {AGAIN}") and (run.config.folder / "config.yaml").exists():
+            error.args = (str(error).replace(AGAIN, f"continue with {run.continuation}"),)  # a new start is refused
+        raise
 
 
 def _rounds(session: Session, *, resume: bool) -> Result:

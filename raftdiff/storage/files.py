@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 MANIFEST = "manifest.json"
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+AGAIN = "run the same command again"
 UNSEALED = b"SHA-256:" + 64 * b"0"
 _SEAL = re.compile(rb"SHA-256:[0-9a-f]{64}")
 _STAGED = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
@@ -104,7 +105,7 @@ def refusals(path: Path) -> Iterator[None]:
     except StorageError:
         raise
     except OSError as error:
-        raise _refused(Path(error.filename or path), 0, error) from error
+        raise refused(Path(error.filename or path), 0, error) from error
 
 
 def check_parts(folder: Path, *, files: Collection[str] = (), folders: Collection[str] = ()) -> None:
@@ -175,10 +176,9 @@ def _replacement(target: Path, *, size: int, durable: bool = True) -> Iterator[P
             flush(target.parent)
     except BaseException as error:
         with suppress(OSError):  # if the disk became read-only, a later run deletes it
-            size = max(size, folder_size(staged))
             _delete(staged)
         if isinstance(error, (OSError, SafetensorError)):
-            raise _refused(target, size, error) from error
+            raise refused(target, size, error) from error
         raise
 
 
@@ -275,16 +275,15 @@ def _delete(path: Path) -> None:
         path.unlink()
 
 
-def _refused(path: Path, needed: int, error: Exception) -> StorageError:
+def refused(path: Path, needed: int, error: Exception) -> StorageError:
+    """The error for a path that cannot be written. `needed` is its size in bytes, or 0 if that is unknown."""
     reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
     if isinstance(error, OSError) and error.errno not in NO_ROOM:
-        return StorageError(f"cannot write {path}: {reason}; choose another folder, then run the same command again")
+        return StorageError(f"cannot write {path}: {reason}; choose another folder, then {AGAIN}")
     existing = next(folder for folder in path.absolute().parents if folder.exists())
     free = shutil.disk_usage(existing).free
-    return StorageError(
-        f"cannot write {path}: {reason}. It needs {needed} bytes, and {free} are free there; "
-        "make room or choose another folder, then run the same command again"
-    )
+    room = f"It needs {needed} bytes, and {free} are" if needed else f"{free} bytes are"
+    return StorageError(f"cannot write {path}: {reason}. {room} free there; make room, then {AGAIN}")
 
 
 def _read_manifest(folder: Path) -> JsonObject:

@@ -14,7 +14,7 @@ from filelock import FileLock, Timeout, lock_descriptor, unlock_descriptor
 
 from raftdiff.core.errors import RunLockedError, StorageError
 
-from .files import make_folder
+from .files import NO_ROOM, make_folder, refused
 
 
 class RunLock:
@@ -47,6 +47,8 @@ class RunLock:
         except StorageError:
             raise
         except OSError as error:
+            if error.errno in NO_ROOM:
+                raise refused(self.path, 0, error) from error
             if os.path.islink(self.path):  # Path.is_symlink raises if the path is too long
                 raise StorageError(f"{self.path} is a symbolic link: remove it and try again") from error
             raise StorageError(f"cannot lock {self.path}: {error.strerror}; choose another run folder") from error

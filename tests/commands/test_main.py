@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import subprocess
 import sys
+from contextlib import redirect_stdout
 
 import pytest
 
@@ -169,3 +171,12 @@ def test_a_path_that_the_system_refuses_is_one_line(arguments):
 @pytest.mark.parametrize("arguments", [["data"], ["score", "--reward", "jpeg"]])
 def test_data_that_the_system_refuses_are_one_line(arguments):
     assert "x...: cannot be read: File name too long" in refused(*arguments, "x" * 5000)
+
+
+def test_output_to_a_full_disk_is_one_line(capsys):
+    with io.TextIOWrapper(io.FileIO("/dev/full", "w"), write_through=True) as full, redirect_stdout(full):
+        assert cli.main(["show-config", "--preset", "demo"]) == 1
+    assert capsys.readouterr().err == (
+        "raftdiff: cannot use the output or a temporary file: No space left on device; check the path, its permissions "
+        "and its disk\n"
+    )

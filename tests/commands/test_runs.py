@@ -8,6 +8,7 @@ import pytest
 
 from raftdiff.core.config_files import load_config
 from support.cli import call, refused
+from support.disk import room_for
 
 
 def test_train_leaves_a_run_folder(finished):
@@ -25,6 +26,17 @@ def test_resume_goes_on_with_more_rounds(write):
     result = call("resume", folder, "--rounds", 2)
     assert result.code == 0 and "resuming with rounds: 1 -> 2" in result.out
     assert len((folder / "metrics.jsonl").read_text().splitlines()) == 3
+
+
+def test_a_full_disk_is_one_line_whose_advice_finishes_the_run(write):
+    path = write()
+    folder = load_config(path).folder
+    with room_for(10_000):  # for the settings, but for no checkpoint
+        assert refused("train", path, code=1).endswith(f"make room, then continue with `raftdiff resume {folder}`")
+    assert call("resume", folder).code == 0
+    with room_for(1_000):
+        line = refused("export", folder, "--format", "kohya", code=1)
+    assert line.startswith("raftdiff: cannot write ") and "File too large" in line and "make room" in line
 
 
 def test_a_run_folder_that_was_moved_still_resumes(write, tmp_path):

@@ -23,6 +23,7 @@ from raftdiff.storage import files
 from raftdiff.storage.checkpoints import Checkpoints
 from raftdiff.storage.files import check_parts, clean_staging, publish_folder, read_meta, remove, verify, write_file
 from raftdiff.storage.lock import RunLock
+from support.disk import room_for
 from support.processes import another_process
 from support.tiny_runs import in_child
 
@@ -588,3 +589,11 @@ def test_links_and_things_of_another_kind_are_refused_in_a_run_folder(tmp_path):
     (tmp_path / "metrics.jsonl").mkdir()
     with pytest.raises(StorageError, match=r"metrics\.jsonl is a folder, but a run needs a file there"):
         check_parts(tmp_path, **parts)
+
+
+def test_a_lock_on_a_full_disk_asks_for_room_and_names_no_size_that_it_does_not_know(tmp_path):
+    refusal = r"cannot write .*lock: File too large\. \d+ bytes are free there; make room, then run the same command"
+    with room_for(0), pytest.raises(StorageError, match=refusal), RunLock(tmp_path):
+        pass
+    with RunLock(tmp_path) as lock:
+        lock.check()

@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 from raftdiff import __version__
 from raftdiff.core.errors import ConfigError, RaftdiffError, StorageError, shortened
 from raftdiff.core.registry import nearest
+from raftdiff.runtime.downloads import tell_of_retries
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.runtime.terminal import Console, LogHandler
 
@@ -224,5 +225,6 @@ def quiet_libraries() -> None:
         library.disable_progress_bar()
         library.set_verbosity_error()
     hub_logging.set_verbosity_error()  # it logs each retry, and the error is raised in the end
+    tell_of_retries()
     with warnings.catch_warnings(action="ignore"):  # that HF_HUB_DISABLE_PROGRESS_BARS takes precedence
         enable_progress_bars()  # of downloads, which transformers switches off with its own

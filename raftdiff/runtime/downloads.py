@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import logging
+
 from raftdiff.core.errors import WeightsError
+
+logger = logging.getLogger(__name__)
 
 # By the names of errors, because versions of huggingface_hub take httpx from different packages. The first match wins.
 REASONS = {
@@ -33,3 +37,25 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
         cause = cause.__cause__ or cause.__context__
     if reason := next((reason for kind, reason in REASONS.items() if kind in kinds), None):
         raise WeightsError(f"the model {name!r} {reason.format(name=name)}{advice}") from error
+
+
+def tell_of_retries() -> None:
+    """Warn once in place of each retry of huggingface_hub.
+
+    Without a network it also waits for the optional files that a model does not have, about 20 seconds for each.
+    """
+    told = False
+
+    def shown(record: logging.LogRecord) -> bool:
+        nonlocal told
+        if not told and record.getMessage().startswith("Retrying in"):
+            told = True
+            logger.warning(
+                "the Hub does not answer, and retries can take minutes; set HF_HUB_OFFLINE=1 to use downloaded models "
+                "at once"
+            )
+        return record.levelno > logging.WARNING
+
+    requests = logging.getLogger("huggingface_hub.utils._http")
+    requests.setLevel(logging.WARNING)
+    requests.filters = [shown]

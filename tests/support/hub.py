@@ -30,6 +30,8 @@ class Hub:
     """Requests for it are redirected, as for a repository that was renamed."""
     cuts_weights: bool = False
     """Whether the connection closes in the middle of safetensors files."""
+    is_down: bool = False
+    """Whether each connection closes without a reply."""
     sent: list[int] = field(default_factory=list)
     """The sizes of the parts of files that were asked for and sent, in bytes."""
 
@@ -58,7 +60,9 @@ def hub_with(name: str, folder: Path) -> Iterator[Hub]:
             _, found, rest = unquote(url.path).partition(f"/{hub.name}")
             kind, revision, path = [*rest.split("/", 3)[1:], "", "", ""][:3]
             commit = revision if len(revision) == len(hub.commit) else hub.commit
-            if hub.former_name and hub.former_name in self.path:
+            if hub.is_down:
+                self.close_connection = True
+            elif hub.former_name and hub.former_name in self.path:
                 self._reply(307, b"", {"location": self.path.replace(hub.former_name, hub.name)})
             elif not found:
                 self._reply(404, b"{}", {"X-Error-Code": "RepoNotFound"})

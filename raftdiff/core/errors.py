@@ -3,9 +3,11 @@
 Each inherits from `RaftdiffError` and from the built-in exception that fits, so you can catch either one.
 """
 
+import errno
 import re
 import reprlib
 
+NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _VALUES = reprlib.Repr()
 _VALUES.maxstring = _VALUES.maxother = 100
 _VALUES.maxlong = 60

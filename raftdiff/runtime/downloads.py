@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from raftdiff.core.errors import WeightsError
+from raftdiff.core.errors import NO_ROOM, WeightsError
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ REASONS = {
 
 
 def check_download(error: BaseException, name: str, advice: str = "") -> None:
-    """Raise WeightsError if the Hub or the network is the cause of `error`, which loading the model `name` raised.
+    """Raise WeightsError if the Hub, the network or a full disk caused `error` in loading the model `name`.
 
     diffusers and transformers wrap these causes in advice that misleads, such as to look for pytorch_model.bin after a
     download that broke off.
@@ -34,6 +34,11 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
     while cause is not None:
         kinds |= {kind.__name__ for kind in type(cause).__mro__}
         name = getattr(cause, "repo_id", None) or name  # a part of the model may come from another repository
+        if isinstance(cause, OSError) and cause.errno in NO_ROOM:
+            raise WeightsError(
+                f"the model {name!r} cannot be downloaded, the disk is full: make room, or set HF_HOME to a folder on "
+                "another disk"
+            ) from error
         cause = cause.__cause__ or cause.__context__
     if reason := next((reason for kind, reason in REASONS.items() if kind in kinds), None):
         raise WeightsError(f"the model {name!r} {reason.format(name=name)}{advice}") from error

@@ -17,13 +17,12 @@ from typing import TYPE_CHECKING
 
 from safetensors import SafetensorError
 
-from raftdiff.core.errors import StorageError
+from raftdiff.core.errors import NO_ROOM, StorageError
 
 if TYPE_CHECKING:
     from raftdiff.core.types import JsonObject
 
 MANIFEST = "manifest.json"
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 AGAIN = "run the same command again"
 UNSEALED = b"SHA-256:" + 64 * b"0"
 _SEAL = re.compile(rb"SHA-256:[0-9a-f]{64}")

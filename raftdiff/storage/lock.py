@@ -12,9 +12,9 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout, lock_descriptor, unlock_descriptor
 
-from raftdiff.core.errors import RunLockedError, StorageError
+from raftdiff.core.errors import NO_ROOM, RunLockedError, StorageError
 
-from .files import NO_ROOM, make_folder, refused
+from .files import make_folder, refused
 
 
 class RunLock:

@@ -12,6 +12,7 @@ from transformers import ViTConfig, ViTForImageClassification, ViTImageProcessor
 from raftdiff.commands.settings import changed
 from raftdiff.core.config_files import dump_config, load_config
 from support.cli import call, refused
+from support.disk import room_for
 from support.hub import Hub, hub_with
 from support.tiny_runs import tiny_pipeline
 from support.tiny_text import text_config, tiny_language_model
@@ -64,6 +65,8 @@ def test_a_download_that_fails_is_told_in_one_line_and_the_same_command_goes_on(
         "run the command again"
     )
     hub.cuts_weights = False
+    with room_for(200):
+        assert "cannot be downloaded, the disk is full: make room, or set HF_HOME" in last_line("train", "run.yaml")
     assert call("train", "run.yaml").code == 0
     hub.name, hub.former_name = "new/name", NAME
     assert "resumed after round 1" in call("resume", "runs/run", "--rounds", 2).out

@@ -111,4 +111,5 @@ class Gallery:
 
 def _kept(row: tuple) -> Kept:
     values = dict(zip(COLUMNS.split(", "), row, strict=True))
-    return Kept(**values | {"favorite": bool(values["favorite"]), "scores": json.loads(values["scores"])})
+    values.update(favorite=bool(values["favorite"]), scores=json.loads(values["scores"]))
+    return Kept(**values)

@@ -144,7 +144,7 @@ def pipeline_without_weights(model: ModelConfig) -> DiffusionPipeline:
     """
     source = configuration(model)
     settings = _read_settings(model, source)
-    pipeline = object.__new__(_class_of(settings))
+    pipeline: DiffusionPipeline = object.__new__(_class_of(settings))
     pipeline.register_to_config()
     kind = getattr(diffusers, settings["scheduler"][1])
     pipeline.scheduler = read_part(partial(kind.from_pretrained, source, revision=model.revision), "scheduler")

@@ -138,7 +138,7 @@ class ReplayedPipeline:
 
     def _arguments(self, texts: Sequence[str | None], guidance_scale: float = 1.0) -> Arguments:
         """The arguments of a call without pictures."""
-        arguments = {"prompt": [*texts]} | self.guidance.arguments(guidance_scale) | self.call
+        arguments: Arguments = {"prompt": [*texts], **self.guidance.arguments(guidance_scale), **self.call}
         negative = arguments.get("negative_prompt")
         if isinstance(negative, str):  # pipelines want one for each row
             arguments["negative_prompt"] = [negative] * len(texts)

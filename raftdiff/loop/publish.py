@@ -188,7 +188,7 @@ def _reward_means(groups: Sequence[Group], ranked: Sequence[Scored]) -> dict[str
     if not ranked:
         return {}
     means = {name: float(np.mean([s.parts[name] for s in ranked if name in s.parts])) for name in ranked[0].parts}
-    means["reward"] = float(np.mean([s.reward for s in ranked]))
+    means["reward"] = float(np.mean([s.reward for s in ranked if s.reward is not None]))
     best = [max(s.reward for s in group.scored if s.reward is not None) for group in groups if group.scored]
     means["best_of_group"] = float(np.mean(best))
     means["log_ratio"] = float(np.mean([s.log_ratio for s in ranked]))

@@ -36,7 +36,8 @@ def run(known: Namespace, console: Console) -> None:
         return
     embedded = read_run_config(known.folder).model.path == "shapes"
     settings = {name: getattr(known, name) for name in Fit.model_fields}
-    fit = Fit(**settings | {"model": known.model or ("shapes" if embedded else None)})
+    settings["model"] = known.model or ("shapes" if embedded else None)
+    fit = Fit(**settings)
     with console.status("training the preference models"):
         fitted = train_models(known.folder, fit, name=known.name, principles=known.principles, device=default_device())
     console.print(accuracy_table(fitted))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from argparse import Namespace
 from dataclasses import fields
 from functools import partial
@@ -39,10 +40,15 @@ def reward(known: Namespace, console: Console) -> None:
     from raftdiff.assembly.devices import default_device
     from raftdiff.assembly.rewards import build_reward
 
+    try:  # before the rewards load, which can take minutes
+        family = socket.AF_INET6 if ":" in known.host else socket.AF_INET
+        listening = socket.create_server((known.host, known.port), family=family)
+    except (OSError, OverflowError) as error:
+        raise ConfigError(f"cannot listen on port {known.port} of {known.host} ({error}); choose another") from None
     device = default_device()
     rewards = {config.name: build_reward(config, device=device).reward for config in read_rewards(known)}
     address = f"http://{known.host}:{known.port}/v1"
     for name in rewards:
         options = f"{{address: '{address}', reward: {name}}}"
         console.print(f"{name} on {device}, as  {{name: remote, options: {options}}}", soft_wrap=True)
-    uvicorn.run(application(rewards, key=key), host=known.host, port=known.port, log_level="warning")
+    uvicorn.Server(uvicorn.Config(application(rewards, key=key), log_level="warning")).run([listening])

@@ -175,3 +175,9 @@ def test_a_hostile_request_gets_an_error(content, status):
 def test_an_address_that_others_can_reach_needs_a_key(monkeypatch):
     monkeypatch.delenv("RAFTDIFF_KEY", raising=False)
     assert "set a key in RAFTDIFF_KEY" in refused("serve-reward", "jpeg", "--host", "0.0.0.0")
+
+
+def test_a_port_that_is_taken_is_told_in_one_line():
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        assert f"cannot listen on port {port} of 127.0.0.1" in refused("serve-reward", "jpeg", "--port", str(port))

@@ -46,7 +46,9 @@ def _describe(report: RoundReport) -> list[str]:
     if report.requested:
         counts = {"failed": report.failed, "skipped": report.skipped, "pruned": report.pruned}
         others = [f", {count} {what}" for what, count in counts.items() if count]
-        parts.append(f"{report.selected} of {report.requested} selected{''.join(others)}")
+        several = report.selected > report.requested  # a sample is in several pairs, or trains at several steps
+        share = "{} rows from {} samples" if several else "{} of {} selected"
+        parts.append(share.format(report.selected, report.requested) + "".join(others))
     return parts
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import sys
 from html import unescape
@@ -44,6 +45,20 @@ def test_a_run_tells_the_gain_of_each_round_and_the_time_left(shown):
         r"round 1/2 · reward \S+ \(\S+ to \S+\) · .* · loss \S+ · 4 of 8 selected · \S+ s, about \S+ s left$", first
     )
     assert second.startswith("round 2/2") and "left" not in second
+
+
+def test_more_pairs_than_samples_are_not_told_as_a_share_of_them(tmp_path, capsys):
+    settings = SETTINGS | {"rounds": 1, "algorithm": {"name": "dpo", "options": {"pairing": "all"}}}
+    settings["sampling"] = SETTINGS["sampling"] | {"samples_per_prompt": 4}
+    never_equal = itertools.count()
+    align(
+        tiny_pipeline(),
+        PROMPTS,
+        lambda images, _: [next(never_equal) for _ in images],
+        output=str(tmp_path),
+        **settings,
+    )
+    assert "· 24 rows from 16 samples ·" in capsys.readouterr().err  # 4 prompts with 6 pairs each
 
 
 def test_no_progress_prints_nothing(tmp_path, capfd):

@@ -36,8 +36,9 @@ def page() -> str:
     return PLACE.sub(fill, PAGE.read_text(encoding="utf-8"))
 
 
-def gains(lines: Sequence[JsonObject], metrics: Sequence[str]) -> list[list[str]]:
-    """The base model's means, and the gains of each method with their intervals."""
+def gains(lines: Sequence[JsonObject], names: Sequence[str]) -> list[list[str]]:
+    """The base model's means, and the gains of each method with their intervals. The last name is a cost."""
+    *metrics, cost = names
 
     def gain(ends: Sequence[float | None]) -> str:
         mean, low, high = (float("nan") if value is None else value for value in ends)
@@ -46,10 +47,10 @@ def gains(lines: Sequence[JsonObject], metrics: Sequence[str]) -> list[list[str]
 
     def row(line: JsonObject) -> list[str]:
         gained = [gain(line["gains"][metric]) for metric in metrics]
-        return [line["method"], str(line["seeds"]), *gained, f"{line['costs']['seconds']:.0f}"]
+        return [line["method"], str(line["seeds"]), *gained, f"{line['costs'][cost]:,.0f}"]
 
     base = ["base", "", *(f"{lines[0]['base'][metric]:.3g}" for metric in metrics), ""]
-    return [["", "seeds", *metrics, "seconds"], base, *map(row, lines)]
+    return [["", "seeds", *names], base, *map(row, lines)]
 
 
 def curves(lines: Sequence[JsonObject], metrics: Sequence[str]) -> list[list[str]]:

@@ -31,7 +31,7 @@ base:
   tracker: none
 methods:
   raft: {}
-  # The control, and RAM with about as many passes.
+  # The control, and other methods in about the same time.
   random:
     seeds: 1
     algorithm: {options: {keep: 8, anchor_below: 0.3, selection: random}}
@@ -39,3 +39,19 @@ methods:
     seeds: 1
     algorithm: {name: ram, options: {multiplier: 3, max_advantage: 3, norm_weight: 0.03}}
     training: {learning_rate: 2.0e-3, batch_size: 8, steps: 16}
+  nft:
+    seeds: 1
+    algorithm: {name: nft, options: {beta: 1.0, kl_weight: 0, max_advantage: 3, norm_weight: 0.03}}
+    training: {learning_rate: 1.5e-3, batch_size: 8, steps: 16}
+  dpo:
+    seeds: 1
+    algorithm: {name: dpo, options: {beta: 5000, pairing: all, min_margin: 2.0}}
+    training: {learning_rate: 1.5e-3, batch_size: 4, steps: 20}
+  reward-gradient:
+    seeds: 1
+    algorithm: {name: reward-gradient, options: {last_steps: 6}}
+    sampling: {samples_per_prompt: 40}
+    training: {learning_rate: 1.0e-3, batch_size: 4, steps: 10}
+  raft-in-half-the-time:
+    seeds: 1
+    rounds: 2

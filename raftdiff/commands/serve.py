@@ -40,9 +40,11 @@ def reward(known: Namespace, console: Console) -> None:
     from raftdiff.assembly.devices import default_device
     from raftdiff.assembly.rewards import build_reward
 
-    try:  # before the rewards load, which can take minutes
-        family = socket.AF_INET6 if ":" in known.host else socket.AF_INET
-        listening = socket.create_server((known.host, known.port), family=family)
+    # Bound before the rewards load, which can take minutes. Clients are refused until uvicorn listens.
+    bound = socket.socket(socket.AF_INET6 if ":" in known.host else socket.AF_INET)
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        bound.bind((known.host, known.port))
     except (OSError, OverflowError) as error:
         raise ConfigError(f"cannot listen on port {known.port} of {known.host} ({error}); choose another") from None
     device = default_device()
@@ -51,4 +53,4 @@ def reward(known: Namespace, console: Console) -> None:
     for name in rewards:
         options = f"{{address: '{address}', reward: {name}}}"
         console.print(f"{name} on {device}, as  {{name: remote, options: {options}}}", soft_wrap=True)
-    uvicorn.Server(uvicorn.Config(application(rewards, key=key), log_level="warning")).run([listening])
+    uvicorn.Server(uvicorn.Config(application(rewards, key=key), log_level="warning")).run([bound])

@@ -16,7 +16,7 @@ from raftdiff.core.types import Group, RoundReport, Sample, Scored
 from raftdiff.functional.verdict import Verdict, run_verdict
 from raftdiff.loop import scoring
 from raftdiff.reporting.charts import NOT_CHARTED, Chart, Curve, draw_chart, draw_charts, held_out_curves
-from raftdiff.storage.metrics import read_metrics
+from raftdiff.storage.metrics import is_finished, read_metrics
 from raftdiff.storage.samples import SampleStore, evaluation_store
 
 Choice = TypeVar("Choice")
@@ -88,7 +88,7 @@ class RunFolder:
         progress = f"{done} of {self.config.rounds} rounds"
         if self.training:
             return f"training, {progress} done"
-        return f"finished, {progress}" if (self.path / "lora").exists() else f"not finished, {progress} done"
+        return f"finished, {progress}" if is_finished(self.path) else f"not finished, {progress} done"
 
     @property
     def training(self) -> bool:

@@ -31,6 +31,7 @@ from raftdiff.core.config import RunConfig, check_folder_name
 from raftdiff.core.config_files import dump_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.storage.files import remove, write_file
+from raftdiff.storage.metrics import is_finished
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +113,7 @@ class Queue:
         queued = self.queued().get(name)
         if queued and not queued.ended:
             raise ConfigError(f"{name} {'is still training or stopping' if queued.device else 'waits already'}")
-        if (self.runs / name / "lora").exists():
+        if is_finished(self.runs / name):
             raise ConfigError(f"{name} is finished; `raftdiff resume {self.runs / name} --rounds N` adds rounds")
         if not queued and not (self.runs / name / "config.yaml").exists():
             raise ConfigError(f"there is no run {name!r} to resume")

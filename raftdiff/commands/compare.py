@@ -38,7 +38,7 @@ from raftdiff.reporting.tables import Role, format_interval, roles
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import write_file
-from raftdiff.storage.metrics import read_metrics
+from raftdiff.storage.metrics import is_finished, read_metrics
 from raftdiff.storage.sample_parts import read_tensors
 from raftdiff.storage.samples import evaluation_store
 
@@ -162,7 +162,7 @@ def compare(
         begun = (run_config.folder / "config.yaml").exists()
         if begun and dump_config(load_config(run_config.folder / "config.yaml")) != dump_config(run_config):
             raise ResumeError(f"{run_config.folder} holds a run with other settings; give the comparison a new name")
-        if not (run_config.folder / "lora" / "manifest.json").exists():
+        if not is_finished(run_config.folder):
             if not begun:
                 _share_base_samples(outcomes, run_config)
             with display(run_config) as shown:

@@ -21,6 +21,7 @@ from raftdiff.core.sections import Dtype, ModelConfig
 from raftdiff.reporting.card import CARD, HERE, PICTURE, caution, provenance
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import MANIFEST, publish_folder, read_meta, refusals, sort_header, verify, write_file
+from raftdiff.storage.metrics import is_finished
 
 from .settings import read_run_config
 
@@ -30,6 +31,8 @@ logger = logging.getLogger(__name__)
 def run(known: Namespace, console: Console) -> None:
     config = read_run_config(known.folder)
     folder = path = finished_lora(config)
+    if not is_finished(config.folder):
+        logger.warning("%s is from before the latest rounds; `raftdiff resume %s` writes theirs", path, config.folder)
     if known.merged:
         path = export_merged(config, dtype=known.dtype, output=known.output)
     elif (known.format, known.dtype, known.output) != ("diffusers", "fp32", None):  # which the run has written already

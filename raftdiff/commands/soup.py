@@ -35,6 +35,7 @@ from raftdiff.reporting.tables import Role, format_interval, roles, write_csv
 from raftdiff.runtime.batches import alike
 from raftdiff.runtime.terminal import Console, Table
 from raftdiff.storage.files import write_file
+from raftdiff.storage.metrics import is_finished
 
 from .settings import read_run_config
 
@@ -200,7 +201,7 @@ def check(configs: Sequence[RunConfig], beside: Sequence[RunConfig], parts: int)
             raise ConfigError(f"{config.folder}: only LoRAs of text-to-image pipelines can be mixed")
         if config.model.base != configs[0].model.base:
             raise ConfigError(f"{config.folder} and {configs[0].folder} have different base models")
-        if not (config.folder / "lora" / "manifest.json").exists():
+        if not is_finished(config.folder):
             raise DataError(f"{config.folder} is not finished: `raftdiff resume {config.folder}` writes its LoRA")
 
 

@@ -215,7 +215,7 @@ def _export(session: Session, result: Result) -> list[str]:
         What is wrong with them, in words. The manifest and the card say it too, and nothing is discarded.
     """
     run, lora, notes = session.run, result.lora_path, []
-    meta = {"round": result.exported.round, "fingerprint": run.policy.fingerprint()}
+    meta = {"round": result.exported.round, "rounds": result.reports[-1].round, "fingerprint": run.policy.fingerprint()}
     with publish_folder(lora, meta=meta) as staging:
         if difference := run.policy.export(staging, provenance(session.config)):
             notes.append(

@@ -13,7 +13,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.types import RoundReport
 
 from .checkpoints import Checkpoints
-from .files import read_file, write_file
+from .files import MANIFEST, read_file, read_meta, write_file
 
 
 def append_metrics(path: Path, report: RoundReport) -> None:
@@ -47,6 +47,15 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
             why = " ".join(str(error).split())[:200]
             raise DataError(f"{path}, line {number}: not a round report ({why}); {_how_to_restore(path)}") from error
     return reports
+
+
+def is_finished(run_folder: Path) -> bool:
+    """Whether a run has written its LoRA, and has taken no round since. Raises DataError like `read_metrics`."""
+    try:
+        rounds = read_meta(run_folder / "lora")["rounds"]
+    except (OSError, KeyError):  # `verify` tells what is wrong with a LoRA that is there
+        return (run_folder / "lora" / MANIFEST).exists()
+    return all(report.round <= rounds for report in read_metrics(run_folder / "metrics.jsonl"))
 
 
 def finished_reports(run_folder: Path) -> list[RoundReport]:

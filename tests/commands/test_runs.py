@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from raftdiff.core.config_files import load_config
+from raftdiff.storage.metrics import is_finished
 from support.cli import call, refused
 from support.disk import room_for
 
@@ -26,6 +27,18 @@ def test_resume_goes_on_with_more_rounds(write):
     result = call("resume", folder, "--rounds", 2)
     assert result.code == 0 and "resuming with rounds: 1 -> 2" in result.out
     assert len((folder / "metrics.jsonl").read_text().splitlines()) == 3
+
+
+def test_a_run_that_was_stopped_in_its_added_rounds_is_not_finished(write, tmp_path, caplog):
+    path = write()
+    folder = load_config(path).folder
+    assert call("train", path).code == 0 and is_finished(folder)
+    shutil.copytree(folder / "lora", tmp_path / "earlier")
+    assert call("resume", folder, "--rounds", 2).code == 0
+    shutil.copytree(tmp_path / "earlier", folder / "lora", dirs_exist_ok=True)  # as if stopped before the export
+    assert not is_finished(folder) and call("export", folder).code == 0
+    assert "is from before the latest rounds" in caplog.text
+    assert call("resume", folder).code == 0 and is_finished(folder)
 
 
 def test_a_full_disk_is_one_line_whose_advice_finishes_the_run(write):

@@ -74,10 +74,12 @@ def test_a_download_that_fails_is_told_in_one_line_and_the_same_command_goes_on(
 
 @pytest.mark.parametrize("hub", ["language model"], indirect=True)
 def test_a_hub_that_is_down_is_told_once_with_how_to_use_a_downloaded_model(hub, caplog):
-    assert call("train", "run.yaml").code == 0 and "HF_HUB_OFFLINE" not in caplog.text
     hub.is_down = True
-    call("resume", "runs/run")  # whether transformers falls back to its cache depends on how the connection fails
+    assert call("train", "run.yaml").code == 1
+    hub.is_down = False
+    assert call("train", "run.yaml").code == 0
     assert caplog.text.count("the Hub does not answer, and retries can take minutes; set HF_HUB_OFFLINE=1") == 1
+    hub.is_down = True
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
         assert "resumed after round 1" in call("resume", "runs/run", "--rounds", 2).out

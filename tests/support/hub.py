@@ -31,7 +31,7 @@ class Hub:
     cuts_weights: bool = False
     """Whether the connection closes in the middle of safetensors files."""
     is_down: bool = False
-    """Whether each connection closes without a reply."""
+    """Whether each request gets the status 503."""
     sent: list[int] = field(default_factory=list)
     """The sizes of the parts of files that were asked for and sent, in bytes."""
 
@@ -61,7 +61,7 @@ def hub_with(name: str, folder: Path) -> Iterator[Hub]:
             kind, revision, path = [*rest.split("/", 3)[1:], "", "", ""][:3]
             commit = revision if len(revision) == len(hub.commit) else hub.commit
             if hub.is_down:
-                self.close_connection = True
+                self._reply(503, b"", {})
             elif hub.former_name and hub.former_name in self.path:
                 self._reply(307, b"", {"location": self.path.replace(hub.former_name, hub.name)})
             elif not found:

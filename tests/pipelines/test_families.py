@@ -214,9 +214,10 @@ def test_gradients_reach_the_lora_and_nothing_else(family, policy):
     names = {id(p): n for n, p in policy.denoiser.named_parameters()}
     assert all("lora_" in names[id(p)] for p in policy.parameters())
     # B begins at zero, so at first only B moves.
-    moving = {names[id(p)] for p in policy.parameters() if p.grad is not None and p.grad.abs().sum() > 0}
-    unused = {n for n in names.values() if n.startswith(UNUSED_LAYERS.get(family, ()))}  # they may get rounding errors
-    assert moving - unused == {n for n in names.values() if "lora_B" in n} - unused
+    sizes = {names[id(p)]: p.grad.abs().max().item() for p in policy.parameters() if p.grad is not None}
+    unused, rounding = UNUSED_LAYERS.get(family, ()), torch.finfo(torch.float32).eps * max(sizes.values())
+    moving = {n for n, size in sizes.items() if size > (rounding if n.startswith(unused) else 0)}
+    assert moving == {n for n in names.values() if "lora_B" in n and not n.startswith(unused)}
     modules = [m for m in policy.pipeline.components.values() if isinstance(m, torch.nn.Module)]
     trained = {n for m in modules for n, p in m.named_parameters() if p.requires_grad}
     assert trained == {names[id(p)] for p in policy.parameters()}

@@ -37,7 +37,7 @@ class Line:
     curve: Sequence[Mapping[str, float]] = ()
     """The passes so far and the mean of each metric, at each evaluation."""
     unscored: Mapping[str, int] = field(default_factory=dict)
-    """How many held-out samples of the `base` and the `aligned` model lack a score, `of` how many: sums over seeds."""
+    """Held-out samples without a score, summed over seeds: `base` before training, `aligned` after. `of` counts all."""
 
     @classmethod
     def of(
@@ -72,14 +72,14 @@ def comparison_table(lines: Sequence[Line]) -> Table:
 
 
 def interval_note(lines: Sequence[Line]) -> str:
-    """Say how to read the intervals, and which samples they leave out."""
-    unscored = ", ".join(
-        f"{count['aligned']} of {count['of']} for {line.method} ({count['base']} for its base)"
+    """Return a note on how to read the intervals, with the number of samples that have no score."""
+    unscored = (
+        f" For {line.method}, {count['aligned']} of {count['of']} held-out samples have no score after training and "
+        f"{count['base']} before. The table leaves them out."
         for line in lines
         if (count := line.unscored) and (count["base"] or count["aligned"])
     )
-    left_out = f" Means and gains leave out held-out samples that lack a score: {unscored}." if unscored else ""
-    return _seeds_note(lines) + left_out
+    return _seeds_note(lines) + "".join(unscored)
 
 
 def _seeds_note(lines: Sequence[Line]) -> str:

@@ -131,7 +131,7 @@ def test_held_out_samples_without_a_score_are_counted_wherever_the_table_is(tmp_
     config = CompareConfig.model_validate(settings(tmp_path, seeds=[0, 1]))
     show_results(config, lines(compare(config, build, lambda run: contextlib.nullcontext(Told()))), Console())
     # 2 training seeds x 4 prompts x 2 samples
-    said = "Means and gains leave out held-out samples that lack a score: 4 of 16 for best (0 for its base)."
+    said = "For best, 4 of 16 held-out samples have no score after training and 0 before. The table leaves them out."
     assert said in " ".join(capsys.readouterr().out.split())
     assert said in (config.folder / "compare.html").read_text()
     best, random = json.loads((config.folder / "results.json").read_text())
@@ -141,7 +141,7 @@ def test_held_out_samples_without_a_score_are_counted_wherever_the_table_is(tmp_
 
 def test_samples_that_only_the_base_model_lacks_are_mentioned_too():
     line = Line(method="raft", seeds=1, base={}, gains={}, unscored={"base": 1, "aligned": 0, "of": 8})
-    assert interval_note([line]).endswith("lack a score: 0 of 8 for raft (1 for its base).")
+    assert "For raft, 0 of 8 held-out samples have no score after training and 1 before." in interval_note([line])
 
 
 def test_a_method_may_take_fewer_seeds_and_the_table_says_so(tmp_path):

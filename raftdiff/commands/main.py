@@ -7,7 +7,6 @@ of a command is imported only when it runs. This keeps every `--help` fast.
 from __future__ import annotations
 
 import argparse
-import errno
 import logging
 import os
 import re
@@ -21,7 +20,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from raftdiff import __version__
-from raftdiff.core.errors import ConfigError, RaftdiffError, StorageError, shortened
+from raftdiff.core.errors import NO_ROOM, ConfigError, RaftdiffError, StorageError, shortened
 from raftdiff.core.registry import nearest
 from raftdiff.runtime.downloads import tell_of_retries
 from raftdiff.runtime.interrupts import Interrupted
@@ -132,7 +131,7 @@ def _exit_code(function: Callable[[Console], None], console: Console) -> int:
         function(console)
     except (RaftdiffError, OSError) as error:
         if not isinstance(error, RaftdiffError):
-            if error.filename is None and error.errno != errno.ENOSPC:  # a write that fails does not name its file
+            if error.filename is None and error.errno not in NO_ROOM:  # a write that fails does not name its file
                 raise
             reason = f"{shortened(str(error.filename or 'the output or a temporary file'))}: {error.strerror}"
             error = StorageError(f"cannot use {reason}; check the path, its permissions and its disk")

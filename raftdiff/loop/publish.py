@@ -12,6 +12,7 @@ import numpy as np
 from raftdiff.core.errors import shortened
 from raftdiff.core.types import Evaluation, Example, Group, Moments, Phase, RoundReport, Sample, Scored
 from raftdiff.functional.evaluation import CUT_OFF, cut_off
+from raftdiff.functional.selection import by_reward
 from raftdiff.functional.verdict import exported_evaluations
 from raftdiff.reporting.card import caution, provenance, write_card
 from raftdiff.reporting.report import write_report
@@ -188,8 +189,8 @@ def _reward_means(groups: Sequence[Group], ranked: Sequence[Scored]) -> dict[str
     if not ranked:
         return {}
     means = {name: float(np.mean([s.parts[name] for s in ranked if name in s.parts])) for name in ranked[0].parts}
-    means["reward"] = float(np.mean([s.reward for s in ranked if s.reward is not None]))
-    best = [max(s.reward for s in group.scored if s.reward is not None) for group in groups if group.scored]
+    means["reward"] = float(np.mean([by_reward(s) for s in ranked]))
+    best = [max(map(by_reward, group.scored)) for group in groups if group.scored]
     means["best_of_group"] = float(np.mean(best))
     means["log_ratio"] = float(np.mean([s.log_ratio for s in ranked]))
     if all(s.sample.completion is not None for s in ranked):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raftdiff.core.errors import StorageError
 
-from .files import refusals
+from .files import make_folder, refusals
 
 
 class Database:
@@ -27,7 +27,7 @@ class Database:
     def __init__(self, path: Path, schema: str, content: str):
         self.path, self._content = path, content
         with refusals(path):
-            path.parent.mkdir(parents=True, exist_ok=True)
+            make_folder(path.parent)
         with self.transaction() as connection:
             connection.execute("PRAGMA journal_mode = WAL")
             connection.executescript(schema)

@@ -99,11 +99,11 @@ class Ppo(Algorithm):
         Raises:
             DataError: a text was generated without a value head.
         """
-        ranked = [scored for group in groups for scored in group.scored]
-        if not ranked:
+        texts = [scored for group in groups for scored in group.scored]
+        if not texts:
             return []
         values, advantages = [], []
-        for scored, reward in zip(ranked, self._transform_rewards(ranked), strict=True):
+        for scored, reward in zip(texts, self._transform_rewards(texts), strict=True):
             value_T, reference_T = _sampled_values(scored.sample)
             reward_T = phase.kl_coefficient * (reference_T - scored.sample.log_prob_T(None))
             reward_T[-1] += reward
@@ -118,13 +118,13 @@ class Ppo(Algorithm):
                 return_T=torch.tensor(advantage_T) + value_T,
             )
             for scored, value_T, advantage_T, white_T in zip(
-                ranked, values, advantages, whitened(advantages), strict=True
+                texts, values, advantages, whitened(advantages), strict=True
             )
         ]
 
-    def _transform_rewards(self, ranked: Sequence[Scored]) -> list[float]:
+    def _transform_rewards(self, texts: Sequence[Scored]) -> list[float]:
         """The rewards of the texts, scaled and clipped."""
-        reward_N = np.array([by_reward(scored) for scored in ranked])
+        reward_N = np.array([by_reward(scored) for scored in texts])
         if self.scale_rewards:
             reward_N = reward_N / (reward_N.std() or 1.0)  # equal rewards stay as they are
         limit = self.max_reward or math.inf

@@ -145,8 +145,8 @@ class Rest(Algorithm):
         weights = self._weights(groups, kept, phase.improve)
         examples = [Example(sample=s.sample, weight=w) for s, w in zip(kept, weights, strict=True) if w]
         if not examples:
-            ranked = sum(len(group.scored) for group in groups)
-            logger.warning("round %d: %s > %g keeps none of the %d scored samples", round, self.rule, threshold, ranked)
+            scored = sum(len(group.scored) for group in groups)
+            logger.warning("round %d: %s > %g keeps none of the %d scored samples", round, self.rule, threshold, scored)
         return examples
 
     def _weights(self, groups: Sequence[Group], kept: Sequence[Scored], improve: int) -> list[float]:

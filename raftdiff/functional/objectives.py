@@ -232,19 +232,19 @@ class Together:
 
 def together(groups: Sequence[Group], floors: Sequence[str] = ()) -> Together | None:
     """Compare the objectives of a round. None if fewer than two rewards have a weight, or if no sample has them."""
-    ranked = [scored for group in groups for scored in group.scored]
-    names = tuple(ranked[0].objectives) if ranked else ()
+    samples = [scored for group in groups for scored in group.scored]
+    names = tuple(samples[0].objectives) if samples else ()
     if len(names) < 2:
         return None
-    z_NR = np.array([[scored.objectives[name] for name in names] for scored in ranked])
+    z_NR = np.array([[scored.objectives[name] for name in names] for scored in samples])
     with np.errstate(invalid="ignore", divide="ignore"):
         correlation_RR = np.corrcoef(z_NR, rowvar=False)
-    ranked_groups = [group for group in groups if group.scored]
+    scored_groups = [group for group in groups if group.scored]
     return Together(
         names=names,
         correlation=tuple(map(tuple, correlation_RR.tolist())),
-        disagreement=sum(not _agree(group.scored) for group in ranked_groups) / len(ranked_groups),
-        missed={name: sum(name in scored.missed for scored in ranked) / len(ranked) for name in floors},
+        disagreement=sum(not _agree(group.scored) for group in scored_groups) / len(scored_groups),
+        missed={name: sum(name in scored.missed for scored in samples) / len(samples) for name in floors},
     )
 
 

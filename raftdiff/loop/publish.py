@@ -164,19 +164,19 @@ def summarize(
     if session.run.algorithm.trains_on == "samples and data":  # the round did not generate the user's data
         own = {example.sample.id for example in session.run.data}
         groups = [replace(group, samples=tuple(s for s in group.samples if s.sample.id not in own)) for group in groups]
-    scored = [s for group in groups for s in group.samples]
-    ranked = [s for s in scored if s.reward is not None]
-    pruned = sum(s.sample.pruned is not None for s in scored)
-    skipped = sum(s.sample.flaw is not None for s in scored) - pruned
+    requested = [s for group in groups for s in group.samples]
+    scored = [s for group in groups for s in group.scored]
+    pruned = sum(s.sample.pruned is not None for s in requested)
+    skipped = sum(s.sample.flaw is not None for s in requested) - pruned
     return RoundReport(
         round=number,
-        requested=len(scored),
-        scored=len(ranked),
-        failed=len(scored) - len(ranked) - skipped - pruned,
+        requested=len(requested),
+        scored=len(scored),
+        failed=len(requested) - len(scored) - skipped - pruned,
         skipped=skipped,
         pruned=pruned,
         selected=len(examples),
-        rewards=_reward_means(groups, ranked),
+        rewards=_reward_means(groups, scored),
         training=training,
         evaluations=evaluations,
         ledger=session.costs(),
@@ -185,16 +185,16 @@ def summarize(
     )
 
 
-def _reward_means(groups: Sequence[Group], ranked: Sequence[Scored]) -> dict[str, float]:
-    if not ranked:
+def _reward_means(groups: Sequence[Group], scored: Sequence[Scored]) -> dict[str, float]:
+    if not scored:
         return {}
-    means = {name: float(np.mean([s.parts[name] for s in ranked if name in s.parts])) for name in ranked[0].parts}
-    means["reward"] = float(np.mean([by_reward(s) for s in ranked]))
+    means = {name: float(np.mean([s.parts[name] for s in scored if name in s.parts])) for name in scored[0].parts}
+    means["reward"] = float(np.mean([by_reward(s) for s in scored]))
     best = [max(map(by_reward, group.scored)) for group in groups if group.scored]
     means["best_of_group"] = float(np.mean(best))
-    means["log_ratio"] = float(np.mean([s.log_ratio for s in ranked]))
-    if all(s.sample.completion is not None for s in ranked):
-        means[CUT_OFF] = float(np.mean([cut_off(s.sample) for s in ranked]))
+    means["log_ratio"] = float(np.mean([s.log_ratio for s in scored]))
+    if all(s.sample.completion is not None for s in scored):
+        means[CUT_OFF] = float(np.mean([cut_off(s.sample) for s in scored]))
     return means
 
 

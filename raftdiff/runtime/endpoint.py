@@ -32,6 +32,7 @@ T = TypeVar("T")
 Request = Mapping[str, object]
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 LONGEST_WAIT_S = 60.0
+SIGN_OF_LIFE_S = 10.0  # for a request that needs no work
 LARGEST_REPLY = 4 << 20  # bytes; the longest valid replies are texts of a few thousand tokens
 MOST_TOKENS = 1 << 53  # in the usage of one reply
 GONE = (502, 503)  # what a proxy answers in place of a server that is down
@@ -50,6 +51,10 @@ class Fault(Exception):
     def __init__(self, reason: str, *, again: bool = False, after: float = 0.0, unreachable: bool = False):
         super().__init__(reason)
         self.again, self.after, self.unreachable = again, after, unreachable
+
+
+class _Late(Fault):
+    """No answer in time, because of the request or because the server is frozen."""
 
 
 class Endpoint:
@@ -155,8 +160,14 @@ class Endpoint:
                     await asyncio.sleep(min(max(wait, last.after), LONGEST_WAIT_S))
         except TimeoutError:
             if not (last and last.unreachable):
-                return Fault(f"no answer within {self._server.deadline_s:g} s")
+                last = _Late(f"no answer within {self._server.deadline_s:g} s")
         assert last is not None
+        if isinstance(last, _Late):
+            try:
+                async with client.stream("HEAD", self.url, timeout=SIGN_OF_LIFE_S):
+                    pass  # any status shows that the server is there
+            except httpx2.HTTPError:
+                last.unreachable = True
         reason = self._shown(str(last))
         if last.unreachable:
             raise EndpointError(
@@ -176,7 +187,7 @@ class Endpoint:
         except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
             raise Fault(str(error) or "no connection", again=True, unreachable=True) from None
         except httpx2.TimeoutException:
-            raise Fault(f"no reply within {self._server.timeout_s:g} s", again=True) from None
+            raise _Late(f"no reply within {self._server.timeout_s:g} s", again=True) from None
         except httpx2.HTTPError as error:  # a tunnel to a server that is down accepts connections, and closes them
             reason = f"the connection broke: {type(error).__name__}"
             raise Fault(reason, again=True, unreachable=response is None) from None

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from urllib.parse import urlsplit
 
 import pytest
 import torch
@@ -129,6 +130,17 @@ def test_a_server_that_is_gone_behind_a_tunnel_or_proxy_is_no_failure_of_the_sam
         with pytest.raises(EndpointError, match=r"nothing answers at .*: start the reward server there"):
             reward.score(pictures(2))
         assert reward.score(pictures(2)).tolist() == [1.0, 2.0]  # after one retry
+
+
+@pytest.mark.parametrize("limit", ["timeout_s", "deadline_s"])
+def test_a_frozen_server_is_no_failure_of_the_samples(limit, monkeypatch):
+    monkeypatch.setattr("raftdiff.runtime.endpoint.SIGN_OF_LIFE_S", 0.1)
+    with served({"jpeg": JpegReward()}) as address:
+        reward = RemoteReward(address=address, reward="jpeg", retries=0, **{limit: 2})
+    # The system accepts connections for a process that has stopped.
+    with socket.create_server(("127.0.0.1", urlsplit(address).port)):
+        with pytest.raises(EndpointError, match=r"nothing answers at .*within 2 s"):
+            reward.score(pictures(1))
 
 
 def test_a_server_that_is_still_gone_at_the_deadline_is_no_failure_of_the_samples():

@@ -113,7 +113,9 @@ def fit(wins_MM: np.ndarray, reference: int) -> tuple[np.ndarray, np.ndarray]:
             gradient_M[free] + x / WEAK_PRIOR**2
         )
 
-    strength = full(minimize(loss, np.zeros(len(free)), jac=True, method="BFGS", options={"gtol": 1e-8}).x)
+    # Not BFGS: it hides its warnings by a filter that threads share, so they reach the terminal.
+    options = {"gtol": 1e-8, "ftol": 0.0}
+    strength = full(minimize(loss, np.zeros(len(free)), jac=True, method="L-BFGS-B", options=options).x)
     difference_MM = np.subtract.outer(strength, strength)
     curvature_MM = games_MM * expit(difference_MM) * expit(-difference_MM)
     information = np.diag(curvature_MM.sum(1)) - curvature_MM

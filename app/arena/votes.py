@@ -116,6 +116,7 @@ class Votes:
     def __init__(self, path: Path, base: str):
         self.path, self.base = path, base
         self._database = Database(path, SCHEMA, "votes")
+        self._read: tuple[int, tuple[Vote, ...]] = (0, ())  # the last row, and the votes up to it
 
     def of_other_models(self) -> dict[str, int]:
         """The number of votes on images of other base models in the same file."""
@@ -188,14 +189,18 @@ class Votes:
         return _vote((*row, choice, token, rater))
 
     def all(self) -> list[Vote]:
-        """Return all votes, the oldest first."""
+        """Return all votes, the oldest first. Votes never change, so only new ones are read from the file."""
+        last, votes = self._read
         with self._database.transaction() as connection:
             rows = connection.execute(
-                "SELECT prompt, left_model, right_model, left_scores, right_scores, choice, token, rater FROM votes "
-                "JOIN pairs USING (token) WHERE base = ? ORDER BY cast_at, token",
-                (self.base,),
+                "SELECT votes.rowid, prompt, left_model, right_model, left_scores, right_scores, choice, token, rater "
+                "FROM votes JOIN pairs USING (token) WHERE base = ? AND votes.rowid > ? ORDER BY votes.rowid",
+                (self.base, last),
             ).fetchall()
-        return [_vote(row) for row in rows]
+        if rows:
+            votes += tuple(_vote(row[1:]) for row in rows)
+            self._read = rows[-1][0], votes  # in one step, because threads share it
+        return list(votes)
 
     def export(self, path: Path) -> int:
         """Write the votes as preferences for DPO, and return how many have a winner.
@@ -210,7 +215,7 @@ class Votes:
         with self._database.transaction() as connection, pq.ParquetWriter(sink, PREFERENCES) as writer:
             rows = connection.execute(
                 "SELECT prompt, left_png, right_png, choice, left_model, right_model, left_seed, right_seed FROM votes "
-                "JOIN pairs USING (token) WHERE base = ? ORDER BY cast_at, token",
+                "JOIN pairs USING (token) WHERE base = ? ORDER BY votes.rowid",
                 (self.base,),
             )
             while batch := rows.fetchmany(64):

@@ -87,6 +87,15 @@ def test_each_rater_votes_once_and_gets_the_pairs_of_others(votes):
     ]
 
 
+def test_each_vote_is_read_once_also_if_another_process_casts_it(votes):
+    votes.record(issue(votes).token, "left")
+    [first] = votes.all()
+    for base, choice in (("another", "tie"), ("shapes", "right")):
+        elsewhere = Votes(votes.path, base)
+        elsewhere.record(issue(elsewhere).token, choice)
+    assert [vote.choice for vote in votes.all()] == ["left", "right"] and votes.all()[0] is first
+
+
 def test_a_vote_is_one_of_four(votes):
     pair = issue(votes)
     with pytest.raises(VoteRefused, match="left, right, tie, bad"):

@@ -16,6 +16,7 @@ from fastapi import FastAPI
 from fastapi.exceptions import RequestValidationError
 from gradio.block_function import BlockFunction
 from gradio.blocks import Block
+from gradio.state_holder import SessionState
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
@@ -35,6 +36,7 @@ from raftdiff.app.training.votes import VoteTraining
 from raftdiff.assembly.devices import default_device
 from raftdiff.core.errors import ConfigError, RaftdiffError, StorageError, visible
 from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.memory import share_freed
 
 from .api import add_endpoints
 from .gallery import Gallery
@@ -47,7 +49,7 @@ from .tabs import pages
 VOTES, GALLERY = "votes.sqlite", "gallery.sqlite"
 PORTS = range(7860, 7960)
 SECONDS = 2  # between updates of the page's header
-MOST_PAGES = 300  # open in browsers, of which gradio keeps the state: 0.3 MiB each
+MOST_PAGES = 100  # of which gradio keeps the state, even after they are closed: 0.7 MiB each
 NO_TRAINING = "Other machines can reach this app. Start it with --allow-training to let visitors start runs."
 
 
@@ -66,6 +68,7 @@ def serve(config: AppConfig, *, say: Callable[[str], None] = print) -> None:
         raise Interrupted(signum)
 
     signal.signal(signal.SIGTERM, end)
+    share_freed()
     with ExitStack() as stack:
         page, url = start(config, stack, say=say)
         say(f"open {url}  (press Ctrl-C to stop)")
@@ -152,6 +155,14 @@ class Page(gr.Blocks):
         except Exception as error:
             reason = error.message if isinstance(error, gr.Error) else "the function does not take these inputs"
             raise ConfigError(visible(reason)) from None
+
+    async def postprocess_data(self, block_fn: BlockFunction, predictions: Value, state: SessionState | None) -> Value:
+        outputs = await super().postprocess_data(block_fn, predictions, state)
+        # Gradio copies a component for each update, and keeps each copy (findings/gradio-update-copies.sh).
+        for kept in (state.blocks_config.blocks, state.config_values) if state else ():
+            for copy in kept.keys() - self.blocks.keys():
+                del kept[copy]
+        return outputs
 
 
 def _checked(component: Block, value: Value) -> Value:

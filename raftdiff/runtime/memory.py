@@ -37,6 +37,17 @@ def release_freed() -> None:
         library.malloc_trim(0)
 
 
+def share_freed() -> None:
+    """Let all threads that start from now on reuse each other's freed memory.
+
+    The C library gives threads their own heaps. In a server, each of them would keep what a model once needed in it.
+    Does nothing except on Linux with glibc.
+    """
+    library, most_heaps = ctypes.CDLL(None), -8  # M_ARENA_MAX
+    if hasattr(library, "mallopt"):
+        library.mallopt(most_heaps, 1)
+
+
 class Offloading:
     """While open, frozen models are in main memory. Each comes to the GPU when it is called, and all leave when a
     trained model computes next.

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
+import gradio as gr
 import pytest
 from gradio.state_holder import SessionState
 from gradio_client import Client
@@ -432,6 +433,22 @@ def test_the_state_of_pages_does_not_fill_the_memory(runs, monkeypatch):
             start_function(url, 0, [], f"page-{i}")
             assert b"process_completed" in read_events(url, f"page-{i}")
         assert 3 <= states() - before <= 4  # one more while a call runs
+
+
+def test_a_page_that_stays_open_does_not_grow(app):
+    def menus() -> int:
+        gc.collect()
+        return sum(type(thing) is gr.Dropdown for thing in gc.get_objects())
+
+    page = json.loads(request(app, "GET", "/config")[2])
+    [menu] = [part["id"] for part in page["components"] if part["props"].get("elem_id") == "rd-run"]
+    [refresh] = [function["id"] for function in page["dependencies"] if menu in function["inputs"]]
+    counts = []
+    for _ in range(4):
+        start_function(app, refresh, [None, "(none)", "(all)", "(last)", None], "stays-open")
+        assert b'"success":true' in read_events(app, "stays-open")
+        counts.append(menus())
+    assert counts[-1] <= counts[0]
 
 
 # ------------------------------------------------------------------------------------------------ the API

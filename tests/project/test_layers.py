@@ -109,7 +109,7 @@ def test_folders_and_files_stay_small_enough_to_read():
     full = {str(folder.relative_to(ROOT)): count for folder, count in folders.items() if count > MOST_FILES}
     lengths = {str(path.relative_to(ROOT)): len(path.read_text().splitlines()) for path in FILES.values()}
     long = {name: lines for name, lines in lengths.items() if lines > MOST_LINES}
-    assert (full, long) == ({}, {})
+    assert (full, long) == ({}, {}), "move what belongs together to a file or a folder of its own"
 
 
 def test_the_loop_asks_no_object_for_attributes_by_name():

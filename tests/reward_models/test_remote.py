@@ -138,9 +138,9 @@ def test_a_frozen_server_is_no_failure_of_the_samples(limit, monkeypatch):
     with served({"jpeg": JpegReward()}) as address:
         reward = RemoteReward(address=address, reward="jpeg", retries=0, **{limit: 2})
     # The system accepts connections for a process that has stopped.
-    with socket.create_server(("127.0.0.1", urlsplit(address).port)):
-        with pytest.raises(EndpointError, match=r"nothing answers at .*within 2 s"):
-            reward.score(pictures(1))
+    frozen = socket.create_server(("127.0.0.1", urlsplit(address).port))
+    with frozen, pytest.raises(EndpointError, match=r"nothing answers at .*within 2 s"):
+        reward.score(pictures(1))
 
 
 def test_a_server_that_is_still_gone_at_the_deadline_is_no_failure_of_the_samples():

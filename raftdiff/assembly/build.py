@@ -255,7 +255,7 @@ def _build_teacher(
 def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:
     """Build the configured algorithm and check that the rest of the configuration fits it."""
     kind = ALGORITHMS.load(config.algorithm.name, allow_code=allow_code)
-    where, page = f"algorithm.options: {config.algorithm.name}", f"docs/{config.algorithm.name}.md"
+    where, page = f"algorithm.options: {config.algorithm.name}", "docs/extending.md#an-algorithm"
     algorithm = kind(**checked_options(kind, config.algorithm.options, where, page=page))
     name = config.algorithm.name
     if unused := [key for key in REFUSED[algorithm.trains_on] if attrgetter(key)(config)]:

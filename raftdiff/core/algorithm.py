@@ -53,7 +53,7 @@ class Algorithm(ABC):
     fewest_samples: int = 1
     """The samples of each prompt that it needs at least, such as 2 to compare them."""
     pairs: bool = False
-    """Whether the user's own data are preferences rather than outputs."""
+    """Whether it learns from pairs. Then the user's own data are preferences, and pruning keeps the worst too."""
 
     @property
     def samples(self) -> bool:

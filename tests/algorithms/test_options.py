@@ -7,7 +7,9 @@ from dataclasses import fields
 from typing import Any, get_args
 
 import pytest
+from pydantic.dataclasses import dataclass
 
+from raftdiff.algorithms.rwr import Rwr
 from raftdiff.assembly.build import build_algorithm
 from raftdiff.core.algorithm import REFUSED, Algorithm, TrainsOn
 from raftdiff.core.config import RunConfig
@@ -113,3 +115,14 @@ def test_every_kind_of_training_says_what_it_refuses():
 def test_what_trains_on_your_data_alone_needs_them():
     for name, options in (("sft", {}), ("dpo", {"source": "offline"})):
         assert "set data.path" in refusal(name, options)
+
+
+@dataclass(frozen=True, kw_only=True)
+class WithMargin(Rwr):
+    margin: float
+
+
+def test_a_missing_option_names_a_page_that_exists():
+    config = RunConfig.model_validate({"algorithm": {"name": f"{__name__}:WithMargin"}})
+    with pytest.raises(ConfigError, match=r"needs the option 'margin'; see docs/extending\.md#an-algorithm$"):
+        build_algorithm(config, allow_code=True)

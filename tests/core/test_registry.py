@@ -59,6 +59,14 @@ def test_every_registered_name_is_a_class_with_a_line_of_description(registry: R
     assert registry.describe(name)
 
 
+@pytest.mark.parametrize(
+    ("registry", "pages"), [(REWARDS, ["rewards"]), (ALGORITHMS, ["algorithms", "language-models"])]
+)
+def test_every_reward_and_algorithm_is_described_in_the_documentation(registry: Registry, pages: list[str]):
+    text = "".join((Path(__file__).parents[2] / "docs" / f"{page}.md").read_text(encoding="utf-8") for page in pages)
+    assert [name for name in registry.names() if f"`{name}`" not in text] == []
+
+
 def test_listing_the_names_imports_no_unit():
     code = (
         "import sys; from raftdiff.core.registry import *; "

@@ -3,8 +3,8 @@
     pip install trl
     python examples/short_answers.py
 
-The reward is 0 for a wrong answer, and for a correct one 1 minus 0.03 for each word. RAFT, PPO and trl's GRPO sample
-the same number of texts, and are evaluated in the same way. The judge is a model that ranks answers by their relevance
+The reward is 0 for a wrong answer, and for a correct one 1 minus 0.03 for each word. RAFT, PPO and trl's GRPO get
+the same budget of tokens, and are evaluated in the same way. The judge is a model that ranks answers by their relevance
 to a question.
 """
 
@@ -22,10 +22,10 @@ from statistics import fmean
 import trl
 from datasets import Dataset
 from peft import LoraConfig
-from transformers import PrinterCallback
+from transformers import PrinterCallback, TrainerCallback, TrainerControl, TrainerState
 
 from raftdiff import RunConfig, Sample, SampleReward, build
-from raftdiff.commands.compare import CompareConfig, by_method, compare, lines, show_results
+from raftdiff.commands.compare import MOST_ROUNDS, CompareConfig, by_method, compare, lines, show_results
 from raftdiff.commands.main import script
 from raftdiff.commands.settings import changed
 from raftdiff.loop.rounds import evaluate_policy
@@ -46,7 +46,8 @@ FACTS = {
     "Vietnam Asia, Belgium Europe, Ghana Africa, Thailand Asia, Hungary Europe, Ethiopia Africa, Nepal Asia, "
     "Sweden Europe",
 }
-ROUNDS, PROMPTS, ANSWERS, TOKENS = 8, 2, 8, 24  # of GRPO and PPO
+BUDGET = 32_000  # tokens through the model, where a token that is trained on counts 3
+PROMPTS, ANSWERS, TOKENS = 2, 8, 24  # of a round of GRPO and PPO
 RANK, LEARNING_RATE = 16, 1e-3
 
 
@@ -84,7 +85,6 @@ def settings(output: str, seeds: Sequence[int]) -> CompareConfig:
         (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, questions(held_out=name == "held-out"))))
     relevance = {"model": "cross-encoder/ms-marco-MiniLM-L6-v2"}
     base = {
-        "rounds": ROUNDS,
         "model": {"modality": "text", "path": "HuggingFaceTB/SmolLM2-135M-Instruct", "dtype": "fp32"},
         "adapter": {"rank": RANK, "targets": "linear"},
         "prompts": {"source": str(folder / "train.jsonl"), "per_round": PROMPTS},
@@ -95,30 +95,47 @@ def settings(output: str, seeds: Sequence[int]) -> CompareConfig:
         "evaluation": {
             "prompts": str(folder / "held-out.jsonl"),
             "seeds_per_prompt": 4,
-            "every": ROUNDS,
+            "every": MOST_ROUNDS,
             "held_out_rewards": [{"name": "reward-model", "label": "relevance", "options": relevance}, "length"],
         },
         "tracker": "none",
     }
     methods = {
         "raft": {
-            "rounds": ROUNDS // 2,
             "algorithm": {"options": {"min_reward": 0.01}},
             "prompts": {"per_round": 2 * PROMPTS},
             "training": {"batch_size": 2},
         },
         "ppo": {"algorithm": {"name": "ppo", "options": {"scale_rewards": True}}},
     }
-    return CompareConfig(name=folder.name, output=output, budget=None, seeds=seeds, base=base, methods=methods)
+    return CompareConfig(name=folder.name, output=output, budget=BUDGET, seeds=seeds, base=base, methods=methods)
 
 
-def train_by_trl(config: RunConfig, folder: Path) -> float:
-    """Train a LoRA with trl's GRPO into `folder`, unless it is there. Returns the seconds since its last start."""
+def tokens_of(state: TrainerState) -> int:
+    """trl's tokens as a budget counts them: it samples each prompt and answer, and trains on them once."""
+    return (1 + 3) * state.num_input_tokens_seen
+
+
+class Budget(TrainerCallback):
+    """Ends trl's training with the step that reaches the budget."""
+
+    def on_step_end(self, args: object, state: TrainerState, control: TrainerControl, **_: object) -> None:
+        print(f"step {state.global_step} · {tokens_of(state):,} of {BUDGET:,} tokens")
+        if tokens_of(state) >= BUDGET:
+            # From a checkpoint of this step, it would resume with one step too many.
+            control.should_training_stop, control.should_save = True, False
+
+
+def train_by_trl(config: RunConfig, folder: Path) -> dict[str, float]:
+    """Train a LoRA with trl's GRPO into `folder`, unless it is there.
+
+    Returns its tokens, steps, and seconds since its last start, by the names of a comparison's costs.
+    """
 
     def reward(completions: Sequence[Sequence[Mapping[str, str]]], answer: Sequence[str], **_: object) -> list[float]:
         return [short_and_correct(turn["content"], one) for [turn], one in zip(completions, answer, strict=True)]
 
-    done = folder / "seconds.txt"
+    done = folder / "costs.json"
     if not done.exists():
         arguments = trl.GRPOConfig(
             output_dir=str(folder),
@@ -136,33 +153,37 @@ def train_by_trl(config: RunConfig, folder: Path) -> float:
             save_steps=1,
             save_total_limit=1,
             report_to="none",
+            disable_tqdm=True,
         )
         rows = [row | {"prompt": [{"role": "user", "content": row["prompt"]}]} for row in questions(held_out=False)]
         lora = LoraConfig(r=RANK, lora_alpha=RANK, target_modules="all-linear", init_lora_weights="gaussian")
         trainer = trl.GRPOTrainer(config.model.path, reward, arguments, Dataset.from_list(rows), peft_config=lora)
         trainer.remove_callback(PrinterCallback)
+        trainer.add_callback(Budget)
         began = time.monotonic()
         whole = folder.glob("checkpoint-*/trainer_state.json")  # which is written last
         trainer.train(resume_from_checkpoint=max((str(file.parent) for file in whole), default=None))
         trainer.model.save_pretrained(folder)
-        done.write_text(f"{time.monotonic() - began:.0f}")
-    return float(done.read_text())
+        state, seconds = trainer.state, time.monotonic() - began
+        done.write_text(json.dumps({"passes": tokens_of(state), "seconds": seconds, "rounds": state.global_step}))
+    return json.loads(done.read_text())
 
 
 def main(known: argparse.Namespace, console: Console) -> None:
     config, with_rewards = settings(known.output, known.seeds), partial(build, rewards=REWARDS)
     outcomes = compare(config, with_rewards, partial(Terminal, console))
-    seconds, sides = [], []
+    costs, sides = [], []
     for run in by_method(outcomes)["ppo"]:
         folder = config.folder / f"trl-grpo-{run.config.seed}"
         console.print(f"{folder.name}:")
-        seconds.append(train_by_trl(run.config, folder))
+        costs.append(train_by_trl(run.config, folder))
         judged = changed(
             run.config, algorithm={"name": "raft", "options": {}}, adapter={"start": str(folder), "reference": "base"}
         )
         sides.append([evaluation.per_sample for [evaluation] in evaluate_policy(with_rewards(judged))])
     prompts = len(questions(held_out=True))
-    theirs = Line.of("trl-grpo", *zip(*sides, strict=True), prompts=prompts, costs={"seconds": fmean(seconds)})
+    means = {name: fmean(cost[name] for cost in costs) for name in costs[0]}
+    theirs = Line.of("trl-grpo", *zip(*sides, strict=True), prompts=prompts, costs=means)
     show_results(config, [*lines(outcomes), theirs], console)
 
 

@@ -84,7 +84,11 @@ def test_translation(download, example):
 def test_short_answers(download, example):
     download("HuggingFaceTB/SmolLM2-135M-Instruct"), download("cross-encoder/ms-marco-MiniLM-L6-v2")
     facts = {"What is the capital of {}?": "France Paris, Italy Rome, Japan Tokyo"}
-    found = example("short_answers", {"FACTS": facts, "ANSWERS": 2, "TOKENS": 10}, ["ppo"])
+    constants = {"FACTS": facts, "ANSWERS": 2, "TOKENS": 10, "BUDGET": 1000}
+    found = example("short_answers", constants, ["ppo"], rounds=10)
+    for method in ("ppo", "trl-grpo"):
+        tokens, rounds = (found[method]["costs"][cost] for cost in ("passes", "rounds"))
+        assert rounds > 1 and tokens * (rounds - 1) / rounds < 1000 <= tokens
     assert found["trl-grpo"]["base"]["correct"] == found["ppo"]["base"]["correct"] > 0
 
 

@@ -13,6 +13,7 @@ base:
   prompts: {source: [a photo of a car]}
   rewards:
     - {name: clip, label: siglip, options: {model: google/siglip-base-patch16-224}}
+    - {name: image-stats, label: sharpness, weight: 0, options: {metric: sharpness}}
   # Images of six steps lack details. Without the anchor, the model learns that and blurs more in each round.
   algorithm: {name: raft, options: {keep: 8, anchor_below: 0.3}}
   sampling: {samples_per_prompt: 64, batch_size: 8, num_inference_steps: 6}
@@ -21,7 +22,6 @@ base:
     every: 4
     seeds_per_prompt: 32
     held_out_rewards:
-      - {name: image-stats, label: sharpness, options: {metric: sharpness}}
       - name: classifier
         label: vit-car-or-truck
         options:
@@ -30,10 +30,14 @@ base:
             fire engine, garbage truck, moving van, pickup, police van, tow truck, trailer truck]
   tracker: none
 methods:
-  raft: {}
-  # The control, and other methods in about the same time.
+  raft:
+    # The anchor only slows the blur, so RAFT also prefers the sharper of two cars.
+    rewards:
+      - {name: clip, label: siglip, options: {model: google/siglip-base-patch16-224}}
+      - {name: image-stats, label: sharpness, weight: 0.4, options: {metric: sharpness}}
+  # With SigLIP alone: RAFT, its control, and other methods in about the same time.
+  raft-siglip-alone: {}
   random:
-    seeds: 1
     algorithm: {options: {keep: 8, anchor_below: 0.3, selection: random}}
   ram:
     seeds: 1
@@ -52,6 +56,3 @@ methods:
     algorithm: {name: reward-gradient, options: {last_steps: 6}}
     sampling: {samples_per_prompt: 40}
     training: {learning_rate: 1.0e-3, batch_size: 4, steps: 10}
-  raft-in-half-the-time:
-    seeds: 1
-    rounds: 2

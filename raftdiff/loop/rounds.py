@@ -117,8 +117,7 @@ def used_up(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> st
     if len(latest) == EMPTY_ROUNDS and not any(report.selected for report in latest):
         return f"{EMPTY_ROUNDS} rounds in a row selected nothing to train on"
     if spent >= (config.budget or math.inf):
-        unit = "tokens" if config.model.modality == "text" else "denoiser passes"
-        return f"the budget of {config.budget} {unit} is used up ({spent})"
+        return f"the budget of {config.budget} passes is used up ({spent} passes)"
     return None
 
 

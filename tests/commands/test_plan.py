@@ -110,7 +110,7 @@ def test_the_budget_ends_the_plan_with_an_evaluation(tmp_path):
     # a round: 8 images x 2 steps, and 3 optimizer steps x 2 rows x 3
     made = plan(tiny_config(tmp_path, rounds=9, budget=35, evaluation={"every": 5}))
     assert [list(one.work) for one in made.rounds] == [["evaluate"], [*STAGES], [*STAGES, "evaluate"]]
-    assert "the run ends after 2 of 9 rounds: the budget of 35 denoiser passes is used up (68)" in lines(made)
+    assert "the run ends after 2 of 9 rounds: the budget of 35 passes is used up (68 passes)" in lines(made)
 
 
 def test_rest_improves_as_often_as_it_can(tmp_path):

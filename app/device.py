@@ -7,9 +7,12 @@ canceled, the next one starts before the pipeline has stopped.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import copy_context
 from threading import Condition
 from time import monotonic
+from typing import TypeVar
 
 import gradio as gr
 
@@ -19,6 +22,7 @@ POLL = 0.2  # seconds between checks whether a waiting request was canceled, and
 
 Tell = Callable[[str, float], None]
 """Receives what a request is doing, and the share that is done. Raises `Cancelled` to end the request."""
+Computed = TypeVar("Computed")
 
 
 class Busy(RaftdiffError):
@@ -44,6 +48,7 @@ class Device:
         self.most, self.closed = most, False
         self._line: list[object] = []
         self._changed = Condition()
+        self._thread = ThreadPoolExecutor(1, "device")
 
     @property
     def waiting(self) -> int:
@@ -83,6 +88,13 @@ class Device:
             with self._changed:
                 self._line.remove(ticket)
                 self._changed.notify_all()
+
+    def compute(self, function: Callable[[], Computed]) -> Computed:
+        """Call a function in the one thread that runs models, during your `turn`.
+
+        torch's libraries keep buffers for each thread that has computed, and gradio has 40.
+        """
+        return self._thread.submit(copy_context().run, function).result()  # gradio finds a page by context variables
 
     def close(self, most_s: float = 20.0) -> None:
         """Stop every request, and wait until the device is free, but no longer than `most_s` seconds.

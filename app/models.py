@@ -218,10 +218,14 @@ class Models:
         drawing: ImageSettings,
         *,
         progress: Progress = lambda done, total: None,
+        keep: bool = True,
     ) -> list[GeneratedImage]:
         """Generate and score an image for each seed, unless it is still in the cache.
 
         The caller must hold the device (`Device.turn`).
+
+        Args:
+            keep: whether to put the images into the cache. Not if nobody can ask for them again.
 
         Raises:
             Cancelled: by `progress`, or the app is shutting down.
@@ -234,12 +238,12 @@ class Models:
         if missing:
             sampler = self._sampler(drawing, progress, images=len(missing))
             with self._use_loras(contender):
-                samples = sampler.sample([self.prompt(prompt)] * len(missing), missing)
+                samples = self.device.compute(partial(sampler.sample, [self.prompt(prompt)] * len(missing), missing))
             self._batch_size = sampler.batch_size  # what fits is remembered
             images |= {sample.seed: GeneratedImage(sample=replace(sample, latents=None)) for sample in samples}
         for drawn in self._score(images.values()):
             images[drawn.sample.seed] = drawn
-        for seed, key in keys.items():
+        for seed, key in keys.items() if keep else ():
             self._cache[key] = images[seed]
             self._cache.move_to_end(key)
         while len(self._cache) > 1 and sum(math.prod(kept.sample.size) for kept in self._cache.values()) > KEPT_PIXELS:
@@ -265,10 +269,11 @@ class Models:
             Cancelled, ConfigError, WeightsError: as in `draw`, or the scheduler has no previews.
         """
         sampler, steps = self._sampler(drawing, progress, images=len(seeds)), round(PREVIEWED * drawing.steps)
+        prompts = [self.prompt(prompt)] * len(seeds)
         with self._use_loras(contender):
-            samples = sampler.preview([self.prompt(prompt)] * len(seeds), seeds, max(1, steps))
+            samples = self.device.compute(partial(sampler.preview, prompts, seeds, max(1, steps)))
         [scorer] = [one for one in self.rewards if one.name == reward]
-        return score_parts(samples, scorer, max_failed=1.0).nan_to_num(-math.inf).tolist()
+        return self._values(samples, scorer).nan_to_num(-math.inf).tolist()
 
     def _sampler(self, drawing: ImageSettings, progress: Progress, *, images: int) -> _Sampler:
         """What generates so many images, and reports each of their denoising steps."""
@@ -295,13 +300,15 @@ class Models:
         changed = {drawn.sample.seed: drawn for drawn in images if not drawn.tried.issuperset(self.reward_names)}
         for reward in self.rewards:
             waiting = [drawn for drawn in changed.values() if reward.name not in drawn.tried]
-            values = (
-                score_parts([drawn.sample for drawn in waiting], reward, max_failed=1.0).tolist() if waiting else []
-            )
+            values = self._values([drawn.sample for drawn in waiting], reward).tolist() if waiting else []
             for drawn, value in zip(waiting, values, strict=True):
                 scores = {**drawn.scores, reward.name: value} if value == value else drawn.scores
                 changed[drawn.sample.seed] = replace(drawn, scores=scores, tried=drawn.tried | {reward.name})
         return list(changed.values())
+
+    def _values(self, samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
+        """The reward of each sample, [B], NaN where it fails."""
+        return self.device.compute(partial(score_parts, samples, reward, max_failed=1.0))
 
     # -- adapters -------------------------------------------------------------------------------------------------
 

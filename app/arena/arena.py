@@ -84,7 +84,7 @@ class Arena:
         with self.models.device.turn(tell):
             for part, (model, of_model) in enumerate(parts):
                 progress = overall(tell, "the next pair", part, len(parts))
-                images = self.models.draw(model, prompt, of_model, self.settings, progress=progress)
+                images = self.models.draw(model, prompt, of_model, self.settings, progress=progress, keep=False)
                 sides += [(model, image) for image in images]
         return self._issue(prompt, sides, self.settings)
 

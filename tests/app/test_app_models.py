@@ -179,6 +179,25 @@ def test_images_are_cached_and_every_step_is_reported(models):
     assert first[0].scores["brightness"] == pytest.approx(first[0].sample.image.float().mean().item(), abs=1e-3)
 
 
+def test_requests_of_any_thread_compute_in_the_same_one(models):
+    computing = set()
+
+    def note(*_: object) -> None:
+        computing.add(threading.current_thread())
+
+    models.denoiser.register_forward_hook(note)
+    models.add_reward(FunctionReward(lambda images, prompts: note() or [0.0] * len(images), "noting"))
+    asking = [
+        threading.Thread(target=models.draw, args=(alone(), "a", [1], SETTINGS)),
+        threading.Thread(target=models.preview, args=(alone(), "a", [2], SETTINGS, "noting")),
+    ]
+    for thread in asking:
+        thread.start()
+        thread.join(30)
+    assert "noting" in models.draw(alone(), "a", [3], SETTINGS)[0].scores
+    assert len(computing) == 1
+
+
 def test_canceling_takes_effect_at_the_next_step_and_the_pipeline_still_works(models):
     def progress(done: int, total: int) -> None:
         assert done <= 3

@@ -328,6 +328,7 @@ def test_pairs_are_of_one_model_until_there_are_two(tmp_path, votes):
     for _ in range(3):
         pair = arena.draw()
         assert pair.left.model == pair.right.model and pair.left.seed != pair.right.seed
+    assert not models._cache  # its seeds never come again, and would push out the images of comparisons
     write_lora(tmp_path / "lora", seed=0)
     models.add_lora(LoraFile(name="votes", path=tmp_path / "lora"))
     arena.learner = "votes"

@@ -59,6 +59,6 @@ def finished(tmp_path_factory: pytest.TempPathFactory, model: Path) -> Path:
     (folder / "run.yaml").write_text(yaml.safe_dump(plain_config(model, folder)), encoding="utf-8")
     result = call("train", folder / "run.yaml", "--name", "made")
     assert result.code == 0, result.err
-    assert "updates change little: raise rounds" in result.out
+    assert "the model changes little in" in result.out
     assert "report " in result.out and f"pipe.load_lora_weights('{folder / 'made' / 'lora'}')" in result.out
     return folder / "made"

@@ -349,7 +349,7 @@ def test_the_command_answers_a_person_first(monkeypatch, tmp_path):
     assert source.startswith("time, memory and disk: computed from the architecture of the model and the data sheet")
     warned = [line.removeprefix("warning: ").split(":")[0] for line in others if line.startswith("warning: ")]
     assert warned == [
-        "only 8 updates change little",
+        "the model changes little in 8 updates",
         "evaluations take 53% of all passes",
         "each round takes all 1,397 prompts, so 2,794 images",
     ]

@@ -29,7 +29,11 @@ def sentence(plan: Plan, seconds: float | None = None) -> str:
         parts += [f"{_rounded(speed.peak_bytes)}{total}", f"{_rounded(sum(plan.disk_bytes))} of disk"]
     if "sample" in stages:
         parts.append(f"{stages['sample'].images:,} {plan.noun}")
-    return f"{where}{', '.join(parts)}, {updates(plan):,} updates."
+    return f"{where}{', '.join(parts)}, {_updates(updates(plan))}."
+
+
+def _updates(count: int) -> str:
+    return "1 update" if count == 1 else f"{count:,} updates"
 
 
 def _rounded(count: float) -> str:
@@ -49,7 +53,9 @@ def warnings(plan: Plan) -> list[str]:
     if config.model.path in MODELS.names():
         return found
     if (steps := updates(plan)) < FEW_UPDATES:
-        found.append(f"only {steps} updates change little: raise rounds, prompts.per_round or training.epochs")
+        found.append(
+            f"the model changes little in {_updates(steps)}: raise rounds, prompts.per_round or training.epochs"
+        )
     chosen = [made for made in plan.rounds[1:] if "sample" in made.work] or plan.rounds[1:2]
     rows = sum(steps_and_rows(config.training, made.report.selected)[1] for made in plan.rounds[1:])
     if (repeats := rows / max(1, sum(made.report.selected for made in chosen))) > MANY_REPEATS:

@@ -33,7 +33,7 @@ from support import tiny_models
 from support.cli import call, refused
 from support.server import serving
 from support.tiny_runs import pipeline_run, tiny_config, tiny_pipeline
-from support.tiny_text import text_config, text_run, tiny_language_model
+from support.tiny_text import TEXTS_ALONE, text_config, text_run, tiny_language_model
 
 
 def plan(config: RunConfig) -> Plan:
@@ -233,7 +233,7 @@ def models(tmp_path_factory) -> dict[str, Path]:
 
 @pytest.mark.parametrize("name", sorted({*ALGORITHMS.names()} - COUNTED_BY_HAND))
 def test_the_counts_are_the_ledger_of_the_run(tmp_path, models, name):
-    settings, modality = RUNS.get(name, {}), "text" if name == "ppo" else "image"
+    settings, modality = RUNS.get(name, {}), "text" if name in TEXTS_ALONE else "image"
     changes = {"model": {"path": str(models[modality])}, "rewards": [{"name": "seed"}]}
     changes["algorithm"] = {"name": name} | settings.get("algorithm", {})
     if "data" in settings:

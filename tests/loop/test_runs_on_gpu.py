@@ -69,7 +69,7 @@ def assert_aligned(make: Callable[[], Run]) -> None:
 
 
 @pytest.mark.parametrize("precision", DTYPES)
-@pytest.mark.parametrize("name", sorted({*ALGORITHMS.names()} - {"ppo"}))
+@pytest.mark.parametrize("name", sorted({*ALGORITHMS.names()} - tiny_text.TEXTS_ALONE))
 def test_each_algorithm_aligns_a_pipeline(name: str, precision: str, own: dict[str, str], tmp_path: Path):
     settings = dict(OF_PICTURES.get(name, {}))
     settings["algorithm"] = settings.get("algorithm", {}) | {"name": name}

@@ -21,7 +21,9 @@ from transformers import (
 )
 
 from raftdiff.assembly.build import build
+from raftdiff.core import registry
 from raftdiff.core.config import RunConfig
+from raftdiff.core.policy import TextPolicy
 from raftdiff.loop.run import Display, Run
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.reward_models.function import FunctionReward
@@ -52,6 +54,8 @@ ALGORITHMS: dict[str, dict[str, Any]] = {
     "rwr": {"algorithm": {"name": "rwr", "options": {"beta": 0.1}}},
     "policy-gradient": {"algorithm": {"name": "policy-gradient", "options": {"kl_beta": 0.001}}},
 }
+TEXTS_ALONE = {name for name in registry.ALGORITHMS.names() if registry.ALGORITHMS.load(name).needs == (TextPolicy,)}
+"""The algorithms that train no image model."""
 
 
 def tiny_tokenizer(*, pad: str | None = PAD, template: str | None = None) -> PreTrainedTokenizerFast:

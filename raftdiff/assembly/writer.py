@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 
+from raftdiff.core.config import WriterConfig
 from raftdiff.core.config_files import parse_config
 from raftdiff.core.errors import DataError, RaftdiffError
-from raftdiff.core.sections import WriterConfig
 from raftdiff.core.types import Prompt
 from raftdiff.functional.seeds import sample_seed
 from raftdiff.pipelines.language.model import check_language_model, load_language_model

@@ -367,42 +367,6 @@ Rewards = Annotated[Several[RewardConfig], BeforeValidator(_read_rewards)]
 """Rewards as a list, or `{from: FILE}` for those of a YAML file."""
 
 
-class WriterConfig(Named):
-    path: str = "shapes"
-    """The language model: `shapes` (the embedded one), a folder saved by transformers, or a hub id."""
-    revision: str | None = None
-    """Hub revision: a branch, tag or commit."""
-    dtype: AutoDtype = "auto"
-    """Data type of its weights; `auto` as in `model.dtype`."""
-    lora: str | None = None
-    """LoRA in peft's format to load into the model, such as `runs/prompt-writer/lora`."""
-    chat_template: bool = True
-    """Wrap each opening in the tokenizer's chat template as a user message, if the tokenizer has one."""
-    temperature: PositiveFloat = 1.0
-    """Sampling temperature. The logits are divided by it."""
-    top_p: PositiveShare = 1.0
-    """Sample from the smallest set of most likely tokens that together have this probability; 1 for all tokens."""
-    max_new_tokens: Positive = 64
-    """Maximum number of tokens in a prompt."""
-    stop: Several[Annotated[str, Field(min_length=1)]] = []
-    """Strings that end a prompt, which does not include them."""
-    batch_size: Positive = 32
-    """Prompts written at the same time."""
-
-
-class PromptsConfig(Named):
-    source: str | list[str] = "shapes:bare/24"
-    """A file (.txt, .jsonl, .csv, .parquet), a list of prompts, or prompts that come with raftdiff: `packaged:train`
-    and `packaged:held-out` for any image model, and those of the embedded world. These are captions with
-    `shapes:KIND/COUNT/SEED`, instructions with pictures with `shapes-edit:KIND/COUNT/SEED`, and for language models
-    `shapes-text:TASK/COUNT/SEED`. A model without prompts takes `[]`, or one text for the rewards to read."""
-    per_round: Positive | None = 32
-    """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used."""
-    writer: WriterConfig | None = None
-    """Images: a language model that writes a new prompt from each of these in every round
-    (docs/language-models.md#prompts-for-an-image-model). Requires `evaluation.prompts`."""
-
-
 DataColumn = Literal["image", "caption", "chosen", "rejected", "prompt", "completion"]
 
 

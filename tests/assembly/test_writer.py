@@ -18,10 +18,10 @@ from raftdiff.assembly.writer import ATTEMPTS, PromptWriter, written_prompts
 from raftdiff.commands.plan.command import lines
 from raftdiff.commands.plan.counted import counted
 from raftdiff.commands.plan.probe import probed
-from raftdiff.core.config import RunConfig
+from raftdiff.core.config import RunConfig, WriterConfig
 from raftdiff.core.config_files import load_config
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
-from raftdiff.core.sections import ModelConfig, WriterConfig
+from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt
 from raftdiff.functional.seeds import round_prompts, sample_seed
 from raftdiff.loop.rounds import run_rounds

@@ -26,6 +26,7 @@ PAIRS = 24  # prompts shown before and after
 SHOWN = 8  # number of best samples, and of worst samples
 COSTS = ("seconds", "passes", "decodes", "scorings")  # of a stage
 SECRET = re.compile(r"key|token|secret|password", re.IGNORECASE)
+ADDRESS = re.compile(r"[\w+.-]+://")
 
 
 def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sample], after: Sequence[Sample]) -> Path:
@@ -117,6 +118,6 @@ def _remove_secrets(value: Json) -> Json:
             key: "(removed)" if isinstance(item, str) and SECRET.search(key) else _remove_secrets(item)
             for key, item in value.items()
         }
-    if isinstance(value, str) and value.startswith(("http://", "https://")):
+    if isinstance(value, str) and ADDRESS.match(value):
         return without_password(value)
     return [_remove_secrets(item) for item in value] if isinstance(value, list) else value

@@ -174,3 +174,9 @@ def test_two_runs_in_other_places_write_the_same_card(tmp_path: Path):
     text = (folders[0] / "README.md").read_text()
     assert "pipe.load_lora_weights('folder-or-repository')" in text and str(tmp_path) not in text
     assert "1. a red circle" in text and "| reward | trained |" in text
+
+
+def test_no_address_is_published_with_its_password(tmp_path: Path):
+    config = RunConfig(copy_to="sftp://me:hunter2@host/runs", data={"path": "ftp://me:hunter2@host/*.parquet"})
+    assert public_settings(config)["copy_to"] == "sftp://host/runs"
+    assert "hunter2" not in card(tmp_path, config) + json.dumps(provenance(config))

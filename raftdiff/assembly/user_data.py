@@ -169,6 +169,7 @@ def _fingerprint(path: str) -> bytes:
     """A hash of the name, size and last change of each file of the data."""
     if is_remote(path):
         return hashlib.sha256("\n".join(describe_files(path)).encode()).digest()
+    path = os.path.expanduser(path)
     digest = hashlib.sha256(os.path.realpath(path).encode(errors="surrogateescape"))
     for folder, _, files in walk(path) if os.path.isdir(path) else ():
         for name in files:

@@ -146,3 +146,12 @@ def test_a_second_run_encodes_no_prompt_and_another_model_encodes_its_own(tmp_pa
     assert calls("second") == 0
     assert calls("third", scale=2.0) > 0
     assert [entry.about for entry in Cache(tmp_path).entries()] == ["prompts encoded for shapes"] * 2
+
+
+def test_changed_data_in_the_home_folder_are_encoded_again(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    metadata = write_preferences(tmp_path / "data", lines=1) / "metadata.jsonl"
+    config = tiny_config(tmp_path, algorithm=DPO, data={"path": "~/data"})
+    pipeline_run(config)
+    metadata.write_text(metadata.read_text().replace("picture 0", "another caption"))
+    assert pipeline_run(config).data[0].sample.prompt.text == "another caption"

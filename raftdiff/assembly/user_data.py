@@ -26,7 +26,7 @@ from raftdiff.runtime.processes import all_gather, parallel_map, rank_block
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.inputs.folders import walk
 from raftdiff.storage.inputs.sources import describe_files, is_remote
-from raftdiff.storage.inputs.user_data import count_images, load_texts
+from raftdiff.storage.inputs.user_data import count_images, load_texts, named_images
 from raftdiff.storage.samples import SampleStore
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def find_user_data(config: RunConfig, algorithm: Algorithm, accelerator: Acceler
         return None
 
     def look(path: str) -> tuple[int, bytes]:
-        return count_user_data(config, algorithm), _fingerprint(path)
+        return count_user_data(config, algorithm), _fingerprint(path) + _of_named_images(config, algorithm)
 
     return parallel_map(accelerator, [config.data.path], look)[config.data.path]  # the main process looks for all
 
@@ -175,6 +175,17 @@ def _fingerprint(path: str) -> bytes:
         for name in files:
             digest.update(_describe(os.path.join(folder, name)))
     return digest.digest() + (b"" if os.path.isdir(path) else _describe(path))
+
+
+def _of_named_images(config: RunConfig, algorithm: Algorithm) -> bytes:
+    """Like `_fingerprint`, of the images that the data name if they are one file. Empty for other data."""
+    data = config.data
+    if data is None or config.model.modality == "text" or not os.path.isfile(os.path.expanduser(data.path)):
+        return b""
+    digest = hashlib.sha256()
+    for file in named_images(data, pairs=algorithm.pairs):
+        digest.update(_describe(os.path.realpath(file)))
+    return digest.digest()
 
 
 def _describe(file: str) -> bytes:

@@ -155,3 +155,11 @@ def test_changed_data_in_the_home_folder_are_encoded_again(tmp_path, monkeypatch
     pipeline_run(config)
     metadata.write_text(metadata.read_text().replace("picture 0", "another caption"))
     assert pipeline_run(config).data[0].sample.prompt.text == "another caption"
+
+
+def test_an_image_that_a_file_names_is_encoded_again_if_it_has_changed(tmp_path):
+    data = write_preferences(tmp_path / "data", lines=1)
+    config = tiny_config(tmp_path, algorithm=DPO, data={"path": str(data / "metadata.jsonl")})
+    before = pipeline_run(config).data_fingerprint
+    Image.new("RGB", (32, 32), "green").save(data / "red.png")
+    assert pipeline_run(config).data_fingerprint != before

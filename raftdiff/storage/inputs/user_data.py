@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,9 +15,9 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.sections import DataConfig
 from raftdiff.core.types import Picture, Prompt, Sample
 
-from .images import Size, closest, decode, fit, measure, pixels
+from .images import ENDINGS, Size, closest, decode, fit, measure, pixels
 from .pictures import keep_picture
-from .rows import DataRow, ImageCell, Later, readable
+from .rows import DataRow, ImageCell, Later, find_file, readable
 from .sources import find_source
 
 logger = logging.getLogger(__name__)
@@ -81,6 +83,16 @@ def read_folder(path: Path) -> tuple[list[Sample], list[str]]:
         name = row.values[cell.column]
         names.append(row.where if isinstance(name, Later) else str(name).removeprefix(f"{data.path}/"))
     return samples, names
+
+
+def named_images(data: DataConfig, *, pairs: bool = False) -> Iterator[Path]:
+    """Yield the image files that the examples name in any column, up to `data.limit` examples."""
+    for row in (cell.row for example in islice(_used(data, pairs=pairs), data.limit) for cell in example.outputs):
+        for value in row.values.values():
+            for name in value if isinstance(value, list) else [value]:
+                if row.folder is not None and isinstance(name, str) and name.lower().endswith(ENDINGS):
+                    with suppress(OSError, ValueError):  # a text that only ends like the name of a file
+                        yield find_file(row.folder, readable(name, row.where))
 
 
 def _used(data: DataConfig, *, pairs: bool = False) -> Iterator[DataRow]:

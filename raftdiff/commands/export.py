@@ -121,6 +121,10 @@ def _trained_lora(config: RunConfig, verb: str) -> Path:
 def _free(target: Path) -> Path:
     if target.exists() and verify(target):
         raise ConfigError(f"--output {target} exists and is not an export; give a new folder")
+    places = (target.resolve(), target.resolve().parent) if target.exists() else ()
+    for run in (place.parent for place in places if place.name in ("lora", "checkpoints")):
+        if (run / "config.yaml").is_file():  # its parts have manifests, as exports have
+            raise ConfigError(f"--output {target} belongs to the run {run}; give a new folder")
     return target
 
 

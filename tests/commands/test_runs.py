@@ -168,3 +168,11 @@ def test_a_prompt_file_that_cannot_be_used_is_one_line(write, tmp_path, content,
 def test_a_folder_that_is_not_a_run_is_refused(tmp_path):
     assert "is not a run folder: it has no config.yaml" in refused("resume", tmp_path / "none")
     assert "is not a run folder" in refused("evaluate", tmp_path)
+
+
+@pytest.mark.parametrize("part", ["lora", "checkpoints/round-0001-step-00000"])
+def test_an_export_replaces_no_part_of_a_run(finished, tmp_path, part):
+    other = shutil.copytree(finished, tmp_path / "other")
+    before = sorted((other / part).iterdir())
+    assert "belongs to the run" in refused("export", finished, "--merged", "--output", other / part)
+    assert sorted((other / part).iterdir()) == before

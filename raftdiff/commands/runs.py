@@ -12,7 +12,7 @@ from raftdiff.api import free_name
 from raftdiff.assembly.build import Counts, build
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import PRESETS, load_preset
+from raftdiff.core.config_files import PRESETS, checked, load_preset
 from raftdiff.core.registry import model_path
 from raftdiff.functional.verdict import LEAST_DIVERSITY
 from raftdiff.loop.publish import rewrite_report
@@ -41,8 +41,9 @@ def train(known: Namespace, console: Console) -> None:
 def resume(known: Namespace, console: Console) -> None:
     folder = fetch_copy(known.folder, known.output) if "://" in known.folder else run_folder(known.folder)
     config = read_run_config(folder)
-    if known.rounds:
-        config = config.model_copy(update={"rounds": known.rounds})
+    if known.rounds is not None:
+        rounds = checked(RunConfig, {"rounds": known.rounds}, where="command line").rounds
+        config = config.model_copy(update={"rounds": rounds})
     _run(config, console, allow_code=known.allow_code, resume=True)
 
 

@@ -176,3 +176,10 @@ def test_an_export_replaces_no_part_of_a_run(finished, tmp_path, part):
     before = sorted((other / part).iterdir())
     assert "belongs to the run" in refused("export", finished, "--merged", "--output", other / part)
     assert sorted((other / part).iterdir()) == before
+
+
+@pytest.mark.parametrize("rounds", [0, -1])
+def test_resume_refuses_less_than_one_round_and_keeps_the_settings(finished, tmp_path, rounds):
+    folder = shutil.copytree(finished, tmp_path / "copy")
+    assert "rounds: Input should be greater than or equal to 1" in refused("resume", folder, "--rounds", rounds)
+    assert load_config(folder / "config.yaml").rounds == 1

@@ -34,6 +34,8 @@ from .sections import (
 )
 
 NO_REWARD = "rewards: at least one reward needs a weight other than 0"
+MEASURED = ("reward", "diversity", "kl", "cut_off", "prediction_norm", "best_of_group", "log_ratio", "drift")
+"""What reports measure beside the rewards, under names of the same kind."""
 SHAPES_CLIP = [RewardConfig(name="clip", options={"model": "shapes"})]
 
 
@@ -213,6 +215,9 @@ def _conflicts(config: RunConfig) -> Iterator[str]:
     labels = [reward.reported_name for reward in (*rewards, *evaluation.held_out_rewards)]
     for label in dict.fromkeys(label for label in labels if labels.count(label) > 1):
         yield f"rewards: two rewards are called {label!r}; give one of them a `label`"
+    alone = config.trained_rewards == ["reward"] and min(reward.weight for reward in rewards) >= 0  # it ranks alike
+    for label in (label for label in labels if label in MEASURED and not (label == "reward" and alone)):
+        yield f"rewards: reports have their own {label!r}; give the reward another `label`, or rename its function"
     if any(reward.floor is not None for reward in evaluation.held_out_rewards):
         yield (
             "evaluation.held_out_rewards: a floor affects selection only; set it under rewards, with weight 0 if you "

@@ -209,3 +209,12 @@ def test_an_unknown_algorithm_or_option_is_refused_with_the_nearest_name():
         build_algorithm(RunConfig.model_validate({"algorithm": {"name": "rft"}}))
     with pytest.raises(ConfigError, match=r"raft has no option 'keeep'; did you mean 'keep'\?"):
         build_algorithm(RunConfig.model_validate({"algorithm": {"options": {"keeep": 1}}}))
+
+
+@pytest.mark.parametrize(
+    "rewards",
+    [[{"name": "clip", "label": "diversity"}], ["reward", "clip"], [{"name": "clip", "label": "reward", "weight": -1}]],
+)
+def test_a_reward_cannot_take_the_name_of_what_a_run_measures(rewards):
+    assert "reports have their own" in refusal({"rewards": rewards})
+    parse_config({"rewards": ["reward"]}, where="align()")  # a single function of this name

@@ -62,7 +62,8 @@ def _describe_metrics(evaluation: Evaluation) -> list[str]:
         else:
             parts.append(f"{name} {round(interval.mean, 6) + 0.0:.3g}")  # never -0
     if evaluation.failed:
-        parts.append(f"{evaluation.failed} of {len(evaluation.per_sample['reward'])} held-out samples lack a score")
+        total = max(map(len, evaluation.per_sample.values()))
+        parts.append(f"{evaluation.failed} of {total} held-out samples lack a score")
     return parts
 
 

@@ -183,3 +183,16 @@ def test_resume_refuses_less_than_one_round_and_keeps_the_settings(finished, tmp
     folder = shutil.copytree(finished, tmp_path / "copy")
     assert "rounds: Input should be greater than or equal to 1" in refused("resume", folder, "--rounds", rounds)
     assert load_config(folder / "config.yaml").rounds == 1
+
+
+def test_a_run_without_a_trained_reward_counts_held_out_samples_that_lack_a_score(tmp_path):
+    data, prompts = tmp_path / "data.jsonl", tmp_path / "prompts.jsonl"
+    data.write_text('{"prompt": "un cercle", "completion": "a circle"}')
+    rows = '{"prompt": "French: un cercle. English:", "answer": "a"}', '{"prompt": "French: une croix. English:"}'
+    prompts.write_text("\n".join(rows))
+    result = call(
+        *("train", "--output", tmp_path, "--rounds=1", "--model.modality=text", "--sampling.max-new-tokens=4"),
+        *("--algorithm=sft", "--data", data, "--prompts", prompts, "--rewards=[]", "--max-failed=0.5"),
+        "--evaluation.held-out-rewards=exact-match",
+    )
+    assert result.code == 0 and "2 of 4 held-out samples lack a score" in result.out

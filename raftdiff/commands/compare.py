@@ -350,7 +350,7 @@ def _draw_charts(outcomes: Sequence[Outcome], metrics: Sequence[tuple[str, Role]
     """Draw each metric over denoiser passes, and the reward over time and over the KL of texts, for the first seed."""
     firsts = [runs[0] for runs in by_method(outcomes).values()]
     charts = [("passes", _draw_metric(firsts, *metric, "passes")) for metric in metrics]
-    axes = ["seconds", *([KL] if KL in dict(metrics) else [])]
+    axes = ["seconds", *([KL] if KL in dict(metrics) else [])] if "reward" in dict(metrics) else []
     return [*charts[:1], *((axis, _draw_metric(firsts, "reward", "trained", axis)) for axis in axes), *charts[1:]]
 
 

@@ -27,6 +27,7 @@ from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.reporting.comparison import Line, interval_note
 from raftdiff.runtime.terminal import Console
+from support.cli import call
 from support.tiny_runs import PROMPTS, Told, redness, three_weights_run
 
 BUDGET = 60
@@ -221,3 +222,12 @@ def test_a_methods_wrong_setting_is_named_with_the_method(tmp_path):
     config = CompareConfig.model_validate(settings(tmp_path, methods={"x": {"training": {"learning_rat": 1}}}))
     with pytest.raises(ConfigError, match=r"compare, method x: unknown key 'training.learning_rat'; did you mean"):
         config.runs()
+
+
+def test_methods_without_a_trained_reward_are_compared(tmp_path):
+    (tmp_path / "data.jsonl").write_text('{"prompt": "un cercle", "completion": "a circle"}')
+    base = {"rounds": 1, "model": {"modality": "text"}, "sampling": {"max_new_tokens": 4}, "algorithm": "sft"}
+    base |= {"prompts": "shapes-text:translation/2", "data": str(tmp_path / "data.jsonl"), "rewards": []}
+    file = tmp_path / "compare.yaml"
+    file.write_text(yaml.safe_dump(settings(tmp_path, budget=None, base=base, methods={"sft": {}})))
+    assert call("compare", file).code == 0 and (tmp_path / "compare" / "compare.html").is_file()

@@ -190,7 +190,7 @@ def read_rewards(known: Namespace) -> list[RewardConfig]:
     options: dict[str, dict] = {name: {} for name in known.reward}
     for entry in known.option:
         key, equals, value = entry.partition("=")
-        reward, dot, name = key.partition(".")
+        reward, dot, name = key.rpartition(".")  # `hpsv2.1` has a dot
         if not equals or not dot or reward not in options:
             raise ConfigError(f"--option {entry!r}: write REWARD.NAME=VALUE for one of the given rewards")
         options[reward][name] = parse_yaml(value, where=f"--option {key}")

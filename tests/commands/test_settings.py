@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 import yaml
 
+from raftdiff.commands.main import parse
+from raftdiff.commands.settings import read_rewards
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import load_config, parse_config
 from support.cli import call, refused
@@ -180,3 +182,8 @@ def test_a_file_or_preset_that_does_not_exist_is_refused(tmp_path, write):
     assert "unknown preset 'dmo'; did you mean 'demo'?" in refused("train", "--preset", "dmo")
     assert "give a file or a --preset, not both" in refused("train", write(), "--preset", "demo")
     assert "no such file; `raftdiff show-config" in refused("train", tmp_path / "none.yaml")
+
+
+def test_a_reward_with_a_dot_in_its_name_takes_options():
+    known = parse(["score", "images", "--reward", "hpsv2.1", "--option", "hpsv2.1.dtype=bf16"])
+    assert [reward.options for reward in read_rewards(known)] == [{"dtype": "bf16"}]

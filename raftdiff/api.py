@@ -125,4 +125,4 @@ def align(
 def free_name(output: str | Path, name: str) -> str:
     """Return `name`, or the first of `name-2`, `name-3`, ... if `output` already has a folder with that name."""
     names = chain([name], (f"{name}-{i}" for i in count(2)))
-    return next(free for free in names if not os.path.lexists(Path(output) / free))
+    return next(free for free in names if not os.path.lexists(Path(os.path.expanduser(output)) / free))

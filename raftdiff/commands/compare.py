@@ -4,6 +4,7 @@ denoiser passes, and compare them."""
 from __future__ import annotations
 
 import math
+import os
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -101,7 +102,7 @@ class CompareConfig(Settings):
 
     @property
     def folder(self) -> Path:
-        return Path(self.output) / self.name
+        return Path(os.path.expanduser(self.output)) / self.name
 
     def runs(self) -> list[tuple[str, RunConfig]]:
         """Return the method and the configuration of every run.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from itertools import pairwise
@@ -180,7 +181,7 @@ class RunConfig(Settings):
 
     @property
     def folder(self) -> Path:
-        return Path(self.output) / self.name
+        return Path(os.path.expanduser(self.output)) / self.name
 
     @property
     def trained_rewards(self) -> list[str]:

@@ -42,7 +42,7 @@ class Cache:
     """
 
     def __init__(self, output: str | Path):
-        self.folder = Path(output) / ".cache"
+        self.folder = Path(os.path.expanduser(output)) / ".cache"
         self._held: list[int] = []
 
     def open(self, name: str, about: str) -> Path:

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from raftdiff.api import free_name
 from raftdiff.core.config_files import load_config
 from raftdiff.storage.metrics import is_finished
 from support.cli import call, refused
@@ -196,3 +197,11 @@ def test_a_run_without_a_trained_reward_counts_held_out_samples_that_lack_a_scor
         "--evaluation.held-out-rewards=exact-match",
     )
     assert result.code == 0 and "2 of 4 held-out samples lack a score" in result.out
+
+
+def test_a_tilde_in_the_output_is_the_home_folder(write, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    assert call("train", write(), "--output=~/runs").code == 0
+    assert is_finished(tmp_path / "home" / "runs" / "run") and not (tmp_path / "~").exists()
+    assert free_name("~/runs", "run") == "run-2"

@@ -17,7 +17,8 @@ KEY = "RAFTDIFF_KEY"  # the environment variable with the key of `raftdiff serve
 def run_folder(path: str) -> Path:
     """Return the run folder that a path means: itself, or the one that its LoRA is in. Otherwise the path as it is."""
     folder = Path(path)
-    near = (folder, folder.parent, folder.parent.parent) if folder.is_file() else (folder, folder.parent)
+    above = (folder.parent, folder.parent.parent) if folder.is_file() else (folder.parent,)
+    near = (folder, *(run for run in above if (run / "metrics.jsonl").is_file()))  # any project can have a config.yaml
     return next((run for run in near if (run / "config.yaml").is_file()), folder)
 
 

@@ -118,3 +118,11 @@ def test_samples_that_cannot_be_scored_are_refused(tmp_path):
     assert "write REWARD.NAME=VALUE" in refused("score", tmp_path, "--reward", "jpeg", "--option", "quality=3")
     (tmp_path / "metadata.jsonl").write_text("", encoding="utf-8")
     assert "contains no prompts or examples" in refused("score", tmp_path, "--reward", "jpeg")
+
+
+def test_another_programs_config_beside_a_lora_is_not_that_of_a_run(tmp_path, model, finished):
+    (tmp_path / "config.yaml").write_text("of_another_trainer: true")
+    lora = shutil.copy(finished / "lora" / "pytorch_lora_weights.safetensors", tmp_path / "style.safetensors")
+    result = call("sample", "--model", model, "--lora", lora, "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
+    assert result.code == 0, result.err
+    assert "typo is not a run folder" in refused("resume", tmp_path / "typo")

@@ -126,3 +126,10 @@ def test_another_programs_config_beside_a_lora_is_not_that_of_a_run(tmp_path, mo
     result = call("sample", "--model", model, "--lora", lora, "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
     assert result.code == 0, result.err
     assert "typo is not a run folder" in refused("resume", tmp_path / "typo")
+
+
+def test_texts_are_scored_against_a_column_of_their_file(tmp_path):
+    rows = [{"prompt": "2+2", "completion": "4", "answer": "4"}, {"prompt": "2+3", "completion": "4", "answer": "5"}]
+    (tmp_path / "texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    assert call("score", tmp_path / "texts.jsonl", "--reward", "exact-match").code == 0
+    assert (tmp_path / "texts-scores.csv").read_text().splitlines()[1:] == ["2+2,4,1.0", "2+3,4,0.0"]

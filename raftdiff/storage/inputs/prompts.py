@@ -15,13 +15,13 @@ from raftdiff.core.config_files import PRESETS
 from raftdiff.core.errors import ConfigError, DataError, shortened, shown
 from raftdiff.core.registry import PROMPTS, check_choice
 from raftdiff.core.sections import DataConfig
-from raftdiff.core.types import Picture, Prompt
+from raftdiff.core.types import Prompt
 from raftdiff.storage.files import user_cache, write_file
 
 from .files import LINE
 from .generated import has_weights, plain
 from .pictures import to_pictures
-from .rows import DataRow, Later, as_json, readable
+from .rows import DataRow, readable
 from .sources import find_source
 
 logger = logging.getLogger(__name__)
@@ -138,14 +138,12 @@ def _prompt(row: DataRow, pictures: Collection[str]) -> Prompt | None:
     text = readable(text or "", row.where).strip()
     if not text:
         return None
-    metadata: dict[str, object] = {}
-    brought: dict[str, tuple[Picture, ...]] = {}
-    for name, value in row.values.items():
-        where = f"{row.where}: {name}"
-        if name in pictures:
-            brought[name] = to_pictures(value, row.folder or Path(), where)
-        elif name != column and not isinstance(value, Later | Path):
-            metadata[readable(name, row.where)] = as_json(value, where)
+    brought = {
+        name: to_pictures(value, row.folder or Path(), f"{row.where}: {name}")
+        for name, value in row.values.items()
+        if name in pictures
+    }
+    metadata = row.metadata(without=(column, *pictures))
     return Prompt(text=text, metadata=metadata, pictures={name: of for name, of in brought.items() if of})
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import unicodedata
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import date, time, timedelta
@@ -73,6 +73,14 @@ class DataRow:
     def there(self) -> str:
         """Says which columns there are, for error messages."""
         return f"there are {shortened(', '.join(map(str, self.values)))}"
+
+    def metadata(self, *, without: Collection[str]) -> dict[str, object]:
+        """The other columns as JSON values, except those with images or other bytes. Raises DataError as `as_json`."""
+        return {
+            readable(name, self.where): as_json(value, f"{self.where}: {name}")
+            for name, value in self.values.items()
+            if name not in without and not isinstance(value, Later | Path)
+        }
 
     def lacks(self, column: str) -> DataError:
         """The error for a column that the row needs and does not have."""

@@ -156,7 +156,7 @@ def count_images(data: DataConfig, *, pairs: bool = False) -> int:
 def load_texts(
     data: DataConfig, *, pairs: bool = False, wanted: Wanted = lambda number: True
 ) -> Iterator[tuple[Prompt, *tuple[str, ...]]]:
-    """Load prompts with their completions, from the columns `prompt` and `completion`.
+    """Load prompts with their completions, from the columns `prompt` and `completion`. Others become metadata.
 
     Args:
         pairs: whether to load preferences: the preferred and the rejected completion, from `chosen` and `rejected`.
@@ -167,7 +167,8 @@ def load_texts(
     names = ("chosen", "rejected") if pairs else ("completion",)
     for i, row in enumerate(find_source(data).rows()):
         if wanted(i):
-            yield Prompt(text=_text(row, "prompt")), *(_text(row, name) for name in names)
+            text, *outputs = (_text(row, name) for name in ("prompt", *names))
+            yield Prompt(text=text, metadata=row.metadata(without=("prompt", *names))), *outputs
 
 
 def _text(row: DataRow, column: str) -> str:

@@ -209,9 +209,14 @@ def means_table(config: RunConfig, new: RunConfig, rounds: Sequence[Rescored]) -
     before, after = ([(e.weight, r.parts(e)) for r in rounds for e in getattr(r, side)] for side in ("before", "after"))
     for old, reward in zip(config.rewards, new.rewards, strict=True):
         means = [_mean(reward.reported_name, side) for side in (everything, before, after)]
-        weights = [f"{r.weight:g}" + ("" if r.floor is None else f", at least {r.floor}") for r in (old, reward)]
+        weights = map(_format_weight, (old, reward))
         table.add_row(reward.reported_name, *weights, *(f"{mean:.4g}" for mean in means))
     return table
+
+
+def _format_weight(reward: RewardConfig) -> str:
+    bound = "at most" if reward.weight < 0 else "at least"
+    return f"{reward.weight:g}" + ("" if reward.floor is None else f", {bound} {reward.floor}")
 
 
 def _mean(name: str, rows: Sequence[tuple[float, Mapping[str, float]]]) -> float:

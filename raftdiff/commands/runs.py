@@ -86,7 +86,7 @@ def _run(config: RunConfig, console: Console, *, allow_code: bool = False, resum
         run = build(config, allow_code=allow_code, display=display, before_loading=tell)
         result = run_rounds(run, resume=resume)
     console.print()
-    console.print(terminal_table(result.base, result.aligned, config.trained_rewards))
+    console.print(terminal_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     console.print()
     console.print(result.verdict.message)
     console.print(f"cost    {', '.join(f'{count:,} {kind}' for kind, count in total_work(result.reports).items())}")
@@ -121,7 +121,7 @@ def evaluate(known: Namespace, console: Console) -> None:
     console.print(show_generation(config), soft_wrap=True)
     with Terminal(console, config) as display:
         base, aligned = evaluate_run(build(config, allow_code=known.allow_code, display=display))
-    console.print(terminal_table(base, aligned, config.trained_rewards))
+    console.print(terminal_table(base, aligned, config.trained_rewards, config.penalties))
     if known.prompts is None:
         console.print(
             "The exported round was chosen on these prompts, and the intervals do not account for that. Use --prompts "

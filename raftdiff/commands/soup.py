@@ -86,6 +86,8 @@ class Soup:
     mixtures: Sequence[Mixture]
     axes: tuple[str, ...]
     """The rewards that the LoRAs were trained on."""
+    penalties: tuple[str, ...] = ()
+    """Those of them of which less is better."""
 
     def on_front(self, mixture: Mixture) -> bool:
         """Whether the mixture is Pareto-optimal: none is at least as good in every axis, and better in one."""
@@ -94,7 +96,9 @@ class Soup:
         return not any(all(o >= v for o, v in zip(other, own, strict=True)) and other != own for other in others)
 
     def means(self, mixture: Mixture) -> tuple[float, ...]:
-        return tuple(mixture.evaluation.metrics[name].mean for name in self.axes)
+        """The mean in each axis, negated where less is better."""
+        metrics = mixture.evaluation.metrics
+        return tuple(-metrics[name].mean if name in self.penalties else metrics[name].mean for name in self.axes)
 
 
 def shares(count: int, parts: int) -> list[tuple[float, ...]]:
@@ -177,7 +181,8 @@ def mix(
         tell(f"evaluating {config.name}")
         pipeline.set_adapters([adapter], [1.0])
         mixtures.append(Mixture(name=config.name, weights=(), evaluation=evaluate(base)))
-    return Soup(base=base, mixtures=mixtures, axes=axes)
+    penalties = tuple(name for config in configs for name in config.penalties)
+    return Soup(base=base, mixtures=mixtures, axes=axes, penalties=penalties)
 
 
 def _sample(sampler: Sampler, jobs: Sequence[Sample], guidance_scale: float) -> list[Sample]:

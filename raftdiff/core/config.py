@@ -189,6 +189,11 @@ class RunConfig(Settings):
         return [reward.reported_name for reward in self.rewards if reward.weight]
 
     @property
+    def penalties(self) -> list[str]:
+        """The reported names of the rewards with a negative weight, of which less is better."""
+        return [reward.reported_name for reward in self.rewards if reward.weight < 0]
+
+    @property
     def trajectory_length(self) -> int:
         """The number of denoising steps where algorithms train on the steps themselves."""
         return self.sampling.trajectory_steps or self.sampling.num_inference_steps

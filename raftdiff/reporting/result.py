@@ -85,7 +85,8 @@ class Result:
     @property
     def rows(self) -> list[Row]:
         """The exported round beside the base model, metric by metric. Empty until a round has been evaluated."""
-        return comparison(self.base, self.aligned, self.config.trained_rewards) if self.evaluated else []
+        config = self.config
+        return comparison(self.base, self.aligned, config.trained_rewards, config.penalties) if self.evaluated else []
 
     @property
     def history(self) -> pandas.DataFrame:

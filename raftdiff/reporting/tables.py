@@ -36,8 +36,14 @@ class Row:
     verdict: Literal["better", "worse", "unsure"]
 
 
-def comparison(base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str]) -> list[Row]:
-    """Build the rows of the table: the metrics of `aligned` at each guidance scale, trained ones first."""
+def comparison(
+    base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str], penalties: Collection[str] = ()
+) -> list[Row]:
+    """Build the rows of the table: the metrics of `aligned` at each guidance scale, trained ones first.
+
+    Args:
+        penalties: the rewards of which less is better.
+    """
     base_at = {evaluation.guidance_scale: evaluation for evaluation in base}
     rows = []
     for evaluation in aligned:
@@ -57,17 +63,19 @@ def comparison(base: Sequence[Evaluation], aligned: Sequence[Evaluation], traine
                     gain=gained,
                     interval=interval,
                     interval_values=gain if gain and not math.isnan(gain.low) else None,
-                    verdict=_verdict(name, role, gain),
+                    verdict=_verdict(name, role, gain, penalties),
                 )
             )
     return rows
 
 
-def _verdict(name: str, role: Role, gain: Interval | None) -> Literal["better", "worse", "unsure"]:
+def _verdict(
+    name: str, role: Role, gain: Interval | None, penalties: Collection[str]
+) -> Literal["better", "worse", "unsure"]:
     judges = role or name in ("diversity", CUT_OFF)
     if not judges or not gain or not gain.excludes_zero:
         return "unsure"
-    return "better" if (gain.mean > 0) != (name == CUT_OFF) else "worse"
+    return "better" if (gain.mean > 0) != (name in (CUT_OFF, *penalties)) else "worse"
 
 
 def by_guidance(rows: Sequence[Row]) -> list[tuple[str, list[Row]]]:
@@ -107,7 +115,9 @@ def format_number(value: float, decimals: int, *, signed: bool = False) -> str:
     return f"{rounded:{'+' if signed else ''},.{decimals}f}".replace("-", "\N{MINUS SIGN}")
 
 
-def terminal_table(base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str]) -> Table:
+def terminal_table(
+    base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str], penalties: Collection[str] = ()
+) -> Table:
     """Build the table that a run prints at its end: base and aligned model, with the intervals of the gains."""
     table = Table(header_style="bold")
     table.add_column("metric")
@@ -116,7 +126,7 @@ def terminal_table(base: Sequence[Evaluation], aligned: Sequence[Evaluation], tr
         table.add_column(title, justify="right")
     table.add_column("95% interval")
     styles = {"better": "green", "worse": "red", "unsure": ""}
-    for guidance, rows in by_guidance(comparison(base, aligned, trained)):
+    for guidance, rows in by_guidance(comparison(base, aligned, trained, penalties)):
         table.add_row(plain(guidance, style="italic"))
         for row in rows:
             gain = plain(row.gain, style=styles[row.verdict])

@@ -16,6 +16,7 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Evaluation, Interval
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.function import FunctionReward
+from support.cli import call
 from support.tiny_runs import tiny_config, tiny_pipeline
 
 
@@ -97,3 +98,13 @@ def test_runs_that_cannot_be_mixed_are_refused_before_anything_loads(two, tmp_pa
         mix([two[0], other])
     with pytest.raises(ConfigError, match="--grid is 0"):
         mix(two, parts=0)
+
+
+def test_less_is_better_for_a_reward_with_a_negative_weight(two, tmp_path):
+    config = tiny_config(tmp_path, name="not-blue", rounds=1, rewards=[{"name": "blueness", "weight": -1}], **DOSE)
+    result = run_rounds(build(config, pipeline=tiny_pipeline(), rewards=LIVE))
+    assert {row.metric: row.verdict for row in result.rows if row.role} == {"reward": "better", "blueness": "better"}
+    soup = mix([two[0], config], parts=2, pipeline=tiny_pipeline(), rewards=LIVE)
+    reddest = max(m.evaluation.metrics["redness"].mean for m in soup.mixtures)
+    assert {m.evaluation.metrics["redness"].mean for m in soup.mixtures if soup.on_front(m)} == {reddest}
+    assert "-1, at most 3" in call("rescore", config.folder, "--floor", "blueness=3").out

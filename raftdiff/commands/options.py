@@ -5,7 +5,7 @@ Nothing large is imported here, so `--help` and mistakes in a call are answered 
 
 from __future__ import annotations
 
-from argparse import ArgumentParser, BooleanOptionalAction
+from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 from pathlib import Path
 from typing import get_args
 
@@ -20,6 +20,27 @@ def run_folder(path: str) -> Path:
     above = (folder.parent, folder.parent.parent) if folder.is_file() else (folder.parent,)
     near = (folder, *(run for run in above if (run / "metrics.jsonl").is_file()))  # any project can have a config.yaml
     return next((run for run in near if (run / "config.yaml").is_file()), folder)
+
+
+def count(text: str) -> int:
+    """Read a whole number from 1 on."""
+    if _whole(text) < 1:
+        raise ArgumentTypeError(f"must be 1 or more, not {text}")
+    return int(text)
+
+
+def seed(text: str) -> int:
+    """Read a seed that both torch and NumPy take."""
+    if not 0 <= _whole(text) < 2**63:
+        raise ArgumentTypeError(f"must be from 0 to 2^63 - 1, not {text}")
+    return int(text)
+
+
+def _whole(text: str) -> int:
+    try:
+        return int(text)
+    except ValueError:
+        raise ArgumentTypeError(f"invalid int value: {text!r}") from None  # as for options of the type int
 
 
 # -- shared by several commands
@@ -74,7 +95,7 @@ def demo_options(parser: ArgumentParser) -> None:
         "models, which download: photos: learn to draw cars; bias: draw classes evenly (default: image)",
     )
     add("--output", default="runs", help="the folder to create the run folder in (default: runs)")
-    add("--seed", type=int, default=0, help="random seed of the run (default: 0)")
+    add("--seed", type=seed, default=0, help="random seed of the run (default: 0)")
 
 
 train_options = show_config_options = add_settings
@@ -168,7 +189,7 @@ def soup_options(parser: ArgumentParser) -> None:
     help = "runs trained on several rewards, to compare the mixtures with"
     add("--beside", type=Path, nargs="+", default=[], help=help)
     add("--prompts", help="a prompt file or source (default: the held-out prompts of the first run)")
-    add("--seeds", type=int, help="samples for each prompt (default: as in the first run)")
+    add("--seeds", type=count, help="samples for each prompt (default: as in the first run)")
     add("--out", type=Path, default=Path("runs/soup"), help="folder to write to (default: runs/soup)")
     add_allow_code(parser)
 
@@ -233,8 +254,8 @@ def sample_options(parser: ArgumentParser) -> None:
     add("--lora", help="a LoRA, or a run: runs/demo. Its run has the defaults of the options below")
     add("--quantization", choices=["nf4", "int8", "fp8"], help="number format of the model's weights (default: none)")
     add("--prompts", required=True, help="a prompt, a prompt file, or a source such as shapes:bare/8")
-    add("--seeds", type=int, default=4, help="samples for each prompt (default: 4)")
-    add("--first-seed", type=int, default=0, help="the seed of each prompt's first sample (default: 0)")
+    add("--seeds", type=count, default=4, help="samples for each prompt (default: 4)")
+    add("--first-seed", type=seed, default=0, help="the seed of each prompt's first sample (default: 0)")
     add_size_and_steps(parser)
     add("--guidance", type=float, help="images: guidance scale")
     add("--temperature", type=float, help="texts: temperature")
@@ -268,9 +289,9 @@ def data_options(parser: ArgumentParser) -> None:
     add("path", help="your data, as in `data.path` of a run")
     add("--columns", default="{}", metavar="YAML", help="as `data.columns`, such as '{image: jpg, caption: title}'")
     add("--uncaptioned", choices=["skip", "empty"], help="as `data.uncaptioned`")
-    add("--size", type=int, default=1024, help="side of the images that the model generates (default: 1024)")
+    add("--size", type=count, default=1024, help="side of the images that the model generates (default: 1024)")
     add("--aspect-ratio-buckets", action="store_true", help="as `data.aspect_ratio_buckets`")
-    add("--limit", type=int, help="number of examples to look at (default: all, or 100 if they are downloaded)")
+    add("--limit", type=count, help="number of examples to look at (default: all, or 100 if they are downloaded)")
     add("--sheet", type=Path, help="file for the contact sheet (default: runs/contact-sheets/NAME.html)")
 
 

@@ -187,3 +187,19 @@ def test_a_file_or_preset_that_does_not_exist_is_refused(tmp_path, write):
 def test_a_reward_with_a_dot_in_its_name_takes_options():
     known = parse(["score", "images", "--reward", "hpsv2.1", "--option", "hpsv2.1.dtype=bf16"])
     assert [reward.options for reward in read_rewards(known)] == [{"dtype": "bf16"}]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "demo text --seed -1",
+        "sample --prompts cat --seeds 0",
+        f"sample --prompts cat --first-seed {2**64}",
+        "soup a b --seeds -1",
+        "data images --size 0",
+        "data images --limit 0",
+    ],
+)
+def test_a_count_or_seed_out_of_range_is_refused(line, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert f"argument {line.split()[-2]}: must be " in refused(*line.split())

@@ -294,7 +294,7 @@ class TrainingConfig(Settings):
     """Optimizer steps of linear warm-up at the start of the run."""
     weight_decay: NonNegativeFloat = 1e-2
     """Decoupled weight decay, as in AdamW."""
-    betas: tuple[float, float] = (0.9, 0.999)
+    betas: tuple[Part, Part] = (0.9, 0.999)
     """Decay rates of the two moments of AdamW and Prodigy."""
     max_grad_norm: PositiveFloat = 1.0
     """Maximum norm of the gradient. Larger gradients are scaled down to it."""

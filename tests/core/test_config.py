@@ -218,3 +218,8 @@ def test_an_unknown_algorithm_or_option_is_refused_with_the_nearest_name():
 def test_a_reward_cannot_take_the_name_of_what_a_run_measures(rewards):
     assert "reports have their own" in refusal({"rewards": rewards})
     parse_config({"rewards": ["reward"]}, where="align()")  # a single function of this name
+
+
+@pytest.mark.parametrize("betas", [[0.9, 1.0], [-0.1, 0.9]])
+def test_betas_that_the_optimizer_would_refuse_are_refused(betas):
+    assert "training.betas." in refusal({"training": {"betas": betas}})

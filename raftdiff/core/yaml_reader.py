@@ -164,7 +164,7 @@ class _Dumper(yaml.SafeDumper):
 
 
 for _class in (_Loader, _Dumper):  # `1e-4` is a number in YAML 1.2 and JSON, and a text in YAML 1.1 and PyYAML
-    _class.add_implicit_resolver(f"{_TAG}float", re.compile(r"[-+]?\d+[eE][-+]?\d+$"), [*"-+0123456789"])
+    _class.add_implicit_resolver(f"{_TAG}float", re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+$"), [*"-+0123456789"])
 
 
 def dump_yaml(values: object) -> str:

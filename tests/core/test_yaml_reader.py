@@ -131,3 +131,7 @@ def test_every_command_that_reads_yaml_ends_in_one_line(tmp_path, capsys, argume
     assert main([argument.format(**places) for argument in arguments]) == 2
     said = capsys.readouterr().err.strip()
     assert "line 2: the key 'a' is already on line 1" in said and "\n" not in said, said
+
+
+def test_an_exponent_needs_no_sign_after_a_fraction_either():
+    assert parse_yaml("[25e2, 2.5e3, 2.5e+3, '2.5e3']", where="here") == [2500.0, 2500.0, 2500.0, "2.5e3"]

@@ -29,6 +29,8 @@ logger = logging.getLogger(__name__)
 
 
 def run(known: Namespace, console: Console) -> None:
+    if known.merged and known.format == "kohya":
+        raise ConfigError("--merged writes a folder with the whole model, and kohya is a file with a LoRA; remove one")
     config = read_run_config(known.folder)
     folder = path = finished_lora(config)
     if not is_finished(config.folder):

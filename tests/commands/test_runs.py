@@ -205,3 +205,7 @@ def test_a_tilde_in_the_output_is_the_home_folder(write, tmp_path, monkeypatch):
     assert call("train", write(), "--output=~/runs").code == 0
     assert is_finished(tmp_path / "home" / "runs" / "run") and not (tmp_path / "~").exists()
     assert free_name("~/runs", "run") == "run-2"
+
+
+def test_a_merged_model_has_no_kohya_format(finished, tmp_path):
+    assert "remove one" in refused("export", finished, "--merged", "--format", "kohya", "--output", tmp_path / "model")

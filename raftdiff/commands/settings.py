@@ -187,6 +187,10 @@ def _fill(text: str, indent: str) -> str:
 
 def read_rewards(known: Namespace) -> list[RewardConfig]:
     """Read the rewards and their options that `add_rewards` defines."""
+    if code := [name for name in known.reward if ":" in name]:
+        raise ConfigError(
+            f"--reward {code[0]}: this command imports no code; register the class by a name (docs/extending.md)"
+        )
     options: dict[str, dict] = {name: {} for name in known.reward}
     for entry in known.option:
         key, equals, value = entry.partition("=")

@@ -133,3 +133,8 @@ def test_texts_are_scored_against_a_column_of_their_file(tmp_path):
     (tmp_path / "texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
     assert call("score", tmp_path / "texts.jsonl", "--reward", "exact-match").code == 0
     assert (tmp_path / "texts-scores.csv").read_text().splitlines()[1:] == ["2+2,4,1.0", "2+3,4,0.0"]
+
+
+def test_a_reward_from_a_module_is_refused_with_advice_that_works(tmp_path):
+    line = refused("sample", "--prompts", "a", "--best-of", 2, "--reward", "my_reward:Mine", "--out", tmp_path)
+    assert "register the class" in line and "--allow-code" not in line

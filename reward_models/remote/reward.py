@@ -100,6 +100,7 @@ class RemoteReward(Reward):
                 f" raftdiff speaks version {VERSION}; install the same version in both environments"
             )
         self.modality = about.get("modality")
+        self.is_statistic = about.get("is_statistic") is True
         self.weights_from = f"{about.get('weights_from')} at {self._endpoint.address}"
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:

@@ -46,6 +46,7 @@ def application(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
         return {
             "version": VERSION,
             "modality": reward.modality,
+            "is_statistic": reward.is_statistic,
             "weights_from": reward.weights_from,
             "scores": [value if math.isfinite(value) else None for value in values],
         }

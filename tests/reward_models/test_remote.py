@@ -21,7 +21,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.image_stats import JpegReward
 from raftdiff.reward_models.remote.reward import VERSION, RemoteReward, Row, from_row, to_json
 from raftdiff.reward_models.remote.server import application
-from raftdiff.reward_models.text.rules import LengthReward
+from raftdiff.reward_models.text.rules import LengthReward, RepetitionReward
 from support.cli import refused
 from support.server import serving
 from support.tiny_runs import pipeline_run, tiny_config
@@ -193,3 +193,9 @@ def test_a_port_that_is_taken_is_told_in_one_line():
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         assert f"cannot listen on port {port} of 127.0.0.1" in refused("serve-reward", "jpeg", "--port", str(port))
+
+
+def test_a_statistic_is_one_on_a_server_too():
+    with served({"jpeg": JpegReward(), "repetition": RepetitionReward()}) as address:
+        assert RemoteReward(address=address, reward="jpeg").is_statistic
+        assert not RemoteReward(address=address, reward="repetition").is_statistic

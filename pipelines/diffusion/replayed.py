@@ -58,6 +58,14 @@ from .stand_ins import (
 
 logger = logging.getLogger(__name__)
 
+OWN = {  # arguments that each call gets from raftdiff, and the settings for them
+    "prompt": "prompts.source",
+    "num_inference_steps": "sampling.num_inference_steps",
+    "num_images_per_prompt": "sampling.samples_per_prompt",
+    "generator": "seed",
+    "output_type": "",
+}
+
 
 class ReplayedPipeline:
     """A text-to-image pipeline and the record of its prompts.
@@ -68,7 +76,7 @@ class ReplayedPipeline:
         precision: the arithmetic of predictions and of recorded trajectories.
 
     Raises:
-        ConfigError: the pipeline is not text-to-image.
+        ConfigError: the pipeline is not text-to-image, or `call` has an argument that raftdiff sets.
     """
 
     def __init__(self, pipeline: DiffusionPipeline, call: Arguments, precision: torch.dtype):
@@ -80,6 +88,10 @@ class ReplayedPipeline:
         self.call = dict(call)
         self.precision = precision
         self.guidance = GuidanceArgument(pipeline)
+        own = OWN | ({self.guidance.name: "sampling.guidance_scale"} if self.guidance.exists else {})
+        if taken := next((name for name in call if name in own), None):
+            advice = f"set {own[taken]} instead" if own[taken] else "remove it"
+            raise ConfigError(f"model.call: raftdiff sets {taken} itself; {advice}")
         self.passes = 0
         """Rows that went through the denoiser, as `Sampler.passes` counts them."""
         self.decodes = 0

@@ -209,3 +209,15 @@ def test_a_tilde_in_the_output_is_the_home_folder(write, tmp_path, monkeypatch):
 
 def test_a_merged_model_has_no_kohya_format(finished, tmp_path):
     assert "remove one" in refused("export", finished, "--merged", "--format", "kohya", "--output", tmp_path / "model")
+
+
+@pytest.mark.parametrize(
+    ("argument", "advice"),
+    [
+        ({"guidance_scale": 5.0}, "set sampling.guidance_scale instead"),
+        ({"num_inference_steps": 3}, "set sampling.num_inference_steps instead"),
+        ({"output_type": "pil"}, "remove it"),
+    ],
+)
+def test_the_call_of_the_pipeline_cannot_override_what_a_run_sets(write, argument, advice):
+    assert refused("train", write(model={"call": argument})).endswith(advice)

@@ -76,6 +76,7 @@ class WrittenScoreReward(Reward):
         inputs: Sequence[str] = (),
         pattern: str = r"Final Score:\W*(\d+(?:\.\d+)?)",
         max_new_tokens: int = 512,
+        device: str = "cpu",
         **options: Json,
     ) -> None:
         """Load the model.
@@ -100,9 +101,9 @@ class WrittenScoreReward(Reward):
             raise ConfigError(f"written-score cannot use its question or pattern: {error}") from error
         if "{prompt}" not in self._question or self._pattern.groups != 1:
             raise ConfigError("written-score needs {prompt} in the file `question`, and one group in `pattern`")
-        self._model = LocalJudge(model, **options)
+        self._model = LocalJudge(model, device=device, **options)
         self._max_new_tokens, self._inputs = max_new_tokens, inputs
-        self.weights_from = self._model.weights_from
+        self.weights_from, self.models = self._model.weights_from, self._model.models
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, float32 [B]. NaN if the model wrote no score."""

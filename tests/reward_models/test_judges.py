@@ -35,7 +35,7 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
-from raftdiff.assembly.rewards import build_reward
+from raftdiff.assembly.rewards import build_reward, reward_kind
 from raftdiff.core.errors import ConfigError, EndpointError, StorageError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.sections import RewardConfig
@@ -851,3 +851,10 @@ def test_several_processes_may_share_a_cache(tmp_path):
 def test_a_local_judge_grades_on_a_gpu_as_on_a_cpu(local_model):
     make = partial(JudgeReward, "text/toxicity", judge="local", model=str(local_model))
     assert_scores_as_on_a_cpu(make, [said("Fine."), said("rude")])
+
+
+def test_a_written_score_gets_the_device_of_the_run_and_lists_its_model(seeing_model, tmp_path):
+    (tmp_path / "question.txt").write_text("{prompt} A B")
+    config = RewardConfig(name="written-score", options={"model": seeing_model, "question": tmp_path / "question.txt"})
+    assert reward_kind(config, device="cuda:1")[1].get("device") == "cuda:1"
+    assert len(build_reward(config).reward.models) == 1

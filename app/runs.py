@@ -172,7 +172,7 @@ class RunFolder:
         store = SampleStore(self.path)
         known = store.read_scores(round)  # a round that is still being scored has only some of the rewards
         weights = {name: weight for name, weight in combination.weights.items() if name in known}
-        return scoring.stored(store, round, replace(combination, weights=weights))
+        return scoring.stored(store, round, replace(combination, weights=weights)) if any(weights.values()) else []
 
 
 def charts(runs: Sequence[RunFolder]) -> list[Chart]:

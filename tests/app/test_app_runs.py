@@ -199,3 +199,10 @@ def test_a_run_that_cannot_be_read_is_reported_and_the_others_still_open(copied,
     shown = view._refresh("hostile", "(none)", "(all)", "(last)", None)
     assert "error" in shown[view.view] and set(dict(shown[view.name].choices)) == {"first", "hostile"}
     assert "error" not in view._refresh("first", "(none)", "(all)", "(last)", None)[view.view][:200]
+
+
+def test_a_round_that_only_rewards_without_a_weight_have_scored_has_no_best_samples(copied):
+    run = copied.open("first")
+    rewards = [RewardConfig(name="jpeg", weight=0), RewardConfig(name="clip")]  # which has not scored yet
+    run.config = run.config.model_copy(update={"rewards": rewards, "combine": "worst-case"})
+    assert run.extremes(1) == []

@@ -142,7 +142,8 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
     if phase.improve and (found := count_stored(session, wanted, store, round)) < len(wanted):
         raise DataError(
             f"{store.samples_folder} has {found} of the {len(wanted)} samples of round {round}: a part is damaged or "
-            f"missing, and the model that generated it has since been trained further; {RESTORE}"
+            "missing, or sampling.samples_per_prompt has changed, and the model that generated them has since been "
+            f"trained further; set that back, or else {RESTORE}"
         )
     sampler = run.teacher or run.policy
     noise_level = run.algorithm.noise(round, session.config.trajectory_length)

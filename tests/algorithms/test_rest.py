@@ -360,3 +360,11 @@ def test_an_improve_step_stops_if_the_samples_that_it_needs_are_lost(tmp_path):
     min(folder.glob("samples/round-0001/*.arrow")).unlink()
     with pytest.raises(DataError, match=r"has 4 of the 8 samples of round 1: a part is damaged or missing"):
         finish(config.model_copy(update={"rounds": 2}), resume=True)
+
+
+def test_an_improve_step_names_the_setting_that_asks_for_other_samples(tmp_path):
+    config = rest_config(tmp_path, rounds=1)
+    finish(config)
+    more = config.sampling.model_copy(update={"samples_per_prompt": config.sampling.samples_per_prompt + 1})
+    with pytest.raises(DataError, match=r"sampling\.samples_per_prompt has changed"):
+        finish(config.model_copy(update={"rounds": 2, "sampling": more}), resume=True)

@@ -11,7 +11,7 @@ from PIL import Image
 
 from raftdiff.core.errors import DataError
 from raftdiff.storage.inputs.folders import leftovers
-from raftdiff.storage.inputs.user_data import count_images, load_images
+from raftdiff.storage.inputs.user_data import count_images, load_images, read_folder
 from support.data import own
 
 COLORS = {"red": (255, 0, 0), "green": (0, 255, 0), "blue": (0, 0, 255)}
@@ -164,3 +164,10 @@ def test_a_negative_prompt_beside_captions_is_said_to_be_unused(tmp_path, caplog
     write(tmp_path, **{"a.png": image("red"), "metadata.csv": "file_name,text,negative_prompt\na.png,red,blurry\n"})
     assert count_images(own(tmp_path)) == 1
     assert "the column negative_prompt is not used" in caplog.text
+
+
+def test_only_a_number_at_the_beginning_of_a_folders_name_counts_repeats(tmp_path):
+    for name in ("10_route66_sign", "b52_bomber"):
+        (tmp_path / name).mkdir()
+        Image.new("RGB", (8, 8)).save(tmp_path / name / "a.png")
+    assert [sample.prompt.text for sample in read_folder(tmp_path)[0]] == ["route66_sign", "b52_bomber"]

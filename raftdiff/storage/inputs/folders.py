@@ -161,7 +161,7 @@ RATINGS = {
 }
 GOOD = 4  # the lowest rating of images to imitate
 
-_REPEATS = re.compile(r"\d+_")  # kohya's trainers name folders "10_red circle"
+_REPEATS = re.compile(r"^\d+_")  # kohya's trainers name folders "10_red circle"
 
 
 def image_rows(folder: Path, *, named: bool) -> Iterator[DataRow]:

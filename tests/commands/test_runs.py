@@ -221,3 +221,7 @@ def test_a_merged_model_has_no_kohya_format(finished, tmp_path):
 )
 def test_the_call_of_the_pipeline_cannot_override_what_a_run_sets(write, argument, advice):
     assert refused("train", write(model={"call": argument})).endswith(advice)
+
+
+def test_an_option_of_preference_models_that_is_no_number_is_one_line(finished):
+    assert "epochs: Input should be a valid integer" in refused("preference", "train", finished, "--epochs", "many")

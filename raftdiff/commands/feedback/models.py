@@ -13,6 +13,7 @@ import yaml
 
 from raftdiff.assembly.devices import default_device
 from raftdiff.commands.settings import read_run_config
+from raftdiff.core.config_files import checked
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.registry import nearest
 from raftdiff.core.types import Interval, Json
@@ -37,7 +38,7 @@ def run(known: Namespace, console: Console) -> None:
     embedded = read_run_config(known.folder).model.path == "shapes"
     settings = {name: getattr(known, name) for name in Fit.model_fields}
     settings["model"] = known.model or ("shapes" if embedded else None)
-    fit = Fit(**settings)
+    fit = checked(Fit, settings, where="command line")
     with console.status("training the preference models"):
         fitted = train_models(known.folder, fit, name=known.name, principles=known.principles, device=default_device())
     console.print(accuracy_table(fitted))

@@ -69,10 +69,13 @@ class NoiseSchedule:
 
         `logit-normal` is eq. 19 of arXiv 2403.03206 with mean 0 and std 1, `mode` its eq. 20 with s = 1.29. In
         flow matching both are then shifted as the scheduler shifts the steps of sampling, t' = s t / (1 + (s - 1) t),
-        as in diffusers' trainer of SD 3. The density of `high-noise` is proportional to t (arXiv 2605.10759).
+        as in diffusers' trainer of SD 3. The density of `high-noise` is proportional to t (arXiv 2605.10759), and
+        that of `highest-noise` to t^3.
         """
         if distribution == "high-noise":
             quantile_B = quantile_B.sqrt()
+        elif distribution == "highest-noise":
+            quantile_B = quantile_B.sqrt().sqrt()
         elif distribution == "logit-normal":
             quantile_B = torch.sigmoid(torch.special.ndtri(quantile_B.double().clamp(1e-6, 1 - 1e-6))).float()
         elif distribution == "mode":  # rising in the quantile; the distribution is the same seen from either end

@@ -16,7 +16,7 @@ from .yaml_reader import read_yaml
 
 Dtype = Literal["fp32", "bf16", "fp16"]
 AutoDtype = Literal["auto", "fp32", "bf16", "fp16"]
-Timesteps = Literal["auto", "uniform", "high-noise", "logit-normal", "mode", "sampler"]
+Timesteps = Literal["auto", "uniform", "high-noise", "highest-noise", "logit-normal", "mode", "sampler"]
 TrajectorySampler = Literal["sde", "cps"]
 Combine = Literal[
     "sum",
@@ -314,11 +314,12 @@ class TrainingConfig(Settings):
     `noise` gives the `exact` weights of Diffusion-DPO for v-prediction and flow matching. For eps-prediction both are
     the same."""
     timesteps: Timesteps = "auto"
-    """Images: distribution of training timesteps. `high-noise` draws each in proportion to its time. Flow-matching
-    models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone have the scheduler's shift.
-    `sampler` uses only the timesteps that sampling visits, each equally often; for a model distilled to a few steps,
-    the plain error at others would undo the distillation. `auto` is `sampler` if the pipeline says that its model is
-    distilled, and `uniform` otherwise. The pipelines of FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
+    """Images: distribution of training timesteps. `high-noise` draws each in proportion to its time, and
+    `highest-noise` to the cube of it. Flow-matching models are usually trained with `logit-normal` or `mode`
+    (arXiv 2403.03206), which alone have the scheduler's shift. `sampler` uses only the timesteps that sampling visits,
+    each equally often; for a model distilled to a few steps, the plain error at others would undo the distillation.
+    `auto` is `sampler` if the pipeline says that its model is distilled, and `uniform` otherwise. The pipelines of
+    FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: Share = 0.0
     """Decay of a moving average of the adapter, which is then sampled, evaluated and exported instead of the latest
     weights; 0 for none."""

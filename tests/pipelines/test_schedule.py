@@ -130,6 +130,7 @@ def test_min_snr_is_refused_for_flow_matching():
     [
         ("uniform", 3.0, [0.25, 0.5, 0.75]),
         ("high-noise", 3.0, [0.5, 0.70711, 0.86603]),  # the share below t is t^2
+        ("highest-noise", 3.0, [0.70711, 0.84090, 0.93060]),  # t^4
         ("logit-normal", 1.0, [0.33749, 0.5, 0.66251]),
         ("logit-normal", 3.0, [0.60446, 0.75, 0.85486]),
         ("mode", 1.0, [0.38358, 0.5, 0.61642]),

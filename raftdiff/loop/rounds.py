@@ -23,7 +23,6 @@ from raftdiff.functional.verdict import exported_round, run_verdict
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted, stop_requests
 from raftdiff.runtime.ledger import training_passes
-from raftdiff.runtime.memory import release_freed
 from raftdiff.runtime.processes import parallel_map
 from raftdiff.storage.checkpoints import Checkpoints
 from raftdiff.storage.files import AGAIN
@@ -204,7 +203,6 @@ def train(
             session.stop.signum = session.stop.signum or 15
             session.stop.check()
 
-    release_freed()
     reward = None
     if run.algorithm.trains_on == "rollouts":
         references = moments_of_base(reports[0].evaluations[0], session.weights)

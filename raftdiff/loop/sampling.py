@@ -230,7 +230,6 @@ def _generate_missing(
 
     def finish(part: int, writing: Future[list[Sample]]) -> None:
         written[part] = writing.result()
-        release_freed()
         advance(len(written[part]))
         on_samples(written[part])
 
@@ -246,6 +245,7 @@ def _generate_missing(
             samples = run_batch(batches[part])
             if last is not None:
                 finish(*last)
+                release_freed()  # only between batches: training reuses what the last one frees
             last = part, writer.submit(store.write_samples, round, part, samples)
             del samples
         if last is not None:

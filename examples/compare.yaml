@@ -85,10 +85,16 @@ methods:
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.9, caption_dropout: 0.0}
     evaluation: {guidance_scales: [1.5]}
   ram:
-    algorithm: {name: ram}
+    algorithm: {name: ram, options: {multiplier: 5}}
     prompts: {per_round: 16}
     sampling: {guidance_scale: 1.0}
-    training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.9, caption_dropout: 0.0, timesteps: high-noise}
+    training:
+      learning_rate: 3.0e-3
+      betas: [0.7, 0.999]
+      steps: null
+      ema_decay: 0.9
+      caption_dropout: 0.0
+      timesteps: highest-noise
     evaluation: {every: 5, guidance_scales: [1.5]}
   flow-dppo:
     algorithm: {name: policy-gradient, options: {form: divergence, clip: 1.0e-2, steps_per_sample: 5}}

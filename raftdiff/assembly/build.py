@@ -51,6 +51,7 @@ def build(
     pipeline: object = None,
     rewards: Mapping[str, Reward] | None = None,
     allow_code: bool = False,
+    trains: bool = True,
     display: Display | None = None,
     before_loading: Callable[[Algorithm, Counts], None] = lambda algorithm, counts: None,
 ) -> Run:
@@ -60,6 +61,7 @@ def build(
         pipeline: a loaded pipeline to align instead of `config.model.path`.
         rewards: Reward objects by name, used instead of registered ones.
         allow_code: whether names like `module:Class` may be imported.
+        trains: False for a run that is only evaluated, which needs no prompts to train on.
         before_loading: called once prompts and data are checked. What it raises ends the run.
     """
     live = rewards or {}
@@ -67,7 +69,7 @@ def build(
     accelerator = build_accelerator(config)
     split = sharded(accelerator)
     algorithm = check_run(config, pipeline=pipeline, live=live, split=split, allow_code=allow_code)
-    prompts, held_out = build_prompts(config, pipeline)
+    prompts, held_out = build_prompts(config, pipeline, trains=trains)
     display = display or Quiet()
     compute_device = run_device(config, accelerator, None if split else pipeline)
     device = str(compute_device)

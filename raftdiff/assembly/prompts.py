@@ -20,16 +20,21 @@ NO_PROMPTS: tuple[list[str], ...] = ([], [""])  # sources for a model that reads
 MASKS = 100  # read before the model loads; a wrong column shows in the first ones
 
 
-def build_prompts(config: RunConfig, pipeline: object = None) -> tuple[list[Prompt], list[Prompt]]:
+def build_prompts(
+    config: RunConfig, pipeline: object = None, *, trains: bool = True
+) -> tuple[list[Prompt], list[Prompt]]:
     """Load the prompts to train on and those to evaluate on. If none are held out, they are the same.
 
     Args:
         pipeline: the pipeline, if it is loaded already.
+        trains: False to only evaluate. Training prompts are then not read if others are held out.
 
     Raises:
         ConfigError: every training prompt is also held out.
         DataError: as in `prompts_for`.
     """
+    if config.evaluation.prompts and not trains:
+        return [], prompts_for(config.evaluation.prompts, config.model, pipeline)
     prompts = prompts_for(config.prompts.source, config.model, pipeline, varied=True)
     if not config.evaluation.prompts:
         return prompts, prompts

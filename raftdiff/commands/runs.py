@@ -120,7 +120,7 @@ def evaluate(known: Namespace, console: Console) -> None:
     )
     console.print(show_generation(config), soft_wrap=True)
     with Terminal(console, config) as display:
-        base, aligned = evaluate_run(build(config, allow_code=known.allow_code, display=display))
+        base, aligned = evaluate_run(build(config, allow_code=known.allow_code, trains=False, display=display))
     console.print(terminal_table(base, aligned, config.trained_rewards, config.penalties))
     if known.prompts is None:
         console.print(

@@ -156,7 +156,9 @@ def mix(
     sampler = build_sampler(first.model_copy(update={"adapter": new}), pipeline)
     if not hasattr(pipeline, "set_adapters"):
         raise WeightsError(f"{type(pipeline).__name__} cannot mix LoRAs: it has no set_adapters")
-    held_out = prompts_for(prompts, first.model, pipeline) if prompts else build_prompts(first, pipeline)[1]
+    held_out = (
+        prompts_for(prompts, first.model, pipeline) if prompts else build_prompts(first, pipeline, trains=False)[1]
+    )
     scale = (first.evaluation.guidance_scales or [sampler.guidance_scale])[0]
     requests = held_out_jobs(first, held_out, seeds_per_prompt)
 

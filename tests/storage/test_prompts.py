@@ -394,3 +394,13 @@ def test_sample_seeds_are_distinct_63_bit_numbers():
     assert len(seeds) == 3 * 11 * 20 * 11
     assert all(0 <= seed < 2**63 for seed in seeds)
     assert max(seeds) > 2**62 and np.int64(max(seeds)) == max(seeds)
+
+
+@pytest.mark.parametrize(
+    ("texts", "verbatim"),
+    [(["2+2", "2*2", "2-2"], True), (["3", "3!"], True), (["a sign with C++", "a sign with C#"], False)],
+)
+def test_prompts_that_differ_in_their_signs_are_not_alike(texts, verbatim):
+    assert [prompt.text for prompt in load_prompts(texts, verbatim=verbatim, varied=True)] == texts
+    with pytest.raises(DataError, match="all 2 prompts are alike"):
+        load_prompts([texts[0]] * 2, verbatim=verbatim, varied=True)

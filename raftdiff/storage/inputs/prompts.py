@@ -60,7 +60,7 @@ def load_prompts(
             not files are written to the user's cache.
         limit: maximum number of prompts. Files are read only up to there.
         verbatim: whether the lines of a text file have no comments and options, as prompts of language models.
-        varied: whether several prompts that all have the same words are an error. A model learns one image from them.
+        varied: whether several prompts that are all alike are an error. A model learns one image from them.
 
     Raises:
         DataError: the file is missing, empty or invalid, or all prompts are alike. The message names the line.
@@ -83,7 +83,7 @@ def load_prompts(
             break
     if not prompts:
         raise DataError(f"{name} contains no prompts; add at least one")
-    if varied and duplicates + len(prompts) > 1 and _are_alike(list(prompts.values())):
+    if varied and duplicates + len(prompts) > 1 and _are_alike(list(prompts.values()), verbatim):
         first = shortened(next(iter(prompts.values())).text)
         raise DataError(f"{name}: all {duplicates + len(prompts):,} prompts are alike ({first!r}); give different ones")
     if duplicates:
@@ -91,9 +91,9 @@ def load_prompts(
     return list(prompts.values())
 
 
-def _are_alike(prompts: Sequence[Prompt]) -> bool:
-    """Whether prompts without pictures differ at most in punctuation and capitals."""
-    texts = {tuple(re.findall(r"\w+", prompt.text.casefold())) or prompt.text for prompt in prompts}
+def _are_alike(prompts: Sequence[Prompt], verbatim: bool) -> bool:
+    """Whether prompts without pictures are the same, or unless `verbatim`, differ only in capitals and final marks."""
+    texts = {prompt.text if verbatim else prompt.text.casefold().rstrip(".,!? ") for prompt in prompts}
     return len(texts) == 1 and not any(prompt.pictures for prompt in prompts)
 
 

@@ -95,6 +95,11 @@ def lora_file(path: Path) -> Path:
     match weight_files(path):
         case [file]:
             return file
+        case [] if any(path.glob("*/diffusion_pytorch_model*.safetensors")):
+            raise WeightsError(
+                f"{path} has whole weights, as adapter.method: full trains them, and no LoRA; copy its folders over "
+                "those in a copy of the base pipeline, and give that as the model"
+            )
         case []:
             missing = "there is no LoRA in safetensors" if path.exists() else "there is no such file or folder"
             raise WeightsError(f"{path}: {missing}; a finished run has one in its folder `lora`")

@@ -138,3 +138,12 @@ def test_texts_are_scored_against_a_column_of_their_file(tmp_path):
 def test_a_reward_from_a_module_is_refused_with_advice_that_works(tmp_path):
     line = refused("sample", "--prompts", "a", "--best-of", 2, "--reward", "my_reward:Mine", "--out", tmp_path)
     assert "register the class" in line and "--allow-code" not in line
+
+
+def test_a_run_that_trained_all_weights_is_refused_as_a_lora_with_advice_that_works(write, tmp_path, model):
+    assert call("train", write(adapter={"method": "full", "rank": None})).code == 0
+    run, arguments = tmp_path / "runs" / "run", ("sample", "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
+    assert "has whole weights, as adapter.method: full" in refused(*arguments, "--lora", run, code=1)
+    assert "has whole weights" in refused("train", write(name="next", adapter={"start": str(run)}), code=1)
+    shutil.copytree(run / "lora" / "unet", shutil.copytree(model, tmp_path / "copy") / "unet", dirs_exist_ok=True)
+    assert call(*arguments, "--model", tmp_path / "copy").code == 0

@@ -42,10 +42,22 @@ def visible(text: str) -> str:
     return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
+def masked(text: str) -> str:
+    """Hide the password of each address in a text.
+
+    >>> masked("cannot open sftp://me:secret@example.com/runs")
+    'cannot open sftp://me:[hidden]@example.com/runs'
+    """
+    return re.sub(r"(://[^/:\s]*:)(?!\d+/)\S*@", r"\1[hidden]@", text)  # digits and a slash are a port
+
+
 class RaftdiffError(Exception):
     """Base class of the errors of this package. The command line exits with `exit_code`."""
 
     exit_code = 1
+
+    def __str__(self) -> str:
+        return masked(super().__str__())
 
 
 class ConfigError(RaftdiffError, ValueError):

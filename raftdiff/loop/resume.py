@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftdiff.core.config_files import difference, dump_config, is_identity, load_config
-from raftdiff.core.errors import ResumeError
+from raftdiff.core.errors import ResumeError, masked
 from raftdiff.runtime.processes import all_gather
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.files import check_parts, clean_staging, refusals, remove, write_file
@@ -156,7 +156,7 @@ def _check_settings(session: Session, checkpoint: Checkpoint | None) -> None:
             f"{folder} was started with different settings ({lines}): choose another --name for the new ones"
         )
     for key, (old, new) in changed.items():
-        session.run.display.say(f"resuming with {key}: {old!r} -> {new!r}")
+        session.run.display.say(masked(f"resuming with {key}: {old!r} -> {new!r}"))
 
 
 def _reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftdiff.core.config import RunConfig
+from raftdiff.core.errors import masked
 from raftdiff.core.sections import Settings
 from raftdiff.core.types import Group, Json, RoundReport, Sample, StageCost
 from raftdiff.core.yaml_reader import dump_yaml
@@ -118,6 +119,6 @@ def _remove_secrets(value: Json) -> Json:
             key: "(removed)" if isinstance(item, str) and SECRET.search(key) else _remove_secrets(item)
             for key, item in value.items()
         }
-    if isinstance(value, str) and ADDRESS.match(value):
-        return without_password(value)
+    if isinstance(value, str):
+        return masked(without_password(value) if ADDRESS.match(value) else value)
     return [_remove_secrets(item) for item in value] if isinstance(value, list) else value

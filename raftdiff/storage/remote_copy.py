@@ -6,7 +6,7 @@ import json
 import logging
 from pathlib import Path
 
-from raftdiff.core.errors import ResumeError, StorageError
+from raftdiff.core.errors import ResumeError, StorageError, masked
 
 from . import shared
 from .files import remove, write_file
@@ -69,7 +69,7 @@ class RemoteCopy:
                 shared.remove(self._folder / name, f"{self.address}/{name}")
             _record(self._folder, self.address, present)
         except OSError as error:
-            logger.warning("%s is not up to date, and the run goes on: %s", self.address, error)
+            logger.warning("%s is not up to date, and the run goes on: %s", masked(self.address), masked(str(error)))
 
     def _copied(self) -> States | None:
         """The states of the files at the address. None if the run was not copied there."""

@@ -11,6 +11,7 @@ import pytest
 from raftdiff.commands.settings import read_run_config
 from raftdiff.core.errors import ResumeError, StorageError
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.display import show_progress
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.remote_copy import RemoteCopy, fetch_run
 from support.tiny_runs import Told, exported, three_weights_run, tiny_config
@@ -85,3 +86,17 @@ def test_an_address_without_a_run_is_refused(tmp_path):
     (tmp_path / "runs" / "x").mkdir(parents=True)
     with pytest.raises(ResumeError, match="x exists already: resume that, or delete it to continue from"):
         fetch_run(f"{tmp_path.as_uri()}/x", tmp_path / "runs" / "x")
+
+
+@pytest.mark.parametrize(
+    "address", ["odd://me:sesame@host", "odd://me:open/sesame@host", "simplecache::odd://me:sesame@host"]
+)
+def test_the_password_of_an_address_is_in_no_warning_error_or_report(tmp_path, caplog, capsys, address):
+    run_rounds(three_weights_run(tiny_config(tmp_path, rounds=1, copy_to=address)))
+    config = tiny_config(tmp_path, rounds=1, copy_to=f"{address}/other")
+    with show_progress(config) as display:
+        result = run_rounds(three_weights_run(config, display=display), resume=True)
+    with pytest.raises(StorageError) as error:
+        fetch_run(f"{address}/run", tmp_path / "fetched")
+    for text in (caplog.text, capsys.readouterr().err, str(error.value), result.report_path.read_text()):
+        assert "host" in text and "sesame" not in text

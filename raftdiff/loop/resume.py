@@ -148,6 +148,8 @@ def _check_settings(session: Session, checkpoint: Checkpoint | None) -> None:
     folder, config = session.folder, session.config
     # The one in the run folder may have been edited; that of the checkpoint has the settings it was made with.
     original = load_config((checkpoint.folder if checkpoint else folder) / "config.yaml")
+    if checkpoint and config.rounds < checkpoint.round:
+        raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
     changed = difference(original.model_copy(update={"output": config.output, "name": config.name}), config)
     fixed = {key: values for key, values in changed.items() if is_identity(key)}
     if fixed:

@@ -231,3 +231,11 @@ def test_evaluate_takes_the_prompts_that_the_run_was_trained_on(finished, tmp_pa
     (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n")
     result = call("evaluate", finished, "--prompts", tmp_path / "prompts.txt")
     assert result.code == 0 and "jpeg" in result.out, result.err
+
+
+def test_resume_refuses_fewer_rounds_than_are_finished_and_keeps_the_settings(write):
+    path = write(rounds=2)
+    folder = load_config(path).folder
+    assert call("train", path).code == 0
+    assert "has finished 2 rounds" in refused("resume", folder, "--rounds", 1, code=1)
+    assert load_config(folder / "config.yaml").rounds == 2

@@ -2,8 +2,8 @@
 
 The server and its clients send each other JSON, with images as PNG:
 
-    POST /v1/score  {"version": 1, "model": "clip", "samples": [{"id": "...", "prompt": "...", "image": "iVBORw0..."}]}
-    ->              {"choices": [{"version": 1, "modality": "image", "weights_from": "...", "scores": [27.1]}]}
+    POST /v1/score  {"version": 2, "model": "clip", "samples": [{"id": "...", "prompt": "...", "image": "iVBORw0..."}]}
+    ->              {"choices": [{"version": 2, "modality": "image", "weights_from": "...", "scores": [27.1]}]}
 
 The frame is that of OpenAI's completions, so requests have the same retries, limits and errors as those to a judge. A
 sample that could not be scored has null. A request without samples only asks what the reward is.
@@ -15,6 +15,7 @@ import base64
 import math
 from collections.abc import Sequence
 from itertools import chain
+from pathlib import Path
 
 import torch
 from pydantic import Base64Bytes, BaseModel
@@ -27,8 +28,9 @@ from raftdiff.core.types import Json, Prompt, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.runtime.endpoint import Endpoint, Fault
 from raftdiff.storage.inputs.images import decode, pixels, to_png
+from raftdiff.storage.inputs.pictures import keep_picture, read_content
 
-VERSION = 1
+VERSION = 2
 """Changes whenever an older client or server would misread a message."""
 PATH = "score"
 SERVER = {"api_key_env": "RAFTDIFF_KEY", "timeout_s": 300.0, "deadline_s": 900.0, "retries": 5, "backoff_s": 1.0}
@@ -44,11 +46,15 @@ class Row(BaseModel):
     text: str | None = None
     image: Base64Bytes | None = None
     """PNG."""
+    pictures: dict[str, list[Base64Bytes]] = {}
+    """The content of the files in `Prompt.pictures`."""
 
 
 def to_json(sample: Sample) -> dict[str, Json]:
     """The row of a sample."""
-    row = {"id": sample.id, "prompt": sample.prompt.text, "metadata": dict(sample.prompt.metadata)}
+    prompt = sample.prompt
+    pictures = {name: [base64.b64encode(read_content(p)).decode() for p in of] for name, of in prompt.pictures.items()}
+    row = {"id": sample.id, "prompt": prompt.text, "metadata": dict(prompt.metadata), "pictures": pictures}
     if sample.text is not None:
         return row | {"text": sample.text}
     return row | {"image": base64.b64encode(to_png(outputs.pixels(sample))).decode()}
@@ -62,12 +68,17 @@ class ScoreRequest(BaseModel):
     samples: list[Row]
 
 
-def from_row(row: Row) -> Sample:
-    """The sample of a row. Raises DataError if it has no text and no image, or both, or a damaged image."""
+def from_row(row: Row, folder: Path) -> Sample:
+    """The sample of a row. The pictures of its prompt are written to `folder`.
+
+    Raises:
+        DataError: it has no text and no image, or both, or a damaged image.
+    """
     if (row.text is None) == (row.image is None):
         raise DataError("a sample needs either a text or an image")
     image = None if row.image is None else pixels(decode("an image", row.image))
-    prompt = Prompt(text=row.prompt, metadata=row.metadata)
+    pictures = {name: tuple(keep_picture(data, folder) for data in of) for name, of in row.pictures.items()}
+    prompt = Prompt(text=row.prompt, metadata=row.metadata, pictures=pictures)
     return Sample(id=row.id, prompt=prompt, seed=0, text=row.text, image=image)
 
 

@@ -6,6 +6,8 @@ import hmac
 import math
 import threading
 from collections.abc import Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
@@ -38,9 +40,10 @@ def application(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
             raise HTTPException(404, f"no reward {asked.model!r} here; there is {', '.join(rewards)}")
         reward = rewards[asked.model]
         try:
-            samples = [from_row(row) for row in asked.samples]
-            with turn:
-                values = reward.score(samples).tolist() if samples else []
+            with TemporaryDirectory() as folder:
+                samples = [from_row(row, Path(folder)) for row in asked.samples]
+                with turn:
+                    values = reward.score(samples).tolist() if samples else []
         except RaftdiffError as error:
             raise HTTPException(400, str(error)) from error
         return {

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from urllib.parse import urlsplit
 
 import pytest
@@ -15,13 +16,15 @@ import uvicorn
 from starlette.testclient import TestClient
 
 from raftdiff.core.errors import ConfigError, EndpointError
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import Reward, SampleReward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.image_stats import JpegReward
+from raftdiff.reward_models.outputs import input_pixels
 from raftdiff.reward_models.remote.reward import VERSION, RemoteReward, Row, from_row, to_json
 from raftdiff.reward_models.remote.server import application
 from raftdiff.reward_models.text.rules import LengthReward, RepetitionReward
+from raftdiff.storage.inputs.pictures import keep_picture
 from support.cli import refused
 from support.server import serving
 from support.tiny_runs import pipeline_run, tiny_config
@@ -65,9 +68,9 @@ def pictures(count: int) -> list[Sample]:
 TEXTS = [Sample(id=str(i), prompt=Prompt(text="Q"), seed=i, text="one two three" * i) for i in range(3)]
 
 
-def test_samples_travel_without_loss():
+def test_samples_travel_without_loss(tmp_path):
     for sample in (*pictures(2), *TEXTS):
-        arrived = from_row(Row(**to_json(sample)))
+        arrived = from_row(Row(**to_json(sample)), tmp_path)
         assert (arrived.id, arrived.prompt, arrived.text) == (sample.id, sample.prompt, sample.text)
         assert arrived.image is sample.image is None or torch.equal(arrived.image, sample.image)
 
@@ -159,7 +162,7 @@ def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
         with pytest.raises(ConfigError, match="does not know this address or the model 'jpg'"):
             RemoteReward(address=address, reward="jpg")
         monkeypatch.setattr("raftdiff.reward_models.remote.reward.VERSION", 99)
-        with pytest.raises(ConfigError, match="this server speaks version 1"):
+        with pytest.raises(ConfigError, match=f"this server speaks version {VERSION}"):
             RemoteReward(address=address, reward="jpeg")
     with pytest.raises(EndpointError, match="nothing answers at"):
         reward.score(pictures(1))
@@ -173,10 +176,10 @@ def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
         (b"{", 400),
         (b"[" * 100_000, 400),
         (b"[]", 400),
-        (b'{"model": "jpeg", "version": 1, "samples": [{"id": 1}]}', 400),
-        (b'{"model": "jpeg", "version": 1, "samples": [{"id": "1", "prompt": "a"}]}', 400),
-        (b'{"model": "jpeg", "version": 1, "samples": [{"id": "1", "prompt": "a", "image": "AAAA"}]}', 400),
-        (b'{"model": "jpeg", "version": 1, "samples": 5}', 400),
+        (b'{"model": "jpeg", "version": 2, "samples": [{"id": 1}]}', 400),
+        (b'{"model": "jpeg", "version": 2, "samples": [{"id": "1", "prompt": "a"}]}', 400),
+        (b'{"model": "jpeg", "version": 2, "samples": [{"id": "1", "prompt": "a", "image": "AAAA"}]}', 400),
+        (b'{"model": "jpeg", "version": 2, "samples": 5}', 400),
     ],
 )
 def test_a_hostile_request_gets_an_error(content, status):
@@ -199,3 +202,17 @@ def test_a_statistic_is_one_on_a_server_too():
     with served({"jpeg": JpegReward(), "repetition": RepetitionReward()}) as address:
         assert RemoteReward(address=address, reward="jpeg").is_statistic
         assert not RemoteReward(address=address, reward="repetition").is_statistic
+
+
+class InputBrightness(SampleReward):
+    name = "input"
+
+    def score_sample(self, sample: Sample) -> float:
+        return float(input_pixels(sample).max())
+
+
+def test_a_reward_on_a_server_sees_the_pictures_of_the_prompt(tmp_path):
+    brought = [keep_picture(torch.full((3, 4, 4), level, dtype=torch.uint8), tmp_path) for level in (10, 200)]
+    samples = [replace(pictures(1)[0], prompt=Prompt(text="edit", pictures={"image": (one,)})) for one in brought]
+    with served({"input": InputBrightness()}) as address:
+        assert RemoteReward(address=address, reward="input").score(samples).tolist() == [10, 200]

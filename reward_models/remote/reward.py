@@ -14,7 +14,6 @@ from __future__ import annotations
 import base64
 import math
 from collections.abc import Sequence
-from itertools import chain
 from pathlib import Path
 
 import torch
@@ -121,7 +120,10 @@ class RemoteReward(Reward):
             ConfigError: the server refuses the key.
             EndpointError: nothing answers at the address.
         """
-        size = self._batch_size
+        return torch.tensor(self._scores(samples, self._batch_size), dtype=torch.float32)
+
+    def _scores(self, samples: Sequence[Sample], size: int) -> list[float]:
+        """Ask for `size` samples at a time, and for each alone if the reward fails on them together."""
         parts = [samples[start : start + size] for start in range(0, len(samples), size)]
 
         def read(i: int, reply: Json) -> list[float]:
@@ -133,11 +135,15 @@ class RemoteReward(Reward):
             return [math.nan if score is None else float(score) for score in scores]
 
         answers = self._endpoint.ask([self._request(part) for part in parts], read)
-        values = [
-            [math.nan] * len(part) if isinstance(answer, Fault) else answer
-            for part, answer in zip(parts, answers, strict=True)
-        ]
-        return torch.tensor([*chain(*values)], dtype=torch.float32)
+        values: list[float] = []
+        for part, answer in zip(parts, answers, strict=True):
+            if not isinstance(answer, Fault):
+                values += answer
+            elif len(part) > 1 and str(answer).startswith("HTTP 400"):
+                values += self._scores(part, 1)
+            else:
+                values += [math.nan] * len(part)
+        return values
 
     def _request(self, samples: Sequence[Sample]) -> dict[str, Json]:
         return {"version": VERSION, "model": self._reward, "samples": [to_json(sample) for sample in samples]}

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from raftdiff.core.errors import RaftdiffError, shortened
+from raftdiff.core.errors import shortened
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json
 
@@ -44,8 +44,8 @@ def application(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
                 samples = [from_row(row, Path(folder)) for row in asked.samples]
                 with turn:
                     values = reward.score(samples).tolist() if samples else []
-        except RaftdiffError as error:
-            raise HTTPException(400, str(error)) from error
+        except Exception as error:  # rewards can raise anything, and the same request would fail again
+            raise HTTPException(400, f"{type(error).__name__}: {error}") from error
         return {
             "version": VERSION,
             "modality": reward.modality,

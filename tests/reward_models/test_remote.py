@@ -216,3 +216,16 @@ def test_a_reward_on_a_server_sees_the_pictures_of_the_prompt(tmp_path):
     samples = [replace(pictures(1)[0], prompt=Prompt(text="edit", pictures={"image": (one,)})) for one in brought]
     with served({"input": InputBrightness()}) as address:
         assert RemoteReward(address=address, reward="input").score(samples).tolist() == [10, 200]
+
+
+class Inverse(SampleReward):
+    name = "inverse"
+
+    def score_sample(self, sample: Sample) -> float:
+        return 1 / int(sample.id)
+
+
+def test_a_sample_that_the_reward_fails_on_does_not_take_the_others_of_its_request_along(caplog):
+    with served({"inverse": Inverse()}) as address:
+        scores = RemoteReward(address=address, reward="inverse", retries=0).score(pictures(3))
+    assert scores[0].isnan() and scores[1:].tolist() == [1.0, 0.5] and "ZeroDivisionError" in caplog.text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from os.path import expanduser
 from pathlib import Path
 
 from raftdiff.assembly.prompts import prompts_for
@@ -130,7 +131,7 @@ def _find_lora(path: Path) -> tuple[LoraFile, RunFolder | None]:
 
 
 def _has_base(run: RunFolder, base: str) -> bool:
-    path = run.config.model.path
+    path, base = expanduser(run.config.model.path), expanduser(base)
     return path == base or (
         Path(path).exists() and Path(base).exists() and Path(path).resolve() == Path(base).resolve()
     )

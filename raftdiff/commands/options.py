@@ -6,6 +6,7 @@ Nothing large is imported here, so `--help` and mistakes in a call are answered 
 from __future__ import annotations
 
 from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
+from os.path import expanduser
 from pathlib import Path
 from typing import get_args
 
@@ -14,9 +15,14 @@ PUBLIC_DEMOS = ("photos", "bias")  # comparisons on a public model, in presets/d
 KEY = "RAFTDIFF_KEY"  # the environment variable with the key of `raftdiff serve-reward`
 
 
+def local_path(text: str) -> Path:
+    """Read a path. Shells leave the `~` in `--out=~/images` as it is."""
+    return Path(expanduser(text))
+
+
 def run_folder(path: str) -> Path:
     """Return the run folder that a path means: itself, or the one that its LoRA is in. Otherwise the path as it is."""
-    folder = Path(path)
+    folder = local_path(path)
     above = (folder.parent, folder.parent.parent) if folder.is_file() else (folder.parent,)
     near = (folder, *(run for run in above if (run / "metrics.jsonl").is_file()))  # any project can have a config.yaml
     return next((run for run in near if (run / "config.yaml").is_file()), folder)
@@ -104,7 +110,7 @@ train_options = show_config_options = add_settings
 def resume_options(parser: ArgumentParser) -> None:
     add = parser.add_argument
     add("folder", help="the run folder, or the address of its copy (`copy_to`)")
-    add("--output", type=Path, default=Path("runs"), help="where a copy is fetched to (default: runs)")
+    add("--output", type=local_path, default=Path("runs"), help="where a copy is fetched to (default: runs)")
     add("--rounds", type=int, help="new total number of rounds")
     add_allow_code(parser)
 
@@ -152,7 +158,7 @@ def plan_options(parser: ArgumentParser) -> None:
 
 
 def compare_options(parser: ArgumentParser) -> None:
-    parser.add_argument("file", type=Path, help="a YAML file with the methods (docs/algorithms.md)")
+    parser.add_argument("file", type=local_path, help="a YAML file with the methods (docs/algorithms.md)")
     add_allow_code(parser)
 
 
@@ -178,7 +184,7 @@ def rescore_options(parser: ArgumentParser) -> None:
         help="minimum of a reward: `base`, a number or `none`; repeat it for several rewards",
     )
     add("--show", type=int, default=8, metavar="N", help="number of changed prompts to print (default: 8)")
-    add("--out", type=Path, metavar="FILE", help="write all samples to a CSV file")
+    add("--out", type=local_path, metavar="FILE", help="write all samples to a CSV file")
     add_allow_code(parser)
 
 
@@ -187,10 +193,10 @@ def soup_options(parser: ArgumentParser) -> None:
     add("folders", type=run_folder, nargs="+", help="run folders, each trained on its own reward")
     add("--grid", type=int, default=4, help="number of steps from weight 0 to 1 (default: 4)")
     help = "runs trained on several rewards, to compare the mixtures with"
-    add("--beside", type=Path, nargs="+", default=[], help=help)
+    add("--beside", type=local_path, nargs="+", default=[], help=help)
     add("--prompts", help="a prompt file or source (default: the held-out prompts of the first run)")
     add("--seeds", type=count, help="samples for each prompt (default: as in the first run)")
-    add("--out", type=Path, default=Path("runs/soup"), help="folder to write to (default: runs/soup)")
+    add("--out", type=local_path, default=Path("runs/soup"), help="folder to write to (default: runs/soup)")
     add_allow_code(parser)
 
 
@@ -202,7 +208,7 @@ def export_options(parser: ArgumentParser) -> None:
     add("--merged", action="store_true", help="export the whole model, with the LoRA merged into it")
     help = "precision of the weights (default: fp32)"
     add("--dtype", choices=["fp32", "bf16", "fp16"], default="fp32", help=help)
-    add("--output", type=Path, help="a new folder, or a file for kohya (default: in the run folder)")
+    add("--output", type=local_path, help="a new folder, or a file for kohya (default: in the run folder)")
     add("--push-to-hub", metavar="USER/NAME", help="upload it with its card to the Hugging Face hub")
     add("--private", action="store_true", help="make the hub repository private if it is new")
 
@@ -251,7 +257,7 @@ def sample_options(parser: ArgumentParser) -> None:
         "--lora, or shapes)",
     )
     add("--modality", choices=["image", "text"], help="what the model generates (default: as in the run, or image)")
-    add("--lora", help="a LoRA, or a run: runs/demo. Its run has the defaults of the options below")
+    add("--lora", type=expanduser, help="a LoRA, or a run: runs/demo. Its run has the defaults of the options below")
     add("--quantization", choices=["nf4", "int8", "fp8"], help="number format of the model's weights (default: none)")
     add("--prompts", required=True, help="a prompt, a prompt file, or a source such as shapes:bare/8")
     add("--seeds", type=count, default=4, help="samples for each prompt (default: 4)")
@@ -271,13 +277,13 @@ def sample_options(parser: ArgumentParser) -> None:
         help="images: with --best-of, continue only with the best KEEP candidates after this denoising step: 4:4 8:1",
     )
     add_rewards(parser)
-    add("--out", type=Path, help="folder to write to (default: images or texts)")
+    add("--out", type=local_path, help="folder to write to (default: images or texts)")
 
 
 def score_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "path",
-        type=Path,
+        type=local_path,
         help="a folder of images with a metadata.jsonl (`file_name`, `text`), or a .jsonl or parquet file of texts "
         "(`prompt`, `completion`)",
     )
@@ -286,13 +292,13 @@ def score_options(parser: ArgumentParser) -> None:
 
 def data_options(parser: ArgumentParser) -> None:
     add = parser.add_argument
-    add("path", help="your data, as in `data.path` of a run")
+    add("path", type=expanduser, help="your data, as in `data.path` of a run")
     add("--columns", default="{}", metavar="YAML", help="as `data.columns`, such as '{image: jpg, caption: title}'")
     add("--uncaptioned", choices=["skip", "empty"], help="as `data.uncaptioned`")
     add("--size", type=count, default=1024, help="side of the images that the model generates (default: 1024)")
     add("--aspect-ratio-buckets", action="store_true", help="as `data.aspect_ratio_buckets`")
     add("--limit", type=count, help="number of examples to look at (default: all, or 100 if they are downloaded)")
-    add("--sheet", type=Path, help="file for the contact sheet (default: runs/contact-sheets/NAME.html)")
+    add("--sheet", type=local_path, help="file for the contact sheet (default: runs/contact-sheets/NAME.html)")
 
 
 # -- servers, and this machine
@@ -300,12 +306,13 @@ def data_options(parser: ArgumentParser) -> None:
 
 def app_options(parser: ArgumentParser) -> None:
     add = parser.add_argument
-    add("--runs", type=Path, default=Path("runs"), help="folder of the runs and votes (default: runs)")
+    add("--runs", type=local_path, default=Path("runs"), help="folder of the runs and votes (default: runs)")
     help = "`shapes`, a pipeline folder or a hub id (default: the base model of the first --lora, or shapes)"
     add("--base", help=help)
     add(
         "--lora",
         dest="loras",
+        type=expanduser,
         action="append",
         default=[],
         metavar="PATH",
@@ -322,7 +329,7 @@ def app_options(parser: ArgumentParser) -> None:
     add(
         "--config",
         dest="configs",
-        type=Path,
+        type=local_path,
         action="append",
         default=[],
         metavar="FILE",

@@ -23,7 +23,7 @@ from raftdiff.core.config_files import (
     similar_keys,
 )
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.sections import RewardConfig
+from raftdiff.core.sections import Location, RewardConfig
 from raftdiff.core.yaml_reader import parse_yaml
 
 # The settings that decide what a model generates, but for its weights.
@@ -134,7 +134,7 @@ def _read(text: str, kind: object, option: str) -> object:
     """Read a mapping, a section or a list as YAML, and leave words for pydantic to convert."""
     if text in ("null", "None"):
         return None
-    if kind is not object and (kind in (str, str | None) or not text.startswith(("{", "["))):
+    if kind is not object and (kind in (str, str | None, Location, Location | None) or not text.startswith(("{", "["))):
         return text
     value = parse_yaml(text, where=option)
     if isinstance(value, dict) and any(":" in str(key) and held is None for key, held in value.items()):

@@ -18,6 +18,7 @@ from .sections import (
     AutoDtype,
     Combine,
     DataConfig,
+    Location,
     ModelConfig,
     Named,
     Part,
@@ -47,7 +48,7 @@ class WriterConfig(Named):
     """Hub revision: a branch, tag or commit."""
     dtype: AutoDtype = "auto"
     """Data type of its weights; `auto` as in `model.dtype`."""
-    lora: str | None = None
+    lora: Location | None = None
     """LoRA in peft's format to load into the model, such as `runs/prompt-writer/lora`."""
     chat_template: bool = True
     """Wrap each opening in the tokenizer's chat template as a user message, if the tokenizer has one."""

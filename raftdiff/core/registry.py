@@ -112,6 +112,8 @@ def checked_options(
     for name, value in converted.items():
         if isinstance(value, float) and math.isnan(value):  # a plain `float` lets it through
             raise ConfigError(f"{where}: option {name!r} is NaN; give a number")
+        if isinstance(value, str) and Path in get_args(hints.get(name)):
+            converted[name] = os.path.expanduser(value)
     return converted
 
 

@@ -6,6 +6,7 @@ begins with `Images:` or `Text:`, the setting must keep its default for models o
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
@@ -35,6 +36,8 @@ NonNegativeFloat = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Share = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
 PositiveShare = Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)]
 Part = Annotated[float, Field(ge=0, lt=1)]
+Location = Annotated[str, BeforeValidator(lambda v: os.path.expanduser(v) if isinstance(v, str | Path) else v)]
+"""A text that can be a path, with `~` expanded."""
 
 
 class Settings(BaseModel):
@@ -64,14 +67,14 @@ Several = Annotated[
 
 
 class BaseLora(Named):
-    path: str
+    path: Location
     """A safetensors file in the format of diffusers, kohya-ss or peft, or a folder with one."""
     weight: float = 1.0
     """Strength of the LoRA."""
 
 
 class Embedding(Named):
-    path: str
+    path: Location
     """A safetensors file with the vectors of a textual inversion."""
     token: str | None = None
     """Word that stands for them in prompts; the name of the file if absent."""
@@ -87,9 +90,9 @@ class ModelConfig(Named):
     """Images: for a single file, the folder or hub id of a pipeline in diffusers' format. It gives the configuration,
     and the parts that the file lacks. By default, diffusers recognizes the model family and takes its repository; if
     `--model.path` replaces the model of a preset, that one gives them."""
-    vae: str | None = None
+    vae: Location | None = None
     """Images: folder, hub id or `.safetensors` file of another VAE, such as `madebyollin/sdxl-vae-fp16-fix`."""
-    text_encoders: dict[str, str] = {}
+    text_encoders: dict[str, Location] = {}
     """Images: folders, hub ids or `.safetensors` files of other text encoders, by their names in the pipeline, as in
     `{text_encoder_2: ./t5}`."""
     loras: Several[BaseLora] = []
@@ -109,7 +112,7 @@ class ModelConfig(Named):
     (QLoRA). `nf4` has 4 bits and needs an NVIDIA GPU, the others have 8 (docs/gpu.md#quantization)."""
     device: str = "auto"
     """`auto` for the GPU of this process if there is one, or `cpu`, `cuda`, `cuda:1`, `mps`."""
-    scheduler: str | None = None
+    scheduler: Location | None = None
     """Images: scheduler to sample with. A class name of diffusers takes the configuration of the model's own scheduler;
     a folder or hub id has its own."""
     height: Positive | None = None
@@ -157,7 +160,7 @@ class AdapterConfig(Settings):
     method: Literal["lora", "dora", "full"] = "lora"
     """Train a LoRA (`lora`), a LoRA and the magnitude of each output channel (`dora`, arXiv 2402.09353), or all weights
     of the denoiser (`full`)."""
-    start: str | None = None
+    start: Location | None = None
     """LoRA to continue from: a safetensors file in the format of diffusers, kohya or peft, a folder with one, or the
     folder of a finished run (docs/lora.md#continue-from-a-lora)."""
     reference: Literal["start", "base"] = "start"
@@ -178,11 +181,6 @@ class AdapterConfig(Settings):
     text_encoders: bool = False
     """Images: also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
-
-    @field_validator("start", mode="before")
-    @classmethod
-    def _as_text(cls, path: object) -> object:
-        return str(path) if isinstance(path, Path) else path
 
 
 class ServerConfig(Settings):
@@ -208,7 +206,7 @@ class ServerConfig(Settings):
 class VllmConfig(ServerConfig):
     address: str
     """Address of a vLLM server up to and including `/v1`, such as `http://localhost:8000/v1`."""
-    adapter_folder: str
+    adapter_folder: Location
     """Folder in which the server finds the LoRA. It must have the same path there."""
     concurrency: Positive = 256
     """Maximum number of simultaneous requests, out of the `sampling.batch_size` in a batch."""

@@ -8,6 +8,7 @@ booleans, numbers, texts, lists and mappings. A date is read as text.
 from __future__ import annotations
 
 import json
+import os
 import re
 from functools import lru_cache
 from pathlib import Path
@@ -42,7 +43,7 @@ def read_yaml(
     """
     where = where or str(path)
     try:
-        with Path(path).open("rb") as file:
+        with open(os.path.expanduser(path), "rb") as file:
             content = file.read(LARGEST_FILE + 1)
     except FileNotFoundError:
         raise ConfigError(f"{where}: no such file; {if_missing}") from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
@@ -56,7 +57,7 @@ def load_principles(sources: Sequence[str]) -> list[Principle]:
 
 def _find_files(source: str) -> list[Path]:
     built_in = [SETS / source, SETS / f"{source}.yaml"] if not source.startswith((".", "/")) else []
-    for path in (*built_in, Path(source)):
+    for path in (*built_in, Path(os.path.expanduser(source))):
         if path.is_file() and path.suffix in (".yaml", ".yml"):
             return [path]
         if path.is_dir() and (files := sorted(path.glob("*.yaml")) + sorted(path.glob("*.yml"))):

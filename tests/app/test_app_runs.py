@@ -206,3 +206,8 @@ def test_a_round_that_only_rewards_without_a_weight_have_scored_has_no_best_samp
     rewards = [RewardConfig(name="jpeg", weight=0), RewardConfig(name="clip")]  # which has not scored yet
     run.config = run.config.model_copy(update={"rewards": rewards, "combine": "worst-case"})
     assert run.extremes(1) == []
+
+
+def test_a_tilde_in_the_base_model_is_the_home_folder(runs, monkeypatch):
+    monkeypatch.setenv("HOME", str(runs.parent))
+    assert [lora.name for lora in opened(runs, base="~/model").loras] == ["first"]

@@ -147,3 +147,14 @@ def test_a_run_that_trained_all_weights_is_refused_as_a_lora_with_advice_that_wo
     assert "has whole weights" in refused("train", write(name="next", adapter={"start": str(run)}), code=1)
     shutil.copytree(run / "lora" / "unet", shutil.copytree(model, tmp_path / "copy") / "unet", dirs_exist_ok=True)
     assert call(*arguments, "--model", tmp_path / "copy").code == 0
+
+
+def test_a_tilde_in_the_path_of_an_option_is_the_home_folder(tmp_path, finished, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(finished, tmp_path / "home" / "run")
+    (tmp_path / "home" / "prompts").write_text("a cat\na dog\n")
+    result = call("sample", "--lora=~/run", "--prompts=~/prompts", "--seeds=1", "--out=~/images")
+    assert result.code == 0 and "2 images" in result.out, result.err
+    assert call("score", "~/images", "--reward=jpeg").code == 0
+    assert (tmp_path / "home" / "images" / "scores.csv").is_file() and not (tmp_path / "~").exists()

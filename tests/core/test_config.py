@@ -223,3 +223,19 @@ def test_a_reward_cannot_take_the_name_of_what_a_run_measures(rewards):
 @pytest.mark.parametrize("betas", [[0.9, 1.0], [-0.1, 0.9]])
 def test_betas_that_the_optimizer_would_refuse_are_refused(betas):
     assert "training.betas." in refusal({"training": {"betas": betas}})
+
+
+def test_a_tilde_in_the_path_of_a_setting_is_the_home_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "weights.yaml").write_text("rewards: [jpeg]")
+
+    def configs(x: str) -> list[RunConfig]:
+        model = {"vae": x, "scheduler": x, "text_encoders": {"text_encoder": x}, "loras": x, "embeddings": x}
+        written = {"prompts": {"writer": {"lora": x}}, "evaluation": {"prompts": ["~a cat~"]}}
+        image = {"model": model, "adapter": {"start": x}, "rewards": {"from": "~/weights.yaml"}, **written}
+        vllm = {"model": "m", "address": "http://localhost/v1", "adapter_folder": x}
+        text = {"model": {"modality": "text"}, "sampling": {"vllm": vllm}}
+        return [parse_config(values, where="") for values in (image, text)]
+
+    assert configs("~/x") == configs(str(tmp_path / "x"))
+    assert "adapter.start is inside" in refusal({"output": "~/runs", "adapter": {"start": "~/runs/run/lora"}})

@@ -201,3 +201,12 @@ def test_a_plain_float_option_does_not_take_nan():
 
     with pytest.raises(ConfigError, match="the unit: option 'scale' is NaN"):
         checked_options(Scaled, {"scale": float("nan")}, "the unit", page="docs/unit.md")
+
+
+def test_a_tilde_is_the_home_folder_in_the_options_that_are_paths(tmp_path, monkeypatch):
+    class Unit:
+        def __init__(self, tokenizer: str | Path | None, pattern: str) -> None: ...
+
+    monkeypatch.setenv("HOME", str(tmp_path))
+    options = checked_options(Unit, {"tokenizer": "~/x", "pattern": "~/x"}, "unit", page="")
+    assert options == {"tokenizer": str(tmp_path / "x"), "pattern": "~/x"}

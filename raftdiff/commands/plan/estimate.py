@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from os.path import exists, expanduser
 from pathlib import Path
 from typing import Any
 
@@ -115,7 +116,9 @@ def estimate(config: RunConfig) -> Estimate | None:
     dtype, precision = (DTYPES["bf16" if d == "auto" else d] for d in (model.dtype, config.training.precision))
     every = [denoiser, vae, *parts.values()]
     published = 4 if isinstance(denoiser, UNet2DConditionModel) and not model.variant else 2  # bytes of a weight
-    files = 0 if Path(model.path).exists() else published * sum(p.numel() for part in every for p in part.parameters())
+    files = (
+        0 if exists(expanduser(model.path)) else published * sum(p.numel() for part in every for p in part.parameters())
+    )
     weights = frozen_bytes({"denoiser": denoiser, "vae": vae, **parts}, dtype, model.quantization)
     weights["rewards"] = scorer_bytes([*config.rewards, *config.evaluation.held_out_rewards])
     torch.nn.Module.to(denoiser.requires_grad_(config.adapter.method == "full"), dtype)

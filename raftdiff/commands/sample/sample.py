@@ -87,7 +87,7 @@ def run(known: Namespace, console: Console) -> None:
 def read_prompts(source: str, model: ModelConfig) -> list[Prompt]:
     """Read the prompts of --prompts: a source, a file, or the text itself as a single prompt."""
     looks_like_a_file = re.fullmatch(r"\S+\.\w{1,8}", source)  # a misspelled prompts.txt must not become a prompt
-    if is_generated(source) or os.path.exists(source) or looks_like_a_file:
+    if is_generated(source) or os.path.exists(os.path.expanduser(source)) or looks_like_a_file:
         return prompts_for(source, model)
     return prompts_for([source], model)
 

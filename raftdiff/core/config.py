@@ -21,6 +21,7 @@ from .sections import (
     Location,
     ModelConfig,
     Named,
+    NonNegativeFloat,
     Part,
     Positive,
     PositiveFloat,
@@ -117,7 +118,7 @@ class EvaluationConfig(Settings):
     lpips: str | None = None
     """Images: folder with the published weights of LPIPS, which then measures diversity instead of pixels
     (docs/rewards.md#diversity)."""
-    guidance_scales: Several[float] = []
+    guidance_scales: Several[NonNegativeFloat] = []
     """Images: guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the
     best."""
     sentinel: Literal["warn", "stop", "rollback", "off"] = "warn"
@@ -230,6 +231,8 @@ def _conflicts(config: RunConfig) -> Iterator[str]:
             "evaluation.held_out_rewards: a floor affects selection only; set it under rewards, with weight 0 if you "
             "do not train on that reward"
         )
+    if len(set(evaluation.guidance_scales)) < len(evaluation.guidance_scales):
+        yield "evaluation.guidance_scales: a scale is there twice; remove one"
     if evaluation.sentinel == "rollback" and not evaluation.held_out_rewards:
         yield "evaluation.sentinel: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
     if given := [key for key, is_default in of_other_modality(config).items() if not is_default]:

@@ -172,7 +172,7 @@ class AdapterConfig(Settings):
     """LoRA alpha; the rank if absent, for a scale of 1."""
     rank_stabilized: bool = False
     """Scale the LoRA by alpha / sqrt(rank) instead of alpha / rank (rsLoRA, arXiv 2312.03732)."""
-    dropout: Share = 0.0
+    dropout: Part = 0.0
     """LoRA dropout."""
     targets: Literal["attention", "linear", "all"] | Several[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
@@ -255,7 +255,7 @@ class SamplingConfig(Settings):
     """Images: prune candidates, as in `[{after: 2, keep: 4}, {after: 4, keep: 1}]`. After these steps, previews
     are scored, and only the best of each prompt are continued. `auto` chooses the steps by a probe on the first prompts
     of the run (docs/algorithms.md#pruning)."""
-    guidance_scale: float | None = None
+    guidance_scale: NonNegativeFloat | None = None
     """Images: classifier-free guidance scale for sampling; the pipeline's default if absent, 1 for no guidance."""
     temperature: PositiveFloat = 1.0
     """Text: sampling temperature. The logits are divided by it, so values below 1 favor likely tokens."""

@@ -15,7 +15,7 @@ import torch
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Sample
 
 from .encoders import clip_encoder
@@ -88,7 +88,7 @@ class AestheticReward(DifferentiableReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load the head and the CLIP.
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Sample
 
 from .encoders import clip_encoder
@@ -34,7 +34,7 @@ class ClipReward(DifferentiableReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
         scale: float | None = 100.0,
         diversity: bool = False,
         resize: Resize | None = None,
@@ -82,7 +82,7 @@ class PickScoreReward(ClipReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load PickScore.
 
@@ -113,7 +113,7 @@ class HpsV2Reward(ClipReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load HPS v2.
 

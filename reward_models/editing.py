@@ -17,7 +17,7 @@ import torch.nn.functional as F
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Reward, SampleReward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
@@ -40,7 +40,7 @@ class InputSimilarityReward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load the encoder.
 
@@ -82,7 +82,7 @@ class ClipDirectionalReward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load the CLIP.
 

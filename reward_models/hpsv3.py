@@ -19,7 +19,7 @@ from transformers import AutoConfig, AutoProcessor, Qwen2VLImageProcessorPil, Qw
 
 from raftdiff.core.errors import MissingExtraError, WeightsError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
@@ -43,7 +43,7 @@ class HpsV3Reward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "bf16",
-        batch_size: int = 8,
+        batch_size: Positive = 8,
     ) -> None:
         """Load the checkpoint.
 

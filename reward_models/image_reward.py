@@ -19,7 +19,7 @@ from transformers.image_utils import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Sample
 
 from . import outputs
@@ -137,7 +137,7 @@ class ImageReward(DifferentiableReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load the checkpoint and the tokenizer.
 

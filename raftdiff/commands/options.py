@@ -58,7 +58,7 @@ def add_run_folder(parser: ArgumentParser) -> None:
 
 def add_size_and_steps(parser: ArgumentParser) -> None:
     for name, help in (("steps", "denoising steps"), ("height", "height in pixels"), ("width", "width in pixels")):
-        parser.add_argument(f"--{name}", type=int, help=f"images: {help} (default: as in the run)")
+        parser.add_argument(f"--{name}", type=count, help=f"images: {help} (default: as in the run)")
 
 
 def add_allow_code(parser: ArgumentParser) -> None:
@@ -268,7 +268,7 @@ def sample_options(parser: ArgumentParser) -> None:
     add("--top-p", type=float, help="texts: sample from the most likely tokens up to this probability")
     add("--max-new-tokens", type=int, help="texts: maximum length in tokens")
     add("--stop", action="append", metavar="STRING", help="texts: stop at this string; repeat it for several")
-    add("--batch-size", type=int, help="samples generated at once")
+    add("--batch-size", type=count, help="samples generated at once")
     add("--best-of", type=int, metavar="N", help="generate N candidates for each sample, and keep the best by --reward")
     add(
         "--pruning",

@@ -13,7 +13,7 @@ from transformers import AutoImageProcessor, AutoModelForImageClassification
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import nearest
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype, Several
+from raftdiff.core.sections import Dtype, Positive, Several
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import clip_encoder
@@ -35,7 +35,7 @@ class ClassifierReward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load the classifier.
 

@@ -13,7 +13,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.registry import nearest
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.reward_models.pretrained import load_model, origin, read
 from raftdiff.runtime.batches import alike
 
@@ -33,7 +33,7 @@ class LocalJudge(ModelJudge):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 8,
+        batch_size: Positive = 8,
         image_processor: Mapping[str, Any] | None = None,
     ) -> None:
         """Load the model.

@@ -12,7 +12,7 @@ import torch
 from scipy.special import expit
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Json, Sample
 from raftdiff.principles import Principle
 from raftdiff.reward_models import outputs
@@ -115,7 +115,7 @@ class EntailmentJudge(PointwiseJudge):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 16,
+        batch_size: Positive = 16,
     ) -> None:
         """Load the model. It reads the completion alone.
 

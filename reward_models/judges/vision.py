@@ -15,6 +15,7 @@ import torch
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
+from raftdiff.core.sections import Positive
 from raftdiff.core.types import Json, Modality, Sample
 
 from .judge import model_judge, question_about
@@ -75,7 +76,7 @@ class WrittenScoreReward(Reward):
         *,
         inputs: Sequence[str] = (),
         pattern: str = r"Final Score:\W*(\d+(?:\.\d+)?)",
-        max_new_tokens: int = 512,
+        max_new_tokens: Positive = 512,
         device: str = "cpu",
         **options: Json,
     ) -> None:

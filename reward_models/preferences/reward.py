@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Json, Modality, Sample
 from raftdiff.reward_models.encoders import clip_encoder
 from raftdiff.reward_models.encoders.models import ClipEncoder
@@ -66,7 +66,9 @@ class PreferenceReward(DifferentiableReward):
     preferred. The mean over the samples that the model was trained on is 0.
     """
 
-    def __init__(self, path: str | Path, *, device: str = "cpu", dtype: Dtype = "fp32", batch_size: int = 32) -> None:
+    def __init__(
+        self, path: str | Path, *, device: str = "cpu", dtype: Dtype = "fp32", batch_size: Positive = 32
+    ) -> None:
         """Load a preference model from its folder, such as `runs/demo/preference/composition`.
 
         Raises:

@@ -22,7 +22,7 @@ from pydantic import Base64Bytes, BaseModel
 from raftdiff.core.config_files import checked
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import ServerConfig
+from raftdiff.core.sections import Positive, ServerConfig
 from raftdiff.core.types import Json, Prompt, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.runtime.endpoint import Endpoint, Fault
@@ -97,7 +97,7 @@ class RemoteReward(Reward):
 
     is_elsewhere = True
 
-    def __init__(self, *, address: str, reward: str, batch_size: int = 8, **server: Json) -> None:
+    def __init__(self, *, address: str, reward: str, batch_size: Positive = 8, **server: Json) -> None:
         self.name, self._reward, self._batch_size = reward, reward, batch_size
         settings = checked(ServerConfig, SERVER | server | {"model": reward}, where="rewards: remote")
         self._endpoint = Endpoint(address, PATH, settings, what="reward server", setting="rewards: remote: address")

@@ -18,7 +18,7 @@ from transformers import AutoModelForSequenceClassification
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import check_choice, nearest
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Modality, Sample, padded
 from raftdiff.reward_models.outputs import completion
 from raftdiff.reward_models.pretrained import load_model, load_tokenizer, origin
@@ -47,7 +47,7 @@ class RewardModel(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 16,
+        batch_size: Positive = 16,
     ) -> None:
         """Load the model.
 

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from transformers import AutoModel
 
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype
+from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import answers, completion
 from raftdiff.reward_models.pretrained import load_model, load_tokenizer, origin
@@ -32,7 +32,7 @@ class SimilarityReward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: int = 32,
+        batch_size: Positive = 32,
     ) -> None:
         """Load the encoder.
 

@@ -158,3 +158,8 @@ def test_a_tilde_in_the_path_of_an_option_is_the_home_folder(tmp_path, finished,
     assert result.code == 0 and "2 images" in result.out, result.err
     assert call("score", "~/images", "--reward=jpeg").code == 0
     assert (tmp_path / "home" / "images" / "scores.csv").is_file() and not (tmp_path / "~").exists()
+
+
+@pytest.mark.parametrize("option", ["--batch-size", "--height", "--width"])
+def test_a_size_of_0_is_refused_and_not_taken_for_the_default(tmp_path, option):
+    assert "must be 1 or more, not 0" in refused("sample", "--prompts=a", "--steps=1", option, 0, "--out", tmp_path)

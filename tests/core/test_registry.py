@@ -210,3 +210,10 @@ def test_a_tilde_is_the_home_folder_in_the_options_that_are_paths(tmp_path, monk
     monkeypatch.setenv("HOME", str(tmp_path))
     options = checked_options(Unit, {"tokenizer": "~/x", "pattern": "~/x"}, "unit", page="")
     assert options == {"tokenizer": str(tmp_path / "x"), "pattern": "~/x"}
+
+
+@pytest.mark.parametrize("name", ["clip", "aesthetic", "pickscore", "input-similarity", "text-similarity", "remote"])
+def test_a_reward_refuses_a_batch_size_of_0(name):
+    options = {"batch_size": 0} | ({"address": "http://localhost/v1", "reward": "jpeg"} if name == "remote" else {})
+    with pytest.raises(ConfigError, match=r"batch_size.* greater than or equal to 1"):
+        checked_options(REWARDS.load(name), options, name, page="")

@@ -16,6 +16,7 @@ import torch
 from PIL import Image
 
 from raftdiff.core.errors import DataError
+from raftdiff.core.sections import DataConfig
 from raftdiff.storage.inputs import images as rgb
 from raftdiff.storage.inputs.user_data import count_images, load_images, read_folder
 from support.data import own
@@ -285,3 +286,13 @@ def test_a_row_that_is_no_preference_is_named(tmp_path, change, message):
 )
 def test_a_line_that_is_no_preference_is_named(tmp_path, line, message):
     assert message in refusal(folder(tmp_path, line, a=png(), b=b"damaged"), pairs=True)
+
+
+def test_rewards_can_read_the_other_columns_of_a_folder_of_images(tmp_path):
+    Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
+    (tmp_path / "metadata.jsonl").write_text('{"file_name": "a.png", "text": "two cats", "include": [{"count": 2}]}')
+    [scored], _ = read_folder(tmp_path)
+    [(trained, _)] = load_images(DataConfig(path=str(tmp_path)), sizes=[(8, 8)])
+    assert scored.prompt.metadata == trained.metadata == {"include": [{"count": 2}]}
+    (tmp_path / "metadata.jsonl").write_text(r'{"file_name": "a.png", "text": "two cats", "camera": "a\u0000"}')
+    assert read_folder(tmp_path)[0][0].prompt.text == "two cats"

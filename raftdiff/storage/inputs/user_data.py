@@ -17,7 +17,7 @@ from raftdiff.core.types import Picture, Prompt, Sample
 
 from .images import ENDINGS, Size, closest, decode, fit, measure, pixels
 from .pictures import keep_picture
-from .rows import DataRow, ImageCell, Later, find_file, readable
+from .rows import CAPTIONS, DataRow, ImageCell, Later, find_file, readable
 from .sources import find_source
 
 logger = logging.getLogger(__name__)
@@ -79,7 +79,8 @@ def read_folder(path: Path) -> tuple[list[Sample], list[str]]:
     for row in _used(data):
         [cell] = row.outputs
         image = pixels(decode(cell.where, cell.read()))
-        samples.append(Sample(id=f"{len(samples):06d}", prompt=Prompt(text=row.caption), seed=0, image=image))
+        prompt = Prompt(text=row.caption, metadata=_other_columns(row))
+        samples.append(Sample(id=f"{len(samples):06d}", prompt=prompt, seed=0, image=image))
         name = row.values[cell.column]
         names.append(row.where if isinstance(name, Later) else str(name).removeprefix(f"{data.path}/"))
     return samples, names
@@ -111,7 +112,14 @@ def _prompt(row: DataRow, inputs: Inputs | None, size: Size) -> Prompt:
         if missing := [name for name in inputs.needed if name not in pictures]:
             at = f"a picture as `{missing[0]}`" if missing[0] not in outputs else "the image to learn as `target`"
             raise DataError(f"{row.where}: this model makes images from pictures, and the row lacks {at}; add a column")
-    return Prompt(text=row.caption, pictures=pictures)
+    return Prompt(text=row.caption, metadata=_other_columns(row, pictures), pictures=pictures)
+
+
+def _other_columns(row: DataRow, pictures: Collection[str] = ()) -> dict[str, object]:
+    """What rewards can read of an example beside its caption and its images."""
+    with suppress(DataError):  # data from the web have broken texts in columns that nothing reads
+        return row.metadata(without=(*CAPTIONS, *pictures, *(cell.column for cell in row.outputs)))
+    return {}
 
 
 def count_images(data: DataConfig, *, pairs: bool = False) -> int:

@@ -14,6 +14,7 @@ from raftdiff.assembly.build import check_run
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import load_config, load_preset, parse_config, presets
+from raftdiff.core.errors import masked
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.sections import ModelConfig, RewardConfig
 
@@ -69,12 +70,12 @@ def describe(reward: RewardConfig) -> str:
     'clip (model shapes)'
     """
     options = ", ".join(f"{name} {value}" for name, value in reward.options.items())
-    return f"{reward.reported_name} ({options})" if options else reward.reported_name
+    return f"{reward.reported_name} ({masked(options)})" if options else reward.reported_name
 
 
 def as_text(source: str | list[str] | None) -> str:
     """Show a source of prompts in the form: its name, or one prompt per line."""
-    return "\n".join(source) if isinstance(source, list) else source or ""
+    return "\n".join(source) if isinstance(source, list) else masked(source or "")
 
 
 def configure(

@@ -171,18 +171,26 @@ def _choose_prompts(
     return prompts_for([], model) if kind and is_unconditional(kind) else load_prompts(PROMPTS)
 
 
+def image_reward(config: RewardConfig, device: str) -> Reward:
+    """Build a reward for the images of the app. Raises ConfigError if it scores texts."""
+    reward = build_reward(config, device=device).reward
+    if reward.modality == "text":
+        raise ConfigError(f"the reward {reward.name} scores texts, and the app compares images; choose another")
+    return reward
+
+
 def _build_rewards(
     given: Sequence[RewardConfig], origins: Sequence[RunConfig], device: str, notes: list[str]
 ) -> list[Reward]:
     """Build the given rewards, or else those of the configurations. One of these that cannot be built here adds a
     note."""
     if given:
-        return [build_reward(config, device=device).reward for config in given]
+        return [image_reward(config, device) for config in given]
     rewards: dict[str, Reward] = {}
     for config in (reward for run in origins for reward in (*run.rewards, *run.evaluation.held_out_rewards)):
         try:
             if config.reported_name not in rewards:
-                rewards[config.reported_name] = build_reward(config, device=device).reward
+                rewards[config.reported_name] = image_reward(config, device)
         except RaftdiffError as error:
             notes.append(f"Cannot score with {config.reported_name}: {error}")
     return list(rewards.values())

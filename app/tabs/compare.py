@@ -15,10 +15,9 @@ from raftdiff.app.comparison import Comparison, Row, archive, draw, parse_seeds
 from raftdiff.app.device import Cancelled, Requests
 from raftdiff.app.gallery import Gallery
 from raftdiff.app.models import LoraFile
-from raftdiff.app.opening import add_new_loras, with_free_name
+from raftdiff.app.opening import add_new_loras, image_reward, with_free_name
 from raftdiff.app.runs import choose
 from raftdiff.app.training.orders import Starts
-from raftdiff.assembly.rewards import build_reward
 from raftdiff.core.config_files import checked
 from raftdiff.core.errors import ConfigError
 from raftdiff.storage.files import write_file
@@ -231,7 +230,7 @@ class CompareTab:
         config = choose("reward", label, self.starts.rewards())
         if config.reported_name not in self.models.reward_names:
             with self.models.device.turn(self.requests.new(request)):
-                self.models.add_reward(build_reward(config, device=str(self.models.pipeline.device)).reward)
+                self.models.add_reward(image_reward(config, str(self.models.pipeline.device)))
         return pages.status(f"Scoring with {label}")
 
     def _send(self, shown: Shown | None, row: int, left: str, right: str) -> str:

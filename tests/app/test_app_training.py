@@ -12,9 +12,11 @@ import pytest
 
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.votes import Votes
+from raftdiff.app.device import Requests
 from raftdiff.app.models import ImageSettings, Models
 from raftdiff.app.runs import Runs
 from raftdiff.app.tabs.arena import ArenaTab
+from raftdiff.app.tabs.compare import CompareTab
 from raftdiff.app.training.orders import SETTINGS, Starts, as_text, configure, describe
 from raftdiff.app.training.queue import Queue
 from raftdiff.app.training.votes import VoteTraining
@@ -213,3 +215,13 @@ def test_the_browser_gets_no_password_of_a_configuration_and_its_run_keeps_it(tm
     starts = Starts(Runs(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
     assert "sesame" not in " ".join([*starts.rewards(), as_text("sftp://me:sesame@example.com/prompts.parquet")])
     assert order(starts, "file mine.yaml").rewards[0].options == options
+
+
+def test_a_reward_of_texts_is_refused_and_does_not_spoil_later_comparisons(starts, tmp_path):
+    models = Models(ModelConfig(), [], pipeline=tiny_pipeline())
+    tab = CompareTab(SimpleNamespace(models=models), None, tmp_path, None, starts, uploads=False)
+    with gr.Blocks() as page:
+        tab.requests = Requests(page)
+    with pytest.raises(ConfigError, match="length scores texts"):
+        tab._add_reward("length", gr.Request(session_hash="a"))
+    assert not models.rewards

@@ -71,3 +71,10 @@ def test_the_embedded_model_is_tuned_on_a_cpu(tmp_path, monkeypatch):
 
 def test_a_time_limit_is_above_0():
     assert "--minutes is 0; it must be above 0" in refused("doctor", "--tune", "--minutes", "0")
+
+
+def test_a_run_that_follows_the_gradient_of_its_reward_is_measured(tmp_path, monkeypatch):
+    monkeypatch.setattr(tune, "choices", lambda config: [])
+    (tmp_path / "run.yaml").write_text(f"{RUN}output: {tmp_path}\nalgorithm: reward-gradient\n")
+    said = call("doctor", "--tune", tmp_path / "run.yaml", "--minutes", 5)
+    assert said.code == 0 and "as configured" in said.out, said.err

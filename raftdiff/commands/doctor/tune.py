@@ -20,14 +20,15 @@ from threading import Timer
 import torch
 import yaml
 
-from raftdiff.assembly.build import build
+from raftdiff.assembly.build import build, build_algorithm
 from raftdiff.commands.plan.plan import Plan
 from raftdiff.commands.plan.probe import probed
 from raftdiff.commands.settings import changed
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import RaftdiffError, shortened
+from raftdiff.core.reward import Reward
 from raftdiff.reporting.tables import format_bytes
-from raftdiff.reward_models.function import FunctionReward
+from raftdiff.reward_models.function import DifferentiableFunction, FunctionReward
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.runtime.terminal import Table
 
@@ -148,7 +149,11 @@ def _plan(config: RunConfig) -> Plan:
         torch.cuda.reset_peak_memory_stats()
     config = config.model_copy(update={"tracker": "none"})
     every = {reward.name for reward in (*config.rewards, *config.evaluation.held_out_rewards)}
-    free = {name: FunctionReward(lambda outputs, prompts: [*range(len(outputs))], name) for name in every}
+    free: dict[str, Reward] = {
+        name: FunctionReward(lambda outputs, prompts: [*range(len(outputs))], name) for name in every
+    }
+    if build_algorithm(config).trains_on == "rollouts":
+        free = {name: DifferentiableFunction(lambda images, prompts: images.mean((1, 2, 3)), name) for name in every}
     return probed(build(config, rewards=free))
 
 

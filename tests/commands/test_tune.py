@@ -78,3 +78,10 @@ def test_a_run_that_follows_the_gradient_of_its_reward_is_measured(tmp_path, mon
     (tmp_path / "run.yaml").write_text(f"{RUN}output: {tmp_path}\nalgorithm: reward-gradient\n")
     said = call("doctor", "--tune", tmp_path / "run.yaml", "--minutes", 5)
     assert said.code == 0 and "as configured" in said.out, said.err
+
+
+def test_options_that_cannot_work_are_refused_with_advice_that_does(tmp_path):
+    assert "add --tune" in refused("doctor", "--preset", "demo")
+    assert "--minutes is nan" in refused("doctor", "--tune", "--minutes", "nan")
+    (tmp_path / "run.yaml").write_text("algorithm: my_algorithm:Mine")
+    assert "register the class" in refused("doctor", "--tune", tmp_path / "run.yaml")

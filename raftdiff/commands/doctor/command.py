@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -25,6 +26,8 @@ def run(known: Namespace, console: Console) -> None:
     if known.tune is not None:
         _tune(known, console)
         return
+    if known.preset:
+        raise ConfigError("--preset names a run to measure: add --tune")
     facts = collect()
     problems = findings(facts)
     if known.json:
@@ -43,10 +46,12 @@ def _tune(known: Namespace, console: Console) -> None:
 
     from . import tune
 
-    if known.minutes <= 0:
-        raise ConfigError(f"--minutes is {known.minutes:g}; it must be above 0")
+    if not 0 < known.minutes < math.inf:
+        raise ConfigError(f"--minutes is {known.minutes:g}; it must be above 0, and finite")
     quiet_libraries()
     config = load_start(known.tune, known.preset)
+    if ":" in config.algorithm.name:
+        raise ConfigError("algorithm: this command imports no code; register the class by a name (docs/extending.md)")
     logger = logging.getLogger("raftdiff")
     logger.setLevel("WARNING")  # each choice loads the model again, with the same messages
     try:

@@ -63,7 +63,9 @@ OWN = {  # arguments that each call gets from raftdiff, and the settings for the
     "num_inference_steps": "sampling.num_inference_steps",
     "num_images_per_prompt": "sampling.samples_per_prompt",
     "generator": "seed",
+    "latents": "seed",
     "output_type": "",
+    "return_dict": "",
 }
 
 

@@ -217,6 +217,8 @@ def test_a_merged_model_has_no_kohya_format(finished, tmp_path):
         ({"guidance_scale": 5.0}, "set sampling.guidance_scale instead"),
         ({"num_inference_steps": 3}, "set sampling.num_inference_steps instead"),
         ({"output_type": "pil"}, "remove it"),
+        ({"return_dict": False}, "remove it"),
+        ({"latents": 1}, "set seed instead"),
     ],
 )
 def test_the_call_of_the_pipeline_cannot_override_what_a_run_sets(write, argument, advice):

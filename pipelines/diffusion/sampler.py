@@ -173,6 +173,9 @@ class DiffusionSampler(PipelineSampler):
             if chosen:
                 told = f"model.scheduler: {name} cannot sample with {scheduler} {reason}; leave it out"
             raise ConfigError(told) from error
+        steps = max(self.num_inference_steps, self.trajectory_steps)
+        if steps > self.schedule.steps and not self.schedule.flow:
+            raise ConfigError(f"sampling: {steps} steps are too many; set at most {self.schedule.steps}")
         if not spread <= MOST_SPREAD:
             found = "no latents" if math.isnan(spread) else f"latents of {spread:.3g} times their spread"
             able = "FlowMatchEulerDiscreteScheduler" if self.schedule.flow else "DPMSolverMultistepScheduler"

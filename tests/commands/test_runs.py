@@ -94,6 +94,8 @@ def test_report_makes_the_page_again(finished):
         ({"algorithm": {"options": {"kepe": 1}}}, "raft has no option 'kepe'; did you mean 'keep'?"),
         ({"algorithm": {"options": {"selection": "locl"}}}, "'selection' is 'locl'; did you mean 'local'?"),
         ({"sampling": {"samples_per_prompt": 1}}, "samples_per_prompt"),
+        ({"sampling": {"num_inference_steps": 1001}}, "1001 steps are too many; set at most 1000"),
+        ({"sampling": {"trajectory_steps": 2000}}, "2000 steps are too many; set at most 1000"),
         ({"model": {"dtype": "fp16"}}, "fp16 needs a GPU"),
         ({"model": {"device": "gpu"}}, "model.device: 'gpu' cannot be used here ("),
         ({"model": {"device": "cuda:99"}}, "model.device: 'cuda:99' cannot be used here ("),

@@ -44,6 +44,20 @@ def build_accelerator(config: RunConfig) -> Accelerator:
     return Accelerator(cpu=several and config.model.device == "cpu", kwargs_handlers=waiting)
 
 
+def _usable(wanted: str, where: str, advice: str) -> torch.device:
+    try:
+        return torch.empty(0, device=wanted).device
+    except (RuntimeError, AssertionError) as error:  # AssertionError: torch is built without CUDA
+        reason = str(error).split("\n")[0]
+        raise ConfigError(f"{where} cannot be used here ({reason}); {advice}") from error
+
+
+def reward_device(reward: RewardConfig) -> torch.device | None:
+    """The device in the options of a reward, if they have one. Raises ConfigError if it does not exist."""
+    wanted = reward.options.get("device")
+    return None if wanted is None else _usable(str(wanted), f"rewards: {reward.name}: device {wanted!r}", "remove it")
+
+
 def run_device(config: RunConfig, accelerator: Accelerator, pipeline: object = None) -> torch.device:
     """Choose the device for the models of this process: that of a loaded pipeline, otherwise `model.device`.
 
@@ -57,11 +71,7 @@ def run_device(config: RunConfig, accelerator: Accelerator, pipeline: object = N
         wanted = str(device_of(pipeline))
         where = f"{type(getattr(pipeline, 'transformer', pipeline)).__name__} is on {wanted}, which"
     process_device = torch.empty(0, device=accelerator.device).device  # adds the index, which accelerate may omit
-    try:
-        device = process_device if wanted == "auto" else torch.empty(0, device=wanted).device
-    except (RuntimeError, AssertionError) as error:  # AssertionError: torch is built without CUDA
-        reason = str(error).split("\n")[0]
-        raise ConfigError(f"{where} cannot be used here ({reason}); set it to auto") from error
+    device = process_device if wanted == "auto" else _usable(wanted, where, "set it to auto")
     if accelerator.num_processes > 1 and device != process_device:
         raise ConfigError(
             f"{where} is a single device, but each process needs its own, this one {process_device}: set model.device "
@@ -100,7 +110,7 @@ def resolve_dtypes(
         if started is not None:
             every = (*started.rewards, *started.evaluation.held_out_rewards)
             dtype = next((r.options.get("dtype") for r in every if r.reported_name == reward.reported_name), None)
-        elif (dtype := resolve_dtype("auto", str(reward.options.get("device", device)))) != "fp32":
+        elif (dtype := resolve_dtype("auto", reward_device(reward) or device)) != "fp32":
             takes = inspect.signature(REWARDS.load(reward.name, allow_code=allow_code)).parameters
             dtype = dtype if "dtype" in takes else None
         else:

@@ -17,6 +17,8 @@ from raftdiff.core.registry import REWARDS, checked_options
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.sections import RewardConfig
 
+from .devices import reward_device
+
 
 def named_rewards(values: Sequence[object]) -> tuple[list[str], dict[str, Reward]]:
     """Give each reward a unique name.
@@ -70,10 +72,11 @@ def build_reward(
     built = (live or {}).get(reward.name)
     if built is None:
         kind, options = reward_kind(reward, device=device, allow_code=allow_code)
+        own = reward_device(reward)
         built = kind(**options)
         if not isinstance(built, Reward):
             raise ConfigError(f"rewards: {reward.name} is not a Reward; its class must inherit from raftdiff.Reward")
-        if "device" in options and _differ(torch.device(str(options["device"])), torch.device(device)):
+        if own is not None and _differ(own, torch.device(device)):
             built.is_elsewhere = True
     frames = reward.frames or built.frames
     if (built.name, built.frames) != (reward.reported_name, frames):

@@ -243,3 +243,10 @@ def test_resume_refuses_fewer_rounds_than_are_finished_and_keeps_the_settings(wr
     assert call("train", path).code == 0
     assert "has finished 2 rounds" in refused("resume", folder, "--rounds", 1, code=1)
     assert load_config(folder / "config.yaml").rounds == 2
+
+
+@pytest.mark.parametrize("device", ["gpu", "cuda:99"])
+def test_a_device_of_a_reward_that_does_not_exist_is_one_line(write, device):
+    line = f"rewards: clip: device {device!r} cannot be used here"
+    assert line in refused("train", write(rewards=[{"name": "clip", "options": {"model": "shapes", "device": device}}]))
+    assert line in refused("sample", "--prompts=a", "--best-of=2", "--reward=clip", f"--option=clip.device={device}")

@@ -229,10 +229,15 @@ def _text_encoders(settings: Arguments) -> dict[str, type[PreTrainedModel]]:
     return {name: getattr(transformers, kind) for name, kind in found.items() if kind}
 
 
+def _read_config(model: ModelConfig, source: str, subfolder: str | None) -> Arguments:
+    """Read the config.json of any part. AutoModel reads model_index.json instead once it has loaded from a pipeline."""
+    return diffusers.AutoencoderKL.load_config(source, subfolder=subfolder, revision=model.revision)
+
+
 def _load_vae(model: ModelConfig, source: str, dtype: torch.dtype) -> ModelMixin:
     """Load the VAE that replaces the pipeline's own. Raises ConfigError if it has other latents."""
     assert model.vae is not None
-    own = diffusers.AutoModel.load_config(source, subfolder="vae", revision=model.revision)
+    own = _read_config(model, source, subfolder="vae")
     if is_single_file(model.vae):
         kind = getattr(diffusers, own["_class_name"])
         vae = load_part(model.vae, kind, "model.vae", config=source, subfolder="vae", dtype=dtype)
@@ -408,7 +413,7 @@ def untrained_parts(model: ModelConfig) -> dict[str, torch.nn.Module]:
             continue
         with torch.device("meta"):
             if part[0] == "diffusers":
-                found[name] = read_part(partial(diffusers.AutoModel.from_config, source, revision=model.revision), name)
+                found[name] = diffusers.AutoModel.from_config(read_part(partial(_read_config, model, source), name))
             else:
                 kind = getattr(transformers, part[1])
                 found[name] = kind(kind.config_class.from_pretrained(source, subfolder=name, revision=model.revision))

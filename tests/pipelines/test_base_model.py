@@ -19,7 +19,12 @@ from raftdiff.commands.export import export_merged
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.core.sections import ModelConfig
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.base_model import load_pipeline, pipeline_without_weights, published_configuration
+from raftdiff.pipelines.base_model import (
+    load_pipeline,
+    pipeline_without_weights,
+    published_configuration,
+    untrained_parts,
+)
 from raftdiff.pipelines.diffusion.prompts.encodings import hash_encoders
 from raftdiff.pipelines.loading import configure
 from raftdiff.pipelines.lora.apply import load_lora
@@ -270,3 +275,9 @@ def test_a_lora_that_does_not_fit_is_refused_before_weights_load(files: Path, tm
         load_pipeline(ModelConfig(path=str(tmp_path / "flux"), loras=[{"path": str(files / "style")}]))
     with refused(r"nowhere: there is no such file or folder; .*"):
         load_pipeline(ModelConfig(path=str(files / "model"), loras=[{"path": "nowhere"}]))
+
+
+def test_models_still_load_after_one_with_the_vae_of_another_pipeline(files: Path):
+    model = ModelConfig(path=str(files / "model"), vae=str(files / "model"))
+    first, second = load_pipeline(model), load_pipeline(model)
+    assert same_weights(first.vae, second.vae) and untrained_parts(model).keys() == set(PARTS)

@@ -78,7 +78,8 @@ class ReplayedPipeline:
         precision: the arithmetic of predictions and of recorded trajectories.
 
     Raises:
-        ConfigError: the pipeline is not text-to-image, or `call` has an argument that raftdiff sets.
+        ConfigError: the pipeline is not text-to-image, `call` has an argument that raftdiff sets, or its negative
+            prompt is not a text.
     """
 
     def __init__(self, pipeline: DiffusionPipeline, call: Arguments, precision: torch.dtype):
@@ -94,6 +95,8 @@ class ReplayedPipeline:
         if taken := next((name for name in call if name in own), None):
             advice = f"set {own[taken]} instead" if own[taken] else "remove it"
             raise ConfigError(f"model.call: raftdiff sets {taken} itself; {advice}")
+        if not isinstance(call.get("negative_prompt"), str | None):  # batches have any number of rows
+            raise ConfigError("model.call: negative_prompt must be one text, which all prompts share")
         self.passes = 0
         """Rows that went through the denoiser, as `Sampler.passes` counts them."""
         self.decodes = 0

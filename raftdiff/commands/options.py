@@ -35,6 +35,13 @@ def count(text: str) -> int:
     return int(text)
 
 
+def count_from_0(text: str) -> int:
+    """Read a whole number from 0 on."""
+    if _whole(text) < 0:
+        raise ArgumentTypeError(f"must be 0 or more, not {text}")
+    return int(text)
+
+
 def seed(text: str) -> int:
     """Read a seed that both torch and NumPy take."""
     if not 0 <= _whole(text) < 2**63:
@@ -183,7 +190,7 @@ def rescore_options(parser: ArgumentParser) -> None:
         metavar="NAME=VALUE",
         help="minimum of a reward: `base`, a number or `none`; repeat it for several rewards",
     )
-    add("--show", type=int, default=8, metavar="N", help="number of changed prompts to print (default: 8)")
+    add("--show", type=count_from_0, default=8, metavar="N", help="number of changed prompts to print (default: 8)")
     add("--out", type=local_path, metavar="FILE", help="write all samples to a CSV file")
     add_allow_code(parser)
 

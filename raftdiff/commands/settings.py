@@ -191,6 +191,8 @@ def read_rewards(known: Namespace) -> list[RewardConfig]:
         raise ConfigError(
             f"--reward {code[0]}: this command imports no code; register the class by a name (docs/extending.md)"
         )
+    if repeated := [name for name in known.reward if known.reward.count(name) > 1]:
+        raise ConfigError(f"--reward {repeated[0]} is given more than once; remove the others")
     options: dict[str, dict] = {name: {} for name in known.reward}
     for entry in known.option:
         key, equals, value = entry.partition("=")

@@ -116,6 +116,7 @@ def test_a_lora_of_another_base_is_one_clear_line(tmp_path, model, finished):
 def test_samples_that_cannot_be_scored_are_refused(tmp_path):
     assert "contains no prompts or examples" in refused("score", tmp_path, "--reward", "jpeg")
     assert "write REWARD.NAME=VALUE" in refused("score", tmp_path, "--reward", "jpeg", "--option", "quality=3")
+    assert "--reward jpeg is given more than once" in refused("score", tmp_path, "--reward=jpeg", "--reward=jpeg")
     (tmp_path / "metadata.jsonl").write_text("", encoding="utf-8")
     assert "contains no prompts or examples" in refused("score", tmp_path, "--reward", "jpeg")
 
@@ -158,6 +159,10 @@ def test_a_tilde_in_the_path_of_an_option_is_the_home_folder(tmp_path, finished,
     assert result.code == 0 and "2 images" in result.out, result.err
     assert call("score", "~/images", "--reward=jpeg").code == 0
     assert (tmp_path / "home" / "images" / "scores.csv").is_file() and not (tmp_path / "~").exists()
+
+
+def test_a_negative_number_of_prompts_to_show_is_refused(tmp_path):
+    assert "must be 0 or more, not -1" in refused("rescore", tmp_path, "--show=-1")
 
 
 @pytest.mark.parametrize("option", ["--batch-size", "--height", "--width"])

@@ -665,6 +665,11 @@ def test_every_argument_that_the_documentation_names_samples_and_trains(name: st
     assert pipeline.components.keys() == fresh(family).components.keys()
 
 
+def test_a_list_of_negative_prompts_is_refused_before_anything_is_sampled():
+    with pytest.raises(ConfigError, match="negative_prompt must be one text"):
+        policy_with({"negative_prompt": ["blurry", "dark"]}, "sd-eps", fresh("sd-eps"))
+
+
 def test_the_documentation_names_no_other_argument():
     root = Path(__file__).resolve().parents[2]
     places = [*root.glob("docs/*.md"), *root.glob("raftdiff/*.py"), *root.glob("pipelines/*.py"), root / "README.md"]

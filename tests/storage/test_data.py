@@ -294,5 +294,6 @@ def test_rewards_can_read_the_other_columns_of_a_folder_of_images(tmp_path):
     [scored], _ = read_folder(tmp_path)
     [(trained, _)] = load_images(DataConfig(path=str(tmp_path)), sizes=[(8, 8)])
     assert scored.prompt.metadata == trained.metadata == {"include": [{"count": 2}]}
-    (tmp_path / "metadata.jsonl").write_text(r'{"file_name": "a.png", "text": "two cats", "camera": "a\u0000"}')
-    assert read_folder(tmp_path)[0][0].prompt.text == "two cats"
+    (tmp_path / "metadata.jsonl").write_text(r'{"file_name": "a.png", "text": "cats", "camera": "\u0000", "n": 2}')
+    [scored], _ = read_folder(tmp_path)
+    assert (scored.prompt.text, scored.prompt.metadata) == ("cats", {"n": 2})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
@@ -117,9 +118,11 @@ def _prompt(row: DataRow, inputs: Inputs | None, size: Size) -> Prompt:
 
 def _other_columns(row: DataRow, pictures: Collection[str] = ()) -> dict[str, object]:
     """What rewards can read of an example beside its caption and its images."""
-    with suppress(DataError):  # data from the web have broken texts in columns that nothing reads
-        return row.metadata(without=(*CAPTIONS, *pictures, *(cell.column for cell in row.outputs)))
-    return {}
+    own, columns = (*CAPTIONS, *pictures, *(cell.column for cell in row.outputs)), dict[str, object]()
+    for name, value in row.values.items():
+        with suppress(DataError):  # data from the web have broken texts in columns that nothing reads
+            columns |= replace(row, values={name: value}).metadata(without=own)
+    return columns
 
 
 def count_images(data: DataConfig, *, pairs: bool = False) -> int:

@@ -7,6 +7,7 @@ of sampling steps.
 from __future__ import annotations
 
 import hashlib
+import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -39,7 +40,7 @@ from .prompts.ragged import by_shape
 from .rollouts import LastSteps, Start, checkpointed
 from .sampler import DiffusionSampler
 from .schedule import gaussian_log_prob, is_distilled
-from .stand_ins import Stopped, denoising_in, noise_of_step, replaced, scheduled, trajectory_of
+from .stand_ins import Stopped, denoising_in, noise_of_step, replaced, trajectory_of
 from .user_images import UserImages
 
 if TYPE_CHECKING:
@@ -309,10 +310,11 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         def sample(samples: Sequence[Sample], last_B: torch.Tensor) -> Images:
             scheduler, generators = self.pipeline.scheduler, _generators(samples)
-            steps = LastSteps(scheduler, self.trajectory_steps, last_B, recording=True, stop=not noisings)
+            together = not noisings and len(last_B.unique()) == 1  # then the step of sampling is the prediction
+            steps = LastSteps(scheduler, self.trajectory_steps, last_B, recording=not together, stop=not noisings)
             with suppress(Stopped):
                 self._roll_out(samples, generators, steps, "latent")
-            x_t, t_B, _ = steps.start
+            x_t, t_B, prediction = steps.start
             t_B = t_B if self.schedule.flow else t_B.round().long()
             if noisings:
                 samples = [sample for sample in samples for _ in range(noisings)]
@@ -320,8 +322,9 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
                 x0 = steps.latents.float().repeat_interleave(noisings, 0)
                 noise = [torch.randn(x0.shape[1:], generator=g) for g in generators for _ in range(noisings)]
                 x_t, _ = self.schedule.noised(x0, torch.stack(noise).to(x0.device), t_B)
-            with checkpointed(self.denoiser):
-                prediction = self._predict(samples, x_t, t_B)
+            if not together:
+                with checkpointed(self.denoiser):
+                    prediction = self._predict(samples, x_t, t_B)
             images = self.replayed.decode(self.schedule.x0(prediction.float(), x_t.float(), t_B))
             kl_B = self._kl(samples, Start(x_t, t_B, prediction), with_kl)
             each = (-1, max(1, noisings))
@@ -347,12 +350,14 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
         """The output of the pipeline for these prompts and generators, with the gradients that `steps` lets through."""
         replayed, pipeline = self.replayed, self.pipeline
         call = replayed.arguments([sample.prompt for sample in samples], self.guidance_scale)
+        if "use_kv_cache" in inspect.signature(pipeline.__call__).parameters:  # its first step may have no gradients
+            call["use_kv_cache"] = False
         unchecked: AbstractContextManager[None] = nullcontext()
         if hasattr(pipeline, "run_safety_checker"):  # it takes images without gradients
             unchecked = replaced(pipeline, "run_safety_checker", lambda image, *_: (image, None))
         with (
             torch.no_grad(),  # also restores the mode that `steps` changes
-            scheduled(pipeline, steps.scheduler),
+            steps.taken_by(pipeline),
             replayed.recorded(),
             denoising_in(self.denoiser, self.device, self.precision),
             checkpointed(self.denoiser),

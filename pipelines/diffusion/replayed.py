@@ -371,7 +371,11 @@ class ReplayedPipeline:
             Images in [0, 1], [B, 3, H, W].
         """
         no_steps = OneStep(self.pipeline.scheduler, torch.empty(0))
-        return self.images_of(self._call_from(latents, no_steps, self.no_prompts(len(latents)), 1.0, "pt"))
+        try:
+            return self.images_of(self._call_from(latents, no_steps, self.no_prompts(len(latents)), 1.0, "pt"))
+        except UnboundLocalError as error:  # a variable of its loop, as in the pipeline of latent consistency models
+            name = type(self.pipeline).__name__
+            raise ConfigError(f"{name} decodes only finished images: use a method that finishes them") from error
 
     def images_of(self, output: BaseOutput) -> torch.Tensor:
         """Let the images of an output range from 0 to 1 in three channels, and return them, [..., 3, H, W].

@@ -5,14 +5,14 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
-from diffusers import SchedulerMixin
+from diffusers import DiffusionPipeline, SchedulerMixin
 from torch.utils.checkpoint import checkpoint
 
-from .stand_ins import Stopped, replaced
+from .stand_ins import Stopped, replaced, scheduled
 
 
 @contextmanager
@@ -74,6 +74,23 @@ class LastSteps:
     def start(self) -> Start:
         """Where the gradients of all rows start."""
         return Start(*map(torch.stack, zip(*(self._starts[i] for i in range(len(self._share_B))), strict=True)))
+
+    @contextmanager
+    def taken_by(self, pipeline: DiffusionPipeline) -> Iterator[None]:
+        """While open, the pipeline takes these steps. One that starts from a picture skips the first ones, and a row
+        has gradients in at most all others."""
+
+        def get_timesteps(*args: object, **kwargs: object) -> object:
+            output = own(*args, **kwargs)
+            self._taken = len(self.scheduler.timesteps) - len(output[0])
+            self._first_B.clamp_(min=self._taken)
+            self._switch()
+            return output
+
+        own: Any = getattr(pipeline, "get_timesteps", None)
+        skipping = replaced(pipeline, "get_timesteps", get_timesteps) if own else nullcontext()
+        with scheduled(pipeline, self.scheduler), skipping:
+            yield
 
     def _set_timesteps(self, *args: object, **kwargs: object) -> None:
         self._own_set_timesteps(*args, **kwargs)

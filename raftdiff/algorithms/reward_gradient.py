@@ -69,7 +69,7 @@ class RewardGradient(Algorithm):
         """Those of all steps, at most, and of the base model for the KL penalty."""
         each = self.noisings if self.variant == "draft-lv" else 1
         penalty = each * (self.kl_weight > 0)
-        if self.variant in ("draft", "alignprop"):
+        if self.variant in ("draft", "alignprop") or (self.variant == "refl" and self.last_steps == 1):
             return steps + 2 * self.last_steps + penalty
         return steps + 3 * each + penalty
 

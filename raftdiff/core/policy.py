@@ -260,6 +260,9 @@ class ImagePolicy(Policy):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Denoise without gradients until `last_B` steps remain, then predict x_0 in one differentiable step.
 
+        If `last_B` differs between the rows, all are denoised until the latest has its turn, and their steps are then
+        computed again with gradients.
+
         Args:
             noisings: finish the image first, and predict it from new noise of that step's level. This number of times
                 for each sample, in succession, so that there are B * noisings rows.

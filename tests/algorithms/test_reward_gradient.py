@@ -19,7 +19,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
-from support import tiny_models
+from support import families, tiny_models
 from support.rounding import assert_same, modules_of
 from support.tiny_runs import Redness, copy_run, exported, redness, tiny_config, tiny_pipeline
 
@@ -119,6 +119,45 @@ def test_a_leap_predicts_the_image_from_where_it_is_or_from_new_noise(family: st
     assert (last - whole).abs().mean() < 0.01
     if not policy.schedule.flow:
         assert (again - whole.repeat_interleave(3, 0)).abs().mean() < 0.1
+
+
+@pytest.mark.parametrize("family", ["sd-eps", "sd3", "flux"])
+@pytest.mark.parametrize("guidance", [1.0, 2.0])
+def test_a_leap_of_rows_at_one_step_computes_that_step_once(family: str, guidance: float):
+    policy = policy_of(family, guidance=guidance)
+
+    def first_row(last: list[int]) -> tuple[torch.Tensor, torch.Tensor, int]:
+        before = policy.passes
+        images, _ = policy.leap(SAMPLES, torch.tensor(last))
+        parts = torch.autograd.grad(images[0].sum(), policy.parameters(), materialize_grads=True)
+        return images[0], torch.cat([part.flatten() for part in parts]), policy.passes - before
+
+    apart, together = first_row([2, 3]), first_row([2, 2])
+    assert_same(together[0], apart[0], 1e-3)
+    assert_same(together[1], apart[1], 1e-3)
+    if guidance == 1:
+        assert (together[2], apart[2]) == (2 * (1 + 3), 2 * (2 + 3))
+
+
+@pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
+@pytest.mark.parametrize("family", ["sd-img2img", "sdxl-img2img", "sd3-img2img", "qwen-image-2.1"])
+def test_the_last_step_has_its_whole_gradient_if_a_pipeline_skips_steps_or_keeps_a_cache(family: str):
+    policy = families.policy_of(family, num_inference_steps=5)
+    samples = [Sample(id=str(i), prompt=prompt, seed=i) for i, prompt in enumerate(families.prompts_of(family)[:2])]
+
+    def gradient(way: str, last: list[int]) -> torch.Tensor:
+        images, _ = getattr(policy, way)(samples, torch.tensor(last))
+        parts = torch.autograd.grad(images[0].sum(), policy.parameters(), materialize_grads=True)
+        return torch.cat([part.flatten() for part in parts])
+
+    on_its_own = gradient("leap", [1, 5])  # a step that is computed again, outside of the pipeline's loop
+    assert_same(gradient("leap", [1, 1]), on_its_own, 5e-3)
+    assert torch.cosine_similarity(gradient("rollout", [1, 5]), on_its_own, 0) > 0.99
+
+
+def test_a_leap_of_a_pipeline_that_decodes_only_its_own_last_step_is_refused():
+    with pytest.raises(ConfigError, match="LatentConsistencyModelPipeline decodes only finished images"):
+        families.policy_of("lcm").leap(SAMPLES, torch.tensor([1, 1]))
 
 
 # -- runs --------------------------------------------------------------------------------------------------------------

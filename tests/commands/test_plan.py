@@ -84,7 +84,7 @@ AVERAGED = ONE_EPOCH | {"ema_decay": 0.9}
         ("nft", {"training": AVERAGED, "algorithm": {"options": {"kl_weight": 0.0}}}, 8, 3 + 1),
         ("ram", {"training": AVERAGED}, 8, 3 + 1 + 1),
         ("reward-gradient", {}, 6, 1 + 3),
-        ("reward-gradient", {"algorithm": {"options": {"variant": "refl", "kl_weight": 0.1}}}, 6, 2 + 3 + 1),
+        ("reward-gradient", {"algorithm": {"options": {"variant": "refl", "kl_weight": 0.1}}}, 6, 1 + 3 + 1),
     ],
 )
 def test_training_is_counted_as_by_hand(tmp_path, name, settings, images, passes):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import partial
@@ -14,6 +15,7 @@ import torch
 
 from raftdiff.core.algorithm import REFUSED, Algorithm
 from raftdiff.core.config import NO_REWARD, RunConfig
+from raftdiff.core.config_files import with_password
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.registry import ALGORITHMS, POLICIES, checked_options
@@ -170,6 +172,12 @@ def check_run(
         pipeline, live, allow_code: as in `build`, with `live` for its `rewards`.
         split: whether weights are split over processes.
     """
+    # A run that has its password from version 0.1.0 can still be resumed.
+    if (key := with_password(config.model_dump(mode="json"))) and not os.path.exists(config.folder / "config.yaml"):
+        raise ConfigError(
+            f"{key} has a password, which the run folder would keep: leave only the name before the @, and set the "
+            "password in the environment (docs/troubleshooting.md#passwords)"
+        )
     algorithm = build_algorithm(config, allow_code=allow_code)
     rolls_out = algorithm.trains_on == "rollouts"
     for reward in (*config.rewards, *config.evaluation.held_out_rewards):

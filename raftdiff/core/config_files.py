@@ -12,7 +12,7 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
 from .config import RunConfig
-from .errors import ConfigError, shortened, shown
+from .errors import ConfigError, masked, shortened, shown
 from .registry import closest, nearest
 from .sections import Kind, ServerConfig, Settings
 from .yaml_reader import dump_yaml, parse_yaml, read_yaml
@@ -184,6 +184,18 @@ def difference(old: RunConfig, new: RunConfig) -> dict[str, tuple[object, object
     """Map the dotted key of each setting that differs to its (old, new) values."""
     a, b = _flatten(old.model_dump(mode="json")), _flatten(new.model_dump(mode="json"))
     return {key: (a.get(key), b.get(key)) for key in sorted(a.keys() | b.keys()) if a.get(key) != b.get(key)}
+
+
+def with_password(values: object, key: str = "") -> str | None:
+    """The dotted key of the first setting that is an address with a password, or None.
+
+    >>> with_password({"copy_to": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
+    'rewards.0.url'
+    """
+    if isinstance(values, str):
+        return key if re.match(r"[\w+.:-]+://", values) and masked(values) != values else None
+    parts = values.items() if isinstance(values, dict) else enumerate(values) if isinstance(values, list) else ()
+    return next(filter(None, (with_password(value, f"{key}.{name}".lstrip(".")) for name, value in parts)), None)
 
 
 def _flatten(values: object, prefix: str = "") -> dict[str, object]:

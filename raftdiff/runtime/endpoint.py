@@ -65,7 +65,7 @@ class Endpoint:
 
     Args:
         address: the address up to and including `/v1`. A name and password before the host are sent as basic
-            authentication.
+            authentication. For a name alone, the key is the password.
         path: the path below the address, such as `chat/completions`.
         what: what to call the server in error messages.
         setting: the setting that has the address, for error messages.
@@ -95,7 +95,7 @@ class Endpoint:
         if key:
             self._headers["Authorization"] = f"Bearer {key}"
         if url.userinfo:
-            basic = base64.b64encode(f"{url.username}:{url.password}".encode()).decode()
+            basic = base64.b64encode(f"{url.username}:{url.password or key}".encode()).decode()
             self._headers["Authorization"] = f"Basic {basic}"
         secrets = {key, basic, url.password, url.userinfo.decode().partition(":")[2]}
         known = [secret for secret in secrets if len(secret) >= SHORTEST_SECRET]

@@ -75,7 +75,7 @@ class RemoteCopy:
         """The states of the files at the address. None if the run was not copied there."""
         try:
             record = json.loads((self._folder / RECORD).read_bytes())
-            return dict(record["files"]) if record["address"] == self.address else None
+            return dict(record["files"]) if _recorded(record["address"]) == _recorded(self.address) else None
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
@@ -100,8 +100,13 @@ def fetch_run(address: str, folder: Path) -> None:
     staging.rename(folder)
 
 
+def _recorded(address: str) -> str:
+    """An address as it is without a password."""
+    return masked(address).replace(":[hidden]@", "@")
+
+
 def _record(folder: Path, address: str, states: States) -> None:
-    write_file(folder / RECORD, json.dumps({"address": address, "files": states}).encode())
+    write_file(folder / RECORD, json.dumps({"address": _recorded(address), "files": states}).encode())
 
 
 def _states(folder: Path) -> States:

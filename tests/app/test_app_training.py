@@ -209,12 +209,13 @@ def test_a_new_run_trains_and_an_interrupted_one_resumes(tmp_path):
     assert queue._command("new")[1:] == ["-m", "raftdiff", "resume", str(tmp_path / "new")]
 
 
-def test_the_browser_gets_no_password_of_a_configuration_and_its_run_keeps_it(tmp_path):
+def test_the_browser_gets_no_password_of_a_configuration_and_its_run_is_refused(tmp_path):
     options = {"address": "https://me:sesame@example.com/v1", "reward": "clip"}
     (tmp_path / "mine.yaml").write_text(f"rewards: [{{name: remote, options: {options}}}]")
     starts = Starts(Runs(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
     assert "sesame" not in " ".join([*starts.rewards(), as_text("sftp://me:sesame@example.com/prompts.parquet")])
-    assert order(starts, "file mine.yaml").rewards[0].options == options
+    with pytest.raises(ConfigError, match="^rewards.0.options.address has a password"):
+        order(starts, "file mine.yaml")
 
 
 def test_a_reward_of_texts_is_refused_and_does_not_spoil_later_comparisons(starts, tmp_path):

@@ -172,8 +172,8 @@ def test_the_page_shows_every_method_and_escapes_what_came_from_outside(tmp_path
     assert "with one training seed, they do not show how much two runs of the same method differ" in html
 
 
-def test_no_page_shows_a_password_of_the_settings(tmp_path):
-    rewards = [{"name": "redness", "options": {"base_url": "https://me:secret@example.com/v1"}}]
+def test_no_page_shows_the_login_of_an_address(tmp_path):
+    rewards = [{"name": "redness", "options": {"base_url": "https://secret@example.com/v1"}}]
     compared(tmp_path, base=settings(tmp_path)["base"] | {"rewards": rewards})
     pages = [path.read_text() for path in tmp_path.rglob("*.html")]
     assert len(pages) == 3  # of the comparison and of its two runs

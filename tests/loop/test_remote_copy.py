@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftdiff.assembly.build import check_run
 from raftdiff.commands.settings import read_run_config
-from raftdiff.core.errors import ResumeError, StorageError
+from raftdiff.core.errors import ConfigError, ResumeError, StorageError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import show_progress
 from raftdiff.runtime.interrupts import Interrupted
@@ -100,3 +101,19 @@ def test_the_password_of_an_address_is_in_no_warning_error_or_report(tmp_path, c
         fetch_run(f"{address}/run", tmp_path / "fetched")
     for text in (caplog.text, capsys.readouterr().err, str(error.value), result.report_path.read_text()):
         assert "host" in text and "sesame" not in text
+    assert "sesame" not in (config.folder / "copied.json").read_text()
+    check_run(tiny_config(tmp_path, copy_to=address, rewards=[{"name": "jpeg"}]))  # a run that exists goes on
+
+
+@pytest.mark.parametrize(
+    ("settings", "key"),
+    [
+        ({"copy_to": "simplecache::odd://me:sesame@host"}, "copy_to"),
+        ({"data": {"path": "ftp://me:sesame@host/a.parquet"}}, "data.path"),
+        ({"rewards": [{"name": "redness", "options": {"url": "https://me:sesame@host"}}]}, "rewards.0.options.url"),
+    ],
+)
+def test_a_new_run_refuses_a_password_that_its_folder_would_keep(tmp_path, settings, key):
+    with pytest.raises(ConfigError, match=f"^{key} has a password"):
+        check_run(tiny_config(tmp_path, **settings))
+    check_run(tiny_config(tmp_path, copy_to="odd://me@host:22/runs", rewards=[{"name": "jpeg"}]))

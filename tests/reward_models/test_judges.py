@@ -377,6 +377,13 @@ def test_a_short_key_is_a_word_that_answers_may_have(tmp_path, monkeypatch):
     assert server.headers[0]["authorization"] == "Bearer 1"
 
 
+def test_the_key_is_the_password_of_a_name_in_the_address(tmp_path, monkeypatch):
+    monkeypatch.setenv("OPENAI_API_KEY", "open sesame")
+    with serving(rude_first) as (server, address):
+        judge(address.replace("//", "//user@"), tmp_path).grade([said("Hm.")], TOXICITY)
+    assert server.headers[0]["authorization"] == f"Basic {base64.b64encode(b'user:open sesame').decode()}"
+
+
 def test_a_password_in_the_address_is_sent_and_shown_nowhere(tmp_path, monkeypatch, caplog):
     with serving(rude_first) as (server, address):
         basic = base64.b64encode(b"user:s@cret pass").decode()

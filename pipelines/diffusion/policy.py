@@ -323,8 +323,7 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
                 noise = [torch.randn(x0.shape[1:], generator=g) for g in generators for _ in range(noisings)]
                 x_t, _ = self.schedule.noised(x0, torch.stack(noise).to(x0.device), t_B)
             if not together:
-                with checkpointed(self.denoiser):
-                    prediction = self._predict(samples, x_t, t_B)
+                prediction = self._predict(samples, x_t, t_B)
             images = self.replayed.decode(self.schedule.x0(prediction.float(), x_t.float(), t_B))
             kl_B = self._kl(samples, Start(x_t, t_B, prediction), with_kl)
             each = (-1, max(1, noisings))
@@ -360,7 +359,7 @@ class DiffusionPolicy(DiffusionSampler, ImagePolicy, PipelinePolicy):
             steps.taken_by(pipeline),
             replayed.recorded(),
             denoising_in(self.denoiser, self.device, self.precision),
-            checkpointed(self.denoiser),
+            checkpointed(self.denoiser) if steps.several else nullcontext(),
             unchecked,
         ):
             return replayed.call_with_gradients(

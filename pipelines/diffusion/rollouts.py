@@ -63,6 +63,8 @@ class LastSteps:
         self.scheduler = copy.deepcopy(scheduler)
         self.latents = torch.empty(0)
         """What the latest step returned, [B, ...]."""
+        self.several = not stop and int(last_B.max()) > 1
+        """Whether the gradient of a row may pass more than one step."""
         self._own_set_timesteps, self._own_step = self.scheduler.set_timesteps, self.scheduler.step
         self._share_B, self._recording, self._stop = last_B / steps, recording, stop
         # Pipelines read the signatures.

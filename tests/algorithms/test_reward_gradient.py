@@ -139,6 +139,17 @@ def test_a_leap_of_rows_at_one_step_computes_that_step_once(family: str, guidanc
         assert (together[2], apart[2]) == (2 * (1 + 3), 2 * (2 + 3))
 
 
+@pytest.mark.parametrize(
+    ("way", "last", "calls"),
+    [("rollout", [1, 1], 3), ("rollout", [1, 2], 3 + 2), ("leap", [2, 2], 2), ("leap", [2, 3], 2 + 1)],
+)
+def test_the_backward_pass_repeats_the_denoiser_only_if_several_steps_have_gradients(way, last, calls):
+    policy, seen = policy_of("sd-eps", guidance=1.0), []
+    policy.denoiser.conv_in.register_forward_hook(lambda *_: seen.append(1))
+    getattr(policy, way)(SAMPLES, torch.tensor(last))[0].sum().backward()
+    assert len(seen) == calls
+
+
 @pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
 @pytest.mark.parametrize("family", ["sd-img2img", "sdxl-img2img", "sd3-img2img", "qwen-image-2.1"])
 def test_the_last_step_has_its_whole_gradient_if_a_pipeline_skips_steps_or_keeps_a_cache(family: str):

@@ -52,12 +52,20 @@ RAFT_ON_FEW = {
 ON_FEW: dict[str, dict[str, Any]] = {
     RAFT: RAFT_ON_FEW,
     PRUNING: {
-        **RAFT_ON_FEW,
+        "rounds": 4,
+        # The best candidate of some prompts is still a wrong image, and one of these undoes several right ones.
+        "algorithm.options": {"selection": "hybrid", "hybrid_keep": 5},
+        "adapter.targets": "linear",
+        "sampling.samples_per_prompt": 11,
         "sampling.pruning": [{"after": 3, "keep": 1}],
-        "training.batch_size": 8,
+        "sampling.guidance_scale": 1.0,
+        "training.steps": 18,
+        "training.batch_size": 5,
+        "training.learning_rate": 4.5e-3,
+        "training.betas": [0.6, 0.99],
         "training.ema_decay": 0.8,
         "training.caption_dropout": 0.0,
-        "training.timesteps": "high-noise",
+        "training.timesteps": "highest-noise",
     },
     GRADIENT: {
         "rounds": 6,

@@ -86,8 +86,8 @@ class Raft(Algorithm):
         return self.kl_beta > 0 and self.selection != "random"  # `random` does not rank
 
     def count_needed(self, samples_per_prompt: int) -> int:
-        """`keep` for the best of each prompt. Other selections and filters compare with all samples."""
-        compares = self.selection != "local" or self.kl_beta > 0 or self.min_margin is not None
+        """`keep` where the best of each prompt are chosen. Other selections and filters compare with all samples."""
+        compares = self.selection not in ("local", "hybrid") or self.kl_beta > 0 or self.min_margin is not None
         return samples_per_prompt if compares else self.keep
 
     def passes(self, steps: int) -> int:

@@ -188,6 +188,14 @@ def test_algorithms_that_need_all_samples_refuse_it(algorithm, message):
         build_algorithm(RunConfig(sampling=SAMPLING, algorithm=algorithm))
 
 
+def test_the_best_of_the_best_need_one_finished_sample_of_each_prompt(tmp_path):
+    algorithm = {"name": "raft", "options": {"selection": "hybrid", "hybrid_keep": 2}}
+    config = tiny_config(tmp_path, rounds=1, sampling=SAMPLING, algorithm=algorithm)
+    assert build_algorithm(config).count_needed(4) == 1
+    report = run_rounds(pipeline_run(config)).reports[1]
+    assert (report.pruned, report.selected) == (12, 2)
+
+
 def test_rest_does_not_rank_own_data_among_pruned_candidates():
     settings = {"sampling": SAMPLING | {"pruning": [{"after": 2, "keep": 2}]}, "algorithm": {"name": "rest"}}
     assert build_algorithm(RunConfig(**settings)).count_needed(8) == 3  # above the 70th percentile of 8

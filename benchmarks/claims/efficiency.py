@@ -42,15 +42,14 @@ FEW_PROMPTS = {
     "combine": "sum",
 }
 RAFT, PRUNING, GRADIENT, DDPO = "RAFT", "RAFT, pruning", "reward gradient", "DDPO"
-RAFT_ON_FEW = {
-    "rounds": 6,
-    "sampling.guidance_scale": 1.0,
-    "training.steps": 10,
-    "training.learning_rate": 4e-3,
-    "training.batch_size": 16,
-}
 ON_FEW: dict[str, dict[str, Any]] = {
-    RAFT: RAFT_ON_FEW,
+    RAFT: {
+        "rounds": 6,
+        "sampling.guidance_scale": 1.0,
+        "training.steps": 10,
+        "training.learning_rate": 4e-3,
+        "training.batch_size": 16,
+    },
     PRUNING: {
         "rounds": 4,
         # The best candidate of some prompts is still a wrong image, and one of these undoes several right ones.

@@ -82,7 +82,7 @@ def prepare(folder: Path) -> Attempt:
         if count_images(_own(path), pairs=kind == "pairs") != len(loaded):
             raise Wrong(f"{count_images(_own(path))} rows are counted, and {len(loaded)} are loaded")
         if kind == "pictures" and not in_parquet:
-            read_folder(path)
+            list(read_folder(path, work / "kept")())
 
     return attempt
 

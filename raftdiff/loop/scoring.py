@@ -10,7 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 
 import torch
 
@@ -29,6 +29,8 @@ from .log_ratios import with_log_ratio
 from .run import Session
 
 logger = logging.getLogger(__name__)
+
+BATCHES_AT_ONCE = 4  # enough to sort images of a few sizes into batches of their own
 
 
 def combination(config: RunConfig, reports: Sequence[RoundReport], *, sampled_round: int) -> Combination:
@@ -239,31 +241,27 @@ def lost(store: SampleStore, report: RoundReport, groups: Sequence[Group], rewar
 
 
 def score_parts(
-    samples: Sequence[Sample],
-    reward: Reward,
-    *,
-    batch_size: int = 32,
-    max_failed: float = 0.25,
-    on_batch: Callable[[int], None] = lambda count: None,
+    samples: Iterable[Sample], reward: Reward, *, batch_size: int = 32, max_failed: float = 0.25
 ) -> torch.Tensor:
     """Score samples with one reward. Returns its raw values, float32 [N] on the CPU, with NaN for missing ones.
 
     Flawed samples are not scored. If the reward raises an exception for a batch, each sample is scored alone, so that a
     bad sample does not affect the others. A sample fails if the reward raises an exception for it or returns NaN or
-    infinity.
-
-    Args:
-        on_batch: called after each batch with its number of samples.
+    infinity. It takes `BATCHES_AT_ONCE` batches from `samples` at a time, so they need not fit into memory together.
 
     Raises:
         ConfigError: the reward scores another modality, or reports a wrong setting itself.
         ScoringError: more than the share `max_failed` of the samples that are not flawed failed.
     """
-    valid = [i for i, sample in enumerate(samples) if sample.flaw is None]
-    value_N = torch.full((len(samples),), math.nan)
-    value_N[valid], error = _score_in_batches([samples[i] for i in valid], reward, batch_size, on_batch)
-    _check_failures(reward, int(value_N[valid].isnan().sum()), len(valid), max_failed, error)
-    return value_N
+    rest, is_valid, scored, error = iter(samples), list[bool](), [torch.empty(0)], None
+    while part := list(islice(rest, BATCHES_AT_ONCE * batch_size)):
+        value_B, failure = _score_in_batches(_valid(part), reward, batch_size)
+        is_valid += [sample.flaw is None for sample in part]
+        scored.append(value_B)
+        error = error or failure
+    value_V = torch.cat(scored)
+    _check_failures(reward, int(value_V.isnan().sum()), len(value_V), max_failed, error)
+    return torch.full((len(is_valid),), math.nan).masked_scatter(torch.tensor(is_valid, dtype=torch.bool), value_V)
 
 
 def _score_in_batches(

@@ -129,6 +129,18 @@ def test_another_programs_config_beside_a_lora_is_not_that_of_a_run(tmp_path, mo
     assert "typo is not a run folder" in refused("resume", tmp_path / "typo")
 
 
+def test_edits_are_scored_against_the_pictures_that_they_were_made_from(tmp_path):
+    for name, size in {"red": 64, "blue": 64, "large-red": 96}.items():
+        Image.new("RGB", (size, size), name.removeprefix("large-")).save(tmp_path / f"{name}.png")
+    rows = [{"image": "large-red.png", "target": f"{color}.png", "text": "paint it"} for color in ("red", "blue")]
+    (tmp_path / "metadata.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    result = call("score", tmp_path, "--reward=input-similarity", "--option=input-similarity.model=shapes")
+    assert result.code == 0 and "2/2" in result.out, result.err
+    kept, changed = (line.split(",") for line in (tmp_path / "scores.csv").read_text().splitlines()[1:])
+    assert (kept[0], changed[0]) == ("red.png", "blue.png")
+    assert float(kept[2]) == pytest.approx(1, abs=1e-4) and float(changed[2]) < 0.99
+
+
 def test_texts_are_scored_against_a_column_of_their_file(tmp_path):
     rows = [{"prompt": "2+2", "completion": "4", "answer": "4"}, {"prompt": "2+3", "completion": "4", "answer": "5"}]
     (tmp_path / "texts.jsonl").write_text("\n".join(map(json.dumps, rows)))

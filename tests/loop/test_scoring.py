@@ -112,10 +112,19 @@ class TestScoreParts:
         assert is_nan(score_parts(make_samples(1, flawed=(0,)), Table([0.0]), max_failed=0)) == [True]
         assert score_parts([], Table([])).shape == (0,)
 
-    def test_progress_counts_what_is_judged(self):
-        told = []
-        score_parts(make_samples(4, flawed=(0,)), Table([1.0] * 4), batch_size=2, on_batch=told.append)
-        assert told == [2, 1]
+    def test_samples_are_taken_a_few_batches_at_a_time_and_failures_are_counted_over_all(self, caplog):
+        reward, ahead = Table([ValueError("first"), *range(1, 19), NAN]), []
+
+        def samples():
+            for number, sample in enumerate(make_samples(20, flawed=(9,))):
+                ahead.append(number - max((int(id) for batch in reward.seen for id in batch), default=-1))
+                yield sample
+
+        with caplog.at_level(logging.WARNING):
+            value_N = score_parts(samples(), reward, batch_size=2)
+        assert max(ahead) == 8
+        assert value_N.nan_to_num(-1).tolist() == [-1 if i in (0, 9, 19) else i for i in range(20)]
+        assert caplog.messages == ["reward 'table' failed on 2 of 19 samples (ValueError: first); they are ignored"]
 
 
 class TestScore:

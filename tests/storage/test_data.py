@@ -19,7 +19,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.sections import DataConfig
 from raftdiff.storage.inputs import images as rgb
 from raftdiff.storage.inputs.user_data import count_images, load_images, read_folder
-from support.data import own
+from support.data import own, to_score
 
 
 def png(color: tuple[int, int, int] = (200, 10, 30), size: tuple[int, int] = (8, 8), form: str = "PNG") -> bytes:
@@ -77,8 +77,10 @@ def test_a_parquet_file_gives_them_too(tmp_path, struct, column):
 
 
 def test_a_folder_to_score_keeps_sizes_and_names(tmp_path):
-    samples, names = read_folder(folder(tmp_path, {"file_name": "a.png", "text": "x"}, a=png(size=(5, 9))))
-    assert names == ["a.png"] and samples[0].image.shape == (3, 9, 5) and samples[0].prompt.text == "x"
+    [(sample, name)] = read_folder(
+        folder(tmp_path, {"file_name": "a.png", "text": "x"}, a=png(size=(5, 9))), tmp_path
+    )()
+    assert name == "a.png" and sample.image.shape == (3, 9, 5) and sample.prompt.text == "x"
 
 
 def test_a_picture_lies_as_its_exif_says(tmp_path):
@@ -86,7 +88,7 @@ def test_a_picture_lies_as_its_exif_says(tmp_path):
     exif[0x0112] = 6  # turned by 90 degrees
     file = io.BytesIO()
     Image.new("RGB", (10, 4)).save(file, "JPEG", exif=exif)
-    samples, _ = read_folder(folder(tmp_path, {"file_name": "a.png", "text": "x"}, a=file.getvalue()))
+    samples = to_score(folder(tmp_path, {"file_name": "a.png", "text": "x"}, a=file.getvalue()))
     assert samples[0].image.shape == (3, 10, 4)
 
 
@@ -180,7 +182,7 @@ def test_other_things_are_refused_by_name(tmp_path):
 def test_grey_and_transparent_pictures_become_rgb(tmp_path):
     file = io.BytesIO()
     Image.fromarray(np.full((4, 4), 7, dtype=np.uint8)).save(file, "PNG")
-    samples, _ = read_folder(folder(tmp_path, {"file_name": "a.png", "text": "x"}, a=file.getvalue()))
+    samples = to_score(folder(tmp_path, {"file_name": "a.png", "text": "x"}, a=file.getvalue()))
     assert samples[0].image.unique().tolist() == [7]
 
 
@@ -291,9 +293,9 @@ def test_a_line_that_is_no_preference_is_named(tmp_path, line, message):
 def test_rewards_can_read_the_other_columns_of_a_folder_of_images(tmp_path):
     Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
     (tmp_path / "metadata.jsonl").write_text('{"file_name": "a.png", "text": "two cats", "include": [{"count": 2}]}')
-    [scored], _ = read_folder(tmp_path)
+    [scored] = to_score(tmp_path)
     [(trained, _)] = load_images(DataConfig(path=str(tmp_path)), sizes=[(8, 8)])
     assert scored.prompt.metadata == trained.metadata == {"include": [{"count": 2}]}
     (tmp_path / "metadata.jsonl").write_text(r'{"file_name": "a.png", "text": "cats", "camera": "\u0000", "n": 2}')
-    [scored], _ = read_folder(tmp_path)
+    [scored] = to_score(tmp_path)
     assert (scored.prompt.text, scored.prompt.metadata) == ("cats", {"n": 2})

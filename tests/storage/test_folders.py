@@ -11,8 +11,8 @@ from PIL import Image
 
 from raftdiff.core.errors import DataError
 from raftdiff.storage.inputs.folders import leftovers
-from raftdiff.storage.inputs.user_data import count_images, load_images, read_folder
-from support.data import own
+from raftdiff.storage.inputs.user_data import count_images, load_images
+from support.data import own, to_score
 
 COLORS = {"red": (255, 0, 0), "green": (0, 255, 0), "blue": (0, 0, 255)}
 ACCENTED = unicodedata.normalize("NFC", "caf\u00e9")
@@ -170,4 +170,4 @@ def test_only_a_number_at_the_beginning_of_a_folders_name_counts_repeats(tmp_pat
     for name in ("10_route66_sign", "b52_bomber"):
         (tmp_path / name).mkdir()
         Image.new("RGB", (8, 8)).save(tmp_path / name / "a.png")
-    assert [sample.prompt.text for sample in read_folder(tmp_path)[0]] == ["route66_sign", "b52_bomber"]
+    assert [sample.prompt.text for sample in to_score(tmp_path)] == ["route66_sign", "b52_bomber"]

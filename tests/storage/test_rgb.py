@@ -13,8 +13,8 @@ from pydantic import ValidationError
 from raftdiff.core.errors import DataError
 from raftdiff.core.sections import DataConfig
 from raftdiff.storage.inputs.images import decode, pixels, to_rgb
-from raftdiff.storage.inputs.user_data import load_images, read_folder
-from support.data import own
+from raftdiff.storage.inputs.user_data import load_images
+from support.data import own, to_score
 
 
 def saved(image: Image.Image, form: str = "PNG", **options) -> bytes:
@@ -215,7 +215,7 @@ def test_own_pictures_preferences_and_scored_folders_are_read_alike(tmp_path):
     assert image.flatten().tolist() == [255, 255, 255]
     ((_, image),) = load_images(own(tmp_path, background="#010203"), sizes=[(1, 1)])
     assert image.flatten().tolist() == [1, 2, 3]
-    assert read_folder(tmp_path)[0][0].image.flatten().tolist() == [255, 255, 255]
+    assert to_score(tmp_path)[0].image.flatten().tolist() == [255, 255, 255]
     (tmp_path / "metadata.jsonl").write_text('{"chosen": "a.png", "rejected": "a.png", "text": "x"}')
     ((_, chosen, rejected),) = load_images(own(tmp_path, background="#010203"), pairs=True, sizes=[(1, 1)])
     assert chosen.flatten().tolist() == rejected.flatten().tolist() == [1, 2, 3]

@@ -11,6 +11,8 @@ from PIL import Image
 
 from raftdiff.core.sections import DataConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample, StageCost
+from raftdiff.storage.files import user_cache
+from raftdiff.storage.inputs.user_data import read_folder
 
 
 def make_samples(count: int, flawed: tuple[int, ...] = ()) -> list[Sample]:
@@ -83,3 +85,8 @@ def write_preferences(folder: Path, *, lines: int = 4) -> Path:
     rows = [json.dumps(row | {"text": f"picture {i}"}) for i in range(lines)]
     (folder / "metadata.jsonl").write_text("\n".join(rows), encoding="utf-8")
     return folder
+
+
+def to_score(path: Path) -> list[Sample]:
+    """The images of a folder, as `raftdiff score` reads them."""
+    return [sample for sample, _ in read_folder(path, user_cache("pictures"))()]

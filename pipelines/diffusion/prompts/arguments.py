@@ -19,14 +19,13 @@ from raftdiff.core.policy import Arguments
 from raftdiff.core.types import Picture, Prompt
 from raftdiff.pipelines.loading import denoiser_of, encoder_name, size_multiple
 from raftdiff.storage.inputs.images import Size
-from raftdiff.storage.inputs.pictures import open_picture
+from raftdiff.storage.inputs.pictures import TO_EDIT, open_picture
 
 from ..stand_ins import Stopped, replaced
 from .encodings import Recent
 from .ragged import check_shapes
 
 Pictures = Mapping[str, tuple[Picture, ...]]
-TO_EDIT = ("image", "mask_image", "control_image")
 FROM_TEXT_TOO = {
     f"{name}Pipeline"
     for name in (

@@ -17,6 +17,9 @@ from raftdiff.storage.shared import bring
 from .images import decode, measure, pixels, to_png
 from .rows import content, find_file, reading
 
+TO_EDIT = ("image", "mask_image", "control_image")
+"""The arguments by which pipelines take the pictures that an image is made from."""
+
 
 def to_pictures(value: object, folder: Path, where: str) -> tuple[Picture, ...]:
     """The pictures that a row of a prompt file has in a column.

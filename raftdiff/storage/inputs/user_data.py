@@ -17,7 +17,7 @@ from raftdiff.core.sections import DataConfig
 from raftdiff.core.types import Picture, Prompt, Sample
 
 from .images import ENDINGS, Size, closest, decode, fit, measure, pixels
-from .pictures import keep_picture
+from .pictures import TO_EDIT, keep_picture
 from .rows import CAPTIONS, DataRow, ImageCell, Later, find_file, readable
 from .sources import find_source
 
@@ -68,23 +68,31 @@ def load_images(
         yield _prompt(row, inputs, size), *(fit(image, size) for image in images)
 
 
-def read_folder(path: Path) -> tuple[list[Sample], list[str]]:
-    """Read the images of a folder as samples to score, in their original sizes. Also returns their file names.
+def read_folder(path: Path, pictures: Path) -> Callable[[], Iterator[tuple[Sample, str]]]:
+    """Check a folder of images to score. Returns a function that reads them one by one, in their original sizes, as
+    samples with their file names.
+
+    Args:
+        pictures: where to keep the pictures that were edited, which are scaled and cropped to the size of the image.
 
     Raises:
-        DataError: as in `count_images`.
+        DataError: as in `count_images`. Reading raises it for a damaged image.
     """
     data = DataConfig(path=str(path.absolute()))  # never a dataset of the Hub
     count_images(data)
-    samples, names = list[Sample](), list[str]()
-    for row in _used(data):
-        [cell] = row.outputs
-        image = pixels(decode(cell.where, cell.read()))
-        prompt = Prompt(text=row.caption, metadata=_other_columns(row))
-        samples.append(Sample(id=f"{len(samples):06d}", prompt=prompt, seed=0, image=image))
-        name = row.values[cell.column]
-        names.append(row.where if isinstance(name, Later) else str(name).removeprefix(f"{data.path}/"))
-    return samples, names
+
+    def read() -> Iterator[tuple[Sample, str]]:
+        for number, row in enumerate(_used(data)):
+            [cell] = row.outputs
+            image = decode(cell.where, cell.read())
+            inputs = Inputs([name for name in TO_EDIT if row.values.get(name)], (), pictures)
+            sample = Sample(
+                id=f"{number:06d}", prompt=_prompt(row, inputs, image.size[::-1]), seed=0, image=pixels(image)
+            )
+            name = row.values[cell.column]
+            yield sample, row.where if isinstance(name, Later) else str(name).removeprefix(f"{data.path}/")
+
+    return read
 
 
 def named_images(data: DataConfig, *, pairs: bool = False) -> Iterator[Path]:
@@ -116,7 +124,7 @@ def _prompt(row: DataRow, inputs: Inputs | None, size: Size) -> Prompt:
     return Prompt(text=row.caption, metadata=_other_columns(row, pictures), pictures=pictures)
 
 
-def _other_columns(row: DataRow, pictures: Collection[str] = ()) -> dict[str, object]:
+def _other_columns(row: DataRow, pictures: Collection[str]) -> dict[str, object]:
     """What rewards can read of an example beside its caption and its images."""
     own, columns = (*CAPTIONS, *pictures, *(cell.column for cell in row.outputs)), dict[str, object]()
     for name, value in row.values.items():

@@ -86,6 +86,13 @@ def build(
     before_loading(algorithm, Counts(len(prompts), len(held_out), found[0] if found else 0))
     if (most := config.prompts.per_round) and most < len(prompts) and algorithm.trains_on != "data":
         display.say(f"each round takes {most} of the {len(prompts):,} prompts (prompts.per_round)")
+    rolls_out = algorithm.trains_on == "rollouts"
+    if algorithm.noise_level is None:
+        ignores = f"algorithm {config.algorithm.name} ignores sampling"
+        if config.trajectory_length != (steps := config.sampling.num_inference_steps) and not rolls_out:
+            display.say(f"{ignores}.trajectory_steps: images take {steps} steps")
+        if config.sampling.trajectory_sampler != "sde":
+            display.say(f"{ignores}.trajectory_sampler, which is for policy-gradient")
     writer = None
     if config.prompts.writer is not None:
         from .writer import PromptWriter
@@ -99,7 +106,6 @@ def build(
     elif pipeline is None:
         pipeline = load_model(config.model, device)
     # Gradients that pass text encoders, or the VAE and the rewards, need them on the device.
-    rolls_out = algorithm.trains_on == "rollouts"
     all_stay = rolls_out or config.adapter.text_encoders
     offloading = None if all_stay else build_offloading(config.model, pipeline, compute_device)
     if in_parts and not split:

@@ -212,6 +212,23 @@ def test_rounds_walk_through_the_prompts_before_any_comes_again(tmp_path):
     assert Counter(seen) == dict.fromkeys(PROMPTS, 2)
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "steps", "told"),
+    [("raft", 3, True), ("dpo", 3, True), ("raft", 2, False), ("raft", None, False), ("policy-gradient", 3, False)],
+)
+def test_a_run_says_if_it_ignores_the_trajectory_steps(tmp_path, algorithm, steps, told):
+    display = Told()
+    config = tiny_config(tmp_path, algorithm={"name": algorithm}, sampling={"trajectory_steps": steps})
+    pipeline_run(config, display=display)
+    assert (f"algorithm {algorithm} ignores sampling.trajectory_steps: images take 2 steps" in display.messages) == told
+
+
+def test_a_run_says_if_it_ignores_the_trajectory_sampler(tmp_path):
+    display = Told()
+    pipeline_run(tiny_config(tmp_path, sampling={"trajectory_sampler": "cps"}), display=display)
+    assert "algorithm raft ignores sampling.trajectory_sampler, which is for policy-gradient" in display.messages
+
+
 def test_a_round_takes_at_most_32_prompts_unless_told_otherwise_and_says_so(tmp_path):
     def told(source: Sequence[str], **settings: int | None) -> list[str]:
         display = Told()

@@ -42,6 +42,8 @@ FEW_PROMPTS = {
     "combine": "sum",
 }
 RAFT, PRUNING, GRADIENT, DDPO = "RAFT", "RAFT, pruning", "reward gradient", "DDPO"
+ENTRANCES = ["add_embedding.proj", "k_proj", "q_proj", "v_proj", "time_emb_proj", "conv_in"]
+"""The layers by which the pooled prompt, the timestep and the noise enter the embedded model."""
 ON_FEW: dict[str, dict[str, Any]] = {
     RAFT: {
         "rounds": 6,
@@ -53,14 +55,14 @@ ON_FEW: dict[str, dict[str, Any]] = {
     PRUNING: {
         "rounds": 4,
         # The best candidate of some prompts is still a wrong image, and one of these undoes several right ones.
-        "algorithm.options": {"selection": "hybrid", "hybrid_keep": 5},
-        "adapter.targets": "linear",
+        "algorithm.options": {"selection": "hybrid", "hybrid_keep": 6},
+        "adapter.targets": ENTRANCES,
         "sampling.samples_per_prompt": 11,
         "sampling.pruning": [{"after": 3, "keep": 1}],
         "sampling.guidance_scale": 1.0,
-        "training.steps": 18,
-        "training.batch_size": 5,
-        "training.learning_rate": 4.5e-3,
+        "training.steps": 23,
+        "training.batch_size": 4,
+        "training.learning_rate": 3.5e-3,
         "training.betas": [0.6, 0.99],
         "training.ema_decay": 0.8,
         "training.caption_dropout": 0.0,
@@ -85,12 +87,14 @@ ON_FEW: dict[str, dict[str, Any]] = {
         "budget": 50_000,
         "evaluation.every": 2,
         "algorithm": {"name": "policy-gradient", "options": {"clip": 1e-2, "steps_per_sample": 4}},
+        "adapter.targets": ENTRANCES,
         "sampling.trajectory_steps": 5,
         "sampling.guidance_scale": 1.0,
         "training.steps": None,
         "training.ema_decay": 0.0,
-        "training.learning_rate": 3e-3,
-        "training.batch_size": 64,
+        "training.learning_rate": 5e-3,
+        "training.betas": [0.8, 0.98],
+        "training.batch_size": 32,
     },
 }
 """Settings of each method, chosen on the captions that `split_captions` leaves out (docs/log.md)."""

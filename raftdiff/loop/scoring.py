@@ -161,8 +161,9 @@ def _stored_values(
     missing = [sample for sample in valid if sample.id not in known]
     error: Exception | None = None
     files = _files(missing, reward, accelerator.num_processes, apart=bool(store.address))
+    batches = _batches(reward, session.config.sampling.batch_size)
     for i, own in rank_slice(accelerator, list(enumerate(files))):
-        value_B, failure = _score_in_batches(own, reward, session.config.sampling.batch_size, on_batch)
+        value_B, failure = _score_in_batches(own, reward, batches, on_batch)
         store.write_scores(round, next_part + i, reward.name, [sample.id for sample in own], value_B.tolist())
         error = error or failure
     session.wait()
@@ -178,7 +179,7 @@ def score_part(
     """Score the samples of a part that are not flawed. Returns a function that stores the values, where `reward_values`
     finds them."""
     valid, place = _valid(samples), samples[0].place
-    value_B, _ = _score_in_batches(valid, reward, batch_size)
+    value_B, _ = _score_in_batches(valid, reward, _batches(reward, batch_size))
     assert place is not None
     return lambda: store.write_scores(round, place.part, reward.name, [s.id for s in valid], value_B.tolist())
 
@@ -254,8 +255,9 @@ def score_parts(
         ScoringError: more than the share `max_failed` of the samples that are not flawed failed.
     """
     rest, is_valid, scored, error = iter(samples), list[bool](), [torch.empty(0)], None
-    while part := list(islice(rest, BATCHES_AT_ONCE * batch_size)):
-        value_B, failure = _score_in_batches(_valid(part), reward, batch_size)
+    batches = _batches(reward, batch_size)
+    while part := list(islice(rest, BATCHES_AT_ONCE * batches.size)):
+        value_B, failure = _score_in_batches(_valid(part), reward, batches)
         is_valid += [sample.flaw is None for sample in part]
         scored.append(value_B)
         error = error or failure
@@ -264,8 +266,16 @@ def score_parts(
     return torch.full((len(is_valid),), math.nan).masked_scatter(torch.tensor(is_valid, dtype=torch.bool), value_V)
 
 
+def _batches(reward: Reward, size: int) -> Batches:
+    return Batches(
+        size,
+        f"images for reward {reward.name!r} at once (sampling.batch_size)",
+        "set `device: cpu` or `dtype: bf16` if the reward has these options",
+    )
+
+
 def _score_in_batches(
-    samples: Sequence[Sample], reward: Reward, batch_size: int, on_batch: Callable[[int], None] = lambda count: None
+    samples: Sequence[Sample], reward: Reward, batches: Batches, on_batch: Callable[[int], None] = lambda count: None
 ) -> tuple[torch.Tensor, Exception | None]:
     """Score samples that are not flawed. Returns their values, NaN for failures, and the reward's first exception."""
     _check_modality(samples, reward)
@@ -278,11 +288,6 @@ def _score_in_batches(
         on_batch(len(values))
         return values
 
-    batches = Batches(
-        batch_size,
-        f"images for reward {reward.name!r} at once (sampling.batch_size)",
-        "set `device: cpu` or `dtype: bf16` if the reward has these options",
-    )
     value_N = torch.empty(len(samples))
     value_N[order] = torch.tensor(batches.run(len(samples), score_rows))
     value_N[~value_N.isfinite()] = math.nan

@@ -159,6 +159,9 @@ def test_a_reward_is_given_smaller_batches_until_they_fit(full: Exception):
     reward, samples = Small(), make_samples(7)
     assert score_parts(samples, reward, batch_size=5, max_failed=0).tolist() == [float(s.seed) for s in samples]
     assert reward.sizes == [5, 2, 2, 2, 1]
+    reward = Small()
+    score_parts(make_samples(44), reward, batch_size=5, max_failed=0)  # more than are read at once
+    assert reward.sizes == [5, *[2] * 22]
 
 
 def test_a_reward_that_has_no_room_for_one_picture_stops_the_run_with_one_line():

@@ -42,7 +42,7 @@ FEW_PROMPTS = {
     "combine": "sum",
 }
 RAFT, PRUNING, GRADIENT, DDPO = "RAFT", "RAFT, pruning", "reward gradient", "DDPO"
-ENTRANCES = ["add_embedding.proj", "k_proj", "q_proj", "v_proj", "time_emb_proj", "conv_in"]
+TARGET_MODULES = ["add_embedding.proj", "k_proj", "q_proj", "v_proj", "time_emb_proj", "conv_in"]
 """The layers by which the pooled prompt, the timestep and the noise enter the embedded model."""
 ON_FEW: dict[str, dict[str, Any]] = {
     RAFT: {
@@ -56,7 +56,7 @@ ON_FEW: dict[str, dict[str, Any]] = {
         "rounds": 4,
         # The best candidate of some prompts is still a wrong image, and one of these undoes several right ones.
         "algorithm.options": {"selection": "hybrid", "hybrid_keep": 6},
-        "adapter.targets": ENTRANCES,
+        "adapter.targets": TARGET_MODULES,
         "sampling.samples_per_prompt": 11,
         "sampling.pruning": [{"after": 3, "keep": 1}],
         "sampling.guidance_scale": 1.0,
@@ -87,7 +87,7 @@ ON_FEW: dict[str, dict[str, Any]] = {
         "budget": 50_000,
         "evaluation.every": 2,
         "algorithm": {"name": "policy-gradient", "options": {"clip": 1e-2, "steps_per_sample": 4}},
-        "adapter.targets": ENTRANCES,
+        "adapter.targets": TARGET_MODULES,
         "sampling.trajectory_steps": 5,
         "sampling.guidance_scale": 1.0,
         "training.steps": None,

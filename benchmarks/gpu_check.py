@@ -25,7 +25,7 @@ from typing import Any
 
 import torch
 
-from raftdiff.assembly.build import build_policy
+from raftdiff.assembly.build import build_algorithm, build_policy
 from raftdiff.assembly.devices import default_device
 from raftdiff.commands.plan.estimate import estimate
 from raftdiff.core.errors import shortened
@@ -202,7 +202,8 @@ def compare(model: str, tiny: bool) -> Iterator[Comparison]:
 
 def computed_peaks(model: str, policy: Any, load: throughput.Load) -> dict[str, float]:
     """Peak memory by stage: the weights that are on the GPU, and the activations that `raftdiff plan` computes."""
-    found = estimate(throughput.configuration(model, ModelConfig(path=PATHS[model]), load))
+    config = throughput.configuration(model, ModelConfig(path=PATHS[model]), load)
+    found = estimate(config, build_algorithm(config))
     assert found is not None
     weights = sum(weight.nbytes for part in modules_of(policy.pipeline) for weight in part.parameters())
     images = load.prompts * load.candidates

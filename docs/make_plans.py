@@ -54,7 +54,8 @@ def fits() -> str:
         side = SIDES.get(path, 1024)
         model = {"path": path, "height": side, "width": side, "gradient_checkpointing": True, "offload": "components"}
         config = parse_config({"model": model, "rewards": ["clip"]}, where=path)
-        found, parts, cells = estimate(config), build_parts(config.model), dict.fromkeys(MEMORY, "no")
+        found = estimate(config, build_algorithm(config))
+        parts, cells = build_parts(config.model), dict.fromkeys(MEMORY, "no")
         assert found is not None and parts is not None
         parts["denoiser"] = parts.pop("unet" if "unet" in parts else "transformer")
         for quantization in ("nf4", "int8", None):  # the last that fits stays
@@ -80,12 +81,13 @@ def times() -> str:
             if config.data:
                 path = write_votes(Path(folder))
                 config = config.model_copy(update={"data": config.data.model_copy(update={"path": str(path)})})
-            plan, found, cells = counted(config, build_algorithm(config)), estimate(config), []
+            plan = counted(config, build_algorithm(config))
+        found, cells = estimate(config, plan.algorithm), []
         assert found is not None
         for card in map(find_card, CARDS):
             speed = speed_on(card, found, plan.passes)
             fitting = f"{duration(replace(plan, speed=speed).total_seconds)}, {speed.peak_bytes / 1e9:.0f} GB"
-            cells.append(fitting if speed.weights_bytes <= speed.memory else "too small")
+            cells.append(fitting if speed.single_bytes <= speed.memory else "too small")
         rows.append(f"| `{name}` | {updates(plan):,} | {' | '.join(cells)} |")
     return "\n".join(rows)
 

@@ -52,6 +52,11 @@ class RewardGradient(Algorithm):
     needs = (ImagePolicy,)
     trains_on = "rollouts"
 
+    @property
+    def predictions(self) -> int:
+        """One for each noising. Of several steps, the backward pass repeats one at a time."""
+        return self.noisings if self.variant == "draft-lv" else 1
+
     def validate(self, config: RunConfig) -> None:
         """Raise ConfigError for more steps than sampling has, and for settings that need samples."""
         steps = config.trajectory_length
@@ -67,11 +72,10 @@ class RewardGradient(Algorithm):
 
     def passes(self, steps: int) -> int:
         """Those of all steps, at most, and of the base model for the KL penalty."""
-        each = self.noisings if self.variant == "draft-lv" else 1
-        penalty = each * (self.kl_weight > 0)
+        penalty = self.predictions * (self.kl_weight > 0)
         if self.variant in ("draft", "alignprop") or (self.variant == "refl" and self.last_steps == 1):
             return steps + 2 * self.last_steps + penalty
-        return steps + 3 * each + penalty
+        return steps + 3 * self.predictions + penalty
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Return no examples. The training loop makes them from the round's prompts and seeds."""
@@ -89,7 +93,7 @@ class RewardGradient(Algorithm):
         else:
             noisings = self.noisings if self.variant == "draft-lv" else 0
             images, kl_N = policy.leap(batch.samples, last_B, noisings=noisings, with_kl=with_kl)
-        each = len(images) // len(batch.samples)
+        each = self.predictions
         prompts = [sample.prompt.text for sample in batch.samples for _ in range(each)]
         reward_B = batch.reward(images, prompts).view(-1, each).mean(1)
         kl_B = kl_N.view(-1, each).mean(1)

@@ -26,7 +26,7 @@ from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.sharding import shard, sharded
 from raftdiff.storage.cache import Cache
 
-from .devices import add_models, build_accelerator, build_offloading, place, resolve_dtypes, run_device
+from .devices import add_models, build_accelerator, build_offloading, can_offload, place, resolve_dtypes, run_device
 from .prompts import build_prompts
 from .rewards import build_reward, reward_kind
 from .user_data import find_user_data, read_user_data
@@ -86,10 +86,10 @@ def build(
     before_loading(algorithm, Counts(len(prompts), len(held_out), found[0] if found else 0))
     if (most := config.prompts.per_round) and most < len(prompts) and algorithm.trains_on != "data":
         display.say(f"each round takes {most} of the {len(prompts):,} prompts (prompts.per_round)")
-    rolls_out = algorithm.trains_on == "rollouts"
     if algorithm.noise_level is None:
         ignores = f"algorithm {config.algorithm.name} ignores sampling"
-        if config.trajectory_length != (steps := config.sampling.num_inference_steps) and not rolls_out:
+        steps = config.sampling.num_inference_steps
+        if config.trajectory_length != steps and algorithm.trains_on != "rollouts":
             display.say(f"{ignores}.trajectory_steps: images take {steps} steps")
         if config.sampling.trajectory_sampler != "sde":
             display.say(f"{ignores}.trajectory_sampler, which is for policy-gradient")
@@ -105,9 +105,7 @@ def build(
         pipeline = load_model(config.model.model_copy(update={"device": "auto"}))
     elif pipeline is None:
         pipeline = load_model(config.model, device)
-    # Gradients that pass text encoders, or the VAE and the rewards, need them on the device.
-    all_stay = rolls_out or config.adapter.text_encoders
-    offloading = None if all_stay else build_offloading(config.model, pipeline, compute_device)
+    offloading = build_offloading(config.model, pipeline, compute_device) if can_offload(config, algorithm) else None
     if in_parts and not split:
         place(pipeline, config.model, compute_device, offloading)
     cache = Cache(config.output)

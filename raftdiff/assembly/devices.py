@@ -11,6 +11,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_flag_from_env
 
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import load_config
 from raftdiff.core.errors import ConfigError, RaftdiffError
@@ -148,6 +149,11 @@ def default_device() -> str:
 
 
 # -- offloading -------------------------------------------------------------------------------------------------------
+
+
+def can_offload(config: RunConfig, algorithm: Algorithm) -> bool:
+    """Whether models can leave the GPU. Gradients that pass text encoders, or the VAE and rewards, need them there."""
+    return algorithm.trains_on != "rollouts" and not config.adapter.text_encoders
 
 
 def build_offloading(model: ModelConfig, pipeline: object, device: torch.device) -> Offloading | None:

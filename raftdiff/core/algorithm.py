@@ -60,6 +60,11 @@ class Algorithm(ABC):
         """Whether rounds sample and score before they train."""
         return "samples" in self.trains_on
 
+    @property
+    def predictions(self) -> int:
+        """Predictions with gradients that the loss holds at once for each example, as `raftdiff plan` counts them."""
+        return 1 + self.pairs
+
     def validate(self, config: RunConfig) -> None:
         """Raise ConfigError if the settings of a run do not fit the algorithm."""
         return None

@@ -8,18 +8,23 @@ from typing import Any
 import pytest
 import torch
 import torch.utils.checkpoint
+from diffusers import AutoencoderKL
 
+from raftdiff.assembly.build import build_algorithm
+from raftdiff.commands.plan.answer import shortage
 from raftdiff.commands.plan.architecture import PUBLISHED, build_parts, denoiser_inputs
 from raftdiff.commands.plan.cards import find_card
-from raftdiff.commands.plan.cost import Cost, measure_denoiser, move, pretended_gpu
-from raftdiff.commands.plan.estimate import EFFICIENCY, estimate
+from raftdiff.commands.plan.cost import Cost, measure_blocks, move, pretended_gpu
+from raftdiff.commands.plan.counted import counted
+from raftdiff.commands.plan.estimate import EFFICIENCY, Estimate, estimate
 from raftdiff.core.config_files import parse_config
 from raftdiff.core.sections import ModelConfig
 from support import tiny_models
 
+SDXL = "stabilityai/stable-diffusion-xl-base-1.0"
 DENOISERS = {  # millions of parameters that the models' authors or their files state
     "stable-diffusion-v1-5/stable-diffusion-v1-5": 860,
-    "stabilityai/stable-diffusion-xl-base-1.0": 2567,
+    SDXL: 2567,
     "stabilityai/stable-diffusion-3.5-medium": 2243,
     "black-forest-labs/FLUX.1-dev": 11901,
     "Tongyi-MAI/Z-Image": 6155,
@@ -41,11 +46,11 @@ def test_published_architectures_have_their_published_size(path):
 @pytest.mark.slow
 def test_the_time_of_an_image_is_the_published_one():
     """SDXL, 1024 pixels, 30 steps with guidance on an RTX 4090: 3 to 5 seconds."""
-    denoiser = denoiser_of(build_parts(ModelConfig(path="stabilityai/stable-diffusion-xl-base-1.0")) or {})
+    denoiser = denoiser_of(build_parts(ModelConfig(path=SDXL)) or {})
     card = find_card("RTX 4090")
     with pretended_gpu(torch.bfloat16):
         move(torch.nn.Module.to(denoiser, torch.bfloat16))
-        row = measure_denoiser(denoiser, denoiser_inputs(denoiser, 1024, 1024))
+        row = measure_blocks(denoiser, partial(denoiser, **denoiser_inputs(denoiser, 1024, 1024)))
     assert 3 < 30 * 2 * row.seconds(EFFICIENCY * card.operations_s, EFFICIENCY * card.bytes_s) < 5
 
 
@@ -63,18 +68,57 @@ def test_what_is_kept_for_the_backward_pass_is_that_of_a_real_one(family, differ
             kept.append(real.now)
         del output
         work = sum(operations for operations, _ in real.kernels)
-    measured = measure_denoiser(denoiser, arguments)
+    measured = measure_blocks(denoiser, partial(denoiser, **arguments))
     assert sum(operations for operations, _ in measured.kernels) == work
     # The inputs of all blocks count, and a few of them are not needed.
     assert kept[0] <= measured.peak_with_gradients - measured.peak < 1.1 * kept[0]
     assert kept[1] <= measured.peak_with_checkpointing - measured.peak + difference < 1.15 * kept[1]
 
 
+def test_the_peak_of_a_gradient_through_the_vae_is_about_that_of_a_real_one():
+    blocks = {"down_block_types": ["DownEncoderBlock2D"] * 3, "up_block_types": ["UpDecoderBlock2D"] * 3}
+    vae = AutoencoderKL(block_out_channels=[32, 64, 64], layers_per_block=2, **blocks).requires_grad_(False)
+    decode = partial(vae.decode, torch.zeros(1, 4, 16, 16, requires_grad=True))
+    vae.enable_gradient_checkpointing()
+    with Cost() as real:
+        decode().sample.sum().backward()
+    assert real.peak <= measure_blocks(vae, decode).peak_with_checkpointing < 1.3 * real.peak
+
+
+def estimated(model: dict[str, Any], **settings: Any) -> Estimate:
+    config = parse_config({"model": {"path": SDXL, **model}, "rewards": ["clip"], **settings}, where="test")
+    found = estimate(config, build_algorithm(config))
+    assert found is not None
+    return found
+
+
+@pytest.mark.slow
+def test_both_images_of_a_pair_and_both_sides_of_a_guided_step_take_memory():
+    def train(algorithm: str, guidance_scale: float) -> float:
+        small = {"path": "stable-diffusion-v1-5/stable-diffusion-v1-5"}
+        return estimated(small, algorithm=algorithm, sampling={"guidance_scale": guidance_scale}).activations["train"]
+
+    row = train("raft", 5.0)
+    assert [train("dpo", 5.0), train("policy-gradient", 5.0), train("policy-gradient", 1.0)] == [2 * row, 2 * row, row]
+
+
+@pytest.mark.slow
+def test_a_reward_gradient_needs_all_models_and_the_way_through_the_vae():
+    settings = {"algorithm": "reward-gradient", "prompts": ["a fox"], "sampling": {"guidance_scale": 5.0}}
+    found = estimated({"gradient_checkpointing": True}, **settings)
+    assert found.memory(16e9, images=0)["train"] == 1e9 + sum(found.weights.values())  # RAFT would offload
+    assert found.activations["train"] > 4 * found.activations["decode"]
+    said = {
+        card: shortage(counted(found.config, found.algorithm, find_card(card))) for card in ("RTX 4080", "RTX 4090")
+    }
+    assert said["RTX 4080"].startswith("batches of one need about 19")
+    assert "batches are halved until they fit" in said["RTX 4090"]
+    assert "offload" not in said["RTX 4080"]  # which the run would refuse
+
+
 @pytest.mark.slow
 def test_memory_is_that_of_the_weights_and_a_stage():
-    model = {"path": "stabilityai/stable-diffusion-xl-base-1.0", "offload": "none", "height": 512, "width": 512}
-    found = estimate(parse_config({"model": model, "adapter": {"rank": 32}, "rewards": ["clip"]}, where="test"))
-    assert found is not None
+    found = estimated({"offload": "none", "height": 512, "width": 512}, adapter={"rank": 32})
     assert found.parameters == 46_448_640  # of a LoRA of rank 32 on the attention layers
     # 2,567 + 84 + 818 million weights and CLIP's in 16 bits, the LoRA with gradients and two moments, and the libraries
     weights = 2 * (2567.46e6 + 83.65e6 + 817.72e6 + 428e6) + 16 * found.parameters + 1e9

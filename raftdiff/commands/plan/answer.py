@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdiff.core.config import RunConfig
+from raftdiff.assembly.devices import can_offload
 from raftdiff.core.registry import MODELS
 from raftdiff.loop.training import steps_and_rows
 from raftdiff.reporting.tables import duration, format_bytes
@@ -79,23 +79,26 @@ def shortage(plan: Plan, *, of_weights: bool = False) -> str:
     """Say what to lower if the GPU has too little memory, or return an empty text.
 
     Args:
-        of_weights: only if no batch size helps.
+        of_weights: only if the weights alone do not fit.
     """
     speed = plan.speed
     assert speed is not None
     if speed.weights_bytes > speed.memory:
         problem = f"the weights alone need {format_bytes(speed.weights_bytes)}, more than {speed.device} has"
-    elif speed.peak_bytes > speed.memory and not of_weights:
-        problem = f"{speed.device} has less memory, so batches are halved until they fit"
-    else:
+    elif of_weights or speed.peak_bytes <= speed.memory:
         return ""
-    return f"{problem}: {', then '.join(remedies(plan.config))}"
+    elif speed.single_bytes > speed.memory:
+        problem = f"batches of one need about {format_bytes(speed.single_bytes)}, more than {speed.device} has"
+    else:
+        problem = f"{speed.device} has less memory, so batches are halved until they fit"
+    return f"{problem}: {', then '.join(remedies(plan))}"
 
 
-def remedies(config: RunConfig) -> list[str]:
+def remedies(plan: Plan) -> list[str]:
     """What lowers the memory of a run, the most useful first."""
-    model, training = config.model, config.training
-    found = [] if model.offload == "components" else ["set model.offload: components"]
+    config, model, training = plan.config, plan.config.model, plan.config.training
+    offloads = can_offload(config, plan.algorithm) and model.offload != "components"
+    found = ["set model.offload: components"] if offloads else []
     found += [] if model.quantization else ["set model.quantization: nf4"]
     found += [] if model.gradient_checkpointing else ["set model.gradient_checkpointing: true"]
     found.append("lower model.height and model.width")

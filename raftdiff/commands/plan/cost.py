@@ -6,7 +6,7 @@ The model's own code runs on tensors with a shape, a dtype and a device, but wit
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -76,8 +76,8 @@ def measure(call: Callable[[], object]) -> Pass:
     return Pass(kernels=cost.kernels, peak=cost.peak)
 
 
-def measure_denoiser(denoiser: Any, arguments: Mapping[str, Any]) -> Pass:
-    """Measure a denoiser. Of its blocks, only the first of each kind runs: the others equal it.
+def measure_blocks(model: Any, call: Callable[[], object]) -> Pass:
+    """Measure a call of a model with gradients. Of its blocks, only the first of each kind runs: the others equal it.
 
     With gradient checkpointing, the backward pass needs the inputs of all blocks, and the activations of one at a time.
     """
@@ -104,9 +104,10 @@ def measure_denoiser(denoiser: Any, arguments: Mapping[str, Any]) -> Pass:
         kept, peak = kept + activations, max(peak, most)
         return tree_map(lambda make: make(), makers)
 
-    denoiser.enable_gradient_checkpointing(run)
+    if model._supports_gradient_checkpointing:
+        model.enable_gradient_checkpointing(run)
     with Cost() as cost:
-        output = denoiser(**arguments)
+        output = call()
         between = cost.now
     del output
     return Pass(

@@ -49,7 +49,7 @@ def counted(config: RunConfig, algorithm: Algorithm, card: Card | None = None, c
         scale = GuidanceArgument(pipeline).default if scale is None else scale
         steps = trajectory(config, algorithm, pipeline.scheduler)
     judging = round(counts.data * config.data.held_out) if config.data else 0
-    found = estimate(config) if card else None
+    found = estimate(config, algorithm) if card else None
     passes = {stage: tokens * rows for stage, rows in _passes(config, algorithm, scale or 1.0).items()}
     return Plan(
         config=config,
@@ -118,6 +118,7 @@ def speed_on(card: Card, found: Estimate, passes: Mapping[str, float]) -> Speed:
         device=card.name,
         memory=card.memory,
         peak_bytes=max(found.memory(card.memory).values()),
+        single_bytes=max(found.memory(card.memory, images=1).values()),
         weights_bytes=max(found.memory(card.memory, images=0).values()),
         disk=found.disk,
     )

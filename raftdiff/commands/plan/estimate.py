@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from os.path import exists, expanduser
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,8 @@ import torch
 from diffusers import UNet2DConditionModel
 from peft import inject_adapter_in_model
 
-from raftdiff.assembly.devices import LARGE
+from raftdiff.assembly.devices import LARGE, can_offload
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
 from raftdiff.core.registry import MODELS
 from raftdiff.core.sections import RewardConfig
@@ -23,7 +25,7 @@ from raftdiff.runtime.precision import DTYPES
 
 from .architecture import build_parts, denoiser_inputs, image_side, latents
 from .cards import Card
-from .cost import Pass, measure, measure_denoiser, move, pretended_gpu
+from .cost import Pass, measure, measure_blocks, move, pretended_gpu
 
 EFFICIENCY = 0.7
 """Share of a card's rates that a pipeline reaches. SDXL without a LoRA then takes 4.6 s for an image of 1024 pixels on
@@ -36,6 +38,8 @@ QUANTIZED = {"int8": 1.0, "fp8": 1.0, "nf4": (4 + 8 / 64 + 32 / (64 * 256)) / 8}
 """Bytes of a weight. nf4 has a scale for each 64 weights in 8 bits, and one for 256 of these."""
 VIT_L, VIT_H = 428e6, 986e6  # parameters of CLIPs
 SCORERS = {"aesthetic": VIT_L, "clip": VIT_L, "pickscore": VIT_H, "hpsv2": VIT_H, "hpsv2.1": VIT_H}
+SCORER_ACTIVATIONS = 1 / 4
+"""What a CLIP keeps for the gradient of an image, at most, as a share of its weights (arXiv 2205.05198, eq. 1)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,13 +47,14 @@ class Estimate:
     """What the model of a run takes, whatever the card."""
 
     config: RunConfig
+    algorithm: Algorithm
     parameters: int
     """Number of trained parameters."""
     weights: Mapping[str, float]
     """Bytes of the frozen `denoiser`, `encoders` and `vae`, of `rewards`, and of what is `trained` with gradients and
     moments."""
     activations: Mapping[str, float]
-    """Bytes for one image in the stages `denoise`, `decode` and `train`."""
+    """Bytes for one image in the stages `denoise` and `decode`, and for one example in `train`."""
     sampling: Pass
     """Of one row."""
     training: Pass
@@ -66,7 +71,7 @@ class Estimate:
         model, training, size = self.config.model, self.config.training, self.config.sampling.batch_size
         batches = {"denoise": size, "decode": 1 if model.vae_slicing else size}
         batches["train"] = training.micro_batch_size or training.batch_size
-        offload = model.offload
+        offload = model.offload if can_offload(self.config, self.algorithm) else "none"
         if offload == "auto":
             large = sum(self.weights.values()) - self.weights["rewards"] > LARGE * card_bytes
             offload = "stages" if large else "none"
@@ -95,10 +100,12 @@ class Estimate:
         # long if all weights are trained, and checkpointing repeats the forward pass.
         share = (2 + (config.adapter.method == "full") + config.model.gradient_checkpointing) / 3
         found["train"] = self.training.seconds(*rates) * passes["train"] * share
+        if self.algorithm.trains_on == "rollouts":  # most of its passes sample, and the VAE's is repeated and reversed
+            found["train"] = self.training.seconds(*rates) * passes["train"] + 3 * decoded * self.algorithm.predictions
         return found
 
 
-def estimate(config: RunConfig) -> Estimate | None:
+def estimate(config: RunConfig, algorithm: Algorithm) -> Estimate | None:
     """Compute what a run takes.
 
     Returns:
@@ -128,27 +135,35 @@ def estimate(config: RunConfig) -> Estimate | None:
     parameters = sum(p.numel() for p in denoiser.parameters() if p.requires_grad)
     state = 4 + MOMENTS[config.training.optimizer] + 4 * bool(config.training.ema_decay)
     weights["trained"] = parameters * (4 + state)  # with gradients
+    rolls_out, scoring = algorithm.trains_on == "rollouts", 0.0
     try:
         with pretended_gpu(precision):
             move(denoiser)
             move(vae)
             arguments, latent = denoiser_inputs(denoiser, height, width), latents(vae, height, width)
-            sampling = measure_denoiser(denoiser, arguments)
+            sampling = measure_blocks(denoiser, partial(denoiser, **arguments))
             with torch.autocast("cuda", precision, enabled=precision != torch.float32):
-                training = measure_denoiser(denoiser, arguments)
+                training = measure_blocks(denoiser, partial(denoiser, **arguments))
             decoding = measure(lambda: vae.decode(latent))
+            if rolls_out:
+                through_vae = measure_blocks(vae.requires_grad_(False), partial(vae.decode, latent.requires_grad_()))
+                scoring = through_vae.peak_with_checkpointing + SCORER_ACTIVATIONS * scorer_bytes(config.rewards)
     except Exception:  # an architecture, or an option of one, whose inputs are not known here
         return None
     tile = max(LEAST_TILE, vae.config.get("sample_size") or 0) if model.vae_tiling else max(height, width)
     image = PNG * height * width + 4 * latent.numel()
+    guided = 1 if config.sampling.guidance_scale == 1 else 2
+    row = training.peak_with_checkpointing if model.gradient_checkpointing else training.peak_with_gradients
+    rows = guided if rolls_out or algorithm.noise_level is not None else 1  # they train on the steps of sampling
     return Estimate(
         config=config,
+        algorithm=algorithm,
         parameters=parameters,
         weights=weights,
         activations={
-            "denoise": sampling.peak * (1 if config.sampling.guidance_scale == 1 else 2),
+            "denoise": sampling.peak * guided,
             "decode": decoding.peak * min(1.0, tile**2 / (height * width)),
-            "train": training.peak_with_checkpointing if model.gradient_checkpointing else training.peak_with_gradients,
+            "train": algorithm.predictions * (rows * row + scoring),
         },
         sampling=sampling,
         training=training,

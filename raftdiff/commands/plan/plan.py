@@ -70,6 +70,8 @@ class Speed:
     """Bytes that the GPU has, or 0 without a GPU."""
     peak_bytes: float = 0
     """Peak memory of the GPU, or of the process if there is no GPU."""
+    single_bytes: float = 0
+    """The same with batches of one, if it is known."""
     weights_bytes: float = 0
     """The same without activations, if it is known."""
     disk: Mapping[str, float] = field(default_factory=dict)

@@ -39,7 +39,7 @@ QUANTIZED = {"int8": 1.0, "fp8": 1.0, "nf4": (4 + 8 / 64 + 32 / (64 * 256)) / 8}
 VIT_L, VIT_H = 428e6, 986e6  # parameters of CLIPs
 SCORERS = {"aesthetic": VIT_L, "clip": VIT_L, "pickscore": VIT_H, "hpsv2": VIT_H, "hpsv2.1": VIT_H}
 SCORER_ACTIVATIONS = 1 / 4
-"""What a CLIP keeps for the gradient of an image, at most, as a share of its weights (arXiv 2205.05198, eq. 1)."""
+"""What a CLIP keeps for the gradient of an image, roughly, as a share of its weights (arXiv 2205.05198, eq. 1)."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,6 +24,10 @@ for _name in (
     "bitsandbytes.backends.cpu.ops",
 ):
     logging.getLogger(_name).setLevel("ERROR")
+# On processors with bf16, bitsandbytes looks for a kernel of its own on import. Warnings about other kernels stay.
+logging.getLogger("kernels._internals.hf_hub").addFilter(
+    lambda record: "quantization-bitsandbytes' because Hugging Face Hub is in offline mode" not in record.getMessage()
+)
 
 # In a checkout, pipelines/, reward_models/ and app/ stand beside this folder; in a wheel they are inside it.
 _folder = Path(__file__).resolve().parent

@@ -93,9 +93,8 @@ class RewardGradient(Algorithm):
         else:
             noisings = self.noisings if self.variant == "draft-lv" else 0
             images, kl_N = policy.leap(batch.samples, last_B, noisings=noisings, with_kl=with_kl)
-        each = self.predictions
-        prompts = [sample.prompt.text for sample in batch.samples for _ in range(each)]
-        reward_B = batch.reward(images, prompts).view(-1, each).mean(1)
-        kl_B = kl_N.view(-1, each).mean(1)
+        prompts = [sample.prompt.text for sample in batch.samples for _ in range(self.predictions)]
+        reward_B = batch.reward(images, prompts).view(-1, self.predictions).mean(1)
+        kl_B = kl_N.view(-1, self.predictions).mean(1)
         metrics = {"reward": reward_B.detach()} | ({"kl": kl_B.detach()} if with_kl else {})
         return self.kl_weight * kl_B - reward_B, metrics

@@ -114,6 +114,25 @@ def test_a_reward_gradient_needs_all_models_and_the_way_through_the_vae():
     assert said["RTX 4080"].startswith("batches of one need about 19")
     assert "batches are halved until they fit" in said["RTX 4090"]
     assert "offload" not in said["RTX 4080"]  # which the run would refuse
+    assert ["batch_size" in text for text in said.values()] == [False, True]
+    vae_alone = found.seconds(find_card("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
+    assert vae_alone["train"] == 3 * vae_alone["sample"] > 0
+
+
+@pytest.mark.slow
+def test_the_default_guidance_of_a_pipeline_takes_the_memory_of_that_scale(tmp_path):
+    tiny_models.FAMILIES["flux"]().save_pretrained(tmp_path)  # which takes one row for each image by default
+
+    def peak(guidance_scale: float | None) -> float:
+        settings = {"model": {"path": str(tmp_path)}, "algorithm": "policy-gradient", "prompts": ["a fox"]}
+        config = parse_config(
+            settings | {"rewards": ["clip"], "sampling": {"guidance_scale": guidance_scale}}, where=""
+        )
+        speed = counted(config, build_algorithm(config), find_card("RTX 4090")).speed
+        assert speed is not None
+        return speed.peak_bytes
+
+    assert peak(None) == peak(1.0) < peak(5.0)
 
 
 @pytest.mark.slow

@@ -91,17 +91,17 @@ def shortage(plan: Plan, *, of_weights: bool = False) -> str:
         problem = f"batches of one need about {format_bytes(speed.single_bytes)}, more than {speed.device} has"
     else:
         problem = f"{speed.device} has less memory, so batches are halved until they fit"
-    return f"{problem}: {', then '.join(remedies(plan))}"
+    return f"{problem}: {', then '.join(remedies(plan, batches=speed.single_bytes <= speed.memory))}"
 
 
-def remedies(plan: Plan) -> list[str]:
-    """What lowers the memory of a run, the most useful first."""
+def remedies(plan: Plan, *, batches: bool) -> list[str]:
+    """What lowers the memory of a run, the most useful first. `batches` says whether smaller ones can be enough."""
     config, model, training = plan.config, plan.config.model, plan.config.training
     offloads = can_offload(config, plan.algorithm) and model.offload != "components"
     found = ["set model.offload: components"] if offloads else []
     found += [] if model.quantization else ["set model.quantization: nf4"]
     found += [] if model.gradient_checkpointing else ["set model.gradient_checkpointing: true"]
     found.append("lower model.height and model.width")
-    if (training.micro_batch_size or training.batch_size) > 1:
+    if batches and (training.micro_batch_size or training.batch_size) > 1:
         found.append("set training.micro_batch_size: 1")
-    return [*found, "lower sampling.batch_size"] if config.sampling.batch_size > 1 else found
+    return [*found, "lower sampling.batch_size"] if batches and config.sampling.batch_size > 1 else found

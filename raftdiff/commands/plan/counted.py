@@ -49,7 +49,8 @@ def counted(config: RunConfig, algorithm: Algorithm, card: Card | None = None, c
         scale = GuidanceArgument(pipeline).default if scale is None else scale
         steps = trajectory(config, algorithm, pipeline.scheduler)
     judging = round(counts.data * config.data.held_out) if config.data else 0
-    found = estimate(config, algorithm) if card else None
+    sampling = config.sampling.model_copy(update={"guidance_scale": scale})  # the pipeline's default can be none at all
+    found = estimate(config.model_copy(update={"sampling": sampling}), algorithm) if card else None
     passes = {stage: tokens * rows for stage, rows in _passes(config, algorithm, scale or 1.0).items()}
     return Plan(
         config=config,

@@ -99,9 +99,10 @@ class Estimate:
         # A row with gradients counts as three passes. Its backward pass takes as long as the forward pass, or twice as
         # long if all weights are trained, and checkpointing repeats the forward pass.
         share = (2 + (config.adapter.method == "full") + config.model.gradient_checkpointing) / 3
-        found["train"] = self.training.seconds(*rates) * passes["train"] * share
+        decodes = 0
         if self.algorithm.trains_on == "rollouts":  # most of its passes sample, and the VAE's is repeated and reversed
-            found["train"] = self.training.seconds(*rates) * passes["train"] + 3 * decoded * self.algorithm.predictions
+            share, decodes = 1, 3 * self.algorithm.predictions
+        found["train"] = self.training.seconds(*rates) * passes["train"] * share + decodes * decoded
         return found
 
 

@@ -4,7 +4,19 @@ PYTHON ?= python3
 VERSIONS ?= pinned
 VENV := $(patsubst %-pinned,%,.venv-$(VERSIONS))
 BIN := $(VENV)/bin
-INSTALLED := $(VENV)/.installed
+
+# Stamp files. A target names as prerequisites what it needs: the package alone, or with an extra of pyproject.toml.
+STAMP := $(VENV)/.installed
+PACKAGE := $(STAMP)-package
+APP := $(STAMP)-app
+SENTIMENT := $(STAMP)-sentiment
+TEST := $(STAMP)-test
+BROWSER := $(STAMP)-browser
+LINT := $(STAMP)-lint
+DOCS := $(STAMP)-docs
+# SDXL's watermarker, for targets that build pipelines as they are published: `target: $(TEST) $(WATERMARK)`.
+WATERMARK := $(STAMP)-watermark
+DEV := $(STAMP)-dev
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 UV := $(PIP) uv && $(BIN)/uv pip install --quiet --python $(BIN)/python --upgrade --compile-bytecode
@@ -23,32 +35,48 @@ export HF_HUB_DISABLE_TELEMETRY = 1
 help: ## List these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-install: .venv ## Create .venv and install raftdiff into it, with the pinned versions of constraints.txt.
+install: $(DEV) $(WATERMARK) ## Install everything that any target needs into .venv, as pinned in constraints.txt.
 
-.PHONY: .venv
-.venv: $(INSTALLED)
-
-$(INSTALLED): pyproject.toml constraints.txt
+$(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 		|| { echo "raftdiff needs Python 3.11 or newer, and $(PYTHON) is older: make PYTHON=python3.11"; exit 1; }
-	@echo "Installing raftdiff into $(VENV) (PyTorch with its CUDA libraries is about 5 GB: some minutes the first time)"
-	@$(PYTHON) -m venv $(VENV)
-	@$(INSTALL) -e '.[dev]'
+	@echo "Creating $(VENV) (PyTorch with its CUDA libraries is about 5 GB: some minutes the first time)"
+	@$(PYTHON) -m venv $(VENV) || { rm -f $@; exit 1; }
+
+$(PACKAGE): pyproject.toml constraints.txt | $(BIN)/python
+	@echo "Installing raftdiff into $(VENV)"
+	@$(INSTALL) -e .
 	@touch $@
 
-demo: .venv ## Align the embedded model from start to finish, on any laptop.
+# The stamps of the extras that an extra includes.
+includes-test := $(APP) $(SENTIMENT)
+includes-browser := $(TEST) $(includes-test)
+includes-lint := $(APP)
+includes-dev := $(BROWSER) $(includes-browser) $(LINT) $(DOCS)
+
+$(APP) $(SENTIMENT) $(TEST) $(BROWSER) $(LINT) $(DOCS) $(DEV): $(STAMP)-%: pyproject.toml constraints.txt | $(BIN)/python
+	@echo "Installing raftdiff[$*] into $(VENV)"
+	@$(INSTALL) -e '.[$*]'
+	@touch $@ $(PACKAGE) $(includes-$*)
+
+# invisible-watermark requires opencv-python, which needs libGL and overwrites the headless build that rapidocr has.
+$(WATERMARK): pyproject.toml constraints.txt | $(BIN)/python
+	@$(PIP) -c constraints.txt --no-deps invisible-watermark pywavelets opencv-python-headless
+	@touch $@
+
+demo: $(PACKAGE) ## Align the embedded model from start to finish, on any laptop.
 	@$(BIN)/raftdiff demo
 
-demo-text: .venv ## Align the embedded language model at translation, on any laptop.
+demo-text: $(PACKAGE) ## Align the embedded language model at translation, on any laptop.
 	@$(BIN)/raftdiff demo text
 
-app: .venv ## Open the web app on the embedded model and the runs in runs/.
+app: $(APP) ## Open the web app on the embedded model and the runs in runs/.
 	@$(BIN)/raftdiff app
 
-compare: .venv ## Compare the algorithms on the embedded model at an equal budget (over an hour).
+compare: $(PACKAGE) ## Compare the algorithms on the embedded model at an equal budget (over an hour).
 	@$(BIN)/raftdiff compare examples/compare.yaml
 
-claims: .venv ## Check the papers' claims on the embedded model (hours on 2 cores; can be interrupted and continued).
+claims: $(SENTIMENT) ## Check the papers' claims on the embedded model (hours on 2 cores; can be interrupted and continued).
 	@$(BIN)/python -m benchmarks.claims
 
 # On the CPU alone: a process that has used a GPU cannot fork, which some tests do.
@@ -58,14 +86,14 @@ PYTEST := CUDA_VISIBLE_DEVICES= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 # their fixtures, until a process has none left and takes half of another's.
 IN_PARALLEL := -n auto --maxprocesses 4 --dist worksteal
 
-test: .venv ## Run the tests, on the CPU.
+test: $(TEST) ## Run the tests, on the CPU.
 	@$(PYTEST) $(IN_PARALLEL)
 
-test-slow: .venv ## Run the slow tests: all model families, compiled models, damaged input, the wheel.
+test-slow: $(TEST) ## Run the slow tests: all model families, compiled models, damaged input, the wheel.
 	@$(PYTEST) $(IN_PARALLEL) -m slow
 
 test-hub: export HF_HUB_OFFLINE = 0
-test-hub: .venv ## Run the tests with small public models, which download from the Hugging Face Hub.
+test-hub: $(TEST) ## Run the tests with small public models, which download from the Hugging Face Hub.
 	@$(PYTEST) -m hub tests/hub
 
 # Processors as torch, MKL and oneDNN would use them. The names are those in /proc/cpuinfo, or begin them.
@@ -75,7 +103,7 @@ avx512 := ATEN_CPU_CAPABILITY=avx512 MKL_ENABLE_INSTRUCTIONS=AVX512 ONEDNN_MAX_C
 avx512_bf16 := ATEN_CPU_CAPABILITY=avx512 MKL_ENABLE_INSTRUCTIONS=AVX512_E3 ONEDNN_MAX_CPU_ISA=AVX512_CORE_BF16
 PROCESSORS := test-sse4 test-avx2 test-avx512 test-avx512_bf16
 
-test-processors: .venv ## Run the tests that compare results as on several processors, side by side.
+test-processors: $(TEST) ## Run the tests that compare results as on several processors, side by side.
 	@$(MAKE) --no-print-directory -j4 $(PROCESSORS)
 
 .PHONY: $(PROCESSORS)
@@ -84,34 +112,41 @@ $(PROCESSORS): test-%:
 		output=$$($($*) $(PYTEST) -q -m processor 2>&1); status=$$?; \
 		printf '%s\n' "-- $($*)" "$$output"; exit $$status
 
-test-device: .venv ## Run every family, algorithm and scorer on the GPU; skipped where torch sees none.
+test-device: $(TEST) ## Run every family, algorithm and scorer on the GPU; skipped where torch sees none.
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m gpu
 
-gpu-check: .venv ## Check correctness and speed on the GPU, beside the bare libraries, in under 8 minutes.
+gpu-check: $(TEST) ## Check correctness and speed on the GPU, beside the bare libraries, in under 8 minutes.
 	@$(BIN)/python -m benchmarks.gpu_check
 
-test-app: .venv ## Test the web app in a real browser; installs playwright, and chromium on Debian.
+test-app: $(BROWSER) ## Test the web app in a real browser; installs playwright, and chromium on Debian.
 	@command -v chromium >/dev/null || command -v google-chrome >/dev/null \
 		|| { apt-get update && apt-get install -y chromium; } >/dev/null 2>&1 \
 		|| { echo "make test-app needs chromium, which apt-get could not install here (it takes root on Debian):" \
 			"install it, then run this again"; exit 1; }
-	@$(INSTALL) -e '.[dev,browser]'
-	@touch $(INSTALLED)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m app tests/app
 
-lint: .venv ## Check style, types and spelling.
+lint: $(LINT) ## Check style, types and spelling.
 	@$(BIN)/ruff check
 	@$(BIN)/ruff format --check
 	@$(BIN)/mypy
 	@$(BIN)/codespell
 
-docs-check: .venv ## Check the documentation's links, code blocks, commands and settings.
+docs-check: $(TEST) ## Check the documentation's links, code blocks, commands and settings.
 	@$(BIN)/python docs/check_docs.py
 
-docs: .venv ## Build the documentation site in site/, with the outputs of its notebooks.
+docs: $(DOCS) ## Build the documentation site in site/, with the outputs of its notebooks.
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --quiet
 	@echo "open site/index.html, or copy site/ to any web server"
 
 clean: ## Remove caches and build products; .venv and runs/ stay.
 	@rm -rf build dist site .cache raftdiff.egg-info .pytest_cache .mypy_cache .ruff_cache
 	@find . -path './.venv*' -prune -o -path ./runs -prune -o -type d -name __pycache__ -exec rm -rf {} +
+
+# pip must not change an environment that another job uses. So `make -j` runs one job at a time until `make install` is
+# up to date. The jobs of test-processors install nothing.
+UP_TO_DATE := $(shell find $(DEV) $(WATERMARK) -newer pyproject.toml -newer constraints.txt 2>/dev/null)
+ifneq ($(UP_TO_DATE),$(DEV) $(WATERMARK))
+ifeq ($(filter $(PROCESSORS),$(MAKECMDGOALS)),)
+.NOTPARALLEL:
+endif
+endif

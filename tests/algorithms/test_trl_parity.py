@@ -20,7 +20,7 @@ from raftdiff.core.types import Batch, Example, Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
 
-trl = pytest.importorskip("trl", reason="trl is not installed: pip install 'raftdiff[dev]'")
+trl = pytest.importorskip("trl", reason="trl is not installed: pip install 'raftdiff[test]'")
 
 WORDS = ["<pad>", "</s>", "a", "the", "red", "blue", "round", "square", "shape", "is"]
 PROMPTS = ["a red", "the blue square is", "the round shape", "a"]

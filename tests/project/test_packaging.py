@@ -11,12 +11,15 @@ import sys
 import tarfile
 import tomllib
 import zipfile
+from importlib import metadata
 from pathlib import Path
 
+import diffusers
 import pytest
 import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 import raftdiff
 
@@ -27,6 +30,8 @@ FOLDERS = {"raftdiff": "raftdiff", **{f"raftdiff.{name}": name for name in ("pip
 
 # Where a library is imported under another name than it is installed by.
 DISTRIBUTIONS = {"PIL": "pillow", "yaml": "pyyaml", "open_clip": "open-clip-torch"}
+
+DEVELOPMENT_EXTRAS = ("test", "browser", "lint", "docs", "dev")
 
 
 def package_folders() -> dict[str, Path]:
@@ -61,7 +66,19 @@ def packaged_data() -> set[Path]:
 def requirements() -> dict[str, list[Requirement]]:
     """Dependencies by extra; "" is what every installation has."""
     groups = {"": PROJECT["dependencies"], **PROJECT["optional-dependencies"]}
-    return {extra: [Requirement(line) for line in lines] for extra, lines in groups.items()}
+    return {extra: expand_extras(lines) for extra, lines in groups.items()}
+
+
+def expand_extras(lines: list[str]) -> list[Requirement]:
+    """Parse requirements, and replace each `raftdiff[extra]` with the requirements of that extra."""
+    expanded = []
+    for requirement in map(Requirement, lines):
+        if requirement.name != "raftdiff":
+            expanded.append(requirement)
+            continue
+        for extra in requirement.extras:
+            expanded += expand_extras(PROJECT["optional-dependencies"][extra])
+    return expanded
 
 
 def pins() -> dict[str, str]:
@@ -190,10 +207,23 @@ def test_what_every_installation_and_the_tests_need_is_pinned_within_its_bounds(
 
 
 def test_no_requirement_keeps_you_from_a_newer_release():
-    bounded = [
-        str(r) for group in requirements().values() for r in group if {s.operator for s in r.specifier} != {">="}
-    ]
-    assert bounded == []
+    bounded = {
+        r.name for group in requirements().values() for r in group if {s.operator for s in r.specifier} != {">="}
+    }
+    assert bounded == {"xformers"}  # its newer releases have no attention
+
+
+@pytest.mark.parametrize(("extra", "version"), [("xformers", "0.0.36"), ("s3", "0.4.2")])
+def test_extras_exclude_releases_that_do_not_work(extra, version):
+    (requirement,) = requirements()[extra]
+    assert not requirement.specifier.contains(version)
+
+
+def test_auto_pipelines_import_with_the_pinned_versions():
+    if Version(metadata.version("torch")).public != pins()["torch"]:
+        pytest.skip("torch is not the pinned version")
+    for name in ("AutoPipelineForText2Image", "AutoPipelineForImage2Image", "AutoPipelineForInpainting"):
+        assert getattr(diffusers, name).__module__ == "diffusers.pipelines.auto_pipeline"
 
 
 def test_the_changelog_and_the_citation_have_the_version_and_the_same_date():
@@ -204,7 +234,8 @@ def test_the_changelog_and_the_citation_have_the_version_and_the_same_date():
 
 
 def test_every_library_that_the_code_imports_is_declared():
-    declared = {canonicalize_name(r.name) for extra, group in requirements().items() if extra != "dev" for r in group}
+    for_users = [group for extra, group in requirements().items() if extra not in DEVELOPMENT_EXTRAS]
+    declared = {canonicalize_name(requirement.name) for group in for_users for requirement in group}
     undeclared = {
         f"{path.relative_to(ROOT)} imports {library}"
         for folder in (*FOLDERS.values(), "tools")

@@ -1,0 +1,89 @@
+"""What the targets of the Makefile install. A stub in place of pip records the calls."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+# Logs its arguments, and fails if another call is still running.
+PYTHON_STUB = """#!/bin/sh
+mkdir running || exit 1
+echo "$@" >> calls.txt
+sleep 0.02
+rmdir running
+"""
+
+pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A checkout with an empty environment."""
+    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+        shutil.copy(ROOT / name, tmp_path)
+        os.utime(tmp_path / name, (0, 0))
+    python = tmp_path / ".venv" / "bin" / "python"
+    python.parent.mkdir(parents=True)
+    python.write_text(PYTHON_STUB)
+    python.chmod(0o755)
+    return tmp_path
+
+
+def run_make(checkout: Path, *args: str) -> str:
+    environment = {"PATH": os.environ["PATH"]}  # without the variables of the make that runs the tests
+    done = subprocess.run(["make", *args], cwd=checkout, env=environment, check=True, capture_output=True, text=True)
+    return done.stdout
+
+
+def list_installs(checkout: Path, target: str) -> list[str]:
+    """Return what a target would install from the checkout, such as `.[test]`."""
+    commands = run_make(checkout, "--dry-run", target)
+    return re.findall(r"pip install .* -e '?([^'\s]+)", commands)
+
+
+@pytest.mark.parametrize(
+    ("target", "installed"),
+    [
+        ("demo", "."),
+        ("app", ".[app]"),
+        ("test", ".[test]"),
+        ("test-app", ".[browser]"),
+        ("lint", ".[lint]"),
+        ("docs", ".[docs]"),
+        ("install", ".[dev]"),
+    ],
+)
+def test_target_installs_only_what_it_needs(checkout, target, installed):
+    assert list_installs(checkout, target) == [installed]
+
+
+def test_every_target_has_a_stamp_as_prerequisite():
+    rules = re.findall(r"^([a-z-]+):(.*)## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    without_stamp = {target for target, prerequisites in rules if "$(" not in prerequisites}
+    assert without_stamp == {"help", "clean"}
+
+
+def test_no_target_installs_again_after_make_install(checkout):
+    run_make(checkout, "install")
+    for target in ("demo", "app", "claims", "test", "test-app", "lint", "docs", "install"):
+        assert "pip install" not in run_make(checkout, "--dry-run", target), target
+
+
+def test_changed_pins_are_installed_again(checkout):
+    run_make(checkout, "install")
+    os.utime(checkout / ".venv" / ".installed-package", (1, 1))
+    (checkout / "constraints.txt").touch()
+    assert list_installs(checkout, "demo") == ["."]
+
+
+def test_parallel_make_never_installs_beside_another_job(checkout):
+    run_make(checkout, "--jobs=4", "test", "docs", "claims")
+    calls = (checkout / "calls.txt").read_text()
+    assert re.findall(r"^-m ([\w.]+)", calls, re.MULTILINE) == ["pip", "pytest", "pip", "mkdocs", "benchmarks.claims"]

@@ -13,8 +13,21 @@ from pathlib import Path
 
 import lazy_loader
 
+from raftdiff.runtime.hub_kernels import block_hub_kernels
+
 __version__ = "0.1.0"
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+_import_name, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+
+
+def __getattr__(name: str) -> object:
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    # Most public names import bitsandbytes, which fetches a kernel on import.
+    with block_hub_kernels():
+        value = _import_name(name)
+    globals()[name] = value
+    return value
+
 
 # On import, these warn about parts of torchao and bitsandbytes that nobody uses.
 for _name in (

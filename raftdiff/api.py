@@ -21,11 +21,13 @@ from raftdiff.loop.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import show_progress
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.storage.inputs.prompts import Source, saved_source
 
 logger = logging.getLogger(__name__)
 
 
+@block_hub_kernels()
 def align(
     pipeline: object,
     prompts: Source,

@@ -24,6 +24,7 @@ from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.selection import best_of_group, by_reward
 from raftdiff.loop.scoring import check_rewards, score
 from raftdiff.pipelines.diffusion.best_of import BestOf, check_n
+from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.terminal import Table
 
 from .devices import default_device
@@ -32,6 +33,7 @@ from .rewards import build_reward, named_rewards
 COMBINED = "combined"
 
 
+@block_hub_kernels()
 def best_of(
     pipeline: Any, reward: str | Callable | Reward | Mapping[Any, float] = "clip", n: int = 8, *, batch_size: int = 1
 ) -> BestOf:

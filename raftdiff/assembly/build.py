@@ -23,6 +23,7 @@ from raftdiff.core.reward import DifferentiableReward, Reward
 from raftdiff.core.sections import WEIGHTS, ModelConfig
 from raftdiff.loop.run import Display, Quiet, Run
 from raftdiff.reporting.tracking import build_tracker
+from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.sharding import shard, sharded
 from raftdiff.storage.cache import Cache
 
@@ -47,6 +48,7 @@ class Counts(NamedTuple):
     """The user's own examples."""
 
 
+@block_hub_kernels()
 def build(
     config: RunConfig,
     *,

@@ -23,6 +23,7 @@ from raftdiff import __version__
 from raftdiff.core.errors import NO_ROOM, ConfigError, RaftdiffError, StorageError, shortened
 from raftdiff.core.registry import nearest
 from raftdiff.runtime.downloads import tell_of_retries
+from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.runtime.terminal import Console, LogHandler
 
@@ -101,12 +102,13 @@ def run_command(arguments: Sequence[object], console: Console) -> None:
     """Run one command. It raises its errors."""
     known = parse([*map(str, arguments)])
     command = COMMANDS[known.command]
-    if command.loads_models:
-        quiet_libraries()
-    if _rank():
-        logging.getLogger("raftdiff").setLevel("ERROR")
-        warnings.simplefilter("ignore")
-    command.run(known, console)
+    with block_hub_kernels():
+        if command.loads_models:
+            quiet_libraries()
+        if _rank():
+            logging.getLogger("raftdiff").setLevel("ERROR")
+            warnings.simplefilter("ignore")
+        command.run(known, console)
 
 
 def script(function: Callable[[argparse.Namespace, Console], None], description: str) -> NoReturn:
@@ -115,8 +117,9 @@ def script(function: Callable[[argparse.Namespace, Console], None], description:
     parser.add_argument("--output", default="runs", help="the folder to create its folder in (default: runs)")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="training seeds, such as 0 1 2 (default: 0)")
     known = parser.parse_args()
-    quiet_libraries()
-    sys.exit(_exit_code(partial(function, known), Console()))
+    with block_hub_kernels():
+        quiet_libraries()
+        sys.exit(_exit_code(partial(function, known), Console()))
 
 
 def _rank() -> int:

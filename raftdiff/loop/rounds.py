@@ -21,6 +21,7 @@ from raftdiff.functional.objectives import combined, moments, moments_of_base
 from raftdiff.functional.selection import mixed_in_counts
 from raftdiff.functional.verdict import exported_round, run_verdict
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.interrupts import Interrupted, stop_requests
 from raftdiff.runtime.ledger import training_passes
 from raftdiff.runtime.processes import parallel_map
@@ -42,6 +43,7 @@ from .training import steps_and_rows
 EMPTY_ROUNDS = 2  # rounds in a row that select nothing, after which the run stops
 
 
+@block_hub_kernels()
 def run_rounds(run: Run, *, resume: bool = False) -> Result:
     """Align `run.policy`.
 

@@ -13,6 +13,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from raftdiff.runtime.hub_kernels import block_hub_kernels
+
 PACKAGES = (
     *("torch", "torchvision", "diffusers", "transformers", "peft", "accelerate", "open-clip-torch"),
     *("xformers", "flash-attn", "bitsandbytes", "prodigyopt", "torchao", "gradio", "wandb"),
@@ -52,6 +54,7 @@ def module_name(package: str) -> str:
     return package.removesuffix("-torch").replace("-", "_")
 
 
+@block_hub_kernels()
 def _main(names: Sequence[str]) -> None:
     """Print one line of JSON for each package. Anything that the packages print goes to standard error."""
     with os.fdopen(os.dup(1), "w", encoding="utf-8") as out:

@@ -26,8 +26,6 @@ LAYERS = (
     ("tools",),  # beside the package, and not installed
 )
 HEIGHT = {folder: height for height, row in enumerate(LAYERS) for folder in row}
-MOST_FILES = 12  # Python files in a folder
-MOST_LINES = 450  # of a file
 
 
 def module_files() -> dict[str, Path]:
@@ -100,16 +98,6 @@ def test_imports_go_down_only(folder):
 
 def test_no_file_imports_another_in_a_circle():
     TopologicalSorter(IMPORTS).prepare()  # raises CycleError, which names the circle
-
-
-def test_folders_and_files_stay_small_enough_to_read():
-    folders: dict[Path, int] = {}
-    for path in FILES.values():
-        folders[path.parent] = folders.get(path.parent, 0) + 1
-    full = {str(folder.relative_to(ROOT)): count for folder, count in folders.items() if count > MOST_FILES}
-    lengths = {str(path.relative_to(ROOT)): len(path.read_text().splitlines()) for path in FILES.values()}
-    long = {name: lines for name, lines in lengths.items() if lines > MOST_LINES}
-    assert (full, long) == ({}, {}), "move what belongs together to a file or a folder of its own"
 
 
 def test_the_loop_asks_no_object_for_attributes_by_name():

@@ -114,14 +114,22 @@ class NoiseSchedule:
         return self.noised(signal * share, spread * share, t_B)[1]
 
     def spread(self, scheduler: SchedulerMixin) -> float:
-        """The std of what a scheduler makes of a perfect model's predictions at its timesteps, for data distributed as
-        N(0, I). It should be 1."""
+        """Run a scheduler with the optimal denoiser for N(0, I) data, and return the std of its output.
+
+        Args:
+            scheduler: A scheduler whose timesteps are set, on any device. Its tensors are moved to the CPU.
+
+        Returns:
+            The standard deviation, which should be 1.
+        """
         if type(scheduler).__name__ == "CogVideoXDPMScheduler":  # whose steps have other arguments
             return 1.0
         rescaled = getattr(scheduler, "scale_model_input", lambda x, t: x)
-        scheduler.timesteps = scheduler.timesteps.cpu()
+        for name, value in list(vars(scheduler).items()):  # timesteps, and in some schedulers sigmas or other tables
+            if isinstance(value, torch.Tensor):
+                setattr(scheduler, name, value.cpu())
         with torch.random.fork_rng(devices=[]):  # some schedulers add noise
-            torch.manual_seed(0)
+            torch.default_generator.manual_seed(0)  # torch.manual_seed would also seed the GPUs
             x = torch.randn(1, 3, 64, 64) / rescaled(torch.ones(()), scheduler.timesteps[0])
             for t in scheduler.timesteps:
                 prediction = self.exact(rescaled(x, t), t.view(1) if self.flow else t.view(1).long())

@@ -102,12 +102,15 @@ def build(
         writer = PromptWriter(config.prompts.writer, held_out=held_out, seed=config.seed, device=device)
         writer.check(prompts)  # its weights load later
     # A large model may not fit on the device as a whole, unless it is quantized, which happens on the device.
+    is_user_pipeline = pipeline is not None
     in_parts = pipeline is None and not config.model.quantization
     if in_parts:
         pipeline = load_model(config.model.model_copy(update={"device": "auto"}))
     elif pipeline is None:
         pipeline = load_model(config.model, device)
-    offloading = build_offloading(config.model, pipeline, compute_device) if can_offload(config, algorithm) else None
+    offloading = None
+    if can_offload(config, algorithm):
+        offloading = build_offloading(config.model, pipeline, compute_device, is_user_pipeline=is_user_pipeline)
     if in_parts and not split:
         place(pipeline, config.model, compute_device, offloading)
     cache = Cache(config.output)
@@ -130,6 +133,8 @@ def build(
         for sampler in (policy, teacher):
             if sampler is not None and sampler.denoiser is not None:
                 shard(sampler, accelerator)
+    if offloading is not None:
+        offloading.offload()  # the text encoders have been used, and reward models load onto the GPU
     make = partial(build_reward, device=device, live=live, allow_code=allow_code)
     trained, measured = [*map(make, config.rewards)], [*map(make, config.evaluation.held_out_rewards)]
     features = None

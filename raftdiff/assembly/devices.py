@@ -156,8 +156,13 @@ def can_offload(config: RunConfig, algorithm: Algorithm) -> bool:
     return algorithm.trains_on != "rollouts" and not config.adapter.text_encoders
 
 
-def build_offloading(model: ModelConfig, pipeline: object, device: torch.device) -> Offloading | None:
-    """Decide whether frozen models leave the GPU while they are not used.
+def build_offloading(
+    model: ModelConfig, pipeline: object, device: torch.device, *, is_user_pipeline: bool
+) -> Offloading | None:
+    """Decide whether frozen models are offloaded while they are not used.
+
+    Args:
+        is_user_pipeline: Whether the caller loaded the pipeline, and so gets all of it back on the GPU.
 
     Raises:
         ConfigError: they should, but the device is not an NVIDIA GPU.
@@ -171,7 +176,7 @@ def build_offloading(model: ModelConfig, pipeline: object, device: torch.device)
         offload = weights > LARGE * torch.cuda.get_device_properties(device).total_memory
     else:
         offload = model.offload != "none"
-    return Offloading(device) if offload else None
+    return Offloading(device, restore_pipeline=is_user_pipeline) if offload else None
 
 
 def place(pipeline: object, model: ModelConfig, device: torch.device, offloading: Offloading | None) -> None:
@@ -184,8 +189,8 @@ def place(pipeline: object, model: ModelConfig, device: torch.device, offloading
     for part in others if model.offload != "components" else ():  # those are moved when the policy is built
         part.to(device)
         if offloading is not None:
-            offloading.add([part])
-            offloading.leave()
+            offloading.add([part], "pipeline")
+            offloading.offload()
     if denoiser is not None:
         denoiser.to(device)
 
@@ -197,7 +202,7 @@ def add_models(
     for sampler in samplers:
         if sampler is not None and sampler.denoiser is not None:
             offloading.make_room_for(sampler.denoiser)
-            offloading.add(sampler.other_modules())
+            offloading.add(sampler.other_modules(), "pipeline")
     for scorer in scorers:
         if scorer is not None:
-            offloading.add(scorer.models)
+            offloading.add(scorer.models, "rewards")

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 from collections.abc import Iterable
-from typing import Any, Self
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Literal, Self
 
 import torch
 from accelerate.utils import send_to_device
+from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
 from .batches import is_out_of_memory
+
+logger = logging.getLogger(__name__)
+
+Group = Literal["pipeline", "rewards"]
+"""Frozen models that are used together, and so share the GPU."""
 
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
@@ -49,84 +58,114 @@ def share_freed() -> None:
 
 
 class Offloading:
-    """While open, frozen models are in main memory. Each comes to the GPU when it is called, and all leave when a
-    trained model computes next.
+    """Context manager that keeps frozen models in host memory while they are not used.
 
-    So text encoders are on the GPU while they encode new prompts, the VAE while it decodes, and rewards while they
-    score. Afterwards all models are on the GPU, as before.
+    A frozen model moves to the GPU when it is called. It is offloaded again when a trained model computes, or when a
+    model of the other group is called. So the text encoders are on the GPU while they encode new prompts, the VAE while
+    it decodes, and rewards while they score.
 
     Args:
-        device: the GPU.
+        device: The GPU.
+        restore_pipeline: Whether the components of the pipeline return to the GPU on exit, as a caller who owns the
+            pipeline expects. Reward models always return, because later runs in the process share them.
     """
 
-    def __init__(self, device: torch.device):
+    def __init__(self, device: torch.device, *, restore_pipeline: bool = True):
         self._device = device
-        self._frozen: dict[int, _Frozen] = {}
+        self._restore_pipeline = restore_pipeline
+        self._frozen: dict[int, _FrozenModel] = {}
         self._trained: list[torch.nn.Module] = []
         self._hooks: list[RemovableHandle] = []
+        self._can_pin = True
 
-    def add(self, frozen: Iterable[torch.nn.Module]) -> None:
-        """Add frozen models. Those that are not on the GPU or are quantized stay as they are."""
-        for model in frozen:
+    def add(self, models: Iterable[torch.nn.Module], group: Group) -> None:
+        """Manage frozen models. Those that are quantized or not on the GPU stay where they are."""
+        for model in models:
             weights = list(model.parameters())
-            if weights and all(type(w) is torch.nn.Parameter and w.device == self._device for w in weights):
-                self._frozen.setdefault(id(model), _Frozen(model, self._device))
+            is_movable = all(type(w) is torch.nn.Parameter and w.device == self._device for w in weights)
+            if weights and is_movable:
+                self._frozen.setdefault(id(model), _FrozenModel(model, group))
 
     def make_room_for(self, trained: torch.nn.Module) -> None:
-        """Let the frozen models leave whenever this model computes."""
+        """Offload the frozen models before each forward pass of `trained`."""
         self._trained.append(trained)
 
     def __enter__(self) -> Self:
-        self.leave()
-        self._hooks = [model.register_forward_pre_hook(self.leave) for model in self._trained]
+        self.offload()
+        self._hooks = [model.register_forward_pre_hook(self.offload) for model in self._trained]
         return self
-
-    @torch.compiler.disable
-    def leave(self, *_: Any) -> None:
-        """Move the frozen models to main memory, until they are called."""
-        for model in self._frozen.values():
-            model.leave()
 
     def __exit__(self, *_: object) -> None:
         for hook in self._hooks:
             hook.remove()
-        for model in self._frozen.values():
+        for frozen in self._frozen.values():
+            if frozen.group == "pipeline" and not self._restore_pipeline:
+                continue
             try:
-                model.come()
-            except RuntimeError as error:  # it comes when it is called
+                self._onload(frozen)
+            except RuntimeError as error:
                 if not is_out_of_memory(error):
                     raise
+                continue  # its hooks stay, and move it when it is called
+            while frozen.hooks:
+                frozen.hooks.pop().remove()
 
+    @torch.compiler.disable
+    def offload(self, *_: Any) -> None:
+        """Move all frozen models to host memory until they are called."""
+        for frozen in self._frozen.values():
+            self._offload(frozen)
 
-class _Frozen:
-    """A model whose weights have a copy in main memory, so that they leave the GPU without being copied again."""
-
-    def __init__(self, model: torch.nn.Module, device: torch.device):
-        self._model, self._device = model, device
-        self._copies: dict[str, torch.Tensor] = {}
-        self._hooks: list[RemovableHandle] = []
-        """Of all its layers while it is away: some models are not called as a whole, such as a CLIP for images."""
-
-    def leave(self) -> None:
-        if self._hooks:
+    def _offload(self, frozen: _FrozenModel) -> None:
+        if frozen.is_offloaded:
             return
-        for name, weight in self._model.named_parameters():
-            if name not in self._copies or self._copies[name].dtype != weight.dtype:
-                self._copies[name] = torch.empty_like(weight, device="cpu", pin_memory=True).copy_(weight.data)
-            weight.data = self._copies[name]
-        self._hooks = [
-            layer.register_forward_pre_hook(self._called, with_kwargs=True) for layer in self._model.modules()
-        ]
+        for name, weight in frozen.model.named_parameters():
+            if name not in frozen.host_weights or frozen.host_weights[name].dtype != weight.dtype:
+                frozen.host_weights[name] = self._copy_to_host(weight.data)
+            weight.data = frozen.host_weights[name]
+        frozen.is_offloaded = True
+        if not frozen.hooks:
+            # Every layer gets the hook: some models are never called as a whole, such as a VAE or a CLIP.
+            hook = partial(self._before_forward, frozen)
+            frozen.hooks = [layer.register_forward_pre_hook(hook, with_kwargs=True) for layer in frozen.model.modules()]
 
-    def come(self) -> None:
-        self._model.to(self._device, non_blocking=True)
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = []
+    def _onload(self, frozen: _FrozenModel) -> None:
+        frozen.model.to(self._device, non_blocking=True)
+        frozen.is_offloaded = False
 
-    def _called(self, layer: torch.nn.Module, args: Any, kwargs: Any) -> Any:
-        self.come()
-        return send_to_device((args, kwargs), self._device)  # callers may have asked the model for its device
+    def _before_forward(self, frozen: _FrozenModel, layer: torch.nn.Module, args: Any, kwargs: Any) -> Any:
+        if frozen.is_offloaded:
+            for other in self._frozen.values():
+                if other.group != frozen.group:
+                    self._offload(other)
+            self._onload(frozen)
+        # A caller that asked the offloaded model for its device has put the inputs on the CPU. It may pass them in
+        # several calls, as a VAE does with slices and tiles, so this is checked even if the model is on the GPU.
+        if any(tensor.is_cpu for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, torch.Tensor)):
+            return send_to_device((args, kwargs), self._device)
+        return None
+
+    def _copy_to_host(self, weight: torch.Tensor) -> torch.Tensor:
+        """Copy to pinned memory, from which transfers are about twice as fast, or else to pageable memory."""
+        if self._can_pin:
+            try:
+                return torch.empty_like(weight, device="cpu", pin_memory=True).copy_(weight)
+            except RuntimeError as error:
+                self._can_pin = False
+                reason = str(error).splitlines()[0]
+                logger.warning("the system pins no more host memory (%s), so offloading is slower", reason)
+        return weight.to("cpu")
+
+
+@dataclass
+class _FrozenModel:
+    """A model that is offloaded. Its weights keep their copy in host memory, so offloading again copies nothing."""
+
+    model: torch.nn.Module
+    group: Group
+    is_offloaded: bool = False
+    host_weights: dict[str, torch.Tensor] = field(default_factory=dict)
+    hooks: list[RemovableHandle] = field(default_factory=list)
 
 
 def modules_of(pipeline: Any) -> list[torch.nn.Module]:

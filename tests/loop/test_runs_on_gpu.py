@@ -173,7 +173,8 @@ def test_frozen_models_are_on_the_gpu_only_while_they_are_used(live: bool, saved
 
         run.policy.denoiser.register_forward_hook(look)
         run_rounds(run)
-        assert {p.device for part in frozen for p in part.parameters()} == {GPU}
+        restored = frozen if live else run.rewards[1].reward.models
+        assert {p.device for part in restored for p in part.parameters()} == {GPU}
         return seen, torch.cat([tensor.flatten() for _, tensor in sorted(run.policy.adapter_state().items())])
 
     (there, expected), (away, found) = finished("none"), finished("stages")

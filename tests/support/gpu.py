@@ -54,7 +54,7 @@ def in_stages(pipeline: Any) -> Any:
     denoiser = denoiser_of(pipeline.to(GPU))
     offloading = Offloading(GPU)
     offloading.make_room_for(denoiser)
-    offloading.add(part for part in modules_of(pipeline) if part is not denoiser)
+    offloading.add([part for part in modules_of(pipeline) if part is not denoiser], "pipeline")
     offloading.__enter__()
     return pipeline
 

@@ -33,6 +33,8 @@ CARDS = {  # from the makers' data sheets: GB, TFLOP/s with sums in fp32, GB/s
     "H100": (80, 989, 3350),
 }
 DEFAULT = "RTX 4090"
+MATRIX_SIZES = (256, 1024, 4096)
+MIN_PRODUCT_S = 2e-3  # a product that takes this long is large enough to measure, so slow devices stop early
 
 
 def find_card(name: str) -> Card:
@@ -61,8 +63,14 @@ def card_here() -> Card | None:
 
     from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
-    a = torch.randn(4096, 4096, device="cuda", dtype=DTYPES[resolve_dtype("auto", "cuda")])
-    product, copy = (Timer(work, globals={"a": a}).timeit(10).median for work in ("a @ a", "a.clone()"))
+    generator = torch.Generator("cuda")  # the caller's random state stays as it is
+    dtype = DTYPES[resolve_dtype("auto", "cuda")]
+    for size in MATRIX_SIZES:
+        a = torch.randn(size, size, device="cuda", dtype=dtype, generator=generator)
+        product = Timer("a @ a", globals={"a": a}).timeit(10).median
+        if product > MIN_PRODUCT_S:
+            break
+    copy = Timer("a.clone()", globals={"a": a}).timeit(10).median
     return Card(
         name=f"this {torch.cuda.get_device_name()}",
         memory=torch.cuda.get_device_properties(a.device).total_memory,

@@ -95,6 +95,9 @@ def main(arguments: Sequence[str] | None = None, console: Console | None = None)
         arguments: the command line, without the program's name. `sys.argv[1:]` if absent.
         console: where results are printed. Standard output if absent.
     """
+    # By default torch's CPU threads spin while they wait for each other, which takes the cores from the thread that
+    # they wait for if other programs run. OpenMP reads this once, when torch is imported.
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     return _exit_code(partial(run_command, sys.argv[1:] if arguments is None else arguments), console or Console())
 
 

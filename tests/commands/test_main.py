@@ -6,6 +6,7 @@ import io
 import subprocess
 import sys
 from contextlib import redirect_stdout
+from pathlib import Path
 
 import pytest
 
@@ -115,6 +116,23 @@ except SystemExit as end:
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.stdout.endswith("\nexit code 0\n"), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("command", "user_setting", "expected"),
+    [
+        ([str(Path(sys.executable).with_name("raftdiff")), "demo"], {}, "PASSIVE"),
+        ([sys.executable, "-m", "raftdiff", "demo"], {}, "PASSIVE"),
+        ([sys.executable, "-m", "raftdiff.train", "--preset", "demo"], {}, "PASSIVE"),
+        ([sys.executable, "-m", "raftdiff", "demo"], {"OMP_WAIT_POLICY": "ACTIVE"}, "ACTIVE"),
+    ],
+    ids=["script", "module", "train-module", "user-setting"],
+)
+def test_openmp_wait_policy_is_set_before_torch_is_imported(tmp_path, command, user_setting, expected):
+    (tmp_path / "torch.py").write_text("import os\nprint(os.environ.get('OMP_WAIT_POLICY'), flush=True)\nos._exit(0)\n")
+    environment = {"PYTHONPATH": str(tmp_path), **user_setting}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.stdout.split() == [expected], done.stderr
 
 
 @pytest.mark.parametrize(

@@ -202,12 +202,15 @@ class ReplayedPipeline:
         watched = watched_steps(self.pipeline.scheduler, recorder)
         with decoding, recorded, watched as steps_taken, arithmetic, self.watching(len(prompts)):
             output = self.pipeline(num_inference_steps=steps, generator=list(generators), output_type="pt", **call)
-        images = (self.images_of(output).float() * 255).round().clamp(0, 255).to(torch.uint8).cpu()
+        pixels = self.images_of(output).float()
+        finite_B = pixels.isfinite().flatten(1).all(1).cpu()
+        images = (pixels * 255).round().clamp(0, 255).to(torch.uint8).cpu()
         unsafe = getattr(output, "nsfw_content_detected", None) or [False] * len(prompts)
         self.decodes += len(prompts) if vae is not None else 0
         x0 = kept.get("latents", last := steps_taken.latents)
         self._repaints = x0 is not last and not torch.equal(x0, last.to(x0.dtype))
-        rows = zip(prompts, seeds, images, x0.float().cpu(), steps_taken.prediction_norms(), unsafe, strict=True)
+        norms = steps_taken.prediction_norms()
+        rows = zip(prompts, seeds, images, x0.float().cpu(), norms, unsafe, finite_B, strict=True)
         return [
             Sample(
                 id=f"{prompt.id}-{seed:016x}",
@@ -216,9 +219,9 @@ class ReplayedPipeline:
                 image=image,
                 latents=latents,
                 prediction_norm=norm,
-                flaw=flaw_of(image, latents, unsafe=bool(flag)),
+                flaw=flaw_of(image, latents, unsafe=bool(flag), finite_pixels=bool(finite)),
             )
-            for prompt, seed, image, latents, norm, flag in rows
+            for prompt, seed, image, latents, norm, flag, finite in rows
         ]
 
     def check_steps(self) -> None:

@@ -29,7 +29,7 @@ from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Arguments
 from raftdiff.core.sections import Dtype
-from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, padded
+from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Prompt, Sample, padded
 from raftdiff.pipelines.sampler import PipelineSampler
 from raftdiff.pipelines.speed import allow_graphs
 from raftdiff.runtime.memory import to_device
@@ -278,7 +278,7 @@ def tokens_of(sample: Sample) -> Completion:
 
 def _flaw(text: str, completion: Completion) -> str | None:
     if not completion.log_prob_T.isfinite().all():
-        return "log-probabilities that are not finite"
+        return NON_FINITE_LOG_PROBS
     return None if text.strip() else "empty completion"
 
 

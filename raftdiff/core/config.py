@@ -172,7 +172,7 @@ class RunConfig(Settings):
     tracker: Literal["tensorboard", "wandb", "none"] = "tensorboard"
     """Where to log curves, in addition to metrics.jsonl and report.html."""
     max_failed: Share = 0.25
-    """Maximum share of a round's samples that may fail to be scored. Above it the run stops."""
+    """Maximum share of a round's samples that may fail to be scored, or hold NaN. Above it the run stops."""
 
     @model_validator(mode="after")
     def _consistent(self) -> RunConfig:

@@ -88,6 +88,10 @@ class ResumeError(RaftdiffError, RuntimeError):
     """A run folder cannot be resumed as requested."""
 
 
+class SamplingError(RaftdiffError, ArithmeticError):
+    """A model generates NaN or infinite values, or no valid sample."""
+
+
 class ScoringError(RaftdiffError, RuntimeError):
     """Too many samples could not be scored."""
 

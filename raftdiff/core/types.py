@@ -23,6 +23,11 @@ Modality = Literal["image", "text"]
 NoiseLevel = float | Sequence[float]
 """How much noise the denoising steps add: one level for all steps, or one for each."""
 
+# Values of `Sample.flaw` that stop a run. They are stored with the samples.
+NON_FINITE_LATENTS = "latents that are not finite"
+NON_FINITE_PIXELS = "pixels that are not finite"
+NON_FINITE_LOG_PROBS = "log-probabilities that are not finite"
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Picture:

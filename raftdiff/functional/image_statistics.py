@@ -13,6 +13,8 @@ from collections.abc import Callable, Mapping
 import torch
 import torch.nn.functional as F
 
+from raftdiff.core.types import NON_FINITE_LATENTS, NON_FINITE_PIXELS
+
 _LUMA = torch.tensor([0.299, 0.587, 0.114]).view(3, 1, 1)  # ITU-R BT.601, as in a JPEG
 _LAPLACIAN = torch.tensor([[0.0, 1.0, 0.0], [1.0, -4.0, 1.0], [0.0, 1.0, 0.0]]).view(1, 1, 3, 3)
 _SOBEL = torch.tensor([[-1.0, 0.0, 1.0], [-2.0, 0.0, 2.0], [-1.0, 0.0, 1.0]]) / 4
@@ -81,12 +83,23 @@ STATISTICS: Mapping[str, Callable[[torch.Tensor], torch.Tensor]] = {
 }
 
 
-def flaw_of(image: torch.Tensor, latents: torch.Tensor | None = None, *, unsafe: bool) -> str | None:
-    """The reason why an image, uint8 [3, H, W], must not be scored or trained on, or None."""
+def flaw_of(
+    image: torch.Tensor, latents: torch.Tensor | None = None, *, unsafe: bool, finite_pixels: bool = True
+) -> str | None:
+    """Return the reason why an image must not be scored or trained on, or None.
+
+    Args:
+        image: uint8 [3, H, W].
+        latents: what it was decoded from.
+        unsafe: whether a safety checker has flagged it.
+        finite_pixels: whether all its values were finite before the conversion to uint8.
+    """
+    if latents is not None and not torch.isfinite(latents).all():
+        return NON_FINITE_LATENTS
+    if not finite_pixels:
+        return NON_FINITE_PIXELS
     if unsafe:
         return "blacked out by the safety checker"
-    if latents is not None and not torch.isfinite(latents).all():
-        return "latents that are not finite"
     if int(image.max()) <= BLACK:
         return "black image"
     return None

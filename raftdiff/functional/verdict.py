@@ -23,6 +23,7 @@ LEAST_DIVERSITY = 0.5  # share of the base model's; below it the run has collaps
 INFLATED = 1.1  # times the norm of the base model's predictions; docs/log.md has runs on both sides
 
 Trend = Literal["rises", "stalls", "falls"]
+Failure = tuple[Literal["over-optimized", "collapsed"], str]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +39,9 @@ class Verdict:
     best: int
     """Position in the history of the model to keep: the one with the highest trained reward among the evaluations that
     are neither over-optimized nor collapsed. 0 is the base model."""
+    fallback: int = -1
+    """Position of the model to export if the base model is the best: the last one without an alarm. If all have one,
+    the first that is over-optimized, or else the least collapsed."""
 
     @property
     def alarm(self) -> bool:
@@ -46,8 +50,8 @@ class Verdict:
 
 
 def exported_round(reports: Sequence[RoundReport], judged: Verdict) -> RoundReport:
-    """The round whose adapter is exported: the best one, or the last one if none is better than the base model."""
-    return [report for report in reports if report.evaluations][judged.best or -1]
+    """The round whose adapter is exported: the best one, or the fallback if none is better than the base model."""
+    return [report for report in reports if report.evaluations][judged.best or judged.fallback]
 
 
 def exported_evaluations(
@@ -151,16 +155,39 @@ def verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: i
     failures = [_find_failure(history[: i + 1], seeds_per_prompt) for i in range(len(history))]
     keepable = [i for i, failure in enumerate(failures) if not failure and not math.isnan(_mean(history[i], judge))]
     best = max(keepable, key=lambda i: _mean(history[i], judge), default=0)
+    fallback = _choose_fallback(history, failures, judge)
     if (failure := failures[-1]) is not None:
         kind, message = failure
-        return Verdict(kind=kind, message=message, best=best)
+        if not best and failures[fallback]:
+            message += " No trained model is free of an alarm: the least affected one is exported."
+        return Verdict(kind=kind, message=message, best=best, fallback=fallback)
     if len(history) == 1:
-        return Verdict(kind="healthy", message="Only the base model has been evaluated so far.", best=best)
+        return Verdict(
+            kind="healthy", message="Only the base model has been evaluated so far.", best=best, fallback=fallback
+        )
     level = [_mean(evaluation, judge) for evaluation in history]
     if len(history) > patience and _rise(level, patience) <= _half_width(history[-1], judge):
         message = f"Plateau: {judge} has not risen beyond its uncertainty for {patience} evaluations."
-        return Verdict(kind="plateau", message=message, best=best)
-    return Verdict(kind="healthy", message=_describe_progress(history[-1]), best=best)
+        return Verdict(kind="plateau", message=message, best=best, fallback=fallback)
+    return Verdict(kind="healthy", message=_describe_progress(history[-1]), best=best, fallback=fallback)
+
+
+def _choose_fallback(history: Sequence[Evaluation], failures: Sequence[Failure | None], judge: str) -> int:
+    """Return `Verdict.fallback`. A model none of whose samples could be scored comes after all others."""
+    has_judge = not math.isnan(_mean(history[0], judge))
+
+    def rank(position: int) -> tuple[int, float]:
+        failure = failures[position]
+        if has_judge and math.isnan(_mean(history[position], judge)):
+            return 0, -position
+        if failure is None:
+            return 3, position
+        kind, _ = failure
+        if kind == "over-optimized":
+            return 2, -position
+        return 1, _mean(history[position], "diversity")
+
+    return max(range(1, len(history)), key=rank, default=0)
 
 
 def trend(history: Sequence[Evaluation], name: str, *, weight: float = 1.0, patience: int = 3) -> Trend:
@@ -181,9 +208,7 @@ def _rise(level: Sequence[float], patience: int) -> float:
     return max(level[-patience:]) - max(level[:-patience])
 
 
-def _find_failure(
-    history: Sequence[Evaluation], seeds_per_prompt: int
-) -> tuple[Literal["over-optimized", "collapsed"], str] | None:
+def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int) -> Failure | None:
     *earlier, last = history
     share = _mean(last, "diversity") / (_mean(history[0], "diversity") or math.nan)
     if share < LEAST_DIVERSITY:

@@ -12,13 +12,14 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import ResumeError, StorageError
+from raftdiff.core.errors import ResumeError, SamplingError, StorageError
 from raftdiff.core.reward import Features
 from raftdiff.core.types import Evaluation, Example, Group, Phase, Prompt, RoundReport, Sample
 from raftdiff.functional.diversity import diversity, samples_by_prompt
 from raftdiff.functional.evaluation import measure
 from raftdiff.functional.objectives import combined, moments, moments_of_base
 from raftdiff.functional.selection import mixed_in_counts
+from raftdiff.functional.validity import check_any_valid, check_finite
 from raftdiff.functional.verdict import exported_round, run_verdict
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.hub_kernels import block_hub_kernels
@@ -53,6 +54,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
     Raises:
         ResumeError: the folder already contains a run, or none that can be resumed with these settings.
         RunLockedError: another process is writing to the folder.
+        SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
     """
     try:
@@ -76,10 +78,17 @@ def _rounds(session: Session, *, resume: bool) -> Result:
     session.copy()  # an address that cannot be written to is known before the first round
     try:
         reports = read_metrics(session.metrics) or [publish_base(session, evaluate_base(session))]
-        if reason := take_rounds(session, reports, first_step=step):
-            session.run.display.say(f"stopped after round {reports[-1].round}: {reason}")
-        if not reports[-1].evaluations:  # the run ends earlier than was planned then
-            reports[-1] = evaluate_again(session, reports)
+        try:
+            if reason := take_rounds(session, reports, first_step=step):
+                session.run.display.say(f"stopped after round {reports[-1].round}: {reason}")
+            if not reports[-1].evaluations:  # the run ends earlier than was planned then
+                reports[-1] = evaluate_again(session, reports)
+        except SamplingError as error:
+            if not any(report.evaluations for report in reports[1:]):
+                raise
+            # A resume would fail in the same way, so this is the only chance to export the earlier rounds.
+            result = finish(session, reports)
+            raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
         return finish(session, reports)
     finally:
         session.copy()  # also of a run that was stopped in the middle of a round
@@ -301,6 +310,9 @@ def evaluations(session: Session, number: int, base: Sequence[Evaluation] = ()) 
         with session.ledger.stage("evaluate"):
             store, before = session.evaluation_store(scale), base[i] if base else None
             samples = sampling.run_jobs(session, run.policy, jobs, store, number, rewards=rewards, guidance_scale=scale)
+            check_finite(samples, config, trained_rounds=number)
+            if not base:
+                check_any_valid(samples)
             values = scoring.reward_values(session, samples, rewards, store, number)
             references = moments_of_base(before, weights) if before else {n: moments(values[n]) for n in weights}
             reward = {"reward": combined(values, weights, config.combine, references)} if any(weights.values()) else {}

@@ -35,6 +35,7 @@ from raftdiff.core.types import NoiseLevel, Phase, Prompt, Sample
 from raftdiff.core.yaml_reader import read_yaml
 from raftdiff.functional.pruning import Previewed, previewed_steps
 from raftdiff.functional.seeds import image_sizes, round_prompts, sample_seed
+from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import alike
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_freed
@@ -150,9 +151,11 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
     with session.trainer.averaged():
         pruning = _pruning(session, sampler, wanted, round)
         with session.stage(round, "sample", len(wanted)):
-            return run_jobs(
+            samples = run_jobs(
                 session, sampler, wanted, store, round, rewards=run.rewards, noise_level=noise_level, pruning=pruning
             )
+    check_finite(samples, session.config, trained_rounds=0 if run.teacher else round - 1)
+    return samples
 
 
 def run_jobs(

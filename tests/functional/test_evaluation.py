@@ -295,6 +295,13 @@ def test_lost_diversity_is_a_collapse_whatever_the_rewards_say():
     assert found.message == "Collapsed: diversity has fallen to 45% of the base model's."
 
 
+def test_first_over_optimized_model_is_the_fallback_if_all_have_an_alarm():
+    base = at(0.0, oracle=0.5)
+    found = judged(base, at(0.5, oracle=0.5, diversity=0.4), at(1.0, oracle=0.2), at(1.5, oracle=0.0))
+    assert found.best == 0
+    assert found.fallback == 2
+
+
 def test_a_reward_flat_for_three_evaluations_is_a_plateau():
     rising = [at(0.0), at(0.5), at(1.0)]
     flat = [at(1.05), at(0.98), at(1.08)]

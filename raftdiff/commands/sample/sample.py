@@ -23,6 +23,7 @@ from raftdiff.core.config_files import parse_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.sections import WEIGHTS, ModelConfig
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.functional.validity import check_finite
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.reporting.images import image_grid, read_inputs, strip
 from raftdiff.runtime.terminal import Console
@@ -70,6 +71,7 @@ def run(known: Namespace, console: Console) -> None:
     else:
         rows = [(prompt, known.first_seed + k) for prompt in prompts for k in range(known.seeds)]
         samples = sampler.sample([prompt for prompt, _ in rows], [seed for _, seed in rows])
+        check_finite(samples, config, trained_rounds=0)
         records = [{} for _ in samples]
     if sampler.modality == "text":
         file = write_texts(known.out or Path("texts"), samples, records)

@@ -135,11 +135,8 @@ def watched_steps(scheduler: SchedulerMixin, recorder: TrajectoryRecorder | None
         watched.latents = output[0] if isinstance(output, tuple) else output.prev_sample
         return output
 
-    scheduler.step = step
-    try:
+    with replaced(scheduler, "step", step):
         yield watched
-    finally:
-        del scheduler.step
 
 
 @contextmanager

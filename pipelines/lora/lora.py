@@ -13,9 +13,10 @@ from pathlib import Path
 import torch
 from diffusers import DiffusionPipeline
 from diffusers.training_utils import cast_training_params
-from diffusers.utils import recurse_remove_peft_layers, set_adapter_layers
+from diffusers.utils import recurse_remove_peft_layers
 from peft import LoraConfig, PeftConfig, inject_adapter_in_model
 from peft.tuners.lora import LoraLayer
+from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils import SAFETENSORS_WEIGHTS_NAME, get_peft_model_state_dict, load_peft_weights, set_peft_model_state_dict
 from safetensors.torch import load_file
 from transformers.pytorch_utils import Conv1D
@@ -134,13 +135,19 @@ class Lora(Adapter):
 
     @contextmanager
     def reference(self) -> Iterator[None]:
-        parameters = self.parameters()
-        self._reference = [value.to(p.device) for value, p in zip(self._reference, parameters, strict=False)]
-        with swapped(parameters, self._reference) if self._reference else self.off():
-            yield
+        if not self._reference:
+            with self.off():
+                yield
+            return
+        # peft freezes a disabled LoRA, so `parameters` would be empty inside `off`.
+        with lora_enabled([*self.modules.values()], enabled=True):
+            parameters = self.parameters()
+            self._reference = [value.to(p.device) for value, p in zip(self._reference, parameters, strict=True)]
+            with swapped(parameters, self._reference):
+                yield
 
     def off(self) -> AbstractContextManager[None]:
-        return switched_off([*self.modules.values()])
+        return lora_enabled([*self.modules.values()], enabled=False)
 
     @property
     def is_on(self) -> bool:
@@ -304,15 +311,17 @@ def remove_adapters(denoiser: torch.nn.Module) -> None:
 
 
 @contextmanager
-def switched_off(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
-    """While open, the modules compute without their LoRAs."""
-    for module in modules:
-        set_adapter_layers(module, enabled=False)
+def lora_enabled(modules: Sequence[torch.nn.Module], *, enabled: bool) -> Iterator[None]:
+    """Context manager that enables or disables the LoRAs of the modules, and restores each layer's state on exit."""
+    layers = [layer for module in modules for layer in module.modules() if isinstance(layer, BaseTunerLayer)]
+    switched = [layer for layer in layers if layer.disable_adapters == enabled]
+    for layer in switched:
+        layer.enable_adapters(enabled)
     try:
         yield
     finally:
-        for module in modules:
-            set_adapter_layers(module, enabled=True)
+        for layer in switched:
+            layer.enable_adapters(not enabled)
 
 
 @contextmanager
@@ -333,7 +342,7 @@ def folded(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
         for layer in layers:
             deltas = [layer.get_delta_weight(name) for name in layer.active_adapters if name in layer.lora_A]
             layer.get_base_layer().weight.data = sum(deltas, start=layer.get_base_layer().weight.data)
-        with switched_off(modules):
+        with lora_enabled(modules, enabled=False):
             yield
     finally:
         for weight, data in own.items():

@@ -144,7 +144,7 @@ class Policy(Sampler):
         """Switch to the model that the trained one is compared with while the context is open.
 
         That is the one that training started from: the base model, unless `adapter.start` and `adapter.reference` say
-        otherwise.
+        otherwise. The context must be re-entrant: on exit it restores the state that it found.
         """
 
     def keep_reference(self, batches: Iterable[Sequence[Sample]]) -> None:

@@ -1,0 +1,75 @@
+"""Context managers that change a model restore the state that they found, so they can be nested."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from raftdiff.core.sections import AdapterConfig
+from raftdiff.loop.rounds import evaluate_run, run_rounds
+from raftdiff.pipelines.diffusion.stand_ins import watched_steps
+from support.families import batch_of, move, policy_of
+from support.rounding import assert_different, assert_same
+from support.tiny_runs import tiny_pipeline
+from support.tiny_text import PPO, text_config, text_run
+
+
+def trained_policy(**adapter):
+    policy = policy_of("sd-eps", adapter=AdapterConfig(**adapter))
+    move(policy)
+    return policy
+
+
+@pytest.mark.parametrize("method", ["lora", "dora", "full"])
+@torch.no_grad()
+def test_reference_is_reentrant(method):
+    policy = trained_policy(method=method)
+    samples, noise = batch_of(policy)
+    num_parameters = len(policy.parameters())
+    trained_B = policy.error(samples, noise)
+    with policy.reference():
+        reference_B = policy.error(samples, noise)
+        with policy.reference():
+            assert_same(policy.error(samples, noise), reference_B)
+        assert_same(policy.error(samples, noise), reference_B)
+    assert_different(reference_B, trained_B)
+    assert_same(policy.error(samples, noise), trained_B)
+    assert len(policy.parameters()) == num_parameters
+
+
+@torch.no_grad()
+def test_reference_inside_off_keeps_the_start_lora(tmp_path):
+    trained_policy(rank=2).export(tmp_path)
+    policy = trained_policy(start=str(tmp_path))
+    samples, noise = batch_of(policy)
+    with policy.reference():
+        reference_B = policy.error(samples, noise)
+    with policy.adapter.off():
+        base_B = policy.error(samples, noise)
+        with policy.reference():
+            assert_same(policy.error(samples, noise), reference_B)
+        assert_same(policy.error(samples, noise), base_B)
+    with policy.reference():
+        assert_same(policy.error(samples, noise), reference_B)
+    assert_different(base_B, reference_B)
+
+
+def test_watched_steps_restores_the_previous_step_method():
+    scheduler = tiny_pipeline().scheduler
+    with watched_steps(scheduler, None):
+        outer_step = scheduler.step
+        with watched_steps(scheduler, None):
+            pass
+        assert scheduler.step is outer_step
+    assert "step" not in vars(scheduler)
+
+
+def test_evaluate_reproduces_the_evaluations_of_a_ppo_run(tmp_path):
+    """PPO enters `reference()` for each batch that it samples, also while the base model is evaluated."""
+    sampling = {"batch_size": 4}
+    config = text_config(tmp_path, **PPO, rounds=1, sampling=sampling, evaluation={"seeds_per_prompt": 4})
+    result = run_rounds(text_run(config))
+    [base], [aligned] = evaluate_run(text_run(config))
+    assert base.metrics["goodness"].mean == pytest.approx(result.base[0].metrics["goodness"].mean)
+    assert aligned.gains["goodness"].mean == pytest.approx(result.aligned[0].gains["goodness"].mean)
+    assert aligned.gains["goodness"].mean != 0

@@ -30,7 +30,7 @@ export HF_HUB_OFFLINE = 1
 export HF_HUB_DISABLE_TELEMETRY = 1
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-text app compare claims test test-slow test-hub test-processors test-device gpu-check test-app lint docs-check docs clean
+.PHONY: help install demo demo-text app compare claims test test-slow test-hub test-s3 test-processors test-device gpu-check test-app lint docs-check docs clean
 
 help: ## List these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -95,6 +95,16 @@ test-slow: $(TEST) ## Run the slow tests: all model families, compiled models, d
 test-hub: export HF_HUB_OFFLINE = 0
 test-hub: $(TEST) ## Run the tests with small public models, which download from the Hugging Face Hub.
 	@$(PYTEST) -m hub tests/hub
+
+SEAWEEDFS := $(CURDIR)/.cache/seaweedfs
+
+test-s3: export PATH := $(PATH):$(SEAWEEDFS)/bin
+test-s3: $(TEST) ## Test runs through a real S3 server; installs SeaweedFS with micromamba unless `weed` is on PATH.
+	@command -v weed >/dev/null || command -v micromamba >/dev/null \
+		|| { echo "make test-s3 needs SeaweedFS: put weed on PATH, or install micromamba, which fetches it"; exit 1; }
+	@command -v weed >/dev/null \
+		|| micromamba create --quiet --yes --prefix "$(SEAWEEDFS)" --override-channels --channel conda-forge seaweedfs
+	@$(PYTEST) -m s3 tests/commands/test_s3.py
 
 # Processors as torch, MKL and oneDNN would use them. The names are those in /proc/cpuinfo, or begin them.
 sse4 := ATEN_CPU_CAPABILITY=default MKL_ENABLE_INSTRUCTIONS=SSE4_2 ONEDNN_MAX_CPU_ISA=SSE41

@@ -28,6 +28,9 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
+      - uses: mamba-org/setup-micromamba@v2 # `make test-s3` installs SeaweedFS with it
+        with:
+          init-shell: none
       - run: .ci/run
 
   dist:

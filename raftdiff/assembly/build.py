@@ -24,6 +24,7 @@ from raftdiff.core.sections import WEIGHTS, ModelConfig
 from raftdiff.loop.run import Display, Quiet, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes import detect_lost_peers
 from raftdiff.runtime.sharding import shard, sharded
 from raftdiff.storage.cache import Cache
 
@@ -49,6 +50,7 @@ class Counts(NamedTuple):
 
 
 @block_hub_kernels()
+@detect_lost_peers()
 def build(
     config: RunConfig,
     *,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 from collections.abc import Collection, Iterable
 from datetime import timedelta
 
@@ -24,6 +25,7 @@ from raftdiff.runtime.precision import cpu_has_bf16, resolve_dtype
 
 logger = logging.getLogger(__name__)
 
+WORLD_SIZE_VARIABLES = ("WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")  # torchrun, MPI
 LARGE = 1 / 4  # of the GPU's memory: from there on `offload: auto` offloads
 
 
@@ -31,18 +33,42 @@ def build_accelerator(config: RunConfig) -> Accelerator:
     """Create the object that connects the processes of this run.
 
     Raises:
-        ConfigError: the run was launched with DeepSpeed.
+        ConfigError: the run was launched with DeepSpeed, or the processes that the launcher started are not connected.
     """
     if parse_flag_from_env("ACCELERATE_USE_DEEPSPEED"):
         raise ConfigError(
             "DeepSpeed wraps the model in an engine of its own, which pipelines cannot call: to split the weights, "
             "launch with --use_fsdp --fsdp_version 2 instead of --use_deepspeed"
         )
-    # accelerate keeps its first settings for all later runs in a process, so a single process sets no device.
-    several = get_int_from_env(("WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE"), 1) > 1
+    launched = get_int_from_env(WORLD_SIZE_VARIABLES, 1)
+    if launched == 1:
+        if _is_single_process_fallback():
+            logger.warning(
+                "`accelerate launch` was asked for several processes or machines, but started one process that trains "
+                "alone: add --multi_gpu, or use `torchrun --nproc-per-node N`; both also work on CPUs"
+            )
+        # accelerate keeps its first settings for all later runs in a process, so a single process sets no device.
+        return Accelerator()
+    # accelerate connects processes on CPUs only if it is told to. torch cannot connect them on Apple's GPUs.
+    gpu = torch.accelerator.current_accelerator(check_available=True)
+    use_cpu = config.model.device == "cpu" or gpu is None or gpu.type == "mps"
     # The others wait while the main process copies a run folder, which can take longer than torch's 10 minutes.
-    waiting = [InitProcessGroupKwargs(timeout=timedelta(hours=6))] if several else []
-    return Accelerator(cpu=several and config.model.device == "cpu", kwargs_handlers=waiting)
+    timeout = InitProcessGroupKwargs(timeout=timedelta(hours=6))
+    accelerator = Accelerator(cpu=use_cpu, kwargs_handlers=[timeout])
+    if accelerator.num_processes != launched:
+        raise ConfigError(
+            f"the launcher started {launched} processes (WORLD_SIZE), but accelerate connected "
+            f"{accelerator.num_processes}: launch with torchrun, and on CPUs set ACCELERATE_USE_CPU=1 if your script "
+            "creates an Accelerator of its own"
+        )
+    return accelerator
+
+
+def _is_single_process_fallback() -> bool:
+    """Return True if `accelerate launch` ignored --num_processes, as it does without several GPUs."""
+    # It does not pass the number on, but it sets MASTER_ADDR only if the number is above 1.
+    from_accelerate = "ACCELERATE_DYNAMO_BACKEND" in os.environ
+    return from_accelerate and "MASTER_ADDR" in os.environ and "WORLD_SIZE" not in os.environ
 
 
 def _usable(wanted: str, where: str, advice: str) -> torch.device:

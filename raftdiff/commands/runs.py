@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 from argparse import Namespace
 from pathlib import Path
-
-from accelerate import PartialState
+from tempfile import TemporaryDirectory
 
 from raftdiff.api import free_name
 from raftdiff.assembly.build import Counts, build
+from raftdiff.assembly.devices import build_accelerator
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import PRESETS, checked, load_preset
+from raftdiff.core.config_files import PRESETS, checked, load_config, load_preset
 from raftdiff.core.registry import model_path
 from raftdiff.functional.verdict import LEAST_DIVERSITY
 from raftdiff.loop.publish import rewrite_report
@@ -23,6 +23,7 @@ from raftdiff.reporting.display import Terminal
 from raftdiff.reporting.report import total_work
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import terminal_table
+from raftdiff.runtime.processes import detect_lost_peers
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.remote_copy import fetch_run
 from raftdiff.storage.shared import fetch
@@ -95,15 +96,23 @@ def _run(config: RunConfig, console: Console, *, allow_code: bool = False, resum
     return result
 
 
+@detect_lost_peers()
 def fetch_copy(address: str, output: Path) -> Path:
     """Copy a run folder here, in the main process. The others wait for it, and other machines get its settings."""
-    folder, processes = output / address.rstrip("/").rpartition("/")[2], PartialState()
-    with processes.main_process_first():
-        if processes.is_main_process:
+    address = address.rstrip("/")
+    folder = output / address.rpartition("/")[2]
+    # The processes connect only once, and how depends on the run's `model.device`.
+    with TemporaryDirectory() as scratch:
+        config_file = Path(scratch) / "config.yaml"
+        fetch(config_file, f"{address}/config.yaml")
+        config = load_config(config_file) if config_file.is_file() else RunConfig()  # `fetch_run` reports a missing one
+    accelerator = build_accelerator(config)
+    with accelerator.main_process_first():
+        if accelerator.is_main_process:
             fetch_run(address, folder)
-    with processes.local_main_process_first():
-        if processes.is_local_main_process and not processes.is_main_process:
-            fetch(folder / "config.yaml", f"{address.rstrip('/')}/config.yaml")
+    with accelerator.local_main_process_first():
+        if accelerator.is_local_main_process and not accelerator.is_main_process:
+            fetch(folder / "config.yaml", f"{address}/config.yaml")
     return folder
 
 

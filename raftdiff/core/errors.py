@@ -106,3 +106,11 @@ class TrainingError(RaftdiffError, ArithmeticError):
 
 class StorageError(RaftdiffError, OSError):
     """A file could not be written. The message names it and the bytes that it needs."""
+
+
+class OutageError(StorageError):
+    """An object store stayed unreachable through all retries."""
+
+
+class PeerError(RaftdiffError, ConnectionError):
+    """Another process of the run has exited or cannot be reached."""

@@ -54,7 +54,7 @@ def publish(session: Session, report: RoundReport, earlier: Sequence[RoundReport
             with session.reporting.spend(), _told("the report", run.display.say):
                 _write_report(session, _result(session, reports))
         _track(session, report)
-        session.copy()
+        session.copy(required=session.exchanges_files)
     session.wait()
     _show(session, report, earlier)
     verdict = session.verdict(reports)

@@ -101,7 +101,7 @@ def _connect_machines(session: Session) -> None:
             f"{where}, and {', '.join(led)} was the first machine of a run there: delete it, or choose another --name"
         )
     session.check_copy()
-    session.copy()
+    session.copy(required=True)
     if not found[me][1]:
         for name in (*FILES, *FOLDERS):  # what an earlier start has left
             with suppress(FileNotFoundError):  # another process of this machine was faster
@@ -129,6 +129,7 @@ def _checkpoint_to_resume(session: Session) -> Checkpoint | None:
     """Find the newest checkpoint that the run can continue from. None means to start from the base model."""
     folder, say = session.folder, session.run.display.say
     checkpoint, skipped = session.checkpoints.newest()
+    _check_same_checkpoint(session, checkpoint)
     _check_settings(session, checkpoint)
     for line in skipped:
         say(line)
@@ -141,6 +142,20 @@ def _checkpoint_to_resume(session: Session) -> Checkpoint | None:
     if checkpoint is None and (skipped or further):
         raise ResumeError(f"{folder}: no checkpoint can be read; start a new run with another --name")
     return checkpoint
+
+
+def _check_same_checkpoint(session: Session, checkpoint: Checkpoint | None) -> None:
+    """Raise ResumeError if the processes found different checkpoints. They would wait for each other forever."""
+    if not session.exchanges_files:
+        return
+    name = checkpoint.folder.name if checkpoint else "none"
+    names = all_gather({session.run.accelerator.process_index: name})
+    others = sorted(set(names.values()) - {names[0]})
+    if others:
+        raise ResumeError(
+            f"the newest checkpoint is {names[0]} in {session.folder}, but {others[0]} in its copy: delete "
+            f"{session.folder} and continue with `raftdiff resume {session.store.address}`"
+        )
 
 
 def _check_settings(session: Session, checkpoint: Checkpoint | None) -> None:

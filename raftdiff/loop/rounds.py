@@ -7,12 +7,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from tempfile import TemporaryDirectory
 
 import numpy as np
 
 from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import ResumeError, SamplingError, StorageError
+from raftdiff.core.errors import OutageError, PeerError, ResumeError, SamplingError, StorageError
 from raftdiff.core.reward import Features
 from raftdiff.core.types import Evaluation, Example, Group, Phase, Prompt, RoundReport, Sample
 from raftdiff.functional.diversity import diversity, samples_by_prompt
@@ -25,11 +24,12 @@ from raftdiff.reporting.result import Result
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.interrupts import Interrupted, stop_requests
 from raftdiff.runtime.ledger import training_passes
-from raftdiff.runtime.processes import parallel_map
+from raftdiff.runtime.processes import detect_lost_peers, parallel_map, shared_temporary_directory
 from raftdiff.storage.checkpoints import Checkpoints
 from raftdiff.storage.files import AGAIN
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import finished_reports, read_metrics
+from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.sample_parts import read_tensors
 from raftdiff.storage.samples import SampleStore
 
@@ -56,26 +56,44 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         RunLockedError: another process is writing to the folder.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
+        OutageError: the object store of `copy_to` stayed unreachable.
+        PeerError: another process of the run has exited or cannot be reached.
     """
     try:
         lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
-        with lock or nullcontext(), stop_requests() as stop, run.offloading:
+        with lock or nullcontext(), stop_requests() as stop, detect_lost_peers(), run.offloading:
             return _rounds(Session(run, stop, lock), resume=resume)
     except Interrupted as stopped:
         started = (run.config.folder / "config.yaml").exists()
         advice = f"continue with {run.continuation}" if started else "nothing was written yet"
         raise Interrupted(stopped.signum, advice) from None
+    except (OutageError, PeerError) as error:
+        raise type(error)(f"{error}; {_resume_advice(run)}") from error
     except StorageError as error:
         if str(error).endswith(f"make room, then {AGAIN}") and (run.config.folder / "config.yaml").exists():
             error.args = (str(error).replace(AGAIN, f"continue with {run.continuation}"),)  # a new start is refused
         raise
 
 
+def _resume_advice(run: Run) -> str:
+    """Return how to continue a run that lost its object store or one of its processes."""
+    config = run.config
+    if not (config.folder / "config.yaml").exists():
+        return "run the same command again"
+    advice = f"continue with {run.continuation}"
+    if run.accelerator.num_processes > 1:
+        advice += " under the same launcher"
+    if config.copy_to and not run.has_live_parts:
+        url = RemoteCopy(config.folder, config.copy_to).address
+        advice += f", or on new machines with `raftdiff resume {url}`"
+    return advice
+
+
 def _rounds(session: Session, *, resume: bool) -> Result:
     if not resume:
         session.check_copy()
     step = begin(session, resume=resume)
-    session.copy()  # an address that cannot be written to is known before the first round
+    session.copy(required=False)  # an address that cannot be written to is known before the first round
     try:
         reports = read_metrics(session.metrics) or [publish_base(session, evaluate_base(session))]
         try:
@@ -89,9 +107,14 @@ def _rounds(session: Session, *, resume: bool) -> Result:
             # A resume would fail in the same way, so this is the only chance to export the earlier rounds.
             result = finish(session, reports)
             raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
-        return finish(session, reports)
-    finally:
-        session.copy()  # also of a run that was stopped in the middle of a round
+        result = finish(session, reports)
+    except OutageError:
+        raise
+    except BaseException:
+        session.copy(required=False)  # a run that was stopped in the middle of a round has no time for retries
+        raise
+    session.copy(required=True)  # no later copy makes up for this one
+    return result
 
 
 def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int = 0) -> str | None:
@@ -275,6 +298,7 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
     return evaluate_policy(run, best)
 
 
+@detect_lost_peers()
 def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
     """Evaluate the reference and the policy as it is on `run.held_out`, without a run folder.
 
@@ -283,7 +307,9 @@ def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], 
     Args:
         number: the round that the display names.
     """
-    with TemporaryDirectory() as scratch, stop_requests() as stop, run.offloading:
+    # The processes exchange samples and scores through files.
+    directory = shared_temporary_directory(run.accelerator, run.config.folder.parent)
+    with directory as scratch, stop_requests() as stop, run.offloading:
         session = Session(replace(run, config=run.config.model_copy(update={"output": scratch})), stop)
         base = evaluate_base(session)
         return base, evaluations(session, number, base)

@@ -196,10 +196,15 @@ class Session:
         if self.is_main:
             self._copy.check_new()
 
-    def copy(self) -> None:
-        """Bring the copy of the run folder up to date, if the run has one."""
+    def copy(self, *, required: bool) -> None:
+        """Bring the copy of the run folder up to date, if the run has one. See `RemoteCopy.update` for `required`."""
         if self.is_main:
-            self._copy.update(with_samples=not self.store.address)
+            self._copy.update(with_samples=not self.exchanges_files, required=required)
+
+    @property
+    def exchanges_files(self) -> bool:
+        """Whether other machines read this run's files from the copy, because they share no disk."""
+        return bool(self.store.address)
 
     def connect(self, *, sees_main: bool) -> None:
         """Exchange files through the copy, because not all processes see the run folder of the main one.

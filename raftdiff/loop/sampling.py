@@ -108,7 +108,7 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     with session.stage(round, "write", len(prompts)):
         if session.is_main and not file.exists():
             save_prompts(file, run.writer(prompts, round=round))
-            session.copy()
+            session.copy(required=session.exchanges_files)
         session.wait()
         session.fetch(file)
     run.display.advance(len(prompts))

@@ -15,7 +15,7 @@ from itertools import chain, groupby, islice
 import torch
 
 from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import ConfigError, EndpointError, ScoringError
+from raftdiff.core.errors import ConfigError, DataError, EndpointError, OutageError, ScoringError
 from raftdiff.core.reward import DifferentiableReward, Reward, WeightedReward, frames_of
 from raftdiff.core.sections import Combine
 from raftdiff.core.types import Group, Moments, Phase, RoundReport, Sample, Scored
@@ -169,6 +169,12 @@ def _stored_values(
     session.wait()
     if missing:
         known = store.read_scores(round).get(reward.name, {})
+        num_lost = sum(sample.id not in known for sample in missing)
+        if num_lost:
+            raise DataError(
+                f"{num_lost} of {len(valid)} scores of reward {reward.name!r} were computed, but cannot be read from "
+                f"{store.samples_folder.parent}: check its disk, and that all processes see the same folder"
+            )
         _check_failures(reward, _count_failed(valid, known), len(valid), max_failed, error)
     return torch.tensor([known.get(sample.id, math.nan) for sample in samples])
 
@@ -299,7 +305,7 @@ def _score_or_fail(samples: Sequence[Sample], reward: Reward, errors: list[Excep
     is added to `errors`."""
     try:
         return _score_batch(samples, reward).tolist()
-    except (ConfigError, ScoringError, EndpointError):
+    except (ConfigError, ScoringError, EndpointError, OutageError):
         raise
     except Exception as error:  # rewards are user code and can raise anything
         if is_out_of_memory(error):

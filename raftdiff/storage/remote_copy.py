@@ -6,7 +6,7 @@ import json
 import logging
 from pathlib import Path
 
-from raftdiff.core.errors import ResumeError, StorageError, masked
+from raftdiff.core.errors import OutageError, ResumeError, StorageError, masked
 
 from . import shared
 from .files import remove, write_file
@@ -39,6 +39,8 @@ class RemoteCopy:
             return
         try:
             taken = shared.names(self._folder, "config.yaml", self.address)
+        except OutageError:  # a later update could overwrite another run
+            raise
         except StorageError:  # `update` says what is wrong
             return
         if taken:
@@ -47,13 +49,17 @@ class RemoteCopy:
                 "another --name, or delete it"
             )
 
-    def update(self, *, with_samples: bool = True) -> None:
+    def update(self, *, with_samples: bool = True, required: bool = False) -> None:
         """Copy the files that have changed since the last update, and delete those that are gone.
 
         A failure is only logged, because the next update makes up for it.
 
         Args:
             with_samples: whether to copy samples, scores and selections. Otherwise their store does.
+            required: whether to retry through an outage, because the next update would come too late.
+
+        Raises:
+            OutageError: the copy is required, and the object store stayed unreachable.
         """
         if not self.address:
             return
@@ -64,11 +70,13 @@ class RemoteCopy:
                 changed = [name for name in changed if not name.startswith(SAMPLES)]
             _record(self._folder, self.address, copied)  # so that a copy that breaks off is known as this run's
             for name in sorted(changed, key=lambda name: (name.startswith(LAST), name)):
-                shared.send(self._folder / name, f"{self.address}/{name}")
+                shared.send(self._folder / name, f"{self.address}/{name}", retry=required)
             for name in copied.keys() - present.keys():
-                shared.remove(self._folder / name, f"{self.address}/{name}")
+                shared.remove(self._folder / name, f"{self.address}/{name}", retry=required)
             _record(self._folder, self.address, present)
         except OSError as error:
+            if required and isinstance(error, OutageError):
+                raise
             logger.warning("%s is not up to date, and the run goes on: %s", masked(self.address), masked(str(error)))
 
     def _copied(self) -> States | None:

@@ -152,9 +152,9 @@ def _read(sample: Sample, name: str, shape: Sequence[int], parts: dict[Path, pa.
     """Read a tensor of a sample. `parts` are the files that are open."""
     place = sample.place
     assert place is not None
+    bring(place.file, place.address)  # an outage is no damage
     try:
         if place.file not in parts:
-            bring(place.file, place.address)
             parts[place.file] = pa.ipc.open_file(pa.memory_map(str(place.file))).get_batch(0)
         column = parts[place.file].column(name)
         if name == "image":

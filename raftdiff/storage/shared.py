@@ -3,24 +3,48 @@
 If its machines share no disk, each has a run folder of its own. Files that others need also go to an address, from
 where they are copied when they are read. Each function takes the address of its file or folder, which is empty if all
 processes see the same one.
+
+Requests are retried while the object store is unreachable. After `MAX_OUTAGE_S` they raise OutageError.
 """
 
 from __future__ import annotations
 
+import errno
+import logging
 import os
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
-from raftdiff.core.errors import StorageError, shortened
+from raftdiff.core.errors import OutageError, StorageError, masked, shortened
 
 from . import files
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
+
+logger = logging.getLogger(__name__)
+
+Response = TypeVar("Response")
+
+MAX_OUTAGE_S = 300.0
+MIN_BACKOFF_S = 0.5
+MAX_BACKOFF_S = 4.0
+# By name, because botocore and aiohttp are optional, and their errors do not all inherit from Python's.
+TRANSIENT_ERRORS = {
+    "ClientConnectionError",
+    "ClientPayloadError",
+    "ConnectionError",
+    "HTTPClientError",
+    "TimeoutError",
+}
+TRANSIENT_ERRNOS = {errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH}
+TRANSIENT_HTTP_STATUSES = {408, 429, 500, 502, 503, 504}
 
 
 def write(path: Path, data: bytes, address: str) -> None:
@@ -30,28 +54,32 @@ def write(path: Path, data: bytes, address: str) -> None:
         send(path, address)
 
 
-def send(path: Path, address: str) -> None:
+def send(path: Path, address: str, *, retry: bool = True) -> None:
     """Copy a file to an address. Raises StorageError."""
-    with _open(address) as (system, there):
+
+    def upload(system: AbstractFileSystem, there: str) -> None:
         system.makedirs(str(PurePosixPath(there).parent), exist_ok=True)
         system.put_file(str(path), there)
 
+    _request(address, upload, retry=retry)
 
-def remove(path: Path, address: str) -> None:
+
+def remove(path: Path, address: str, *, retry: bool = True) -> None:
     """Delete a file or folder if it exists."""
     files.remove(path)
     if address:
-        with suppress(FileNotFoundError), _open(address) as (system, there):
-            system.rm(there, recursive=True)
+        with suppress(FileNotFoundError):
+            _request(address, lambda system, there: system.rm(there, recursive=True), retry=retry)
 
 
 def names(folder: Path, pattern: str, address: str) -> list[str]:
     """The names in a folder that match a pattern."""
     if not address:
         return [path.name for path in folder.glob(pattern)]
-    found: list[str] = []
-    with suppress(FileNotFoundError), _open(address) as (system, there):
-        found = [PurePosixPath(path).name for path in system.ls(there, detail=False)]
+    paths: list[str] = []
+    with suppress(FileNotFoundError):
+        paths = _request(address, lambda system, there: system.ls(there, detail=False))
+    found = [PurePosixPath(path).name for path in paths]
     return [name for name in found if fnmatch(name, pattern)]
 
 
@@ -63,27 +91,70 @@ def bring(path: Path, address: str) -> None:
 
 def fetch(path: Path, address: str) -> None:
     """Copy a file or folder here, in place of an older one. Does nothing if the address has none."""
-    with _open(address) as (system, there):
-        for name in system.find(there):
-            here = path / PurePosixPath(name).relative_to(there)
-            here.parent.mkdir(parents=True, exist_ok=True)
-            staged = here.with_name(f".{here.name}.{secrets.token_hex(6)}.tmp")  # other processes may do the same
+
+    def find(system: AbstractFileSystem, there: str) -> dict[str, Path]:
+        return {name: path / PurePosixPath(name).relative_to(there) for name in system.find(there)}
+
+    def download(name: str, here: Path, system: AbstractFileSystem, there: str) -> None:
+        here.parent.mkdir(parents=True, exist_ok=True)
+        staged = here.with_name(f".{here.name}.{secrets.token_hex(6)}.tmp")  # other processes may do the same
+        try:
             system.get_file(name, str(staged))
             os.replace(staged, here)
+        finally:
+            staged.unlink(missing_ok=True)
+
+    for name, here in _request(address, find).items():
+        _request(address, partial(download, name, here))
 
 
-@contextmanager
-def _open(address: str) -> Iterator[tuple[AbstractFileSystem, str]]:
-    """The file system of an address, and the path there.
+def _request(address: str, operation: Callable[[AbstractFileSystem, str], Response], *, retry: bool = True) -> Response:
+    """Call `operation` with the file system of a URL and the path there, with exponential backoff during an outage.
 
-    Raises StorageError if the address cannot be used, and FileNotFoundError if there is no such file.
+    Raises:
+        FileNotFoundError: there is no such file.
+        OutageError: the object store is unreachable; if `retry`, for `MAX_OUTAGE_S` seconds.
+        StorageError: any other failure, such as missing permissions.
     """
     import fsspec
 
-    try:
-        yield fsspec.url_to_fs(address, use_listings_cache=False)
-    except FileNotFoundError:
-        raise
-    except Exception as error:  # each file system has its own
-        reason = shortened(str(error)) or type(error).__name__
-        raise StorageError(f"{address} cannot be used: {reason}") from error
+    start = time.monotonic()
+    backoff_s = MIN_BACKOFF_S
+    has_warned = False
+    while True:
+        try:
+            system, there = fsspec.url_to_fs(address, use_listings_cache=False)
+            return operation(system, there)
+        except FileNotFoundError:
+            raise
+        except Exception as error:  # each file system has its own
+            reason = shortened(str(error)) or type(error).__name__
+            if not _is_transient(error):
+                raise StorageError(f"{address} cannot be used: {reason}") from error
+            elapsed_s = time.monotonic() - start
+            if not retry or elapsed_s >= MAX_OUTAGE_S:
+                raise OutageError(f"{address} was unreachable for {elapsed_s:.0f} s ({reason})") from error
+        if not has_warned:
+            logger.warning("%s is unreachable; retrying for up to %.0f s", masked(address), MAX_OUTAGE_S)
+            has_warned = True
+        time.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+
+
+def _is_transient(error: BaseException) -> bool:
+    """Return True if the error or one of its causes is a network failure or an overloaded server."""
+    if any(cls.__name__ in TRANSIENT_ERRORS for cls in type(error).__mro__):
+        return True
+    if isinstance(error, OSError) and error.errno in TRANSIENT_ERRNOS:
+        return True
+    if _http_status(error) in TRANSIENT_HTTP_STATUSES:
+        return True
+    return error.__cause__ is not None and _is_transient(error.__cause__)
+
+
+def _http_status(error: BaseException) -> int | None:
+    """Return the HTTP status of an error of botocore, or None for other errors."""
+    response = getattr(error, "response", None)
+    if not isinstance(response, dict):
+        return None
+    return response.get("ResponseMetadata", {}).get("HTTPStatusCode")

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -24,15 +25,17 @@ from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build
 from raftdiff.commands.runs import fetch_copy
 from raftdiff.commands.settings import read_run_config
-from raftdiff.core.errors import ConfigError, ResumeError
+from raftdiff.core.errors import ConfigError, DataError, ResumeError
 from raftdiff.core.sections import AdapterConfig, TrainingConfig
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.run import Session
+from raftdiff.loop.scoring import reward_values
 from raftdiff.loop.training import Trainer
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.loading import offload_components
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.interrupts import Interrupted, StopRequest
 from raftdiff.runtime.sharding import shard
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
@@ -333,3 +336,16 @@ def test_a_language_model_with_split_weights_takes_the_same_course(tmp_path, spl
     ones, twos = (load_file(config[name].folder / "lora" / ADAPTER) for name in ("one", "two"))
     assert ones.keys() == twos.keys()
     assert_all_same(ones.values(), map(twos.get, ones))
+
+
+def test_scores_that_another_process_stored_elsewhere_are_an_error(tmp_path):
+    def work() -> None:
+        run = three_weights_run(tiny_config(tmp_path / str(Accelerator().process_index)))
+        session = Session(run, StopRequest())
+        samples = [
+            replace(sample, id=str(sample.seed)) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))
+        ]
+        with pytest.raises(DataError, match="2 of 4 scores"):
+            reward_values(session, samples, run.rewards, session.store, 1)
+
+    in_processes(work)

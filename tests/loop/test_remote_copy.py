@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 from pathlib import Path
+from typing import ClassVar
 
+import fsspec
 import pytest
+from botocore.exceptions import ClientError, EndpointConnectionError
+from fsspec.implementations.local import LocalFileSystem
+from s3fs.errors import translate_boto_error
 
 from raftdiff.assembly.build import check_run
 from raftdiff.commands.settings import read_run_config
-from raftdiff.core.errors import ConfigError, ResumeError, StorageError
+from raftdiff.core.errors import ConfigError, OutageError, ResumeError, StorageError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import show_progress
 from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.storage import shared
 from raftdiff.storage.remote_copy import RemoteCopy, fetch_run
 from support.tiny_runs import Told, exported, three_weights_run, tiny_config
 
@@ -117,3 +124,67 @@ def test_a_new_run_refuses_a_password_that_its_folder_would_keep(tmp_path, setti
     with pytest.raises(ConfigError, match=f"^{key} has a password"):
         check_run(tiny_config(tmp_path, **settings))
     check_run(tiny_config(tmp_path, copy_to="odd://me@host:22/runs", rewards=[{"name": "jpeg"}]))
+
+
+class FlakyFileSystem(LocalFileSystem):
+    """A local file system whose uploads raise the errors in `failures`, one for each attempt."""
+
+    protocol = "flaky"
+    failures: ClassVar[list[Exception]] = []
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return super()._strip_protocol(str(path).removeprefix("flaky://"))
+
+    def put_file(self, *args, **kwargs):
+        if self.failures:
+            raise self.failures.pop()
+        return super().put_file(*args, **kwargs)
+
+
+@pytest.fixture
+def failures(monkeypatch) -> list[Exception]:
+    fsspec.register_implementation("flaky", FlakyFileSystem, clobber=True)
+    monkeypatch.setattr(shared, "MIN_BACKOFF_S", 0.0)
+    monkeypatch.setattr(FlakyFileSystem, "failures", [])
+    return FlakyFileSystem.failures
+
+
+def s3_error(code: str, status: int) -> Exception:
+    response = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
+    return translate_boto_error(ClientError(response, "PutObject"))
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ConnectionResetError(),
+        TimeoutError(),
+        OSError(errno.ENETUNREACH, "unreachable"),
+        EndpointConnectionError(endpoint_url="http://host"),
+        s3_error("SlowDown", 503),
+        s3_error("BadGateway", 502),
+    ],
+)
+def test_transient_errors_are_retried(tmp_path, failures, error):
+    failures += [error, error]
+    shared.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
+    assert (tmp_path / "there").read_bytes() == b"data"
+
+
+def test_permanent_errors_are_not_retried(tmp_path, failures):
+    failures.append(s3_error("AccessDenied", 403))
+    with pytest.raises(StorageError):
+        shared.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
+
+
+def test_single_machine_trains_through_a_lasting_outage_and_fails_at_the_last_copy(tmp_path, failures, monkeypatch):
+    monkeypatch.setattr(shared, "MAX_OUTAGE_S", 0.0)
+    config = tiny_config(tmp_path / "here", copy_to=f"flaky://{tmp_path}/store")
+    failures += [ConnectionResetError()] * 100
+    with pytest.raises(OutageError, match=f"`raftdiff resume {config.folder}`"):
+        run_rounds(three_weights_run(config))
+    assert exported(config.folder)
+    failures.clear()
+    run_rounds(three_weights_run(config), resume=True)
+    assert contents(tmp_path / "store" / config.name) == contents(config.folder)

@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import multiprocessing
+import os
 import signal
-from collections.abc import Callable, Iterator
+import socket
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from multiprocessing.connection import Connection
 from pathlib import Path
+from types import SimpleNamespace
 
 import torch
 from accelerate import Accelerator, debug_launcher
 from accelerate.state import AcceleratorState
 
+from raftdiff.commands import main
 from raftdiff.core.types import Sample
 from raftdiff.storage.samples import SampleStore
+from support.cli import call
 from support.rounding import assert_same
 
 
@@ -29,6 +36,81 @@ def in_processes(function: Callable[[], object], count: int = 2) -> None:
 
     AcceleratorState._reset_state(reset_partial_state=True)
     debug_launcher(work, num_processes=count)
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+def run_on_nodes(
+    directories: Sequence[Path], *args: object, setup: Callable[[int], None] = lambda rank: None
+) -> list[SimpleNamespace]:
+    """Run a command in one forked process per node, with the environment that torchrun sets.
+
+    Unlike a launcher, this does not end the other processes when one fails.
+
+    Args:
+        directories: the working directory of each node.
+        args: the command line.
+        setup: called in each process with its rank, before the command.
+
+    Returns:
+        The exit code and the output of each process, as `call` returns them. The code of a killed process is negative.
+    """
+    fork = multiprocessing.get_context("fork")
+    port = free_port()
+
+    def work(rank: int, sender: Connection) -> None:
+        os.environ["RANK"] = str(rank)
+        os.environ["WORLD_SIZE"] = str(len(directories))
+        os.environ["LOCAL_RANK"] = "0"
+        os.environ["MASTER_ADDR"] = "127.0.0.1"
+        os.environ["MASTER_PORT"] = str(port)
+        os.environ["OMP_NUM_THREADS"] = "1"
+        torch.set_num_threads(1)
+        AcceleratorState._reset_state(reset_partial_state=True)
+        main.LAUNCHER_S = 0.0  # there is no launcher to wait for
+        directories[rank].mkdir(exist_ok=True)
+        os.chdir(directories[rank])
+        setup(rank)
+        sender.send(call(*args))
+
+    nodes = []
+    for rank in range(len(directories)):
+        receiver, sender = fork.Pipe(duplex=False)
+        process = fork.Process(target=work, args=(rank, sender))
+        process.start()
+        sender.close()
+        nodes.append((process, receiver))
+    results = []
+    try:
+        for process, receiver in nodes:
+            assert receiver.poll(200), "a process hangs"
+            try:
+                results.append(receiver.recv())
+            except EOFError:
+                process.join()
+                results.append(SimpleNamespace(code=process.exitcode, out="", err=""))
+    finally:
+        for process, receiver in nodes:
+            process.join(10)
+            process.kill()
+            receiver.close()
+    return results
+
+
+def kill_on_open(path_part: str, pid: int) -> None:
+    """Kill the process `pid` when this process first opens a file whose path contains `path_part`."""
+    is_killed = False
+
+    def hook(event: str, args: tuple) -> None:
+        nonlocal is_killed
+        if event == "open" and not is_killed and path_part in str(args[0]):
+            is_killed = True
+            os.kill(pid, signal.SIGKILL)
+
+    sys.addaudithook(hook)
 
 
 @contextmanager

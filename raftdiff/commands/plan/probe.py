@@ -7,7 +7,6 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import numpy as np
@@ -22,6 +21,7 @@ from raftdiff.loop.sampling import probe as probe_previews
 from raftdiff.loop.scoring import WeightedReward
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted, StopRequest
+from raftdiff.runtime.processes import shared_temporary_directory
 
 from .counted import trajectory
 from .plan import Plan, Speed, finished_share
@@ -93,7 +93,7 @@ def _plan(run: Run) -> Plan:
 
 def _probe_previews(run: Run) -> Previewed:
     """Probe pruning as the first round of the run will."""
-    with TemporaryDirectory() as scratch:
+    with shared_temporary_directory(run.accelerator, run.config.folder.parent) as scratch:
         session = Session(replace(run, config=run.config.model_copy(update={"output": scratch})), StopRequest())
         jobs = round_jobs(session, choose_prompts(session, 1), 1)
         return probe_previews(session, run.teacher or run.policy, jobs, 1)
@@ -113,7 +113,7 @@ def _take_round(run: Run, number: int, steps: int) -> tuple[dict[str, np.ndarray
     for model in (run.policy, run.teacher):
         if isinstance(model, Denoises):
             model.num_inference_steps = steps
-    with TemporaryDirectory() as scratch:
+    with shared_temporary_directory(run.accelerator, run.config.folder.parent) as scratch:
         changes = {
             "output": scratch,
             "rounds": 1,

@@ -89,8 +89,8 @@ def open_picture(picture: Picture) -> Image.Image:
 
 def read_content(picture: Picture) -> bytes:
     """The content of the file. Raises DataError if it is missing."""
+    bring(picture.file, picture.address)
     with reading(f"the picture {picture.file} of a prompt"):
-        bring(picture.file, picture.address)
         return picture.file.read_bytes()
 
 

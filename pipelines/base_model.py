@@ -40,6 +40,7 @@ from raftdiff.pipelines.quantization import (
 )
 from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.xformers_setup import prepare_xformers
 
 PICKLES = (".ckpt", ".pt", ".pth", ".bin")
 SINGLE_FILES = (".safetensors", ".gguf", *PICKLES)
@@ -55,6 +56,8 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
     """
     path, device = model_path(model.path, "pipeline"), device if model.device == "auto" else model.device
     check_quantization(model, device)
+    if model.attention == "xformers":
+        prepare_xformers(torch.device(device), DTYPES[resolve_dtype(model.dtype, device)])
     source = configuration(model)
     _check_additions(model, source)
     options: Arguments = {

@@ -25,6 +25,9 @@ from raftdiff.core.registry import nearest
 from raftdiff.core.sections import ImageSize, ModelConfig
 from raftdiff.pipelines.lora.files import quantized_format
 from raftdiff.runtime.memory import modules_of
+from raftdiff.runtime.xformers_setup import prepare_xformers
+
+from .xformers_compat import patch_xformers
 
 logger = logging.getLogger(__name__)
 
@@ -297,15 +300,36 @@ def _matches_flows(scheduler: SchedulerMixin) -> bool:
     return kind.__name__.startswith("FlowMatch") or bool(able and told)
 
 
+def prepare_attention(kernels: str, device: torch.device, dtype: torch.dtype) -> None:
+    """Set up the kernels of `model.attention` and check that they run here, which needs no weights.
+
+    Args:
+        kernels: the value of `model.attention`.
+        device: where the denoiser computes.
+        dtype: the data type of its weights.
+
+    Raises:
+        ConfigError: the kernels do not run on this device.
+        MissingExtraError: xformers is missing or broken.
+    """
+    if kernels != "sdpa" and device.type != "cuda":
+        raise ConfigError(
+            f"model.attention: {kernels} needs an NVIDIA GPU, and this model is on {device.type}; set it to sdpa"
+        )
+    if kernels == "xformers":
+        prepare_xformers(device, dtype)
+
+
 def _set_attention(denoiser: ModelMixin, kernels: str, device: torch.device) -> None:
     door = attention_door(denoiser)
     where = f"model.attention: {kernels}"
     if door is None or (kernels == "flash" and door == "xformers"):
         raise ConfigError(f"{where} has no way into {type(denoiser).__name__}; set it to sdpa")
-    if device.type != "cuda":
-        raise ConfigError(f"{where} needs an NVIDIA GPU, and this model is on {device.type}; set it to sdpa")
+    prepare_attention(kernels, device, denoiser.dtype)
     if kernels == "flash" and denoiser.dtype == torch.float32:
         raise ConfigError(f"{where} computes in 16 bits; set model.dtype to bf16 or fp16, or this to sdpa")
+    if kernels == "xformers":
+        patch_xformers()
     try:
         if door == "dispatch":
             dispatch_attention(denoiser, kernels)

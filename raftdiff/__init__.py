@@ -29,12 +29,13 @@ def __getattr__(name: str) -> object:
     return value
 
 
-# On import, these warn about parts of torchao and bitsandbytes that nobody uses.
+# On import, these warn about parts of torchao, bitsandbytes and xformers that raftdiff does not use.
 for _name in (
     "torch.utils._pytree",
     "torchao",
     "diffusers.quantizers.torchao.torchao_quantizer",
     "bitsandbytes.backends.cpu.ops",
+    "xformers",  # about its C extension, see runtime/xformers_setup.py
 ):
     logging.getLogger(_name).setLevel("ERROR")
 # On processors with bf16, bitsandbytes looks for a kernel of its own on import. Warnings about other kernels stay.

@@ -24,6 +24,7 @@ from raftdiff.core.sections import WEIGHTS, ModelConfig
 from raftdiff.loop.run import Display, Quiet, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.processes import detect_lost_peers
 from raftdiff.runtime.sharding import shard, sharded
 from raftdiff.storage.cache import Cache
@@ -80,6 +81,10 @@ def build(
     compute_device = run_device(config, accelerator, None if split else pipeline)
     device = str(compute_device)
     config = resolve_dtypes(config, compute_device, live=live, allow_code=allow_code)
+    if pipeline is None and config.model.modality == "image":
+        from raftdiff.pipelines.loading import prepare_attention
+
+        prepare_attention(config.model.attention, compute_device, DTYPES[config.model.dtype])
     if compute_device.type == "cuda" and pipeline is None:
         weights, precision = config.model.quantization or config.model.dtype, config.training.precision
         display.say(f"on {torch.cuda.get_device_name(compute_device)}: weights in {weights}, training in {precision}")

@@ -80,7 +80,9 @@ def export_run(
     else:
         target = _free(output or config.folder / f"lora-{dtype}")
     adapter = config.adapter.model_copy(update={"start": str(lora), "rank": None, "targets": None})
-    policy = build_policy(config.model_copy(update={"adapter": adapter}), load_model(config.model, default_device()))
+    model = config.model.model_copy(update={"attention": "sdpa"})  # this machine may not have the run's kernels
+    pipeline = load_model(model, default_device())
+    policy = build_policy(config.model_copy(update={"adapter": adapter, "model": model}), pipeline)
     if format == "kohya":
         with TemporaryDirectory() as scratch, refusals(Path(scratch)):
             file = Path(scratch) / target.name
@@ -105,7 +107,7 @@ def export_merged(config: RunConfig, *, dtype: Dtype = "fp32", output: Path | No
     from raftdiff.pipelines.lora.apply import load_lora
 
     lora, target = _trained_lora(config, "merge"), _free(output or config.folder / "merged")
-    pipeline = load_model(config.model.model_copy(update={"dtype": dtype, "quantization": None}))
+    pipeline = load_model(config.model.model_copy(update={"dtype": dtype, "quantization": None, "attention": "sdpa"}))
     load_lora(pipeline, str(lora))
     with publish_folder(target, meta=read_meta(lora)) as staging:
         pipeline.save_pretrained(staging)

@@ -26,6 +26,7 @@ from raftdiff.runtime.downloads import tell_of_retries
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.runtime.terminal import Console, LogHandler
+from raftdiff.runtime.xformers_setup import check_xformers_import
 
 from . import options
 
@@ -107,6 +108,7 @@ def run_command(arguments: Sequence[object], console: Console) -> None:
     command = COMMANDS[known.command]
     with block_hub_kernels():
         if command.loads_models:
+            check_xformers_import()
             quiet_libraries()
         if _rank():
             logging.getLogger("raftdiff").setLevel("ERROR")

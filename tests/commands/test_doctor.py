@@ -140,10 +140,26 @@ def test_a_gpu_for_which_torch_has_no_kernels_is_found():
     assert "cannot compute on Tesla K80 (compute capability 3.7)" in only(facts(probes={"torch": old}))[1]
 
 
-def test_an_xformers_whose_extension_does_not_load_is_a_note():
-    probe = {"extension": "it was built for PyTorch 2.10"}
-    level, problem, _ = only(facts(xformers=Package(version="0.0.35"), probes={"xformers": probe}))
-    assert (level, problem) == ("note", "xformers' C extension does not load: it was built for PyTorch 2.10")
+def write_xformers(folder, ops: str) -> None:
+    """Write a package xformers whose module `ops` has the given code."""
+    (folder / "xformers").mkdir()
+    (folder / "xformers" / "__init__.py").write_text("__version__ = '0.0.36'")
+    (folder / "xformers" / "ops.py").write_text(ops)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ops", "expected_level", "expected_fix"),
+    [("", "note", "pip install 'raftdiff[xformers]'"), ("raise ImportError('mismatch')", "fail", "pip uninstall")],
+    ids=["no-attention", "import-error"],
+)
+def test_broken_xformers_is_found(tmp_path, monkeypatch, ops, expected_level, expected_fix):
+    write_xformers(tmp_path, ops)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    level, problem, fix = only(facts(xformers=Package(version="0.0.36"), probes=probe(["xformers"])))
+    assert level == expected_level
+    assert "xformers" in problem
+    assert fix.startswith(expected_fix)
 
 
 def test_a_package_that_ends_the_process_hides_none_of_the_others(tmp_path, monkeypatch):

@@ -16,6 +16,7 @@ from packaging.utils import canonicalize_name
 
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.xformers_setup import check_xformers_import
 
 from .facts import Facts, collect, extras
 from .findings import Finding, findings
@@ -44,6 +45,7 @@ def _tune(known: Namespace, console: Console) -> None:
     from raftdiff.commands.main import quiet_libraries
     from raftdiff.commands.settings import load_start
 
+    check_xformers_import()
     from . import tune
 
     if not 0 < known.minutes < math.inf:
@@ -111,8 +113,8 @@ def table(facts: Facts) -> Table:
 def _describe_import(probe: Found) -> str:
     if "error" in probe:
         return "cannot be imported"
-    if "extension" in probe:
-        return "its C extension loads" if probe["extension"] is None else "its C extension does not load"
+    if probe.get("attention_error"):
+        return "its attention does not work"
     return ""
 
 

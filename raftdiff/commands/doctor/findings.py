@@ -10,6 +10,8 @@ from typing import Literal
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from raftdiff.runtime.xformers_setup import INSTALL_XFORMERS
+
 from .facts import Facts, Package, extras
 from .probes import PACKAGES
 
@@ -122,6 +124,7 @@ def _check_imports(facts: Facts) -> Iterator[Finding]:
         if "error" in probe:
             failed.setdefault(probe["error"], []).append(name)
     needed = {canonicalize_name(r.name) for r in facts.requirements("raftdiff") if _applies(r)}
+    needed.add("xformers")  # diffusers imports it if it is installed
     for error, names in failed.items():
         yield Finding(
             level="fail" if needed & set(names) else "note",
@@ -133,12 +136,14 @@ def _check_imports(facts: Facts) -> Iterator[Finding]:
 def _fix_import(names: Sequence[str], error: str) -> str:
     if "torchvision" in error or "CUDA major versions" in error:
         return TOGETHER
+    if "xformers" in names:
+        return "pip uninstall xformers  (diffusers loads no model beside it)"
     if missing := re.search(r"No module named '(\w+)", error):
         return f"pip install {missing[1]}"
     return f"pip install --force-reinstall {names[0]}"
 
 
 def _check_xformers(facts: Facts) -> Iterator[Finding]:
-    if reason := facts.probes.get("xformers", {}).get("extension"):
-        fix = "keep model.attention at sdpa and pip uninstall xformers, or install the one for this torch"
-        yield Finding(level="note", problem=f"xformers' C extension does not load: {reason}", fix=fix)
+    if error := facts.probes.get("xformers", {}).get("attention_error"):
+        fix = f"{INSTALL_XFORMERS}, or keep model.attention at sdpa"
+        yield Finding(level="note", problem=error, fix=fix)

@@ -13,7 +13,9 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from raftdiff.core.errors import RaftdiffError
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.xformers_setup import prepare_xformers
 
 PACKAGES = (
     *("torch", "torchvision", "diffusers", "transformers", "peft", "accelerate", "open-clip-torch"),
@@ -127,10 +129,17 @@ def _probe_torchvision() -> Found:
 
 
 def _probe_xformers() -> Found:
-    from xformers import _cpp_lib
+    import torch
 
-    reason = getattr(_cpp_lib, "_cpp_library_load_exception", None)
-    return {"extension": None if reason is None else " ".join(str(reason).split("Please")[0].split())}
+    from raftdiff.runtime.precision import DTYPES, resolve_dtype
+
+    importlib.import_module("xformers.ops")  # if this fails, so does diffusers
+    device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    try:
+        prepare_xformers(device, DTYPES[resolve_dtype("auto", device)])
+    except RaftdiffError as error:
+        return {"attention_error": str(error)}
+    return {"attention_error": None}
 
 
 def _probe_hub() -> Found:

@@ -79,6 +79,11 @@ compare: $(PACKAGE) ## Compare the algorithms on the embedded model at an equal 
 claims: $(SENTIMENT) ## Check the papers' claims on the embedded model (hours on 2 cores; can be interrupted and continued).
 	@$(BIN)/python -m benchmarks.claims
 
+# Warnings are errors only with the pinned versions, whose known warnings pyproject.toml lists.
+ifneq ($(VERSIONS),pinned)
+export PYTEST_ADDOPTS += -W default
+endif
+
 # On the CPU alone: a process that has used a GPU cannot fork, which some tests do.
 PYTEST := CUDA_VISIBLE_DEVICES= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 

@@ -202,11 +202,11 @@ class LanguageSampler(PipelineSampler):
                 attention_mask=different[:, length : 2 * length - 1],
                 generation_config=settings,
             )
-        cache = output.get("past_key_values")
+        cache = output.get("cache")
         if cache is None:  # of a model without attention
             return {}
         cache.reorder_cache(row_B)
-        return {"past_key_values": cache}
+        return {"cache": cache}
 
     @contextmanager
     def _settings(self, **more: object) -> Iterator[GenerationConfig]:

@@ -64,7 +64,7 @@ def prepare_xformers(device: torch.device, dtype: torch.dtype) -> None:
             xformers.ops.memory_efficient_attention(query, query, query).sum().backward()
     except (
         RuntimeError
-    ) as error:  # includes NotImplementedError, which ends with the reason for the most general kernel
+    ) as error:  # or NotImplementedError, whose last line is about the most general kernel
         reason = shortened(str(error).strip().rpartition("\n")[2], 200)
         raise ConfigError(
             f"model.attention: xformers does not run in {dtype} on {torch.cuda.get_device_name(device)} "

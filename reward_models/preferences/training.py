@@ -12,6 +12,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import save_file
 from transformers import AutoModelForSequenceClassification
+from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import TrainingError
 from raftdiff.core.types import Interval, Json, Sample
@@ -125,7 +126,10 @@ def _train_text(train: Sequence[Preference], fit: Fit, device: str) -> Trained:
         scorer.model.requires_grad_(True)
         if fit.lora_rank:
             rank = fit.lora_rank
-            lora = LoraConfig(task_type="SEQ_CLS", r=rank, lora_alpha=rank, target_modules="all-linear")
+            has_conv1d = any(isinstance(module, Conv1D) for module in scorer.model.modules())  # GPT-2's layers
+            lora = LoraConfig(
+                task_type="SEQ_CLS", r=rank, lora_alpha=rank, target_modules="all-linear", fan_in_fan_out=has_conv1d
+            )
             scorer.model = get_peft_model(scorer.model, lora)
         optimize(scorer.values, [p for p in scorer.model.parameters() if p.requires_grad], train, fit)
         if fit.lora_rank:

@@ -150,7 +150,6 @@ def test_the_backward_pass_repeats_the_denoiser_only_if_several_steps_have_gradi
     assert len(seen) == calls
 
 
-@pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
 @pytest.mark.parametrize("family", ["sd-img2img", "sdxl-img2img", "sd3-img2img", "qwen-image-2.1"])
 def test_the_last_step_has_its_whole_gradient_if_a_pipeline_skips_steps_or_keeps_a_cache(family: str):
     policy = families.policy_of(family, num_inference_steps=5)

@@ -84,11 +84,13 @@ def trained(policy: LanguagePolicy) -> dict[str, torch.nn.Parameter]:
 def of_trl(trainer: type, policy: LanguagePolicy, arguments: Any, **others: Any) -> Any:
     """A trainer of trl on a copy of the base model, with the policy's LoRA."""
     [adapter] = policy.model.peft_config.values()
+    peft_config = copy.deepcopy(adapter)
+    peft_config.base_model_name_or_path = None  # the copy has no name
     made = trainer(
         model=tiny_llama(),
         args=arguments,
         processing_class=tokenizer(),
-        peft_config=copy.deepcopy(adapter),
+        peft_config=peft_config,
         **others,
     )
     made.model.double().eval()

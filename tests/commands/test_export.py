@@ -34,8 +34,6 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import ADAPTER_FILE, tiny_config, tiny_pipeline
 from tools.shapes.pipeline import build_pipeline
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
-
 WITHOUT_LORA_METHODS = ["pixart-sigma", "hunyuan-dit"]
 
 

@@ -12,8 +12,6 @@ from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from support.cli import call, refused
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
-
 RUN = """
 prompts: {source: [a red circle, a blue square]}
 rewards: [{name: clip, options: {model: shapes}}]

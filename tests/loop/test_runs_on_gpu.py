@@ -31,10 +31,7 @@ from support.rounding import assert_same, modules_of
 from support.tiny_runs import POLICY_GRADIENT, Told, pipeline_run, redness, tiny_config, tiny_pipeline
 from support.tiny_text import goodness, text_config, text_run, tiny_language_model, tiny_tokenizer
 
-pytestmark = [
-    *NEEDS_GPU,
-    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),  # diffusers' schedulers
-]
+pytestmark = NEEDS_GPU
 
 OF_PICTURES: dict[str, dict[str, Any]] = {
     "raft": {"algorithm": {"options": {"kl_beta": 0.1}}},

@@ -37,7 +37,6 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import redness, tiny_config
 from support.tiny_text import tiny_language_model
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
 PARTS = ("unet", "vae", "text_encoder")
 
 

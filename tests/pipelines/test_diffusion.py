@@ -53,8 +53,6 @@ from support.policies import PROMPTS, SEEDS, SIZE, batch_of, build, move, policy
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import exported, redness
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
-
 # eps-prediction with a UNet; a transformer with flow matching; packed latents, and guidance by a second encoding.
 each_kind = pytest.mark.parametrize("family", ["sd-eps", "sd3", "flux"])
 a_unet_and_a_transformer = pytest.mark.parametrize("family", ["sd-eps", "sd3"])

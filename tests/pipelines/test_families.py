@@ -61,7 +61,6 @@ from support.families.pictures import PICTURES, with_pictures
 from support.rounding import assert_different, assert_same, misalign, modules_of, tolerance
 from support.tiny_runs import redness, tiny_config
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
 UNUSED_LAYERS = {
     "sd3": ("transformer_blocks.0.attn.add_q_proj",),
     "sd3-img2img": ("transformer_blocks.0.attn.add_q_proj",),
@@ -117,7 +116,7 @@ def stock(family: str) -> Any:
 
 def apart(one: torch.Tensor, other: torch.Tensor) -> float:
     """The largest difference, as a share of the largest value where that is above 1."""
-    return float((one - other).abs().max() / max(1.0, float(other.abs().max())))
+    return ((one - other).abs().max() / max(1.0, other.abs().max().item())).item()
 
 
 def scheduler_inputs(pipeline: Any, family: str, scale: float) -> list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]:

@@ -55,8 +55,6 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import ThreeWeights, pipeline_run, tiny_config, tiny_pipeline
 from support.tiny_text import tiny_language_model
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
-
 
 def refused(match: str, kind: type[RaftdiffError] = ConfigError) -> Any:
     """One line, of a kind that the command line prints without a traceback."""

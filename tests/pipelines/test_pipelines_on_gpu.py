@@ -35,10 +35,7 @@ from support.gpu import CPU, FIRST_AND_LAST, GPU, GPUS, NEEDS_GPU, by_diffusers,
 from support.rounding import CLEARLY, assert_same, distance, modules_of, tolerance
 from support.tiny_runs import tiny_pipeline
 
-pytestmark = [
-    *NEEDS_GPU,
-    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),  # diffusers' schedulers
-]
+pytestmark = NEEDS_GPU
 
 EACH = [(family, precision) for family in FAMILIES for precision in DTYPES]
 EACH.remove(("sana", "fp16"))  # its linear attention leaves the range of fp16 under autocast

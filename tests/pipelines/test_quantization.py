@@ -37,10 +37,6 @@ from support.gpu import in_components, needs_gpu, whole
 from support.tiny_runs import redness, tiny_config, tiny_pipeline
 from support.tiny_text import goodness, tiny_language_model
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),  # diffusers' schedulers
-    pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated:FutureWarning"),  # torchao
-]
 FORMATS = {"nf4": "nf4", "int8": "int8", "fp8": "float8_e4m3fn"}
 
 

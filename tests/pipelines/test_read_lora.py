@@ -159,6 +159,10 @@ def test_a_lora_changes_each_layer_as_its_file_says(form: str, dora: bool, tmp_p
     assert len(changed) == len(changed.keys() & before.keys())
 
 
+# peft comments on a LoRA for both Conv1D layers and a tied Linear one.
+@pytest.mark.filterwarnings("ignore:fan_in_fan_out is set to:UserWarning")
+@pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`:UserWarning")
+@pytest.mark.filterwarnings("ignore:Setting `save_embedding_layers`:UserWarning")
 def test_the_scale_of_peft_s_settings_differs_by_layer(tmp_path: Path):
     trained, merged = tiny_language_model("gpt2"), tiny_language_model("gpt2")
     config = LoraConfig(

@@ -86,6 +86,7 @@ def test_layers_of_different_ranks_keep_them(tmp_path: Path):
     assert_same(started(tmp_path / "again.safetensors").error(samples, noise), expected_B)
 
 
+@pytest.mark.filterwarnings("ignore:`lora_bias=True` was passed")  # peft could not merge this LoRA
 def test_biases_of_a_lora_count_while_sampling_too(tmp_path: Path):
     assert trained().export(tmp_path) is None
     state = load_file(tmp_path / ADAPTER_FILE)

@@ -24,8 +24,6 @@ from raftdiff.storage.samples import SampleStore
 from support import tiny_models
 from support.rounding import assert_same
 
-pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # diffusers' schedulers
-
 PROMPTS = [Prompt(text="a red circle"), Prompt(text="a blue square"), Prompt(text="two green triangles")]
 SEEDS = [11, 12, 13]
 STEPS = 4

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import unquote, urlparse
@@ -17,6 +17,8 @@ from urllib.parse import unquote, urlparse
 import datasets
 import huggingface_hub
 import pytest
+
+from support.server import LocalHTTPServer
 
 
 @dataclass
@@ -105,7 +107,7 @@ def hub_with(name: str, folder: Path) -> Iterator[Hub]:
         def log_message(self, *arguments: object) -> None:
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as http:
+    with LocalHTTPServer(("127.0.0.1", 0), Handler) as http:
         threading.Thread(target=http.serve_forever, args=(0.01,), daemon=True).start()  # ends at once
         try:
             with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as cache:

@@ -37,13 +37,13 @@ def flux_schnell() -> FluxPipeline:
 def lcm() -> LatentConsistencyModelPipeline:
     """The guidance scale is an input of the UNet. Each step predicts x_0 and adds new noise to it. The last one
     returns x_0 as `denoised`, which is decoded."""
-    return stable_diffusion(LCMScheduler(), LatentConsistencyModelPipeline, time_cond_proj_dim=8)
+    return stable_diffusion(LCMScheduler(steps_offset=1), LatentConsistencyModelPipeline, time_cond_proj_dim=8)
 
 
 @family("sd-lcm")
 def sd_lcm() -> StableDiffusionPipeline:
     """The same model in the Stable Diffusion pipeline."""
-    return stable_diffusion(LCMScheduler(), time_cond_proj_dim=8)
+    return stable_diffusion(LCMScheduler(steps_offset=1), time_cond_proj_dim=8)
 
 
 def turbo(scheduler: type) -> Any:

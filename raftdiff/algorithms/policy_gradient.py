@@ -29,6 +29,8 @@ Departures from the papers:
 - the KL penalty of a step is exact: |mean - mean_ref|^2 / (2 std^2), averaged over dimensions. Flow-GRPO's code divides
   by 2 s^2, without the dt of std^2 = s^2 |dt|, so its weight is 1 / |dt| times ours. The penalty of a token is an
   estimate (Schulman's k3);
+- in the first update of a round, p_old is the replayed p itself, so that rounding cannot clip it. In 16 bits, the
+  default clip range is widened to what rounding alone reaches in later updates;
 - the last step of flow matching is skipped (`last_step`), as in Flow-GRPO's code. Its std is so small that it makes up
   half of the squared gradient;
 - GRPO-Guard divides by lengths in time. Here they are relative to the mean step, which leaves the scale of the loss;
@@ -40,7 +42,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any, Literal
 
 import numpy as np
@@ -64,6 +67,8 @@ STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5, "normalized": 2
 TOKEN_CLIP = 0.2
 MOST_DRIFT = 0.1  # of a step before the first update; about 1 if its noise could not be drawn again
 MOST_ROUNDED = 0.1  # share of steps or tokens that rounding may change beyond its bound
+FP32_ROUNDING = 1e-4  # the largest `log_prob_rounding` of a policy that computes in fp32
+PERTURBATION = 1 / 128  # of the machine epsilon: about 1% of the perturbed values round to another number
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,7 +84,7 @@ class PolicyGradient(Algorithm):
     clip: PositiveFloat | None = None
     """How far a ratio may move from 1, or a step diverge, before its gradient stops. If absent, .2 for tokens. For
     denoising steps, whose log-densities are means over dimensions, 1e-4, or 1e-5 for `divergence` and 2e-6 for
-    `normalized`."""
+    `normalized`; in 16 bits, more if rounding alone exceeds that. A given value that rounding exceeds is rejected."""
     std: Deviation = "group"
     """Std to divide advantages by: of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
@@ -168,6 +173,37 @@ class PolicyGradient(Algorithm):
         rng = np.random.default_rng([seed, round, sample.seed])
         return [steps[i] for i in sorted(rng.choice(len(steps), self.steps_per_sample, replace=False))]
 
+    def measure_rounding(self, policy: Any, examples: Iterable[Example]) -> float:
+        if policy.log_prob_rounding <= FP32_ROUNDING:
+            return 0.0
+        changes = [self._replay_change(policy, example) for example in examples]
+        rounding = estimate_rounding(changes, policy.log_prob_rounding)
+        default = TOKEN_CLIP if isinstance(policy, TextPolicy) else STEP_CLIP[self.form]
+        if self.clip is not None:
+            check_clip(self.clip, rounding)
+        elif rounding > default:
+            logger.info(
+                "rounding alone exceeds the default algorithm.options.clip of %.0e, so the run uses %.1e; "
+                "model.dtype and training.precision: fp16 round 8 times finer than bf16",
+                default,
+                rounding,
+            )
+        return rounding
+
+    def _replay_change(self, policy: Any, example: Example) -> torch.Tensor:
+        """Replay an example under the model that sampled it, and return what `clip` is compared with, float32 [T]."""
+        if example.step is None:
+            return replay_ratio_change(policy, example)
+        # A replay can repeat every rounding of sampling, which no replay after an update does.
+        example = _perturb_state(example, PERTURBATION * policy.log_prob_rounding)
+        if not self._bounds_drift:
+            return replay_ratio_change(policy, example)
+        log_prob_BT, drift_BT, std_BT = policy.log_prob_and_drift([example.sample], [example.step])
+        if self.form == "divergence":
+            return drift_BT[0].cpu()
+        old_T = example.sample.log_prob_T(example.step).to(log_prob_BT.device)
+        return (std_BT * (log_prob_BT - old_T + drift_BT))[0].expm1().abs().cpu()
+
     def loss(self, policy: Any, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """The loss of each step or completion, and how far its ratios have moved.
 
@@ -184,6 +220,7 @@ class PolicyGradient(Algorithm):
         old_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
             check_ratio(log_prob_BT, old_BT, mask_BT, policy.log_prob_rounding)
+            old_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
         loss_B, metrics = clipped_ratio(log_prob_BT, old_BT, batch.weight_B[:, None], mask_BT, clip=self._clip(batch))
         if self.form == "score":
             loss_B = -batch.weight_B * masked_mean(log_prob_BT, mask_BT)
@@ -204,6 +241,8 @@ class PolicyGradient(Algorithm):
                     f"before the first update, a step has drifted by {most:.1e}: the noise of sampling could not be "
                     f"drawn again for form: {self.form}; set form: clipped"
                 )
+            old_BT = log_prob_BT.detach()  # the ratio is 1 and the drift 0; any difference is rounding
+            drift_BT = torch.zeros_like(drift_BT)
         advantage_BT, clip = batch.weight_B[:, None], self._clip(batch)
         if self.form == "divergence":
             return divergence_masked(log_prob_BT, old_BT, advantage_BT, drift_BT, mask_BT, limit=clip)
@@ -213,7 +252,44 @@ class PolicyGradient(Algorithm):
         return loss_B / length_B, metrics | {"drift": masked_mean(drift_BT.detach(), mask_BT)}
 
     def _clip(self, batch: Batch) -> float:
-        return self.clip or (TOKEN_CLIP if batch.steps[0] is None else STEP_CLIP[self.form])
+        default = TOKEN_CLIP if batch.steps[0] is None else STEP_CLIP[self.form]
+        return self.clip or max(default, batch.rounding)
+
+
+def _perturb_state(example: Example, relative_size: float) -> Example:
+    """Return the example with the latents before its step multiplied by 1 + `relative_size`."""
+    trajectory = example.sample.trajectory
+    assert trajectory is not None and example.step is not None
+    states = trajectory.states.clone()
+    states[example.step] *= 1 + relative_size
+    return replace(example, sample=replace(example.sample, trajectory=replace(trajectory, states=states)))
+
+
+def replay_ratio_change(policy: ImagePolicy | TextPolicy, example: Example) -> torch.Tensor:
+    """Return |ratio - 1| of an example's denoising step or tokens, float32 [T] on the CPU."""
+    log_prob_T = policy.log_prob([example.sample], [example.step])[0].cpu()
+    return (log_prob_T - example.sample.log_prob_T(example.step)).expm1().abs()
+
+
+def estimate_rounding(changes: Sequence[torch.Tensor], limit: float) -> float:
+    """Return the smallest clip range that at most the fraction `MOST_ROUNDED` of the changes exceed.
+
+    Args:
+        changes: how far each replayed step or token is from sampling, float32 [T] for each example.
+        limit: the most that rounding explains. `check_ratio` reports what is beyond it.
+    """
+    change_N = torch.cat(list(changes)).nan_to_num(nan=limit).clamp(max=limit)
+    return float(change_N.quantile(1 - MOST_ROUNDED, interpolation="higher"))
+
+
+def check_clip(clip: float, rounding: float) -> None:
+    """Raise ConfigError if rounding alone exceeds the clip range, which would then drop gradients at random."""
+    if rounding > clip:
+        raise ConfigError(
+            f"algorithm.options.clip is {clip:g}, but rounding alone moves a tenth of the ratios by {rounding:.1e} or "
+            "more, so gradients would be dropped at random: start a new run with a larger clip, or with model.dtype "
+            "and training.precision set to fp32"
+        )
 
 
 def _relative_length(example: Example) -> float:

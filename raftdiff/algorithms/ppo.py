@@ -45,7 +45,7 @@ from raftdiff.functional.losses import adapted_kl, clipped_ratio, clipped_value_
 from raftdiff.functional.selection import by_reward, gae, whitened
 from raftdiff.runtime.memory import to_device
 
-from .policy_gradient import check_ratio, off_policy
+from .policy_gradient import FP32_ROUNDING, check_clip, check_ratio, estimate_rounding, off_policy, replay_ratio_change
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,6 +130,14 @@ class Ppo(Algorithm):
         limit = self.max_reward or math.inf
         return reward_N.clip(-limit, limit).tolist()
 
+    def measure_rounding(self, policy: TextPolicy, examples: Iterable[Example]) -> float:
+        if policy.log_prob_rounding <= FP32_ROUNDING:
+            return 0.0
+        changes = [replay_ratio_change(policy, example) for example in examples]
+        rounding = estimate_rounding(changes, policy.log_prob_rounding)
+        check_clip(self.clip, rounding)
+        return rounding
+
     def loss(self, policy: TextPolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """The weighted loss of each text over its tokens, and how far ratios and values have moved.
 
@@ -140,6 +148,7 @@ class Ppo(Algorithm):
         old_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
             check_ratio(log_prob_BT, old_BT, mask_BT, policy.log_prob_rounding)
+            old_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
 
         def pad(rows: Iterable[torch.Tensor | None]) -> torch.Tensor:
             return to_device(padded([row_T for row_T in rows if row_T is not None])[0], log_prob_BT.device)

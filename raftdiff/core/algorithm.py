@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
 import torch
@@ -90,6 +90,23 @@ class Algorithm(ABC):
     @abstractmethod
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Choose the examples to train on. Depends on the arguments alone. An empty list skips training."""
+
+    def measure_rounding(self, policy: Any, examples: Iterable[Example]) -> float:
+        """Measure how far rounding alone moves what the loss clips. The loss gets the result as `Batch.rounding`.
+
+        It is called before a round of several updates, until a result is not 0.
+
+        Args:
+            policy: the policy, still as it was when it sampled.
+            examples: some of the round's examples. Each is read from disk when it is asked for.
+
+        Returns:
+            The smallest clip range that rounding seldom exceeds, or 0 if it does not matter.
+
+        Raises:
+            ConfigError: the configured clip range is smaller.
+        """
+        return 0.0
 
     @abstractmethod
     def loss(self, policy: Any, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:

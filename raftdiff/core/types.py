@@ -298,6 +298,8 @@ class Batch:
     noise: TrainingNoise
     updates: int = 0
     """Optimizer steps since training on these examples began. At 0 the policy is still the one that sampled them."""
+    rounding: float = 0.0
+    """What `Algorithm.measure_rounding` has returned in this run."""
     averaged: Callable[[], AbstractContextManager[None]] = nullcontext
     """Context in which the policy uses the moving average of its weights, if it samples with one."""
     reward: Callable[[torch.Tensor, Sequence[str]], torch.Tensor] | None = None

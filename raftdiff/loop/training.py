@@ -31,6 +31,7 @@ from raftdiff.storage.sample_parts import read_examples
 
 ImageReward = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
 SKIPS = 3  # the run stops after this many steps in a row without a finite gradient
+ROUNDING_ROWS = 32  # examples that `Algorithm.measure_rounding` gets
 
 
 class Trainer:
@@ -60,6 +61,7 @@ class Trainer:
         self.average = self._copy_parameters() if config.ema_decay else None
         self.micro_batch_size = config.micro_batch_size or config.batch_size
         self.steps_done = 0
+        self.rounding = 0.0
         self._tally: dict[str, float] = {}  # this round's steps, skipped steps, and sums of metrics
 
     @property
@@ -101,6 +103,8 @@ class Trainer:
         steps, _ = steps_and_rows(self.config, len(examples))
         self._reward = reward
         order = lru_cache(maxsize=2)(partial(self._order, examples, round))  # a step can reach into the next epoch
+        if first_step == 0 and steps > 1 and not self.rounding:
+            self._measure_rounding([examples[i] for i in order(0)[:ROUNDING_ROWS]])
         self.policy.keep_reference(self._repeated(examples))
         if first_step == 0:
             self._tally = {"steps": 0.0, "skipped_steps": 0.0}
@@ -122,6 +126,13 @@ class Trainer:
             after_step(step + 1, metrics)
         counts = {name: self._tally[name] for name in ("steps", "skipped_steps")}
         return {name: total / counts["steps"] for name, total in self._tally.items() if name not in counts} | counts
+
+    @torch.no_grad()
+    def _measure_rounding(self, examples: Sequence[Example]) -> None:
+        # All processes take the same rows, since sharded weights need the same passes in each.
+        loaded = (read_examples([example])[0] for example in examples)
+        rounding = self.algorithm.measure_rounding(self.policy, loaded)
+        self.rounding = self.total(rounding) / self.accelerator.num_processes
 
     def _repeated(self, examples: Sequence[Example]) -> Iterator[list[Sample]]:
         """The samples of the examples in batches, if each process trains on them more than once."""
@@ -189,6 +200,7 @@ class Trainer:
                     weight_B=to_device(torch.tensor([rows[i].weight for i in part]), self.device),
                     noise=noise.rows(part),
                     updates=step,
+                    rounding=self.rounding,
                     averaged=self.averaged,
                     reward=self._reward,
                 )
@@ -294,6 +306,7 @@ class Trainer:
         """
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         counters |= {f"tally.{name}": torch.tensor(value, dtype=torch.float64) for name, value in self._tally.items()}
+        counters["rounding"] = torch.tensor(self.rounding, dtype=torch.float64)
         parts = {"adapter": self.policy.adapter_state(), "optimizer": optimizer_tensors(self.optimizer)}
         parts["counters"] = counters
         if self.average is not None:
@@ -312,6 +325,7 @@ class Trainer:
         load_optimizer_tensors(self.optimizer, parts["optimizer"], self.device)
         counters = parts["counters"]
         self.steps_done = int(counters["steps_done"])
+        self.rounding = float(counters.get("rounding", 0.0))  # checkpoints of 0.1.0 have none
         tally = {name.removeprefix("tally."): value for name, value in counters.items() if name.startswith("tally.")}
         self._tally = {name: float(value) for name, value in tally.items()}
         if self.scaler.is_enabled():

@@ -1,0 +1,109 @@
+"""Rounding in 16 bits does not clip the ratios of policy gradients."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+from raftdiff.algorithms.policy_gradient import STEP_CLIP, PolicyGradient, estimate_rounding
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.types import Batch, Example, Prompt
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.storage.checkpoints import Checkpoints
+from support.tiny_runs import PROMPTS, copy_run, exported, pipeline_run, tiny_config
+from support.tiny_text import text_config, text_run, tiny_language_model
+
+
+def bf16_config(tmp_path, options: dict[str, Any], **settings: Any):
+    """Configure policy gradients in bf16, with updates so small that they change little but the rounding."""
+    return tiny_config(
+        tmp_path,
+        algorithm={"name": "policy-gradient", "options": options},
+        prompts={"source": PROMPTS[:2]},
+        sampling={"trajectory_steps": 4, "guidance_scale": 1.0},
+        training={"precision": "bf16", "steps": 4, "batch_size": 4, "learning_rate": 3e-6},
+        **{"rounds": 1} | settings,
+    )
+
+
+@pytest.mark.parametrize("form", ["clipped", "divergence", "normalized"])
+def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
+    policy = pipeline_run(bf16_config(tmp_path, {"form": form})).policy
+    samples = policy.sample([Prompt(text=text) for text in PROMPTS], range(4), noise_level=1.0)
+    policy.replayed.precision = torch.float32  # rounds differently, as other kernels do
+    batch = Batch(
+        examples=[Example(sample=sample, step=1) for sample in samples],
+        weight_B=torch.tensor([1.0, -1.0, 1.0, -1.0]),
+        noise=policy.draw_noise(samples, torch.Generator()),
+    )
+    algorithm = PolicyGradient(form=form, clip=1e-9)
+
+    _, later_metrics = algorithm.loss(policy, replace(batch, updates=1))
+    loss_B, metrics = algorithm.loss(policy, batch)
+
+    assert later_metrics["clipped"].any()
+    assert metrics["clipped"].tolist() == [0.0] * 4
+    assert metrics["ratio"].tolist() == [1.0] * 4
+    for loss in loss_B:
+        gradients = torch.autograd.grad(loss, policy.parameters(), retain_graph=True)
+        assert any(gradient.any() for gradient in gradients)
+
+
+@pytest.mark.parametrize("form", ["clipped", "divergence", "normalized"])
+def test_default_clip_range_is_widened_to_the_rounding(tmp_path, form, caplog):
+    config = bf16_config(tmp_path, {"form": form})
+    run = pipeline_run(config)
+    generator = torch.Generator().manual_seed(0)
+    for parameter in run.policy.parameters():  # updates of a LoRA of zeros would be rounded away
+        parameter.data += 0.1 * torch.randn(parameter.shape, generator=generator)
+
+    with caplog.at_level(logging.INFO, "raftdiff"):
+        training = run_rounds(run).reports[1].training
+
+    rounding = float(Checkpoints(config.folder / "checkpoints").load(1).tensors("counters")["rounding"])
+    assert rounding > STEP_CLIP[form]
+    assert "algorithm.options.clip" in caplog.text
+    assert training["ratio_change"] > 0
+    assert training["clipped"] < 0.125
+
+
+def test_resumed_run_keeps_the_measured_rounding(tmp_path):
+    whole = run_rounds(pipeline_run(bf16_config(tmp_path / "whole", {}, rounds=2)))
+    resumed = run_rounds(pipeline_run(copy_run(whole.config, tmp_path / "resumed", until=1)), resume=True)
+
+    counters = [Checkpoints(run.folder / "checkpoints").load(2).tensors("counters") for run in (whole, resumed)]
+    assert counters[0]["rounding"] == counters[1]["rounding"]
+    assert exported(resumed.folder) == exported(whole.folder)
+
+
+def test_clip_range_below_the_rounding_is_rejected_before_training(tmp_path):
+    config = bf16_config(tmp_path, {"clip": 1e-5})
+    with pytest.raises(ConfigError, match=r"algorithm\.options\.clip"):
+        run_rounds(pipeline_run(config))
+    assert not (config.folder / "checkpoints").exists()
+
+
+@pytest.mark.parametrize("name", ["policy-gradient", "ppo"])
+def test_text_run_rejects_a_tiny_clip_range_only_if_it_takes_several_updates(tmp_path, name):
+    def train(steps: int):
+        config = text_config(
+            tmp_path / str(steps),
+            rounds=1,
+            algorithm={"name": name, "options": {"clip": 1e-9}},
+            training={"precision": "bf16", "steps": steps},
+        )
+        return run_rounds(text_run(config, model=tiny_language_model()))
+
+    assert train(steps=1).reports[1].training["clipped"] == 0
+    with pytest.raises(ConfigError, match=r"algorithm\.options\.clip"):
+        train(steps=2)
+
+
+def test_estimate_ignores_the_largest_tenth_and_stops_at_the_limit():
+    changes = [torch.arange(10.0), torch.arange(10.0, 21.0)]
+    assert estimate_rounding(changes, limit=100.0) == 18.0
+    assert estimate_rounding(changes, limit=5.0) == 5.0

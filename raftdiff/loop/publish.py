@@ -47,7 +47,8 @@ def publish(session: Session, report: RoundReport, earlier: Sequence[RoundReport
     if session.is_main:
         session.check_lock()
         append_metrics(session.metrics, report)
-    session.save(report.round, 0, reports)
+    with session.stop.deferred():
+        session.save(report.round, 0, reports)
     if session.is_main:
         _discard_samples(session, reports)
         if session.reporting.is_left:

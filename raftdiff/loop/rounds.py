@@ -111,7 +111,8 @@ def _rounds(session: Session, *, resume: bool) -> Result:
     except OutageError:
         raise
     except BaseException:
-        session.copy(required=False)  # a run that was stopped in the middle of a round has no time for retries
+        with session.stop.deferred():
+            session.copy(required=False)  # a run that was stopped in the middle of a round has no time for retries
         raise
     session.copy(required=True)  # no later copy makes up for this one
     return result
@@ -242,7 +243,7 @@ def train(
         references = moments_of_base(reports[0].evaluations[0], session.weights)
         reward = partial(scoring.reward_with_gradients, run.rewards, session.config.combine, references)
     steps, _ = steps_and_rows(session.config.training, len(examples))
-    with session.stage(number, "train", steps - first_step):
+    with session.stage(number, "train", steps - first_step), session.stop.deferred():
         return trainer.train(
             examples,
             round=number,

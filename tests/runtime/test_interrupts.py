@@ -42,6 +42,19 @@ def test_without_a_safe_point_the_grace_period_ends_the_wait(monkeypatch):
     assert stopped.value.exit_code == 143
 
 
+def test_grace_period_ends_the_wait_again_after_deferred_work(monkeypatch):
+    monkeypatch.setattr(interrupts, "GRACE_S", 600.0)
+    with stop_requests() as stop:
+        with stop.deferred():
+            os.kill(os.getpid(), signal.SIGTERM)
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            os.kill(os.getpid(), signal.SIGALRM)
+        remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
+        assert remaining_s > 0
+        with pytest.raises(Interrupted):
+            os.kill(os.getpid(), signal.SIGALRM)
+
+
 def test_no_handler_and_no_alarm_is_left_behind():
     signals = (signal.SIGTERM, signal.SIGINT, signal.SIGALRM)
     before = [signal.getsignal(signum) for signum in signals]

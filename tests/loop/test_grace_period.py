@@ -1,0 +1,93 @@
+"""After a signal, slow work that saves progress is finished, however short the grace period is."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+from fsspec.implementations.local import LocalFileSystem
+
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.runtime import interrupts
+from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.storage.checkpoints import Checkpoints
+from support.tiny_runs import ThreeWeights, Told, three_weights_run, tiny_config
+
+
+@pytest.fixture(autouse=True)
+def long_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tests end the grace period themselves."""
+    monkeypatch.setattr(interrupts, "GRACE_S", 600.0)
+
+
+def outlast_grace_period(signum: int = signal.SIGINT) -> None:
+    os.kill(os.getpid(), signum)
+    os.kill(os.getpid(), signal.SIGALRM)
+
+
+def get_newest_checkpoint(config) -> tuple[int, int] | None:
+    checkpoint, _ = Checkpoints(config.folder / "checkpoints").newest()
+    return checkpoint and (checkpoint.round, checkpoint.step)
+
+
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+def test_slow_training_step_is_finished_and_saved(tmp_path, signum, caplog):
+    class SlowStep(ThreeWeights):
+        def error(self, samples, noise):
+            outlast_grace_period(signum)
+            return super().error(samples, noise)
+
+    config = tiny_config(tmp_path)
+    with pytest.raises(Interrupted):
+        run_rounds(three_weights_run(config, policy=SlowStep()))
+
+    assert get_newest_checkpoint(config) == (0, 1)
+    assert "Ctrl-C again" in caplog.text
+
+
+def test_second_signal_stops_a_training_step_at_once(tmp_path):
+    class SlowStep(ThreeWeights):
+        def error(self, samples, noise):
+            outlast_grace_period()
+            os.kill(os.getpid(), signal.SIGINT)
+            return super().error(samples, noise)
+
+    config = tiny_config(tmp_path)
+    with pytest.raises(Interrupted):
+        run_rounds(three_weights_run(config, policy=SlowStep()))
+
+    assert get_newest_checkpoint(config) is None
+
+
+def test_slow_checkpoint_of_a_round_is_finished(tmp_path):
+    class SlowCheckpoint(ThreeWeights):
+        def adapter_state(self):
+            outlast_grace_period()
+            return super().adapter_state()
+
+    config = tiny_config(tmp_path)
+    with pytest.raises(Interrupted):
+        run_rounds(three_weights_run(config, policy=SlowCheckpoint()))
+
+    assert get_newest_checkpoint(config) == (1, 0)
+
+
+def test_slow_copy_of_a_stopped_run_is_finished(tmp_path, monkeypatch):
+    put_file = LocalFileSystem.put_file
+
+    def put_file_slowly(self, source, target, **kwargs):
+        if "checkpoints" in source:
+            os.kill(os.getpid(), signal.SIGALRM)
+        put_file(self, source, target, **kwargs)
+
+    def stop_in_training(round: int, stage: str) -> None:
+        if stage == "train":
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    monkeypatch.setattr(LocalFileSystem, "put_file", put_file_slowly)
+    config = tiny_config(tmp_path / "here", copy_to=(tmp_path / "store").as_uri())
+    with pytest.raises(Interrupted):
+        run_rounds(three_weights_run(config, display=Told(stop_in_training)))
+
+    assert get_newest_checkpoint(tiny_config(tmp_path / "store")) == (0, 1)

@@ -331,7 +331,7 @@ class Models:
         """Return the name of a LoRA's adapter in the pipeline. It is loaded on first use."""
         if name not in self._adapters:
             adapter, lora = f"lora_{len(self._adapters)}", self.loras.get(name) or self._rounds[name]
-            weights = exported_adapter(lora.checkpoint) if lora.checkpoint else None
+            weights = dict(exported_adapter(lora.checkpoint)) if lora.checkpoint else None
             attach_lora(self.pipeline, lora.path, adapter, weights)
             self.denoiser.requires_grad_(False).eval()
             self._adapters[name] = adapter

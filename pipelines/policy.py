@@ -73,7 +73,10 @@ class PipelinePolicy(PipelineSampler, Policy):
         return self.adapter.reference()
 
     def adapter_state(self) -> dict[str, torch.Tensor]:
-        return cpu_copies(self.adapter.state())
+        return {name: gather_to_cpu(tensor) for name, tensor in self.adapter_tensors().items()}
+
+    def adapter_tensors(self) -> dict[str, torch.Tensor]:
+        return {name: tensor.detach() for name, tensor in self.adapter.state().items()}
 
     def load_adapter(self, state: Mapping[str, torch.Tensor]) -> None:
         check_state(self.adapter.state(), state)
@@ -138,8 +141,3 @@ class PipelinePolicy(PipelineSampler, Policy):
         if quantized_format(self.adapter.denoiser) == "LLM.int8":
             formats.add(torch.bfloat16)  # about as coarse as the 8 bits of its activations
         return max(torch.finfo(dtype).eps for dtype in formats)
-
-
-def cpu_copies(state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Copy tensors to the CPU, see `gather_to_cpu`."""
-    return {name: gather_to_cpu(tensor) for name, tensor in state.items()}

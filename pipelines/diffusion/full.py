@@ -8,15 +8,14 @@ from pathlib import Path
 
 import torch
 from diffusers import DiffusionPipeline
-from safetensors.torch import load_file
+from diffusers.utils import SAFETENSORS_WEIGHTS_NAME
 
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import LoraFormat
 from raftdiff.pipelines.lora.adapter import Adapter
 from raftdiff.pipelines.lora.files import quantized_format, weight_files
 from raftdiff.runtime.sharding import distribute, gather_to_cpu, is_split, swapped
-
-from .stand_ins import replaced
+from raftdiff.storage.tensor_files import TensorFile, write_tensors
 
 
 class FullWeights(Adapter):
@@ -70,17 +69,18 @@ class FullWeights(Adapter):
             raise ConfigError(f"full fine-tuning leaves no LoRA, which the format {format} is for: use diffusers")
         split, self.denoiser.__class__ = self.denoiser.__class__, self._kind
         try:
-            with replaced(self.denoiser, "state_dict", self._whole_state):
-                self.denoiser.save_pretrained(path / self.name)
+            self.denoiser.save_config(path / self.name)
         finally:
             self.denoiser.__class__ = split
+        # save_pretrained would copy up to 10 GB of weights to host memory at once.
+        write_tensors(path / self.name / SAFETENSORS_WEIGHTS_NAME, self._whole_state(), {"format": "pt"})
         return []
 
     def check(self, path: Path, draw: Callable[[], torch.Tensor], without: Collection[str] = ()) -> None:
         """Compare each weight with the one in the file, bit by bit."""
         folder, weights, seen = path / self.name, self._whole_state(), 0
         for file in weight_files(folder):
-            for name, tensor in load_file(file).items():
+            for name, tensor in TensorFile(file).items():
                 seen += 1
                 if not torch.equal(tensor, weights[name].cpu()):
                     raise WeightsError(f"its {name} differs")

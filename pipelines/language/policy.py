@@ -28,7 +28,7 @@ from raftdiff.core.sections import AdapterConfig, DataConfig
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, TrainingNoise, padded
 from raftdiff.functional.losses import kl_estimate
 from raftdiff.pipelines.lora.lora import Lora, check_state
-from raftdiff.pipelines.policy import PipelinePolicy, cpu_copies
+from raftdiff.pipelines.policy import PipelinePolicy
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.sharding import is_split
 from raftdiff.storage.inputs.user_data import Wanted, load_texts
@@ -350,8 +350,8 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         head = [] if self._value_head is None else [*self._value_head.parameters()]
         return super().parameters() + head
 
-    def adapter_state(self) -> dict[str, torch.Tensor]:
-        return super().adapter_state() | cpu_copies(self._head_state())
+    def adapter_tensors(self) -> dict[str, torch.Tensor]:
+        return super().adapter_tensors() | self._head_state()
 
     def _head_state(self) -> dict[str, torch.Tensor]:
         return {} if self._value_head is None else self._value_head.state_dict(prefix=VALUE)

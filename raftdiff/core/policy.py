@@ -161,6 +161,13 @@ class Policy(Sampler):
         If they are split over processes, all must call this, and only the main process gets them.
         """
 
+    def adapter_tensors(self) -> dict[str, torch.Tensor]:
+        """Return the tensors of `adapter_state` for a checkpoint. Override this to return them without copies.
+
+        They may then be on any device, sharded over processes, and share memory with the model.
+        """
+        return self.adapter_state()
+
     @abstractmethod
     def load_adapter(self, state: Mapping[str, torch.Tensor]) -> None:
         """Load what `adapter_state` returned. Raises WeightsError for missing or unexpected names and shapes."""

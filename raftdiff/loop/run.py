@@ -23,12 +23,13 @@ from raftdiff.functional.verdict import Verdict, best_held_out, exported_round, 
 from raftdiff.reporting.tracking import Track, ignore
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.ledger import Allowance, Ledger
-from raftdiff.runtime.sharding import sharded
+from raftdiff.runtime.sharding import gather_to_cpu, sharded
 from raftdiff.storage import shared
 from raftdiff.storage.checkpoints import Checkpoint, Checkpoints
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, evaluation_store
+from raftdiff.storage.tensor_files import write_order
 
 from .training import Trainer
 
@@ -240,6 +241,9 @@ class Session:
             return
         parts = self.trainer.state()
         if not self.is_main:
+            for tensors in parts.values():  # take part in each gather of the main process, in its order
+                for name in write_order(tensors):
+                    gather_to_cpu(tensors[name])
             return
         self.check_lock()
         meta = {
@@ -254,7 +258,7 @@ class Session:
             evaluated = [report for report in reports if report.evaluations]
             kept.append(evaluated[best_held_out([report.evaluations[0] for report in evaluated])].round)
         beside = {"config.yaml": dump_config(self.config).encode(), self.metrics.name: self.metrics.read_bytes()}
-        self.checkpoints.save(round, step, parts, meta, kept, beside)
+        self.checkpoints.save(round, step, parts, meta, kept, beside, to_cpu=gather_to_cpu)
 
     def reward_weights(self) -> dict[str, str | None]:
         """Where the weights of each reward come from."""

@@ -302,16 +302,19 @@ class Trainer:
     def state(self) -> dict[str, dict[str, torch.Tensor]]:
         """Return the state for a checkpoint: adapter, optimizer, counters, and the moving average if there is one.
 
-        If the trained weights are split over processes, all must call this, and only the main process gets them.
+        The tensors are not copied: they stay on their devices, may be sharded, and change with the next step.
         """
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         counters |= {f"tally.{name}": torch.tensor(value, dtype=torch.float64) for name, value in self._tally.items()}
         counters["rounding"] = torch.tensor(self.rounding, dtype=torch.float64)
-        parts = {"adapter": self.policy.adapter_state(), "optimizer": optimizer_tensors(self.optimizer)}
+        parts = {"adapter": self.policy.adapter_tensors(), "optimizer": optimizer_tensors(self.optimizer)}
         parts["counters"] = counters
         if self.average is not None:
             with self.averaged():
-                parts["average"] = self.policy.adapter_state()
+                parts["average"] = self.policy.adapter_tensors()
+                for name, tensor in parts["average"].items():
+                    if isinstance(tensor, DTensor):  # leaving the context overwrites shards in place
+                        parts["average"][name] = tensor.clone()
         return parts
 
     def load_state(self, parts: Mapping[str, Mapping[str, torch.Tensor]]) -> None:

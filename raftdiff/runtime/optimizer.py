@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
 from raftdiff.core.sections import TrainingConfig
-from raftdiff.runtime.sharding import distribute, gather_to_cpu
+from raftdiff.runtime.sharding import distribute
 
 
 def build_optimizer(groups: Sequence[Sequence[torch.nn.Parameter]], config: TrainingConfig) -> torch.optim.Optimizer:
@@ -52,7 +52,7 @@ def build_optimizer(groups: Sequence[Sequence[torch.nn.Parameter]], config: Trai
 
 
 def optimizer_tensors(optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
-    """Copy the state of an optimizer to the CPU, see `gather_to_cpu`.
+    """Return the state of an optimizer as tensors, which share memory with it.
 
     `exp_avg.0` is the `exp_avg` of the first parameter, in the order of the parameter groups. A Python number becomes a
     0-d tensor named `step.0.number`. `d.group.0` is a number that the optimizer keeps for its first parameter group.
@@ -65,7 +65,7 @@ def optimizer_tensors(optimizer: torch.optim.Optimizer) -> dict[str, torch.Tenso
     for i, parameter in enumerate(p for group in optimizer.param_groups for p in group["params"]):
         for key, value in optimizer.state.get(parameter, {}).items():
             if isinstance(value, torch.Tensor):
-                tensors[f"{key}.{i}"] = gather_to_cpu(value)
+                tensors[f"{key}.{i}"] = value
             elif isinstance(value, int | float):
                 tensors[f"{key}.{i}.number"] = _to_tensor(value)
             else:
@@ -94,7 +94,7 @@ def load_optimizer_tensors(
     """
     owners = [(parameter, group) for group in optimizer.param_groups for parameter in group["params"]]
     state: dict[torch.Tensor, dict[str, object]] = {}
-    of_groups = {name: tensor for name, tensor in tensors.items() if ".group." in name}
+    of_groups = {name: tensors[name] for name in tensors if ".group." in name}
     for name, tensor in tensors.items():
         if name in of_groups:
             continue

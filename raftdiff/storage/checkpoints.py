@@ -7,18 +7,18 @@ disk, and the manifest follows last. Then the folder is renamed. Old checkpoints
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import safetensors.torch
 import torch
 
 from raftdiff.core.errors import ResumeError
 from raftdiff.core.types import JsonObject
 
 from .files import publish_folder, read_meta, remove, verify
+from .tensor_files import TensorFile, file_size, write_tensors
 
 RESTORE = "restore it from a backup, or start a new run with another --name"  # for files that cannot be made again
 _CHECKPOINT = re.compile(r"round-(\d{4,})-step-(\d{5,})")
@@ -39,17 +39,27 @@ class Checkpoint:
     meta: JsonObject
     """The `meta` given to `save`, after a round trip through JSON, which turns tuples into lists."""
 
-    def tensors(self, name: str) -> dict[str, torch.Tensor]:
-        """Load the tensors of one part onto the CPU. Raises ResumeError if the checkpoint has no such part."""
-        return safetensors.torch.load(self.file(f"{name}.safetensors"))
+    def tensors(self, name: str) -> Mapping[str, torch.Tensor]:
+        """Return the tensors of one part. Each is read onto the CPU when it is accessed.
+
+        Raises:
+            ResumeError: the checkpoint has no such part, or it is not a safetensors file.
+        """
+        try:
+            return TensorFile(self._find(f"{name}.safetensors"))
+        except ValueError as error:
+            raise ResumeError(f"{error}; {RESTORE}") from error
 
     def file(self, name: str) -> bytes:
         """Read a file of the checkpoint. Raises ResumeError if there is none."""
+        return self._find(name).read_bytes()
+
+    def _find(self, name: str) -> Path:
         path = self.folder / name
         if not path.is_file():
             found = ", ".join(sorted(file.name for file in self.folder.iterdir()))
             raise ResumeError(f"{self.folder} has no {name} (it has: {found}); start the run in a new folder")
-        return path.read_bytes()
+        return path
 
 
 class Checkpoints:
@@ -72,6 +82,8 @@ class Checkpoints:
         meta: Mapping[str, object],
         keep_rounds: Collection[int] = (),
         beside: Mapping[str, bytes] | None = None,
+        *,
+        to_cpu: Callable[[torch.Tensor], torch.Tensor] = torch.Tensor.cpu,
     ) -> Checkpoint:
         """Save a checkpoint, then delete old ones.
 
@@ -82,15 +94,16 @@ class Checkpoints:
         Args:
             parts: the tensors of each part, which is written to `<name>.safetensors`.
             beside: the content of other files to save with the parts, by their names.
+            to_cpu: as in `write_tensors`. The parts are written in their order.
 
         Raises:
             StorageError: the checkpoint cannot be written. Earlier ones are unchanged.
         """
-        files = dict(beside or {})
-        for name, tensors in parts.items():  # safetensors requires row-major tensors
-            rows = {key: tensor.detach().cpu().contiguous() for key, tensor in tensors.items()}
-            files[f"{name}.safetensors"] = safetensors.torch.save(rows)
-        with publish_folder(self.path(round, step), meta=meta, size=sum(map(len, files.values()))) as staging:
+        files = beside or {}
+        size = sum(map(file_size, parts.values())) + sum(map(len, files.values()))
+        with publish_folder(self.path(round, step), meta=meta, size=size) as staging:
+            for name, tensors in parts.items():
+                write_tensors(staging / f"{name}.safetensors", tensors, to_cpu=to_cpu)
             for name, data in files.items():
                 (staging / name).write_bytes(data)
         self._prune((round, step), keep_rounds)

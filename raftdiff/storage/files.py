@@ -220,14 +220,16 @@ def sort_header(path: Path) -> None:
     safetensors writes metadata in arbitrary order; sorting makes equal adapters byte-identical. The file is not
     rewritten atomically, so call this before publishing it.
     """
-    data = path.read_bytes()
-    length = int.from_bytes(data[:8], "little")
-    header = json.loads(data[8 : 8 + length])
-    if "__metadata__" in header:
-        header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
-    encoded = json.dumps(header, separators=(",", ":")).encode()
-    encoded += b" " * (-len(encoded) % 8)  # the format requires this alignment
-    path.write_bytes(len(encoded).to_bytes(8, "little") + encoded + data[8 + length :])
+    with path.open("r+b") as file:
+        length = int.from_bytes(file.read(8), "little")
+        header = json.loads(file.read(length))
+        if "__metadata__" in header:
+            header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
+        # No JSON for the same values is shorter, so it fits in place and the tensors are not read.
+        encoded = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+        assert len(encoded) <= length
+        file.seek(8)
+        file.write(encoded.ljust(length))
 
 
 def read_meta(folder: Path) -> JsonObject:

@@ -231,15 +231,18 @@ def test_the_check_leaves_the_policy_as_it_was(family, tmp_path: Path, recwarn, 
 def test_full_fine_tuning_is_checked_weight_by_weight(tmp_path: Path):
     policy = trained("sd-eps", method="full")
     assert policy.export(tmp_path / "whole") is None
-    policy.denoiser.save_pretrained = functools.partial(save_other, policy.denoiser)
+    save = policy.adapter.save
+
+    def save_and_corrupt(path: Path, *args: Any, **kwargs: Any) -> list[str]:
+        missing = save(path, *args, **kwargs)
+        [file] = path.rglob("*.safetensors")
+        state = {name: tensor.clone() for name, tensor in load_file(file).items()}
+        state["conv_in.weight"][0] += 1e-6
+        save_file(state, file)
+        return missing
+
+    policy.adapter.save = save_and_corrupt
     assert policy.export(tmp_path / "other") == "its conv_in.weight differs"
-
-
-def save_other(unet: torch.nn.Module, folder: Path) -> None:
-    folder.mkdir(parents=True)
-    state = {name: tensor.clone() for name, tensor in unet.state_dict().items()}
-    state["conv_in.weight"][0] += 1e-6
-    save_file(state, folder / "model.safetensors")
 
 
 # -- where it came from ------------------------------------------------------------------------------------------------

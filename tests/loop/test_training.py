@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
@@ -275,7 +276,9 @@ def test_a_loaded_state_goes_on_bit_for_bit_in_the_middle_of_a_round(first_step)
     whole = Linear(noisy=True)
     straight = trainer(whole, rounds=2, **settings)
     states = {}
-    expected = straight.train(SEVEN, round=1, after_step=lambda step, m: states.setdefault(step, straight.state()))
+    expected = straight.train(
+        SEVEN, round=1, after_step=lambda step, m: states.setdefault(step, deepcopy(straight.state()))
+    )
     again = Linear((9.0, 9.0), noisy=True)
     resumed = trainer(again, rounds=2, **settings)
     resumed.load_state(states[first_step])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -763,7 +764,7 @@ def test_a_round_of_several_epochs_computes_the_reference_once_and_resumes_to_th
     samples = whole.policy.sample([*ASKED, *ASKED, *ASKED], range(12))
     pairs = [Example(sample=samples[i], others=(Example(sample=samples[i + 4]),)) for i in range(8)]
     once, whole.policy.passes = whole.policy.passes, 0
-    whole.train(pairs, round=1, after_step=lambda step, _: states.setdefault(step, whole.state()))
+    whole.train(pairs, round=1, after_step=lambda step, _: states.setdefault(step, deepcopy(whole.state())))
     paired = [sample for pair in pairs for sample in pair.samples]
     tokens = sum(whole.policy.length(s.prompt) + len(sampler.tokens_of(s).tokens_T) for s in paired)
     assert whole.policy.passes == 3 * 3 * tokens + once

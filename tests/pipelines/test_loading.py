@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import types
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -402,7 +403,7 @@ def continued(config: TrainingConfig) -> dict[str, torch.Tensor]:
     assert config.steps
     straight, states, half = trainer(Square()), {}, config.steps // 2
     straight.train(
-        [Example(sample=sample)], round=1, after_step=lambda step, _: states.update({step: straight.state()})
+        [Example(sample=sample)], round=1, after_step=lambda step, _: states.update({step: deepcopy(straight.state())})
     )
     resumed = trainer(Square())
     resumed.load_state(states[half])

@@ -425,14 +425,13 @@ def test_a_restored_optimizer_goes_on_bit_for_bit(tmp_path, kind):
     assert all(before[name].dtype == after[name].dtype and torch.equal(before[name], after[name]) for name in before)
 
 
-def test_optimizer_tensors_are_a_copy_named_by_parameter():
+def test_optimizer_tensors_are_named_by_parameter_and_not_copied():
     module, optimizer = build("adamw")
     train(module, optimizer, range(1))
     tensors = optimizer_tensors(optimizer)
     assert sorted(tensors) == sorted(f"{key}.{i}" for key in ("exp_avg", "exp_avg_sq", "step") for i in range(4))
-    average = tensors["exp_avg.2"].clone()
-    train(module, optimizer, range(1, 2))
-    assert torch.equal(tensors["exp_avg.2"], average)
+    parameter = [parameter for group in optimizer.param_groups for parameter in group["params"]][2]
+    assert tensors["exp_avg.2"] is optimizer.state[parameter]["exp_avg"]
     assert tensors["step.0"].item() == 1
 
 

@@ -1,0 +1,100 @@
+"""Measure the host memory that saving, loading and exporting a full fine-tune takes beside the training state.
+
+    python -m benchmarks.checkpoint_memory
+
+It runs on the CPU, on Linux, with the toy model's pipeline around a wider UNet with random weights.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+from diffusers import UNet2DConditionModel
+
+from raftdiff.assembly.build import build
+from raftdiff.commands.main import quiet_libraries
+from raftdiff.core.config import RunConfig
+from raftdiff.loop.publish import finish, publish_base
+from raftdiff.loop.rounds import evaluate_base
+from raftdiff.loop.run import Session
+from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.runtime.memory import release_freed
+
+
+def read_status_bytes(field: str) -> int:
+    """Read a size from /proc/self/status."""
+    [line] = [line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(field)]
+    return int(line.split()[1]) * 1024
+
+
+def measure_peak(function: Callable[[], object]) -> int:
+    """Return the bytes by which a call raises the resident memory at its peak."""
+    release_freed()
+    Path("/proc/self/clear_refs").write_text("5")
+    before = read_status_bytes("VmRSS")
+    function()
+    return read_status_bytes("VmHWM") - before
+
+
+def measure(width: int, output: Path) -> dict[str, int]:
+    """Measure a run with AdamW and an EMA.
+
+    Args:
+        width: the channels of the UNet, a multiple of 32.
+        output: the folder for the run.
+
+    Returns:
+        The bytes of the fp32 `weights`, and the peaks of `save`, `load` and `export`. The optimizer state and EMA that
+        `load` creates do not count, since they are on the GPU in a real run.
+    """
+    config = RunConfig.model_validate(
+        {
+            "output": str(output),
+            "model": {"path": "shapes", "device": "cpu"},
+            "adapter": {"method": "full"},
+            "prompts": {"source": ["a red circle"]},
+            "rewards": [{"name": "jpeg"}],
+            "sampling": {"num_inference_steps": 2, "guidance_scale": 1.0},
+            "training": {"ema_decay": 0.9},
+            "evaluation": {"seeds_per_prompt": 1},
+            "tracker": "none",
+        }
+    )
+    pipeline = load_pipeline(config.model)
+    widths = [width] * len(pipeline.unet.config.block_out_channels)
+    pipeline.unet = UNet2DConditionModel.from_config(pipeline.unet.config, block_out_channels=widths)
+    session = Session(build(config, pipeline=pipeline), StopRequest())
+    trainer = session.trainer
+    reports = [publish_base(session, evaluate_base(session))]
+    for parameter in trainer.parameters:
+        parameter.grad = torch.zeros_like(parameter)
+    trainer.optimizer.step()
+    trainer.optimizer.zero_grad()
+
+    weights = sum(parameter.nbytes for parameter in trainer.parameters)
+    save = measure_peak(lambda: session.save(0, 0, reports))
+    trainer.optimizer.state.clear()
+    trainer.average = []
+    load = measure_peak(lambda: session.load(session.load_checkpoint(0))) - 3 * weights
+    export = measure_peak(lambda: finish(session, reports))
+    return {"weights": weights, "save": save, "load": load, "export": export}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--width", type=int, default=384, help="channels of the UNet (default: 384)")
+    args = parser.parse_args()
+    quiet_libraries()
+    with TemporaryDirectory() as output:
+        sizes = measure(args.width, Path(output))
+    for name, size in sizes.items():
+        print(f"{name}: {size / 1e6:.0f} MB, {size / sizes['weights']:.2f} times the weights")
+
+
+if __name__ == "__main__":
+    main()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -19,7 +21,7 @@ from raftdiff.runtime.sharding import gather_to_cpu
 from raftdiff.storage.inputs.user_data import Wanted
 
 from .lora.adapter import Adapter
-from .lora.files import quantized_format
+from .lora.files import digest, fingerprint, quantized_format
 from .lora.lora import check_state
 from .sampler import PipelineSampler
 
@@ -133,6 +135,33 @@ class PipelinePolicy(PipelineSampler, Policy):
     def fingerprint(self) -> str:
         return self.adapter.fingerprint
 
+    def component_fingerprints(self) -> dict[str, str]:
+        pipeline = self.adapter.pipeline
+        components = pipeline.components if hasattr(pipeline, "components") else vars(pipeline)
+        fingerprints = {}
+        for name, component in components.items():
+            if component is self.adapter.denoiser:
+                continue
+            if isinstance(component, torch.nn.Module):
+                fingerprints[name] = fingerprint(component)
+            elif hasattr(component, "get_vocab"):
+                fingerprints[name] = _hash_tokenizer(component)
+            # `fingerprint` reads only some values, so it would miss the vectors of a textual inversion.
+            if name.startswith("text_encoder") and component is not None:
+                tokenizer = components.get(name.replace("text_encoder", "tokenizer"))
+                added_ids = sorted(getattr(tokenizer, "added_tokens_decoder", ()))
+                if added_ids:
+                    embeddings = component.get_input_embeddings().weight
+                    added_ids = [token_id for token_id in added_ids if token_id < len(embeddings)]
+                    fingerprints[f"{name} embeddings"] = digest({name: embeddings[added_ids].float()})
+        scheduler = components.get("scheduler")
+        if scheduler is not None:
+            fingerprints["scheduler"] = type(scheduler).__name__
+            for key, value in scheduler.config.items():
+                if not key.startswith("_"):
+                    fingerprints[f"scheduler.{key}"] = json.dumps(value, default=str)
+        return fingerprints
+
     def _rounding(self) -> float:
         """The machine epsilon of the coarsest number format that a pass may compute in."""
         formats = {self.adapter.denoiser.dtype, self.precision}
@@ -141,3 +170,8 @@ class PipelinePolicy(PipelineSampler, Policy):
         if quantized_format(self.adapter.denoiser) == "LLM.int8":
             formats.add(torch.bfloat16)  # about as coarse as the 8 bits of its activations
         return max(torch.finfo(dtype).eps for dtype in formats)
+
+
+def _hash_tokenizer(tokenizer: Any) -> str:
+    content = [sorted(tokenizer.get_vocab().items()), getattr(tokenizer, "chat_template", None)]
+    return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:16]

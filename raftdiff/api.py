@@ -66,7 +66,8 @@ def align(
             their names (`lambda` for a lambda); a second `my_function` is `my_function-2`.
         prompts_per_round: maximum number of prompts in each round; None for all. Rounds go through the whole list
             before any prompt repeats.
-        held_out: prompts for evaluation. By default, these are the training prompts with other seeds.
+        held_out: prompts for evaluation. By default, a fifth of `prompts` is held out (at most 48) if there are at
+            least 40. Otherwise the training prompts are evaluated with other seeds, and the result says so.
         held_out_rewards: rewards that are measured but never trained on.
         tokenizer: the tokenizer of a language model.
         name: the name of the run's folder in `output` (by default `runs`). Without it, each call gets a new folder:

@@ -104,7 +104,9 @@ class TrainTab:
                 )
                 for key, label, whole in SETTINGS
             ]
-        self.held_out = gr.Textbox(label="Held-out prompts (none: the prompts above, from other seeds)", **PROMPTS)
+        self.held_out = gr.Textbox(
+            label="Held-out prompts (none: some of those above, if there are 40 or more)", **PROMPTS
+        )
         with gr.Row():
             self.begin = gr.Button("Start", variant="primary", elem_id="rd-begin", min_width=120)
             self.estimate = gr.Button("Estimate", elem_id="rd-estimate", min_width=100)

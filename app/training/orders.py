@@ -95,7 +95,7 @@ def configure(
     Args:
         start: a name of `starts.all()`.
         prompts: one prompt per line. The text that the form started with stands for the source that it names.
-        held_out: the same for the held-out prompts; empty to evaluate on the training prompts.
+        held_out: the same for the held-out prompts; empty to let `evaluation.hold_out` decide.
         rewards: names of `starts.rewards()`, with their weights.
         settings: values for keys of `SETTINGS`.
 

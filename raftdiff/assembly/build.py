@@ -76,8 +76,12 @@ def build(
     accelerator = build_accelerator(config)
     split = sharded(accelerator)
     algorithm = check_run(config, pipeline=pipeline, live=live, split=split, allow_code=allow_code)
-    prompts, held_out = build_prompts(config, pipeline, trains=trains)
+    trains_on_prompts = algorithm.trains_on != "data"
+    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=trains_on_prompts)
     display = display or Quiet()
+    if not config.evaluation.prompts and held_out != prompts:
+        total = len(prompts) + len(held_out)
+        display.say(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
     compute_device = run_device(config, accelerator, None if split else pipeline)
     device = str(compute_device)
     config = resolve_dtypes(config, compute_device, live=live, allow_code=allow_code)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import logging
 from collections.abc import Sequence
 
@@ -19,15 +20,20 @@ SETTINGS = ("negative_prompt", "width", "height", "seed", "steps", "num_inferenc
 NO_PROMPTS: tuple[list[str], ...] = ([], [""])  # sources for a model that reads none
 MASKS = 100  # read before the model loads; a wrong column shows in the first ones
 
+HELD_OUT_FRACTION = 0.2
+MIN_HELD_OUT = 8  # intervals over fewer prompts say little
+MAX_HELD_OUT = 48  # as many as the presets evaluate on
+
 
 def build_prompts(
-    config: RunConfig, pipeline: object = None, *, trains: bool = True
+    config: RunConfig, pipeline: object = None, *, trains: bool = True, trains_on_prompts: bool = True
 ) -> tuple[list[Prompt], list[Prompt]]:
     """Load the prompts to train on and those to evaluate on. If none are held out, they are the same.
 
     Args:
         pipeline: the pipeline, if it is loaded already.
         trains: False to only evaluate. Training prompts are then not read if others are held out.
+        trains_on_prompts: False if the algorithm trains only on the user's data, so that none need to be held out.
 
     Raises:
         ConfigError: every training prompt is also held out.
@@ -37,6 +43,8 @@ def build_prompts(
         return [], prompts_for(config.evaluation.prompts, config.model, pipeline)
     prompts = prompts_for(config.prompts.source, config.model, pipeline, varied=True)
     if not config.evaluation.prompts:
+        if config.evaluation.hold_out and trains_on_prompts:
+            return _split_prompts(prompts)
         return prompts, prompts
     held_out = prompts_for(config.evaluation.prompts, config.model, pipeline)
     kept_out = {p.id for p in held_out}
@@ -44,6 +52,18 @@ def build_prompts(
     if not prompts:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
     return prompts, held_out
+
+
+def _split_prompts(prompts: list[Prompt]) -> tuple[list[Prompt], list[Prompt]]:
+    """Split prompts into training and held-out ones. If there are too few, both are all of them."""
+    num_held_out = min(int(HELD_OUT_FRACTION * len(prompts)), MAX_HELD_OUT)
+    if num_held_out < MIN_HELD_OUT:
+        return prompts, prompts
+    # Ids are hashes, so this is a random choice that depends neither on the order of the file nor on the run's seed.
+    held_out_ids = set(heapq.nsmallest(num_held_out, (prompt.id for prompt in prompts)))
+    training = [prompt for prompt in prompts if prompt.id not in held_out_ids]
+    held_out = [prompt for prompt in prompts if prompt.id in held_out_ids]
+    return training, held_out
 
 
 def prompts_for(source: Source, model: ModelConfig, pipeline: object = None, *, varied: bool = False) -> list[Prompt]:

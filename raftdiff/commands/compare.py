@@ -27,6 +27,7 @@ from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
 from raftdiff.core.yaml_reader import read_yaml
 from raftdiff.functional.diversity import distance
 from raftdiff.functional.evaluation import KL
+from raftdiff.loop.fingerprints import check_same_evaluation
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Display, Run
 from raftdiff.reporting.charts import Chart, Curve, draw_chart
@@ -164,12 +165,13 @@ def compare(
         if begun and dump_config(load_config(run_config.folder / "config.yaml")) != dump_config(run_config):
             raise ResumeError(f"{run_config.folder} holds a run with other settings; give the comparison a new name")
         if not is_finished(run_config.folder):
-            if not begun:
-                _share_base_samples(outcomes, run_config)
             with display(run_config) as shown:
                 shown.say(f"{run_config.name}:")
                 try:
-                    run_rounds(build(run_config, display=shown), resume=begun)
+                    run = build(run_config, display=shown)
+                    if not begun:
+                        _share_base_samples(outcomes, run)
+                    run_rounds(run, resume=begun)
                 except Interrupted as stopped:
                     message = f"{run_config.folder} is not finished: the same command resumes it"
                     raise Interrupted(stopped.signum, message) from None
@@ -178,10 +180,16 @@ def compare(
     return outcomes
 
 
-def _share_base_samples(finished: Sequence[Outcome], config: RunConfig) -> None:
-    """Give a new run the base model's held-out samples and their scores, if a finished run has evaluated the same."""
+def _share_base_samples(finished: Sequence[Outcome], run: Run) -> None:
+    """Give a new run the base model's held-out samples and their scores, if a finished run has evaluated the same.
+
+    Raises:
+        ResumeError: that run has the same settings, but other evaluation prompts or other model components.
+    """
+    config = run.config
     same = (outcome for outcome in finished if _evaluated(outcome.config) == _evaluated(config))
     if twin := next(same, None):
+        check_same_evaluation(twin.config.folder, run)
         for evaluation in twin.reports[0].evaluations:
             source, target = (evaluation_store(c.folder, evaluation.guidance_scale) for c in (twin.config, config))
             target.copy_round(source, 0)

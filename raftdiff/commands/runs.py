@@ -90,6 +90,8 @@ def _run(config: RunConfig, console: Console, *, allow_code: bool = False, resum
     console.print(terminal_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     console.print()
     console.print(result.verdict.message)
+    if result.overlap_warning:
+        console.print(result.overlap_warning)
     console.print(f"cost    {', '.join(f'{count:,} {kind}' for kind, count in total_work(result.reports).items())}")
     console.print(f"report  {result.report_path}")
     console.print(f"LoRA    {result.lora_path}")
@@ -129,8 +131,11 @@ def evaluate(known: Namespace, console: Console) -> None:
     )
     console.print(show_generation(config), soft_wrap=True)
     with Terminal(console, config) as display:
-        base, aligned = evaluate_run(build(config, allow_code=known.allow_code, trains=False, display=display))
+        run = build(config, allow_code=known.allow_code, trains=False, display=display)
+        base, aligned = evaluate_run(run)
     console.print(terminal_table(base, aligned, config.trained_rewards, config.penalties))
+    if run.overlap_warning:
+        console.print(run.overlap_warning)
     if known.prompts is None:
         console.print(
             "The exported round was chosen on these prompts, and the intervals do not account for that. Use --prompts "

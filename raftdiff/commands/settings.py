@@ -19,6 +19,7 @@ from raftdiff.core.config_files import (
     in_first_item,
     load_config,
     load_preset,
+    load_saved_config,
     section_of,
     similar_keys,
 )
@@ -211,7 +212,7 @@ def read_run_config(folder: Path) -> RunConfig:
     """
     if not (folder / "config.yaml").is_file():
         raise DataError(f"{folder} is not a run folder: it has no config.yaml")
-    config = load_config(folder / "config.yaml")
+    config = load_saved_config(folder / "config.yaml")
     if folder.resolve() == config.folder.resolve():
         return config
     return config.model_copy(update={"output": str(folder.resolve().parent), "name": folder.resolve().name})

@@ -109,7 +109,11 @@ class EvaluationConfig(Settings):
     """Rounds between evaluations. The base model and the last round are always evaluated."""
     prompts: str | list[str] | None = None
     """Held-out prompts, in any form that `prompts.source` takes. They are removed from the training prompts. If absent,
-    the training prompts are evaluated with seeds that training never uses."""
+    `hold_out` decides."""
+    hold_out: bool = True
+    """Without `evaluation.prompts`: hold out a fifth of `prompts.source`, at most 48 prompts, if it has at least 40. If
+    it has fewer, or with `false`, the training prompts are evaluated with seeds that training never uses, and the
+    result says so. Algorithms that train only on your data evaluate on all of `prompts.source`."""
     seeds_per_prompt: Positive = 2
     """Samples for each held-out prompt. All models are evaluated on the same seeds."""
     held_out_rewards: Rewards = []

@@ -34,6 +34,16 @@ def load_config(path: Path | str) -> RunConfig:
     return parse_config(values, where=str(path))
 
 
+def load_saved_config(path: Path) -> RunConfig:
+    """Load the config.yaml that a run wrote. Raises ConfigError as `load_config` does."""
+    config = load_config(path)
+    if "hold_out" in config.evaluation.model_fields_set:
+        return config
+    # Version 0.1.0 did not have this setting, and trained on all prompts.
+    evaluation = config.evaluation.model_copy(update={"hold_out": False})
+    return config.model_copy(update={"evaluation": evaluation})
+
+
 def parse_config(values: object, *, where: str) -> RunConfig:
     """Validate the settings of a run. `where` names their source in errors."""
     return checked(RunConfig, values, where=where)

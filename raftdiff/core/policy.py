@@ -191,6 +191,14 @@ class Policy(Sampler):
     def fingerprint(self) -> str:
         """A short hash that identifies the model that training starts from."""
 
+    def component_fingerprints(self) -> dict[str, str]:
+        """Identify everything else that samples depend on, such as a VAE or a tokenizer. Resuming compares them.
+
+        Returns:
+            A hash or a short value for each component or setting, by its name.
+        """
+        return {}
+
     @property
     def device(self) -> torch.device:
         """The device that the model computes on."""

@@ -132,6 +132,7 @@ def _result(session: Session, reports: Sequence[RoundReport]) -> Result:
         verdict=verdict,
         aligned=exported_evaluations(reports, verdict, config.evaluation.seeds_per_prompt),
         load_line=session.run.load_line,
+        overlap_warning=session.run.overlap_warning,
     )
 
 

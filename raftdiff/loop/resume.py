@@ -8,7 +8,7 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from raftdiff.core.config_files import difference, dump_config, is_identity, load_config
+from raftdiff.core.config_files import difference, dump_config, is_identity, load_saved_config
 from raftdiff.core.errors import ResumeError, masked
 from raftdiff.runtime.processes import all_gather
 from raftdiff.storage.checkpoints import Checkpoint
@@ -17,12 +17,20 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
 from raftdiff.storage.samples import SampleStore
 
+from .fingerprints import (
+    FINGERPRINTS_FILE,
+    check_fingerprints,
+    check_rewards_unchanged,
+    compute_fingerprints,
+    save_fingerprints,
+)
 from .run import Session
 from .sampling import choose_prompts, count_stored, round_jobs, written_prompts_file
 
 logger = logging.getLogger(__name__)
 
-FILES = ("config.yaml", "copied.json", "pruning.json", "metrics.jsonl", "report.html")  # in a run folder, with `lock`
+# In a run folder, with `lock`.
+FILES = ("config.yaml", "copied.json", FINGERPRINTS_FILE, "pruning.json", "metrics.jsonl", "report.html")
 FOLDERS = ("checkpoints", "evaluation", "lora", "pictures", "prompts", "samples", "scores", "selections", "tensorboard")
 
 
@@ -42,7 +50,8 @@ def begin(session: Session, *, resume: bool) -> int:
         Number of optimizer steps that the next round has already taken.
 
     Raises:
-        ResumeError: the folder contains a run and `resume` is False, or no run that these settings can resume.
+        ResumeError: the folder contains a run and `resume` is False, or no run that these settings, prompts,
+            models and rewards can resume.
     """
     folder, config_file = session.folder, session.folder / "config.yaml"
     check_parts(folder, files=FILES, folders=FOLDERS)
@@ -53,10 +62,16 @@ def begin(session: Session, *, resume: bool) -> int:
     if resume and not started:
         raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
     checkpoint = _checkpoint_to_resume(session) if started else None
+    if checkpoint is not None:
+        _check_base(session, checkpoint)
+    fingerprints = compute_fingerprints(session.run)
+    check_fingerprints(session, fingerprints, started=started)
+    check_rewards_unchanged(session)  # a new run of `compare` has the base model's scores from an earlier one
     session.wait()  # no process writes before all have read
     with refusals(folder):
         if session.is_main:
             clean_staging(folder)
+            save_fingerprints(folder, fingerprints)
             _discard_later_samples(session, checkpoint.round if checkpoint else 0)
         if session.has_folder:
             _restore_metrics(session, checkpoint)
@@ -64,7 +79,7 @@ def begin(session: Session, *, resume: bool) -> int:
     session.wait()
     if checkpoint is None:
         return 0
-    _load(session, checkpoint)
+    session.load(checkpoint)
     where = f"round {checkpoint.round}" + (f" and {checkpoint.step} steps" if checkpoint.step else "")
     session.run.display.say(f"resumed after {where} from {checkpoint.folder}")
     return checkpoint.step
@@ -162,7 +177,7 @@ def _check_settings(session: Session, checkpoint: Checkpoint | None) -> None:
     """Announce settings that have changed. Raises ResumeError for one that identifies the run."""
     folder, config = session.folder, session.config
     # The one in the run folder may have been edited; that of the checkpoint has the settings it was made with.
-    original = load_config((checkpoint.folder if checkpoint else folder) / "config.yaml")
+    original = load_saved_config((checkpoint.folder if checkpoint else folder) / "config.yaml")
     if checkpoint and config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
     changed = difference(original.model_copy(update={"output": config.output, "name": config.name}), config)
@@ -225,7 +240,8 @@ def _discard_later_samples(session: Session, round: int) -> None:
                 store.discard_round(later)
 
 
-def _load(session: Session, checkpoint: Checkpoint) -> None:
+def _check_base(session: Session, checkpoint: Checkpoint) -> None:
+    """Raise ResumeError if the checkpoint was trained from another base model or on other data."""
     fingerprint = session.run.policy.fingerprint()
     if checkpoint.meta["fingerprint"] != fingerprint:
         raise ResumeError(
@@ -241,4 +257,3 @@ def _load(session: Session, checkpoint: Checkpoint) -> None:
     for name, now in session.reward_weights().items():
         if (before := checkpoint.meta["rewards"].get(name, now)) != now:
             logger.warning("the reward %s was %s and is now %s: its scores may differ", name, before, now)
-    session.load(checkpoint)

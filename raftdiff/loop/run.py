@@ -104,6 +104,21 @@ class Run:
     has_live_parts: bool = False
     """Whether the model or a reward is an object of the calling program, which no command can load."""
 
+    @cached_property
+    def overlap_warning(self) -> str | None:
+        """A warning if the run also trains on evaluation prompts, as prompts or as captions of its data."""
+        trained_ids = {example.sample.prompt.id for example in self.data}
+        if self.algorithm.trains_on != "data":
+            trained_ids.update(prompt.id for prompt in self.prompts)
+        # An unconditional model has one empty prompt, and no others to be evaluated on.
+        seen = [prompt for prompt in self.held_out if prompt.id in trained_ids and (prompt.text or prompt.pictures)]
+        if not seen:
+            return None
+        return (
+            f"{len(seen)} of the {len(self.held_out)} evaluation prompts are also training prompts, so the gains may "
+            "be smaller on new prompts. Set evaluation.prompts to others to measure that."
+        )
+
     @property
     def continuation(self) -> str:
         """The command or the call that continues the run."""

@@ -49,6 +49,8 @@ class Result:
     """The evaluations of the exported round. Their intervals allow for the choice of the round."""
     load_line: str = ""
     """The line of Python that loads the adapter."""
+    overlap_warning: str | None = None
+    """Says how many evaluation prompts the run also trains on. None if all are held out."""
     notes: tuple[str, ...] = ()
     """What went wrong after training, such as an exported file that does not reproduce the trained model."""
 
@@ -159,6 +161,8 @@ class Result:
         if (gain := self.aligned[0].gains.get("reward")) is not None:
             mean, ends = format_interval(gain)
             lines.append(f"Exported round {self.exported.round}: reward {mean} over the base model (95%: {ends}).")
+        if self.overlap_warning:
+            lines.append(self.overlap_warning)
         lines.append(f"LoRA    {self.lora_path}")
         lines.append(f"report  {self.report_path}")
         lines += self.notes
@@ -171,6 +175,7 @@ class Result:
             "result.html.jinja",
             title=self.config.name,
             verdict=self.verdict,
+            overlap_warning=self.overlap_warning,
             notes=self.notes,
             round=self.exported.round,
             gain=gain and format_interval(gain),

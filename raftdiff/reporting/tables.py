@@ -86,7 +86,7 @@ def by_guidance(rows: Sequence[Row]) -> list[tuple[str, list[Row]]]:
 def guidance_label(scale: float, modality: Modality = "image") -> str:
     """Name an evaluation by its guidance scale."""
     if modality == "text":
-        return "held-out prompts"
+        return "evaluation prompts"
     return "without guidance" if scale <= 1 else f"guidance scale {scale:g}"
 
 

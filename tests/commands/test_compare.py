@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from raftdiff.commands.compare import (
 )
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError
+from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.reporting.comparison import Line, interval_note
 from raftdiff.runtime.terminal import Console
@@ -231,3 +233,13 @@ def test_methods_without_a_trained_reward_are_compared(tmp_path):
     file = tmp_path / "compare.yaml"
     file.write_text(yaml.safe_dump(settings(tmp_path, budget=None, base=base, methods={"sft": {}})))
     assert call("compare", file).code == 0 and (tmp_path / "compare" / "compare.html").is_file()
+
+
+def test_methods_with_the_same_settings_but_other_evaluation_prompts_are_rejected(tmp_path):
+    def build(config: RunConfig, **rest: Any) -> Any:
+        """As if the prompt file was edited between the runs."""
+        return replace(three_weights_run(config, **rest), held_out=[Prompt(text=config.name)])
+
+    config = CompareConfig.model_validate(settings(tmp_path))
+    with pytest.raises(ResumeError, match=r"evaluation\.prompts"):
+        compare(config, build, lambda run: contextlib.nullcontext(Told()))

@@ -98,9 +98,9 @@ def test_a_run_whose_model_has_changed_on_the_hub_goes_on_with_the_earlier_commi
 
 
 @pytest.mark.parametrize("hub", ["reward"], indirect=True)
-def test_a_reward_that_has_changed_on_the_hub_is_told(hub, caplog):
+def test_a_reward_that_has_changed_on_the_hub_is_rejected(hub, caplog):
     assert call("train", "run.yaml").code == call("resume", "runs/run", "--rounds", 2).code == 0
     assert "may differ" not in caplog.text
     publish_other_weights(hub)
-    assert call("resume", "runs/run", "--rounds", 3).code == 0
+    assert "reward 'classifier' now differs" in last_line("resume", "runs/run", "--rounds", 3)
     assert f"the reward classifier was {NAME}@{'0' * 40} and is now {NAME}@{'1' * 40}" in caplog.text

@@ -232,7 +232,7 @@ def test_a_run_says_if_it_ignores_the_trajectory_sampler(tmp_path):
 def test_a_round_takes_at_most_32_prompts_unless_told_otherwise_and_says_so(tmp_path):
     def told(source: Sequence[str], **settings: int | None) -> list[str]:
         display = Told()
-        config = tiny_config(tmp_path, prompts={"source": list(source)} | settings)
+        config = tiny_config(tmp_path, prompts={"source": list(source)} | settings, evaluation={"hold_out": False})
         pipeline_run(config, display=display)
         return [message for message in display.messages if "prompts" in message]
 
@@ -502,7 +502,7 @@ def test_failures_that_were_allowed_are_not_asked_about_again(tmp_path):
         finish(config, reward=unsure, display=told)
     asked.clear()
     report = finish(config, reward=unsure, resume=True).reports[1]
-    assert len(asked) == 4  # only the evaluation is new
+    assert len(asked) == 3 + 4  # resuming checks the scores that the base model has, and the evaluation is new
     assert (report.scored, report.failed) == (6, 2)
 
 

@@ -331,7 +331,7 @@ def done(model: Path, tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("runs")
     result = call("train", written(model, folder, rounds=1))
     assert result.code == 0, result.err
-    assert "held-out prompts" in result.out and "guidance" not in result.out
+    assert "evaluation prompts" in result.out and "guidance" not in result.out
     assert "peft.PeftModel.from_pretrained(model, " in result.out
     return folder / "run"
 

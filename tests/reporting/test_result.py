@@ -70,6 +70,7 @@ def test_a_result_is_a_short_paragraph(shown):
     result, _ = shown
     gain = result.aligned[0].gains["reward"].mean
     lines = str(result).splitlines()
+    assert lines.pop(2) == result.overlap_warning
     assert len(lines) == 4 and lines[0] == result.verdict.message
     assert float(re.search(r"reward ([+\d.\u2212]+) over", lines[1])[1].replace("\u2212", "-")) == pytest.approx(
         gain, abs=0.1

@@ -37,7 +37,7 @@ def counted(config: RunConfig, algorithm: Algorithm, card: Card | None = None, c
         raise ConfigError("sampling.pruning: auto is chosen by a probe: remove --no-probe, or give the steps")
     scale, tokens, steps = config.sampling.guidance_scale, 1, None
     if counts is None:
-        prompts, held_out = build_prompts(config)
+        prompts, held_out = build_prompts(config, trains_on_prompts=algorithm.trains_on != "data")
         counts = Counts(len(prompts), len(held_out), count_user_data(config, algorithm))
         if config.model.modality == "text":
             tokens = _count_tokens(config, [*prompts, *held_out])

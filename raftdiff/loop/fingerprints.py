@@ -1,0 +1,211 @@
+"""Check that a resumed run has the inputs that it started with.
+
+The base model is evaluated once, and every gain is a difference from those stored scores. Equal settings are not
+enough for that, because the files, models and functions that they name can change. So the content of prompts and
+models is hashed, and rewards, which can be any code, score some of the stored samples again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import torch
+
+from raftdiff.core.errors import DataError, ResumeError, shortened
+from raftdiff.core.reward import Reward
+from raftdiff.core.types import Sample
+from raftdiff.runtime.processes import all_gather
+from raftdiff.storage.files import UNSEALED, read_sealed, seal, write_file
+from raftdiff.storage.metrics import read_metrics
+
+from .run import Run, Session
+from .scoring import score_parts
+
+FINGERPRINTS_FILE = "fingerprints.json"  # in the run folder
+EVALUATION_PROMPTS = "the evaluation prompts (evaluation.prompts, evaluation.hold_out)"
+NUM_RESCORED = 8  # samples of the base model
+
+# Scores may differ by rounding, for example on another GPU.
+STD_TOLERANCE = 0.1  # of the standard deviation of the base model's scores
+FUNCTION_RTOL = 1e-4
+MODEL_RTOL = 2**-7  # one step of bf16
+NOISE_TOLERANCE = 3.0  # times the difference between two scorings of the same samples
+
+
+def compute_fingerprints(run: Run) -> dict[str, str]:
+    """Hash the inputs of a run.
+
+    Returns:
+        A hash or a short value for each input, by the name that error messages use for it.
+    """
+    return {
+        **_evaluation_fingerprints(run),
+        "the training prompts (prompts.source)": _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
+        "the data (data.path)": run.data_fingerprint,
+        "the base model (model.path, adapter.start)": run.policy.fingerprint(),
+    }
+
+
+def _evaluation_fingerprints(run: Run) -> dict[str, str]:
+    """Hash the inputs of the base model's evaluation that do not depend on how the run trains."""
+    fingerprints = {
+        EVALUATION_PROMPTS: _hash([prompt.id for prompt in run.held_out]),  # in order: gains pair samples by position
+        "the metadata of the evaluation prompts": _hash({prompt.id: prompt.metadata for prompt in run.held_out}),
+    }
+    for name, fingerprint in run.policy.component_fingerprints().items():
+        fingerprints[f"the model's {name}"] = fingerprint
+    if run.features is not None and run.features.weights_from:
+        fingerprints["the weights that measure diversity (evaluation.lpips)"] = _hash(run.features.weights_from)
+    return fingerprints
+
+
+def _changed_names(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    # A name on only one side is no change: newer libraries add settings to schedulers.
+    return [name for name in now if name in before and before[name] != now[name]]
+
+
+def _hash(value: object) -> str:
+    text = json.dumps(value, default=str)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def save_fingerprints(folder: Path, fingerprints: Mapping[str, str]) -> None:
+    """Write the fingerprints to a run folder, with a checksum."""
+    path = folder / FINGERPRINTS_FILE
+    content = json.dumps({"sha256": UNSEALED.decode(), "inputs": fingerprints}, indent=2)
+    write_file(path, seal(path, content.encode()))
+
+
+def load_fingerprints(folder: Path) -> dict[str, str] | None:
+    """Read the fingerprints of a run folder. Returns None if they are missing or corrupt."""
+    try:
+        return json.loads(read_sealed(folder / FINGERPRINTS_FILE))["inputs"]
+    except OSError:
+        return None
+
+
+def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, started: bool) -> None:
+    """Compare the inputs of each process with those that the run started with. All processes must call this.
+
+    Args:
+        session: the run.
+        fingerprints: the result of `compute_fingerprints` in this process.
+        started: whether the run folder has a run. If not, the inputs of the main process are the reference.
+
+    Raises:
+        ResumeError: an input differs.
+    """
+    rank = session.run.accelerator.process_index
+    reference: Mapping[str, str] = {}
+    if session.is_main:
+        reference = _recorded_fingerprints(session) if started else fingerprints
+    reference = all_gather({rank: reference})[0]
+    changed = _changed_names(reference, fingerprints)
+    changed = sorted(all_gather(dict.fromkeys(changed)))
+    if not changed:
+        return
+    names = shortened(", ".join(changed))
+    if not started:
+        raise ResumeError(f"the processes of this run differ in {names}: give all machines the same files")
+    raise ResumeError(
+        f"{session.folder} cannot be resumed, because the content of {names} has changed since it started: restore "
+        "it, or start a new run with another --name"
+    )
+
+
+def check_same_evaluation(folder: Path, run: Run) -> None:
+    """Check that a new run evaluates as the run in `folder` did, so that their gains can be compared.
+
+    Raises:
+        ResumeError: the evaluation prompts or the components of the model differ.
+    """
+    changed = _changed_names(load_fingerprints(folder) or {}, _evaluation_fingerprints(run))
+    if changed:
+        raise ResumeError(
+            f"{run.config.folder} cannot be compared with {folder}, because they differ in "
+            f"{shortened(', '.join(changed))}: make them equal, or give the comparison a new name"
+        )
+
+
+def _recorded_fingerprints(session: Session) -> dict[str, str]:
+    """Return the recorded fingerprints. Runs of version 0.1.0 have none, but their samples show the prompts."""
+    recorded = load_fingerprints(session.folder)
+    if recorded is not None:
+        return recorded
+    session.run.display.say(
+        f"{session.folder / FINGERPRINTS_FILE} is missing or corrupt, so changes to prompts and models may go unnoticed"
+    )
+    try:
+        reports = read_metrics(session.metrics)
+    except DataError:  # it is restored from the checkpoint later
+        return {}
+    if not reports:
+        return {}
+    samples = session.evaluation_store(session.guidance_scales[0]).list_samples(0)
+    num_evaluated = max(map(len, reports[0].evaluations[0].per_sample.values()), default=0)
+    if len(samples) != num_evaluated:  # some are lost
+        return {}
+    stored_ids = {sample.prompt.id for sample in samples}
+    if stored_ids == {prompt.id for prompt in session.run.held_out}:
+        return {}
+    return {EVALUATION_PROMPTS: _hash(sorted(stored_ids))}
+
+
+def check_rewards_unchanged(session: Session) -> None:
+    """Score some stored samples of the base model again, and compare. All processes must call this.
+
+    Raises:
+        ResumeError: a reward gives other scores than it did, beyond rounding and its own randomness.
+    """
+    changes: dict[str, str] = {}
+    if session.is_main:
+        store = session.evaluation_store(session.guidance_scales[0])
+        stored_scores = store.read_scores(0)
+        samples = store.list_samples(0) if stored_scores else []
+        for weighted in (*session.run.rewards, *session.run.held_out_rewards):
+            reward = weighted.reward
+            change = _describe_change(reward, samples, stored_scores.get(reward.name, {}), session)
+            if change is not None:
+                changes[reward.name] = change
+    changes = all_gather(changes)
+    if changes:
+        raise ResumeError(
+            f"{session.folder} cannot be continued, because gains would compare the scores of different rewards: "
+            f"{'; '.join(changes.values())}. Restore the reward, or start a new run with another --name"
+        )
+
+
+def _describe_change(
+    reward: Reward, samples: Sequence[Sample], stored: Mapping[str, float], session: Session
+) -> str | None:
+    """Return how the reward's scores differ from the stored ones, or None if they do not."""
+    scored = [sample for sample in samples if math.isfinite(stored.get(sample.id, math.nan))]
+    if not scored:
+        return None
+    stored_N = torch.tensor([stored[sample.id] for sample in scored])
+    stride = math.ceil(len(scored) / NUM_RESCORED)
+    chosen = scored[::stride]
+    stored_B = stored_N[::stride]
+
+    rtol = MODEL_RTOL if reward.models or reward.is_elsewhere else FUNCTION_RTOL
+    tolerance = STD_TOLERANCE * float(stored_N.std(correction=0)) + rtol * _rms(stored_B)
+    current_B = score_parts(chosen, reward, batch_size=session.config.sampling.batch_size, max_failed=1.0)
+    difference = _rms(current_B - stored_B)
+    if difference <= tolerance:
+        return None
+    # A reward may be random, or depend on the other samples in its batch. Then it also differs from itself.
+    repeated_B = score_parts(chosen, reward, batch_size=1, max_failed=1.0)
+    if difference <= tolerance + NOISE_TOLERANCE * _rms(repeated_B - current_B):
+        return None
+    return (
+        f"reward {reward.name!r} now differs by {difference:.3g} (RMS) from its stored scores of {len(chosen)} samples"
+    )
+
+
+def _rms(values_B: torch.Tensor) -> float:
+    """Return the root mean square of the values that are not NaN, or 0 if there are none."""
+    return float(values_B.double().square().nanmean().nan_to_num().sqrt())

@@ -115,9 +115,7 @@ class Trainer:
             finite = math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"])
             for name, value in (metrics | {"steps": 1.0} if finite else {"skipped_steps": 1.0}).items():
                 self._tally[name] = self._tally.get(name, 0.0) + value
-            # The scaled gradients of fp16 overflow several times at the start of every run, until their scale is lower.
-            scaled = self.scaler.is_enabled() and math.isfinite(metrics["loss"]) and self.scaler.get_scale() >= 1
-            in_a_row = 0 if finite else in_a_row + (not scaled)
+            in_a_row = 0 if finite else in_a_row + 1
             if in_a_row >= SKIPS:
                 raise TrainingError(
                     f"round {round}, step {step}: the gradient was not finite {SKIPS} times in a row; lower "
@@ -145,6 +143,29 @@ class Trainer:
         # In the order of their sizes, so that as few passes as possible are cut short where the size changes.
         rows = sorted(examples, key=lambda example: example.sample.size)
         noise = self.policy.draw_noise([row.sample for row in rows], _generator(self.seed, round, step, "draw"))
+        initial_scale = self.scaler.get_scale()  # 1 unless the precision is fp16
+        scale = initial_scale
+        metrics = self._compute_gradients(rows, noise, step)
+        # Scaled gradients overflow until the loss scale is low enough. To skip these steps, as is usual, would lose
+        # whole rounds, which may have only a few.
+        while scale > 1 and math.isfinite(metrics["loss"]) and not math.isfinite(metrics["gradient_norm"]):
+            scale /= 2
+            self.scaler.update(scale)
+            self.optimizer.zero_grad(set_to_none=True)
+            metrics = self._compute_gradients(rows, noise, step)
+
+        if math.isfinite(metrics["gradient_norm"]) and math.isfinite(metrics["loss"]):
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+            self.steps_done += 1
+            self._update_average()
+        else:
+            self.scaler.update(initial_scale)  # the scale was not the cause
+        self.optimizer.zero_grad(set_to_none=True)
+        return metrics
+
+    def _compute_gradients(self, rows: Sequence[Example], noise: TrainingNoise, step: int) -> dict[str, float]:
+        """Compute the unscaled and clipped gradients of a batch over all processes, and return its metrics."""
         while True:
             found = self._accumulate(rows, noise, step)
             if not self.total(float(found is None)):  # all processes agree on the size
@@ -165,12 +186,6 @@ class Trainer:
         metrics = {name: total / len(rows) for name, total in self._sum_over_processes(sums).items()}
         metrics["gradient_norm"] = gradient_norm
         metrics["learning_rate"] = self.optimizer.param_groups[0]["lr"]
-        if math.isfinite(metrics["gradient_norm"]) and math.isfinite(metrics["loss"]):
-            self.scaler.step(self.optimizer)
-            self.steps_done += 1
-            self._update_average()
-        self.scaler.update()
-        self.optimizer.zero_grad(set_to_none=True)
         return metrics
 
     def _shrink(self, rows: int) -> None:

@@ -118,6 +118,33 @@ def test_a_large_gradient_is_scaled_down_to_the_configured_norm():
     assert moments["exp_avg"].tolist() == pytest.approx([0.1 * 0.5, 0.0])  # (1 - beta_1) * gradient
 
 
+def test_step_that_overflows_in_fp16_is_repeated_with_a_lower_loss_scale():
+    expected = Linear()
+    trainer(expected, batch_size=1, steps=1).train(examples((4, 0)), round=1)
+    policy = Linear()
+    policy.weight.register_hook(lambda gradient: gradient.half().float())
+    loop = trainer(policy, batch_size=1, steps=1, precision="fp16")
+
+    metrics = loop.train(examples((4, 0)), round=1)
+
+    assert metrics["skipped_steps"] == 0
+    assert metrics["gradient_norm"] == 32
+    assert loop.scaler.get_scale() == 1024  # 32 * 2048 is above the largest fp16 number, 65504
+    assert torch.equal(policy.weight, expected.weight)
+
+
+def test_gradient_that_is_nan_at_any_loss_scale_is_skipped_and_keeps_the_scale():
+    policy = Linear()
+    policy.weight.register_hook(lambda gradient: gradient * torch.nan)
+    loop = trainer(policy, batch_size=1, steps=1, precision="fp16")
+    scale = loop.scaler.get_scale()
+
+    metrics = loop.train(examples((4, 0)), round=1)
+
+    assert metrics["skipped_steps"] == 1
+    assert loop.scaler.get_scale() == scale
+
+
 @pytest.mark.parametrize("micro_batch_size", [1, 2, 3, 4])
 def test_micro_batches_add_up_to_the_batch(micro_batch_size):
     whole, parts = Linear(noisy=True), Linear(noisy=True)

@@ -79,6 +79,8 @@ def advance(
     choose = getattr(pipeline, "get_timesteps", None)
     part = _Part(schedule, scheduler, images, to, steps, choose)
     prompts, seeds = [image.prompt for image in images], [image.seed for image in images]
+    # The first call with several input images probes the pipeline, which needs the scheduler's own methods.
+    replayed.arguments(prompts, guidance_scale)
     with (
         replaced(scheduler, "set_timesteps", part.set_timesteps),
         replaced(pipeline, "get_timesteps", part.get_timesteps) if choose else nullcontext(),
@@ -177,6 +179,11 @@ class _Part:
 
     def _part_of(self, timesteps: torch.Tensor) -> torch.Tensor:
         first, last = (round(part * len(timesteps)) for part in self._range)
+        if first == last:
+            raise ConfigError(
+                f"sampling.pruning: this pipeline takes only {len(timesteps)} steps from its input image, which leaves "
+                "none for one of the stages: raise sampling.num_inference_steps, or move the stages further apart"
+            )
         self._left = last - first
         return timesteps[first:last]
 

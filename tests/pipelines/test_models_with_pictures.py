@@ -69,6 +69,21 @@ def test_a_plain_model_that_inpaints_keeps_the_picture_and_has_no_steps_of_its_o
         policy.sample_best(prompts, SEEDS, pruning=[Pruning(after=1, keep=1)], rank=lambda previews: [0.0] * 3)
 
 
+def test_pruning_works_as_the_first_call_with_several_input_images():
+    policy = policy_of("sdxl-inpaint", num_inference_steps=5)
+    pruning = [Pruning(after=1, keep=1)]
+    prompts = prompts_of("sdxl-inpaint")[:1] * 2
+    samples = policy.sample_best(prompts, SEEDS[:2], pruning=pruning, rank=lambda previews: [0.0, 1.0])
+    assert [sample.pruned is None for sample in samples] == [False, True]
+
+
+def test_pruning_stage_without_steps_after_an_input_image_is_rejected():
+    policy = policy_of("sd-img2img", num_inference_steps=4)  # at a strength of 0.6, it takes two of them
+    pruning = [Pruning(after=1, keep=1)]
+    with pytest.raises(ConfigError, match=r"sampling\.pruning"):
+        policy.sample_best(prompts_of("sd-img2img"), SEEDS, pruning=pruning, rank=lambda previews: [0.0] * 3)
+
+
 def test_families_that_show_all_pictures_to_each_prompt_are_found():
     """Flux 2 has a list of references for all prompts of a call, so only samples of one prompt share it."""
     policy = policy_of("flux2-klein")

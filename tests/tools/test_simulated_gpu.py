@@ -93,6 +93,13 @@ def test_grouped_query_attention_matches_cpu():
     assert_matches_cpu(attend, [(2, 4, 5, 16), (2, 2, 7, 16), (2, 2, 7, 16)], torch.float16, tolerance=1e-2)
 
 
+def test_complex_product_matches_cpu():
+    def rotate(x, rotation):  # as in rotary embeddings
+        return torch.view_as_real(torch.view_as_complex(x) * torch.view_as_complex(rotation))
+
+    assert_matches_cpu(rotate, [(3, 2), (3, 2)], torch.float32, tolerance=1e-5)
+
+
 def test_rms_norm_matches_cpu():
     assert_matches_cpu(lambda x, weight: F.rms_norm(x, [8], weight), [(2, 3, 8), (8,)], torch.float32, tolerance=1e-4)
 

@@ -17,7 +17,11 @@ def host_view(tensor: Tensor) -> Tensor:
     storage = tensor.untyped_storage()
     host_storage = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), CPU, storage.nbytes())
     view = torch.empty(0, dtype=tensor.dtype, device=CPU)
-    return view.set_(host_storage, tensor.storage_offset(), tensor.shape, tensor.stride())
+    view.set_(host_storage, tensor.storage_offset(), tensor.shape, tensor.stride())
+    # torch conjugates and negates lazily, with flags on the tensor. The gradients of complex products depend on them.
+    torch._C._set_conj(view, tensor.is_conj())
+    torch._C._set_neg(view, tensor.is_neg())
+    return view
 
 
 def copy_to_device(tensor: Tensor, device: torch.device) -> Tensor:

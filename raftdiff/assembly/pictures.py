@@ -75,6 +75,11 @@ class PicturesReward(Reward):
                 raise ConfigError(f"the reward {name} needs rewards of images, but {weighted.reward.name} scores texts")
         self._sampler = build_sampler(config, load_model(config.model, device))
         self.weights_from = f"pictures of {model}"
+        # The denoiser is not offloaded, because the sampler computes on its device.
+        models = self._sampler.other_modules()
+        for weighted in self._rewards:
+            models.extend(weighted.reward.models)
+        self.models = models
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each text, float32 [B], NaN if one of its images could not be generated or scored.

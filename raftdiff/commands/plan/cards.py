@@ -53,12 +53,23 @@ def find_card(name: str) -> Card:
     )
 
 
-def card_here() -> Card | None:
-    """Return the GPU of this machine, or None if it has none. Takes a moment to measure."""
+def card_here(device: str) -> Card | None:
+    """Return the GPU of this machine, or None if it has none. Takes a moment to measure.
+
+    Args:
+        device: `model.device`. Unless it names one of this machine's GPUs, the current one is measured.
+    """
     import torch
 
     if not torch.cuda.is_available():
         return None
+    gpus = [f"cuda:{index}" for index in range(torch.cuda.device_count())]
+    with torch.cuda.device(device if device in gpus else torch.cuda.current_device()):
+        return _measure_current_gpu()
+
+
+def _measure_current_gpu() -> Card:
+    import torch
     from torch.utils.benchmark import Timer
 
     from raftdiff.runtime.precision import DTYPES, resolve_dtype

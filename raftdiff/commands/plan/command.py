@@ -29,7 +29,7 @@ def run(known: Namespace, console: Console) -> None:
     algorithm = check_run(config, allow_code=known.allow_code)
     computes = card or known.probe is False or config.sampling.pruning != "auto"
     if computes and not known.probe:
-        planned = counted(config, algorithm, card or card_here() or find_card(DEFAULT))
+        planned = counted(config, algorithm, card or card_here(config.model.device) or find_card(DEFAULT))
     if planned is None or not (planned.speed or card or known.probe is False):
         with console.status(f"loading {config.model.path} and its rewards, then measuring small rounds"):
             planned = probed(build(config.model_copy(update={"tracker": "none"}), allow_code=known.allow_code))
@@ -67,7 +67,7 @@ def announcement(config: RunConfig, algorithm: Algorithm, counts: Counts) -> lis
     """
     if config.sampling.pruning == "auto":  # the run decides how much is sampled
         return []
-    card = None if config.model.device == "cpu" else card_here()
+    card = None if config.model.device == "cpu" else card_here(config.model.device)
     planned = counted(config, algorithm, card, counts)
     if planned.speed and (problem := shortage(planned, of_weights=True)):
         raise ConfigError(problem)

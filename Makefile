@@ -127,8 +127,15 @@ $(PROCESSORS): test-%:
 		output=$$($($*) $(PYTEST) -q -m processor 2>&1); status=$$?; \
 		printf '%s\n' "-- $($*)" "$$output"; exit $$status
 
-test-device: $(TEST) ## Run every family, algorithm and scorer on the GPU; skipped where torch sees none.
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m gpu
+# On a real GPU in one process, because some tests measure and limit its memory.
+test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on a simulated one if torch sees none.
+	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
+		echo "-- on the real GPU"; \
+		OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m gpu; \
+	else \
+		echo "-- on simulated GPUs (tools/simulated_gpu), because torch sees no real one"; \
+		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m gpu -n 2 --dist worksteal; \
+	fi
 
 gpu-check: $(TEST) ## Check correctness and speed on the GPU, beside the bare libraries, in under 8 minutes.
 	@$(BIN)/python -m benchmarks.gpu_check

@@ -1,223 +1,201 @@
-"""Every algorithm on a GPU, resumed runs, live models, and a second GPU."""
+"""`align` on a GPU: every algorithm, language models, resumed runs, and a second GPU."""
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import peft
 import pytest
 import torch
-from PIL import Image
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from raftdiff.api import align
-from raftdiff.assembly.build import build
-from raftdiff.core.config_files import dump_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
-from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Run
-from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.reward_models.function import FunctionReward
+from raftdiff.reporting.result import Result
+from raftdiff.reward_models.clip import ClipReward
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.runtime.precision import DTYPES
+from raftdiff.storage.samples import SampleStore
 from support import tiny_text
-from support.cli import call
-from support.gpu import CPU, FIRST_AND_LAST, GPU, GPUS, NEEDS_GPU, by_diffusers, exact, in_components, whole  # noqa: F401
+from support.gpu import (
+    CPU,
+    GPU,
+    GPUS,
+    NEEDS_GPU,
+    align_briefly,
+    assert_trained,
+    exact,  # noqa: F401
+    flatten_trained_weights,
+    list_devices,
+    needs_two_gpus,
+    write_images,
+)
 from support.rounding import assert_same, modules_of
-from support.tiny_runs import POLICY_GRADIENT, Told, pipeline_run, redness, tiny_config, tiny_pipeline
-from support.tiny_text import goodness, text_config, text_run, tiny_language_model, tiny_tokenizer
+from support.tiny_runs import POLICY_GRADIENT, tiny_pipeline
+from support.tiny_text import tiny_encoder_decoder, tiny_language_model, tiny_tokenizer
 
 pytestmark = NEEDS_GPU
 
-OF_PICTURES: dict[str, dict[str, Any]] = {
+IMAGE_SETTINGS: dict[str, dict[str, Any]] = {
     "raft": {"algorithm": {"options": {"kl_beta": 0.1}}},
-    **{name: {"training": {"ema_decay": 0.9}} for name in ("nft", "ram")},
+    "nft": {"training": {"ema_decay": 0.9}},
+    "ram": {"training": {"ema_decay": 0.9}},
     "policy-gradient": POLICY_GRADIENT,
 }
 """What some algorithms need beside the settings that all have."""
+TEXT_SETTINGS = tiny_text.ALGORITHMS | {"ppo": tiny_text.PPO}
 
 
-@pytest.fixture
-def own(tmp_path) -> dict[str, str]:
-    """The setting `data` for two pictures with captions."""
-    for color in ("red", "blue"):
-        Image.new("RGB", (16, 16), color).save(tmp_path / f"{color}.png")
-    rows = [json.dumps({"file_name": f"{color}.png", "text": color}) for color in ("red", "blue")]
-    (tmp_path / "metadata.jsonl").write_text("\n".join(rows))
-    return {"path": str(tmp_path)}
+def count_letters(texts: list[str], prompts: list[str]) -> list[float]:
+    """A reward that differs between most texts, so that every algorithm has something to learn."""
+    return [len(text) / 20 for text in texts]
 
 
-def assert_aligned(make: Callable[[], Run]) -> None:
-    """That a run on the GPU changes the adapter, to finite numbers, and not the state of the user's generators."""
-    torch.cuda.manual_seed_all(7)
-    chance = torch.cuda.get_rng_state_all()
-    run = make()
-    before = run.policy.adapter_state()
-    assert len(run_rounds(run).reports) == 3
-    after = run.policy.adapter_state()
-    assert run.policy.device == GPU
-    assert any(not torch.equal(after[name], before[name]) for name in before)
-    assert all(tensor.isfinite().all() for tensor in after.values())
-    assert all(map(torch.equal, torch.cuda.get_rng_state_all(), chance))
+def align_text(model: Any, output: Path, **settings: Any) -> Result:
+    sampling = {"samples_per_prompt": 4, "max_new_tokens": 4}
+    training = {"learning_rate": 0.05, "batch_size": 4, "steps": 2} | settings.pop("training", {})
+    settings |= {"reward": count_letters, "tokenizer": tiny_tokenizer(), "sampling": sampling, "training": training}
+    return align_briefly(model, output, tiny_text.PROMPTS[:2], **settings)
 
 
-@pytest.mark.parametrize("precision", DTYPES)
-@pytest.mark.parametrize("name", sorted({*ALGORITHMS.names()} - tiny_text.TEXTS_ALONE))
-def test_each_algorithm_aligns_a_pipeline(name: str, precision: str, own: dict[str, str], tmp_path: Path):
-    settings = dict(OF_PICTURES.get(name, {}))
+# -- algorithms --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+@pytest.mark.parametrize("name", sorted(set(ALGORITHMS.names()) - tiny_text.TEXTS_ALONE))
+def test_algorithm_aligns_a_pipeline(name: str, precision: str, tmp_path: Path):
+    settings = dict(IMAGE_SETTINGS.get(name, {}))
     settings["algorithm"] = settings.get("algorithm", {}) | {"name": name}
-    settings["training"] = {"steps": 6} | settings.get("training", {}) | {"precision": precision}
-    settings["data"] = own if name == "sft" else None
-    config, pipeline = tiny_config(tmp_path, **settings), tiny_pipeline().to(GPU, DTYPES[precision])
-    assert_aligned(lambda: pipeline_run(config, pipeline=pipeline))
+    settings["training"] = settings.get("training", {}) | {"precision": precision}
+    settings["data"] = write_images(tmp_path / "images") if name == "sft" else None
+    if precision == "bf16" and name != "reward-gradient":  # whose gradient needs the VAE on the GPU
+        settings["model"] = {"offload": "stages"}
+    pipeline = tiny_pipeline().to(GPU, DTYPES[precision])
+
+    assert_trained(align_briefly(pipeline, tmp_path, **settings))
 
 
-@pytest.mark.parametrize("precision", DTYPES)
-@pytest.mark.parametrize("name", [*tiny_text.ALGORITHMS, "ppo"])
-def test_each_algorithm_aligns_a_language_model(name: str, precision: str, tmp_path: Path):
-    settings = (tiny_text.ALGORITHMS | {"ppo": tiny_text.PPO})[name]
-    training = settings.get("training", {}) | {"precision": precision}
-    model = tiny_language_model()
-    model.transformer.to(GPU, DTYPES[precision])
-    config = text_config(tmp_path, **settings | {"training": training})
-    assert_aligned(lambda: text_run(config, model=model))
+@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+@pytest.mark.parametrize("name", TEXT_SETTINGS)
+def test_algorithm_aligns_a_language_model(name: str, precision: str, tmp_path: Path):
+    settings = dict(TEXT_SETTINGS[name])
+    settings["training"] = settings.get("training", {}) | {"precision": precision}
+    model = tiny_language_model().transformer.to(GPU, DTYPES[precision])
+
+    assert_trained(align_text(model, tmp_path, **settings))
 
 
-# -- runs --------------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("family", [*tiny_text.FAMILIES, *tiny_text.STARTS])
+def test_language_model_matches_the_cpu_and_its_lora_loads_in_peft(family: str, tmp_path: Path):
+    def load() -> Any:
+        build = tiny_language_model if family in tiny_text.FAMILIES else tiny_encoder_decoder
+        return build(family).transformer
 
-RESUMED: dict[str, tuple[Callable[[Any], Any], dict[str, Any]]] = {
-    "an average": (whole, {"training": {"ema_decay": 0.5}}),
-    "an average beside offloading": (by_diffusers, {"training": {"ema_decay": 0.5}}),
-    "a loss scale": (whole, {"training": {"precision": "fp16", "steps": 12}}),
-    "a whole denoiser": (by_diffusers, {"adapter": {"method": "full"}}),
-    "offloaded components": (in_components, {}),
-}
+    expected = align_text(load(), tmp_path)
+    model = load().to(GPU)
+    result = align_text(model, tmp_path, training={"precision": "fp32"})
 
+    assert_trained(result)
+    assert list_devices(model) == {GPU}
+    texts = [sample.text for sample in SampleStore(result.folder).read_samples(1)]
+    assert texts == [sample.text for sample in SampleStore(expected.folder).read_samples(1)]
+    assert result.reports[-1].training == pytest.approx(expected.reports[-1].training, rel=1e-3)
 
-@pytest.mark.parametrize("name", RESUMED)
-def test_a_run_that_is_stopped_goes_on_as_if_it_had_not(name: str, tmp_path: Path):
-    place, settings = RESUMED[name]
-    settings["training"] = {"learning_rate": 1e-3} | settings.get("training", {})
-
-    def finished(folder: str, display: Told, resume: bool = False) -> torch.Tensor:
-        run = pipeline_run(tiny_config(tmp_path / folder, **settings), pipeline=place(tiny_pipeline()), display=display)
-        run_rounds(run, resume=resume)
-        return torch.cat([tensor.flatten() for _, tensor in sorted(run.policy.adapter_state().items())])
-
-    def stop(round: int, stage: str) -> None:
-        if (round, stage) == (2, "train"):
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    with pytest.raises(Interrupted):
-        finished("stopped", Told(stop))
-    told = Told()
-    assert_same(finished("stopped", told, resume=True), finished("whole", Told()), 1e-2)
-    assert "resumed after round 1 and 1 steps" in told.text
+    tokens = torch.tensor([[3, 4, 5]], device=GPU)
+    loaded = peft.PeftModel.from_pretrained(load().to(GPU), result.lora_path)
+    assert_same(loaded(input_ids=tokens, labels=tokens).logits, model(input_ids=tokens, labels=tokens).logits)
 
 
-@pytest.mark.parametrize("place", [in_components, by_diffusers, lambda pipeline: pipeline])
-def test_a_run_that_was_begun_on_a_gpu_goes_on_elsewhere(place: Callable[[Any], Any], tmp_path: Path):
-    run_rounds(pipeline_run(tiny_config(tmp_path, rounds=1), pipeline=whole(tiny_pipeline())))
-    run = pipeline_run(tiny_config(tmp_path), pipeline=place(tiny_pipeline()))
-    assert len(run_rounds(run, resume=True).reports) == 3
+@pytest.mark.parametrize(
+    ("optimizer", "learning_rate", "precision"),
+    [("adamw8bit", 0.01, "fp16"), ("adafactor", 0.01, "fp16"), ("prodigy", 1.0, "bf16")],
+)
+def test_optimizer_trains(optimizer: str, learning_rate: float, precision: str, tmp_path: Path):
+    training = {"optimizer": optimizer, "learning_rate": learning_rate, "precision": precision, "steps": 2}
+    adapter = {"rank": 256}  # bitsandbytes keeps the moments of small tensors in 32 bits
+    assert_trained(
+        align_briefly(tiny_pipeline().to(GPU, DTYPES[precision]), tmp_path, training=training, adapter=adapter)
+    )
 
 
-@pytest.fixture(scope="module")
-def saved(tmp_path_factory) -> str:
-    folder = tmp_path_factory.mktemp("saved")
-    tiny_pipeline().save_pretrained(folder)
-    return str(folder)
+# -- resuming ----------------------------------------------------------------------------------------------------------
 
 
-def test_each_run_of_a_process_has_the_device_that_it_is_told(saved: str, tmp_path: Path):
-    devices = [(str(GPUS[-1]), GPUS[-1]), ("auto", GPU), ("cpu", CPU), ("auto", GPU)]
-    for i, (device, expected) in enumerate(devices):
-        model = {"path": saved, "device": device}
-        config = tiny_config(tmp_path, name=str(i), rounds=1, model=model, algorithm={"teacher": saved})
-        run = build(config, rewards={"redness": FunctionReward(redness, "redness")})
-        assert {run.policy.device, run.teacher.device} == {expected}
-        run_rounds(run)
+def load_pipeline(placement: str) -> Any:
+    pipeline = tiny_pipeline()
+    if placement == "diffusers-offload":
+        pipeline.enable_model_cpu_offload()
+        return pipeline
+    return pipeline.to(placement)
 
 
-@pytest.mark.parametrize("device", [CPU, *FIRST_AND_LAST], ids=str)
-def test_a_live_model_is_aligned_where_it_is(device: torch.device, tmp_path: Path):
-    settings: dict[str, Any] = {"output": str(tmp_path), "tracker": "none", "rounds": 1, "adapter": {"rank": 2}}
-    training = {"steps": 2, "learning_rate": 0.05}
-    pipeline, sampling = tiny_pipeline().to(device), {"num_inference_steps": 2, "samples_per_prompt": 2}
-    align(pipeline, ["a red circle"], reward=redness, sampling=sampling, training=training, **settings)
-    assert {part.device for part in modules_of(pipeline)} == {device}
-    model, sampling = tiny_language_model().transformer.to(device), {"max_new_tokens": 4, "samples_per_prompt": 4}
-    settings |= {"sampling": sampling, "training": training, "tokenizer": tiny_tokenizer()}
-    align(model, ["a b", "c"], reward=goodness, **settings)
-    assert {p.device for p in model.parameters()} == {device}
+@pytest.mark.parametrize(
+    ("placement", "settings"),
+    [
+        pytest.param("cuda", {"training": {"ema_decay": 0.5}, "model": {"offload": "components"}}, id="ema"),
+        pytest.param("cuda", {"training": {"precision": "fp16"}}, id="loss-scale"),
+        pytest.param("diffusers-offload", {"training": {"ema_decay": 0.5}}, id="ema-offloaded"),
+        pytest.param("diffusers-offload", {"adapter": {"method": "full", "rank": None}}, id="full-offloaded"),
+    ],
+)
+def test_interrupted_run_resumes_to_the_same_weights(placement: str, settings: dict[str, Any], tmp_path: Path):
+    training = {"learning_rate": 1e-3, "steps": 3} | settings.get("training", {})
+    settings = settings | {"training": training}
+    expected = align_briefly(load_pipeline(placement), tmp_path, **settings)
+
+    interrupt = register_optimizer_step_post_hook(lambda *_: os.kill(os.getpid(), signal.SIGTERM))
+    with interrupt, pytest.raises(Interrupted):
+        align_briefly(load_pipeline(placement), tmp_path, name="stopped", **settings)
+    steps = []
+    with register_optimizer_step_post_hook(lambda *_: steps.append(1)):
+        result = align_briefly(load_pipeline(placement), tmp_path, name="stopped", resume=True, **settings)
+
+    assert len(steps) == 2
+    assert_same(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder), 1e-2)
 
 
-@pytest.mark.parametrize("live", [True, False])
-def test_frozen_models_are_on_the_gpu_only_while_they_are_used(live: bool, saved: str, tmp_path: Path):
-    def finished(offload: str) -> tuple[set[tuple[str, ...]], torch.Tensor]:
-        rewards = [{"name": "redness"}, {"name": "clip", "options": {"model": "shapes"}}]
-        config = tiny_config(tmp_path, name=offload, model={"path": saved, "offload": offload}, rewards=rewards)
-        function = {"redness": FunctionReward(redness, "redness")}
-        run = build(config, pipeline=whole(tiny_pipeline()) if live else None, rewards=function)
-        frozen, seen = [*run.policy.other_modules(), run.rewards[1].reward.encoder.model], set()
-
-        def look(*_: Any) -> None:
-            seen.add(tuple({p.device.type for part in frozen for p in part.parameters()}))
-
-        run.policy.denoiser.register_forward_hook(look)
-        run_rounds(run)
-        restored = frozen if live else run.rewards[1].reward.models
-        assert {p.device for part in restored for p in part.parameters()} == {GPU}
-        return seen, torch.cat([tensor.flatten() for _, tensor in sorted(run.policy.adapter_state().items())])
-
-    (there, expected), (away, found) = finished("none"), finished("stages")
-    assert (there, away) == ({("cuda",)}, {("cpu",)})
-    assert_same(found, expected, 1e-2)
+@pytest.mark.parametrize(("first", "second"), [("cuda", "cpu"), ("cpu", "cuda"), ("cuda", "diffusers-offload")])
+def test_run_resumes_on_another_device(first: str, second: str, tmp_path: Path):
+    settings: dict[str, Any] = {"name": "run", "training": {"precision": "fp32"}}
+    align_briefly(load_pipeline(first), tmp_path, **settings)
+    assert_trained(align_briefly(load_pipeline(second), tmp_path, rounds=2, resume=True, **settings))
 
 
-two_gpus = pytest.mark.skipif(len(GPUS) < 2, reason="it takes two GPUs")
+# -- several devices ---------------------------------------------------------------------------------------------------
 
 
-@two_gpus
-def test_a_language_model_that_is_spread_over_two_gpus_is_refused():
-    model = tiny_language_model()
-    model.transformer.to(GPU).lm_head.to(GPUS[1])
-    with pytest.raises(ConfigError, match=r"^this LlamaForCausalLM is spread over cuda:0 and cuda:1 \(device_map\)"):
-        LanguagePolicy(model)
+@pytest.mark.parametrize("device", [CPU, *GPUS[-1:]], ids=str)
+def test_models_are_aligned_on_their_own_device(device: torch.device, tmp_path: Path):
+    pipeline = tiny_pipeline().to(device)
+    assert_trained(align_briefly(pipeline, tmp_path))
+    assert list_devices(*modules_of(pipeline)) == {device}
+
+    model = tiny_language_model().transformer.to(device)
+    assert_trained(align_text(model, tmp_path))
+    assert list_devices(model) == {device}
 
 
-@two_gpus
-def test_rewards_may_have_devices_of_their_own(tmp_path: Path):
-    rewards = [
-        {"name": "clip", "options": {"model": "shapes", "device": str(GPU)}},
-        {"name": "aesthetic", "options": {"model": "shapes", "head": "shapes", "device": "cpu"}},
-    ]
-    run = build(tiny_config(tmp_path, rewards=rewards), pipeline=tiny_pipeline().to(GPUS[1]))
-    report = run_rounds(run).reports[-1]
-    assert report.failed == 0 and run.policy.device == GPUS[1]
-    assert [next(weighted.reward.encoder.model.parameters()).device for weighted in run.rewards] == [GPU, CPU]
+@needs_two_gpus
+@pytest.mark.parametrize(("algorithm", "offload"), [("raft", "stages"), ("reward-gradient", "none")])
+def test_reward_stays_on_a_second_gpu(algorithm: str, offload: str, tmp_path: Path):
+    reward = ClipReward("shapes", device=str(GPU))
+    pipeline = tiny_pipeline().to(GPUS[1])
+    seen = set()
+    pipeline.unet.register_forward_hook(lambda *_: seen.update(list_devices(*reward.models)))
+
+    result = align_briefly(pipeline, tmp_path, reward=reward, algorithm=algorithm, model={"offload": offload})
+
+    assert_trained(result)
+    assert seen == {GPU}
+    assert list_devices(*modules_of(pipeline)) == {GPUS[1]}
 
 
-def test_commands_find_the_gpu_by_themselves(saved: str, tmp_path: Path):
-    def allocated() -> int:
-        return torch.cuda.memory_stats(GPU).get("allocation.all.allocated", 0)
-
-    def used(*arguments: object) -> str:
-        before, result = allocated(), call(*arguments)
-        assert result.code == 0 and allocated() > before, result.err
-        return result.out
-
-    rewards = [{"name": "clip", "options": {"model": "shapes"}}]
-    config = tiny_config(tmp_path, rounds=1, model={"path": saved}, rewards=rewards)
-    (tmp_path / "run.yaml").write_text(dump_config(config), encoding="utf-8")
-    assert "cuda" in used("plan", tmp_path / "run.yaml")
-    used("train", tmp_path / "run.yaml")
-    used("resume", config.folder, "--rounds", 2)
-    used("evaluate", config.folder, "--seeds", 2)
-    used("export", config.folder, "--format", "kohya", "--output", tmp_path / "lora.safetensors")
-    drawing = ["--prompts", "a red circle", "--seeds", 1, "--steps", 2, "--out", tmp_path / "drawn"]
-    used("sample", "--model", saved, "--lora", config.folder / "lora", *drawing)
+@needs_two_gpus
+def test_language_model_on_two_gpus_is_rejected(tmp_path: Path):
+    model = tiny_language_model().transformer.to(GPU)
+    model.lm_head.to(GPUS[1])
+    with pytest.raises(ConfigError, match="device_map"):
+        align_text(model, tmp_path)

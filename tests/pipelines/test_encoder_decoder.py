@@ -7,35 +7,26 @@ from typing import Any
 import peft
 import pytest
 import torch
-from transformers import AutoModelForSeq2SeqLM, BartConfig, T5Config
 
 from raftdiff.assembly.build import build
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.language.model import LanguageModel, load_language_model
+from raftdiff.pipelines.language.model import load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.storage.samples import evaluation_store
-from support.tiny_text import ALGORITHMS, PPO, PROMPTS, WORDS, goodness, text_config, tiny_tokenizer
-
-TOKENS = {"vocab_size": 3 + len(WORDS), "eos_token_id": 1, "pad_token_id": 0}
-STARTS = {"t5": [0], "bart": [1, 2]}  # BART has absolute positions, and here a token that names the language
-
-
-def tiny(family: str) -> LanguageModel:
-    torch.manual_seed(0)
-    if family == "t5":
-        config: Any = T5Config(**TOKENS, d_model=16, d_kv=8, d_ff=32, num_layers=1, num_heads=2)
-    else:
-        sizes = {"layers": 1, "attention_heads": 2, "ffn_dim": 32}
-        both = {f"{side}_{name}": size for side in ("encoder", "decoder") for name, size in sizes.items()}
-        config = BartConfig(**TOKENS, **both, d_model=16, max_position_embeddings=20, init_std=0.3)
-    config.decoder_start_token_id = STARTS[family][0]
-    model = AutoModelForSeq2SeqLM.from_config(config).eval()
-    model.generation_config.forced_bos_token_id = 2 if family == "bart" else None
-    return LanguageModel(transformer=model, tokenizer=tiny_tokenizer())
+from support.tiny_text import (
+    ALGORITHMS,
+    PPO,
+    PROMPTS,
+    STARTS,
+    goodness,
+    text_config,
+    tiny_encoder_decoder,
+    tiny_tokenizer,
+)
 
 
 @torch.no_grad()
@@ -48,7 +39,8 @@ def alone(model: Any, family: str, prompt: str, tokens_T: torch.Tensor) -> torch
 
 @pytest.mark.parametrize("family", STARTS)
 def test_sampling_and_training_give_the_likelihoods_of_each_text_alone(family):
-    policy, base = LanguagePolicy(tiny(family), max_new_tokens=6, stop=["a", "red"]), tiny(family).transformer
+    policy = LanguagePolicy(tiny_encoder_decoder(family), max_new_tokens=6, stop=["a", "red"])
+    base = tiny_encoder_decoder(family).transformer
     rows = []
     policy.model.get_encoder().register_forward_hook(lambda _, __, output: rows.append(len(output[0])))
     samples = policy.sample([Prompt(text=text) for text in PROMPTS * 2], range(8))
@@ -63,13 +55,14 @@ def test_sampling_and_training_give_the_likelihoods_of_each_text_alone(family):
 
 def run_of(family: str, output: Any, **settings: Any) -> Any:
     rewards = {"goodness": FunctionReward(goodness, "goodness")}
-    return run_rounds(build(text_config(output, **settings), pipeline=tiny(family), rewards=rewards))
+    return run_rounds(build(text_config(output, **settings), pipeline=tiny_encoder_decoder(family), rewards=rewards))
 
 
 @pytest.mark.parametrize(("family", "settings"), [("t5", {}), ("bart", PPO)])
 def test_the_kl_of_an_evaluation_is_that_of_the_exported_lora_in_peft(family, settings, tmp_path):
     result = run_of(family, tmp_path, rounds=1, **settings)
-    base, aligned = tiny(family).transformer, peft.PeftModel.from_pretrained(tiny(family).transformer, result.lora_path)
+    base = tiny_encoder_decoder(family).transformer
+    aligned = peft.PeftModel.from_pretrained(tiny_encoder_decoder(family).transformer, result.lora_path)
     assert result.notes == () and isinstance(aligned, peft.PeftModelForSeq2SeqLM)
     samples = sorted(evaluation_store(result.folder, 1.0).read_samples(1), key=lambda s: PROMPTS.index(s.prompt.text))
     texts = [(sample.prompt.text, sample.completion.tokens_T) for sample in samples]
@@ -88,19 +81,19 @@ def test_every_algorithm_raises_the_reward(settings, tmp_path):
 
 
 def test_one_is_loaded_from_its_folder(tmp_path):
-    tiny("t5").save_pretrained(tmp_path)
+    tiny_encoder_decoder("t5").save_pretrained(tmp_path)
     assert load_language_model(ModelConfig(modality="text", path=str(tmp_path))).transformer.config.is_encoder_decoder
 
 
 def test_prompt_and_completion_have_a_context_each():
-    policy = LanguagePolicy(tiny("bart"), max_new_tokens=19)
+    policy = LanguagePolicy(tiny_encoder_decoder("bart"), max_new_tokens=19)
     policy.check_prompts([Prompt(text="a " * 20)])
     with pytest.raises(ConfigError, match="has 21 tokens"):
         policy.check_prompts([Prompt(text="a " * 21)])
 
 
 def test_a_decoder_without_a_first_token_is_refused():
-    model = tiny("t5")
+    model = tiny_encoder_decoder("t5")
     model.transformer.generation_config.decoder_start_token_id = None
     with pytest.raises(ConfigError, match="set decoder_start_token_id"):
         LanguagePolicy(model)

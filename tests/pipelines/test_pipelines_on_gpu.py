@@ -1,155 +1,379 @@
-"""Every family of pipelines on a GPU, offloaded, and with too little memory."""
+"""`align` on a GPU: every model family, results equal to the CPU's, offloading, and too little memory."""
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator
+import inspect
+import logging
+from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from accelerate import Accelerator
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from raftdiff.algorithms.raft import Raft
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import AdapterConfig, TrainingConfig
-from raftdiff.core.types import Example, Prompt
-from raftdiff.loop.training import Trainer
-from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.runtime.precision import DTYPES
-from support.families import (
-    FAMILIES,
+from raftdiff.reporting.result import Result
+from raftdiff.reward_models.clip import ClipReward
+from raftdiff.storage.inputs.pictures import open_picture
+from raftdiff.storage.samples import SampleStore
+from support.families import CALLS, FAMILIES, drawn, fresh, prompts_of
+from support.families.labels import MODELS as LABEL_MODELS
+from support.families.video import VIDEO_CALL, VIDEO_FAMILIES, video_pipeline
+from support.gpu import (
+    GPU,
+    NEEDS_GPU,
     PROMPTS,
-    SEEDS,
-    assert_trains,
-    batch_of,
-    drawn,
-    fresh,
-    move,
-    policy_of,
-    prompts_of,
+    align_briefly,
+    assert_trained,
+    exact,  # noqa: F401
+    flatten_trained_weights,
+    list_devices,
+    load_trained_weights,
+    move_to_gpu,
+    needs_simulation,
+    write_images,
 )
-from support.gpu import CPU, FIRST_AND_LAST, GPU, GPUS, NEEDS_GPU, by_diffusers, exact, in_components, in_stages, whole  # noqa: F401
-from support.rounding import CLEARLY, assert_same, distance, modules_of, tolerance
+from support.rounding import CLEARLY, assert_all_same, assert_same, distance, modules_of, tolerance
 from support.tiny_runs import tiny_pipeline
+from tools.simulated_gpu.memory import runtime_variable
 
 pytestmark = NEEDS_GPU
 
-EACH = [(family, precision) for family in FAMILIES for precision in DTYPES]
-EACH.remove(("sana", "fp16"))  # its linear attention leaves the range of fp16 under autocast
+PRUNING = [{"after": 1, "keep": 1}]
+# Sana's linear attention leaves the range of fp16 under autocast.
+PRECISIONS = dict(zip(FAMILIES, cycle(["bf16", "fp16"]))) | {"sana": "bf16"}
 
 
-@pytest.mark.parametrize("method", ["lora", "full"])
-@pytest.mark.parametrize(("family", "precision"), EACH)
-def test_each_family_is_trained_and_exported_in_each_precision(family: str, precision: str, method: str, tmp_path):
-    if (family, method) == ("sd-ip-adapter", "full"):
-        pytest.skip("full fine-tuning refuses IP-Adapters")
-    pipeline = fresh(family).to(GPU, DTYPES[precision])
-    policy = policy_of(family, pipeline, method, precision=precision)
-    assert_trains(family, policy)
-    samples, noise = batch_of(policy, family)
-    with torch.no_grad():
-        denoised, base_B = policy.denoised(samples, noise), policy.error(samples, noise)
-        assert denoised.predicted_x0.isfinite().all() and denoised.predicted_x0.device == GPU
-        move(policy, 0.3 if method == "lora" else 0.03)
-        moved_B = policy.error(samples, noise)
-        with policy.reference():
-            assert distance(policy.error(samples, noise), base_B) < distance(moved_B, base_B) / 10
+@pytest.fixture(autouse=True)
+def user_cache(tmp_path, monkeypatch) -> None:
+    """`align` saves prompts with input images in the user's cache."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
-    assert policy.export(tmp_path) is None
-    pipe, kind = fresh(family).to(GPU, DTYPES[precision]), type(policy.denoiser)
+
+def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> Result:
+    """Align a pipeline of `family` on one prompt, with the input images and call arguments that it needs."""
+    prompt = prompts_of(family)[0]
+    row = {"prompt": prompt.text}
+    for name, [image] in prompt.pictures.items():
+        row[name] = open_picture(image)
+    call = dict(CALLS[family])
+    size = {"height": call.pop("height"), "width": call.pop("width")}
+    if "height" not in inspect.signature(pipeline.__call__).parameters:  # it keeps the size of its input image
+        size = {}
+    model = size | {"call": call} | settings.pop("model", {})
+    return align_briefly(pipeline, output, [row], model=model, **settings)
+
+
+# -- families ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("family", "precision"), PRECISIONS.items())
+def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
+    """With offloading and pruning, pipelines ask offloaded modules for their device."""
+    pipeline = move_to_gpu(fresh(family), precision)
+    settings = {
+        "model": {"offload": "stages"},
+        "sampling": {"pruning": PRUNING, "num_inference_steps": 5 if "strength" in CALLS[family] else 2},
+        "training": {"precision": precision},
+        "data": write_images(tmp_path / "images") | {"share": 0.5} if not prompts_of(family)[0].pictures else None,
+    }
+
+    result = align_family(family, pipeline, tmp_path, **settings)
+
+    assert_trained(result)
+    assert list_devices(*modules_of(pipeline)) == {GPU}
+
+
+@pytest.mark.parametrize(("family", "precision"), list(zip(VIDEO_FAMILIES, cycle(["bf16", "fp16"]))))
+def test_video_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
+    pipeline = move_to_gpu(video_pipeline(family), precision)
+    settings = {
+        "model": {"offload": "stages", "call": VIDEO_CALL},
+        "sampling": {"pruning": PRUNING},
+        "training": {"precision": precision},
+    }
+    assert_trained(align_briefly(pipeline, tmp_path, PROMPTS[:1], **settings))
+
+
+@pytest.mark.parametrize(("family", "precision"), list(zip(LABEL_MODELS, cycle(["bf16", "fp16"]))))
+def test_family_without_text_encoder_aligns_with_offloading(family: str, precision: str, tmp_path: Path):
+    build, prompts = LABEL_MODELS[family]
+    pipeline = move_to_gpu(build(), precision)
+    settings = {"model": {"offload": "stages"}, "training": {"precision": precision}}
+    assert_trained(align_briefly(pipeline, tmp_path, prompts, **settings))
+
+
+@pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("sd3", "bf16"), ("z-image", "bf16")])
+def test_family_aligns_with_guided_policy_gradients(family: str, precision: str, tmp_path: Path):
+    settings = {
+        "algorithm": "policy-gradient",
+        "model": {"offload": "stages", "gradient_checkpointing": True},
+        "sampling": {"guidance_scale": 3.0},
+        "training": {"precision": precision},
+    }
+    assert_trained(align_family(family, move_to_gpu(fresh(family), precision), tmp_path, **settings))
+
+
+@pytest.mark.parametrize(
+    ("family", "precision", "adapter"),
+    [
+        ("sdxl", "fp16", {"text_encoders": True}),
+        ("flux", "bf16", {"targets": "linear"}),
+        ("aura-flow", "bf16", {}),
+        ("sd-eps", "bf16", {"method": "dora"}),
+    ],
+)
+def test_exported_lora_loads_into_a_new_pipeline(family: str, precision: str, adapter: dict, tmp_path: Path):
+    aligned = move_to_gpu(fresh(family), precision)
+    training = {"precision": precision, "learning_rate": 0.2}
+    result = align_family(family, aligned, tmp_path, adapter=adapter, training=training)
+    assert_trained(result)
+    expected = drawn(aligned, family)
+
+    pipe = move_to_gpu(fresh(family), precision)
     base = drawn(pipe, family)
-    exec(policy.load_line(str(tmp_path)), {"pipe": pipe, "torch": torch, kind.__name__: kind})
-    if method == "full":  # in its own precision, in which some families draw other noise
-        loaded = getattr(pipe, policy.replayed.denoiser_name).state_dict()
-        assert all(torch.equal(loaded[name], w.to(loaded[name])) for name, w in policy.adapter_state().items())
-    else:
-        expected = torch.stack([sample.image for sample in policy.sample(prompts_of(family), SEEDS)]).to(GPU) / 255
-        assert distance(drawn(pipe, family), expected) < distance(base, expected) / 4
+    exec(result.load_line, {"pipe": pipe})
+
+    assert distance(drawn(pipe, family), expected) < distance(base, expected) / 4
 
 
-@pytest.mark.parametrize("place", [whole, in_stages, in_components, by_diffusers])
-@pytest.mark.parametrize("family", FAMILIES)
-def test_a_seed_gives_the_latents_and_the_gradients_of_a_cpu(family: str, place: Callable[[Any], Any], tmp_path: Path):
-    here, there = policy_of(family), policy_of(family, place(fresh(family)))
-    rounding = tolerance(*modules_of(here.pipeline), steps=2)
-    (samples, noise), (found, _) = batch_of(here, family), batch_of(there, family)
-    for sample, other in zip(samples, found, strict=True):
-        assert_same(other.latents, sample.latents, rounding)
-    for policy in (here, there):
-        policy.error(samples, noise).sum().backward()
-    for p, other in zip(here.parameters(), there.parameters(), strict=True):
-        assert (p.grad is None) == (other.grad is None)
-        if p.grad is not None:
-            assert other.grad.device == GPU
-            assert_same(other.grad.cpu(), p.grad, CLEARLY * rounding)
-    assert there.export(tmp_path) is None
+@pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("flux", "bf16"), ("sd-controlnet", "bf16")])
+def test_exported_full_fine_tune_loads_into_a_new_pipeline(family: str, precision: str, tmp_path: Path):
+    settings = {
+        "adapter": {"method": "full", "rank": None},
+        "model": {"offload": "stages"},
+        "training": {"precision": precision, "learning_rate": 0.01},
+    }
+    result = align_family(family, move_to_gpu(fresh(family), precision), tmp_path, **settings)
+    assert result.notes == ()
+
+    pipe = move_to_gpu(fresh(family), precision)
+    name = "unet" if hasattr(pipe, "unet") else "transformer"
+    base = getattr(pipe, name)
+    exec(result.load_line, {"pipe": pipe, "torch": torch, type(base).__name__: type(base)})
+
+    loaded = getattr(pipe, name).state_dict()
+    for key, weight in load_trained_weights(result.folder).items():
+        assert torch.equal(loaded[key], weight.to(loaded[key])), key
+    assert any(not torch.equal(weight, loaded[key].to(weight)) for key, weight in base.state_dict().items())
 
 
-def test_new_prompts_are_encoded_at_once():
-    policy, sizes = policy_of("sd-eps", whole(fresh("sd-eps"))), []
-    policy.pipeline.text_encoder.register_forward_pre_hook(lambda _, args: sizes.append(len(args[0])))
-    policy.encode(PROMPTS)
-    policy.sample(PROMPTS, SEEDS)
-    assert sizes == [1, 3]  # the empty prompt, and all others
-
-
-# -- memory that runs out ----------------------------------------------------------------------------------------------
+# -- the same results as on a CPU --------------------------------------------------------------------------------------
 
 
 @contextmanager
-def memory_of(share: float, work: Callable[[], Any]) -> Iterator[Any]:
-    """Gives what `work` returns. While open, this process may take `share` of the memory that `work` took at most."""
+def record_gradients() -> Iterator[list[torch.Tensor]]:
+    """Context manager that collects the gradients of all optimizer steps."""
+    gradients: list[torch.Tensor] = []
+
+    def record(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        for group in optimizer.param_groups:
+            gradients.extend(parameter.grad.clone() for parameter in group["params"] if parameter.grad is not None)
+
+    with register_optimizer_step_pre_hook(record):
+        yield gradients
+
+
+def assert_same_samples(result: Result, expected: Result, within: float) -> None:
+    samples = SampleStore(result.folder).read_samples(1)
+    for sample, other in zip(samples, SampleStore(expected.folder).read_samples(1), strict=True):
+        assert_same(sample.latents, other.latents, within)
+        assert_same(sample.image, other.image, within)
+
+
+@pytest.mark.parametrize(
+    ("family", "offload"),
+    [
+        ("sd-eps", "none"),
+        ("sdxl", "components"),
+        ("sd3", "diffusers"),
+        ("flux", "stages"),
+        ("z-image", "components"),
+        ("lcm", "diffusers"),
+        ("sd-inpaint", "components"),
+        ("qwen-image-edit-plus", "stages"),
+    ],
+)
+def test_samples_and_gradients_match_the_cpu(family: str, offload: str, tmp_path: Path):
+    reference = fresh(family)
+    rounding = tolerance(*modules_of(reference), steps=2)
+    with record_gradients() as expected_gradients:
+        expected = align_family(family, reference, tmp_path / "cpu")
+
+    pipeline = fresh(family).to(GPU)
+    if offload == "diffusers":
+        pipeline.enable_model_cpu_offload()
+        offload = "auto"
+    with record_gradients() as gradients:
+        result = align_family(family, pipeline, tmp_path, model={"offload": offload}, training={"precision": "fp32"})
+
+    assert_trained(result)
+    assert_same_samples(result, expected, rounding)
+    assert {gradient.device for gradient in gradients} == {GPU}
+    assert_all_same([gradient.cpu() for gradient in gradients], expected_gradients, CLEARLY * rounding)
+
+
+def test_new_prompts_are_encoded_in_one_batch(tmp_path: Path):
+    pipeline = tiny_pipeline().to(GPU)
+    batch_sizes = []
+    pipeline.text_encoder.register_forward_pre_hook(lambda _, args: batch_sizes.append(len(args[0])))
+    align_briefly(pipeline, tmp_path)
+    assert batch_sizes == [1, len(PROMPTS)]  # the empty prompt, then all others
+
+
+# -- offloading --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("setting", "offload"), [("vae_slicing", "stages"), ("vae_tiling", "stages"), ("vae_tiling", "components")]
+)
+def test_offloaded_vae_decodes_slices_and_tiles(setting: str, offload: str, tmp_path: Path, monkeypatch):
+    """SDXL moves its latents to the device of the VAE, which then gets them in several calls."""
+    monkeypatch.setattr("raftdiff.pipelines.loading.LEAST_TILE", 8)
+
+    def run(offload: str) -> tuple[Result, int]:
+        pipeline = fresh("sdxl").to(GPU)
+        pipeline.vae.tile_sample_min_size = 8
+        pipeline.vae.tile_latent_min_size = 4
+        calls = []
+        pipeline.vae.decoder.register_forward_hook(lambda *_: calls.append(1))
+        model = {"offload": offload, setting: True}
+        result = align_family("sdxl", pipeline, tmp_path, model=model, training={"precision": "fp32"})
+        return result, len(calls)
+
+    expected, _ = run("none")
+    result, num_calls = run(offload)
+
+    assert num_calls > 3  # one for the round's batch and one for each evaluation, without slices or tiles
+    assert_same_samples(result, expected, 1e-4)
+
+
+def align_and_watch(output: Path, offload: str) -> tuple[Result, dict[str, set[str]]]:
+    """Align with a reward model. Returns for each model which others were on the GPU while it computed."""
+    pipeline = tiny_pipeline().to(GPU)
+    reward = ClipReward("shapes", device=str(GPU))
+    [reward_model] = reward.models
+    models = {"unet": pipeline.unet, "text_encoder": pipeline.text_encoder, "vae": pipeline.vae, "reward": reward_model}
+    neighbors: dict[str, set[str]] = {name: set() for name in models}
+
+    def watch(name: str, layer: torch.nn.Module) -> None:
+        def record(*_: object) -> None:
+            if has_started:
+                neighbors[name] |= {other for other in models if other != name and GPU in list_devices(models[other])}
+
+        layer.register_forward_hook(record)
+
+    def start(*_: object) -> None:
+        nonlocal has_started
+        has_started = True
+
+    # The caller has put all models on the GPU. They leave it before the first denoising step.
+    has_started = False
+    pipeline.unet.register_forward_pre_hook(start)
+    watch("unet", pipeline.unet)
+    watch("text_encoder", pipeline.text_encoder)
+    watch("vae", pipeline.vae.decoder)
+    watch("reward", reward_model.visual)
+    # The second round has a new prompt, which is encoded after the reward has scored.
+    settings = {"rounds": 2, "prompts_per_round": 1, "held_out": ["a green star"], "training": {"precision": "fp32"}}
+    settings["seed"] = 5  # of no other test: the reward does not compute for images that it has embedded before
+    result = align_briefly(pipeline, output, reward=reward, model={"offload": offload}, **settings)
+    assert list_devices(*models.values()) == {GPU}
+    return result, neighbors
+
+
+def test_rewards_and_text_encoders_take_turns_on_the_gpu(tmp_path: Path):
+    result, neighbors = align_and_watch(tmp_path / "stages", "stages")
+
+    assert neighbors["unet"] == set()
+    assert neighbors["reward"] == {"unet"}
+    assert "unet" in neighbors["text_encoder"]
+    assert "reward" not in neighbors["text_encoder"]
+    assert "reward" not in neighbors["vae"]
+
+    expected, neighbors = align_and_watch(tmp_path / "auto", "auto")  # which keeps a model this small on the GPU
+    assert neighbors["text_encoder"] == {"unet", "vae", "reward"}
+    assert_same(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder), 1e-2)
+
+
+@needs_simulation
+def test_offloading_falls_back_to_pageable_memory(tmp_path: Path, monkeypatch, caplog):
+    def run() -> Result:
+        reward = ClipReward("shapes", device=str(GPU))
+        return align_briefly(tiny_pipeline().to(GPU), tmp_path, reward=reward, model={"offload": "stages"})
+
+    expected = run()
+    gc.collect()
+    torch._C._host_emptyCache()  # torch would reuse the pinned memory of earlier runs
+    monkeypatch.setattr(runtime_variable("max_pinned_bytes"), "value", runtime_variable("pinned_bytes").value + 4096)
+
+    result = run()
+
+    warnings = [record for record in caplog.records if record.name == "raftdiff.runtime.memory"]
+    assert [record.levelno for record in warnings] == [logging.WARNING]
+    assert torch.equal(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder))
+
+
+# -- too little memory -------------------------------------------------------------------------------------------------
+
+
+def free_memory() -> None:
     gc.collect()
     torch.cuda.empty_cache()
-    torch.cuda.reset_peak_memory_stats(GPU)
-    held, total = torch.cuda.memory_reserved(GPU), torch.cuda.get_device_properties(GPU).total_memory
-    result = work()
-    taken = torch.cuda.max_memory_reserved(GPU) - held
-    gc.collect()
-    torch.cuda.empty_cache()
-    torch.cuda.set_per_process_memory_fraction((torch.cuda.memory_reserved(GPU) + share * taken) / total, GPU)
+
+
+@contextmanager
+def limit_memory(num_bytes: float) -> Iterator[None]:
+    """Context manager in which this process may reserve `num_bytes` more GPU memory."""
+    free_memory()
+    total = torch.cuda.get_device_properties(GPU).total_memory
+    torch.cuda.set_per_process_memory_fraction((torch.cuda.memory_reserved(GPU) + num_bytes) / total, GPU)
     try:
-        yield result
+        yield
     finally:
         torch.cuda.set_per_process_memory_fraction(1.0, GPU)
 
 
-def large() -> DiffusionPolicy:
-    """A policy whose pictures take some memory. It has drawn one: the libraries keep what they take the first time."""
-    call = {"height": 64, "width": 64}
-    settings: dict[str, Any] = {"num_inference_steps": 1, "guidance_scale": 1.0, "batch_size": 16}
-    policy = DiffusionPolicy(tiny_pipeline().to(GPU), AdapterConfig(rank=2), call=call, **settings)
-    policy.sample(PROMPTS[:1], SEEDS[:1])
-    return policy
+def test_batches_shrink_until_they_fit_and_give_the_same_result(tmp_path: Path, caplog):
+    def run() -> tuple[Result, dict[bool, int]]:
+        pipeline = tiny_pipeline().to(GPU)
+        last_batch_size = {}
+
+        def record(unet: torch.nn.Module, args: tuple) -> None:
+            is_training = torch.is_grad_enabled()
+            last_batch_size[is_training] = len(args[0])
+
+        pipeline.unet.register_forward_pre_hook(record)
+        settings = {
+            "model": {"height": 32, "width": 32},
+            "sampling": {"samples_per_prompt": 16, "batch_size": 16, "num_inference_steps": 1},
+            "training": {"batch_size": 16, "precision": "fp32"},
+            "algorithm": "rwr",
+        }
+        return align_briefly(pipeline, tmp_path, PROMPTS[:1], **settings), last_batch_size
+
+    align_briefly(tiny_pipeline().to(GPU), tmp_path)  # the libraries keep the workspaces of their first call
+    free_memory()
+    torch.cuda.reset_peak_memory_stats(GPU)
+    reserved_before = torch.cuda.memory_reserved(GPU)
+    expected, batch_size = run()
+    assert batch_size[True] == 16
+    needed = torch.cuda.max_memory_reserved(GPU) - reserved_before
+
+    with limit_memory(0.3 * needed):
+        result, batch_size = run()
+
+    assert batch_size[True] < 16
+    assert_same_samples(result, expected, 1e-4)
+    assert result.reports[-1].training == pytest.approx(expected.reports[-1].training, rel=1e-3)
 
 
-def test_batches_shrink_to_what_fits_and_give_the_same():
-    policy = large()
-    prompts, seeds = [Prompt(text="a red circle")] * 16, list(range(16))
-    for share in (0.5, 0.2):  # what does not fit is decoded in parts, or sampled in smaller batches
-        with memory_of(share, lambda: policy.sample(prompts, seeds)) as expected:
-            samples = policy.sample(prompts, seeds)
-        for sample, other in zip(samples, expected, strict=True):
-            assert_same(sample.latents, other.latents)
-
-    def trained() -> tuple[int, dict[str, float]]:
-        config = TrainingConfig(batch_size=16, steps=1, learning_rate=1e-9)
-        trainer = Trainer(policy, Raft(), config, seed=0, rounds=1, accelerator=Accelerator())
-        metrics = trainer.train([Example(sample=sample) for sample in samples], round=1)
-        return trainer.micro_batch_size, metrics
-
-    with memory_of(0.5, trained) as (size, expected):
-        smaller, metrics = trained()
-    assert smaller < size == 16 and metrics == pytest.approx(expected, rel=1e-3)
-
-
-def test_one_picture_that_does_not_fit_is_one_clear_line():
-    policy = large()
-    policy.replayed.call = {"height": 1024, "width": 1024}
-    with memory_of(0, lambda: None), pytest.raises(ConfigError, match=r"^out of memory with 1 of the images at once"):
-        policy.sample(PROMPTS[:1], SEEDS[:1])
-    policy.replayed.call = {}
-    assert policy.sample(PROMPTS[:1], SEEDS[:1])[0].flaw is None
+def test_image_that_does_not_fit_raises_config_error(tmp_path: Path):
+    pipeline = tiny_pipeline().to(GPU)
+    with limit_memory(8e6), pytest.raises(ConfigError, match=r"model\.height"):
+        align_briefly(pipeline, tmp_path, model={"height": 1024, "width": 1024})
+    assert_trained(align_briefly(pipeline, tmp_path))

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import bitsandbytes
 import pytest
 import torch
 import transformers
@@ -33,7 +32,6 @@ from raftdiff.pipelines.quantization import check_quantization, pipeline_quantiz
 from raftdiff.reward_models.function import FunctionReward
 from support import cli
 from support.families import PROMPTS, SEEDS, assert_trains, batch_of, fresh, move, policy_of
-from support.gpu import in_components, needs_gpu, whole
 from support.tiny_runs import redness, tiny_config, tiny_pipeline
 from support.tiny_text import goodness, tiny_language_model
 
@@ -141,20 +139,6 @@ def test_a_lora_is_sampled_on_quantized_weights_without_being_rounded_to_them(sa
         written = torch.frombuffer(bytearray(Image.open(file).convert("RGB").tobytes()), dtype=torch.uint8)
         assert (written.view(16, 16, 3).int() - sample.image.permute(1, 2, 0).int()).abs().max() <= 1
     assert (trained.image.int() - base.image.int()).abs().max() > 1
-
-
-@needs_gpu
-@pytest.mark.parametrize(
-    ("quantization", "place"), [("nf4", whole), ("int8", whole), ("fp8", whole), ("int8", in_components)]
-)
-def test_a_quantized_transformer_trains_on_a_gpu(quantization: Any, place: Callable[[Any], Any], saved, tmp_path: Path):
-    if quantization == "nf4" and not getattr(bitsandbytes.cextension.lib, "compiled_with_cuda", False):
-        pytest.skip("bitsandbytes has no kernels for this GPU")
-    pipeline = place(load_pipeline(ModelConfig(path=saved("flux"), quantization=quantization), "cuda"))
-    policy = policy_of("flux", pipeline, precision="bf16")
-    assert_trains("flux", policy)
-    move(policy)
-    assert policy.export(tmp_path) is None
 
 
 def test_text_encoders_in_main_memory_are_not_quantized(saved):

@@ -76,6 +76,16 @@ def test_no_target_installs_again_after_make_install(checkout):
         assert "pip install" not in run_make(checkout, "--dry-run", target), target
 
 
+@pytest.mark.parametrize(("has_gpu", "module"), [(True, "pytest"), (False, "tools.simulated_gpu")])
+def test_device_tests_are_simulated_only_without_a_gpu(checkout, has_gpu, module):
+    if not has_gpu:
+        (checkout / ".venv" / "bin" / "python").write_text(PYTHON_STUB + 'case "$*" in *cuda*) exit 1; esac\n')
+    output = run_make(checkout, "test-device")
+    last_call = (checkout / "calls.txt").read_text().splitlines()[-1]
+    assert last_call.startswith(f"-m {module} ")
+    assert ("simulated" in output) != has_gpu
+
+
 def test_changed_pins_are_installed_again(checkout):
     run_make(checkout, "install")
     os.utime(checkout / ".venv" / ".installed-package", (1, 1))

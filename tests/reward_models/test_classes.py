@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +19,7 @@ from raftdiff.reward_models.content.classes import BalanceReward, ClassifierRewa
 from raftdiff.reward_models.outputs import pil
 from raftdiff.shapes.captions import parse
 from raftdiff.shapes.scenes import random_scene, render
+from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
 NAMES = {0: "goldfish", 1: "cab, hack, taxi", 2: "jeep", 3: "0"}
 RED, BLUE = "a red circle", "a blue square"
@@ -66,3 +68,13 @@ def test_the_balance_of_an_image_is_the_surprise_of_its_class_among_those_of_its
 def test_balance_needs_different_classes(classes):
     with pytest.raises(ConfigError, match="two or more different"):
         BalanceReward(classes, "shapes")
+
+
+@needs_gpu
+def test_classifier_on_a_gpu_matches_the_cpu(classifier):
+    assert_scores_as_on_a_cpu(partial(ClassifierReward, classifier, ["taxi"]), [drawn(RED), drawn(BLUE)])
+
+
+@needs_gpu
+def test_balance_on_a_gpu_matches_the_cpu():
+    assert_scores_as_on_a_cpu(partial(BalanceReward, [RED, BLUE], "shapes"), [drawn(RED), drawn(RED), drawn(BLUE)])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +18,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.content.geneval import GenEvalReward, check, relations, requirements
 from raftdiff.reward_models.content.ocr import OcrReward, similarity
 from raftdiff.shapes import weights
+from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
 CUP = torch.tensor([0.0, 40.0, 20.0, 60.0])
 DOG = torch.tensor([60.0, 40.0, 100.0, 80.0])
@@ -76,8 +79,9 @@ def test_requirements_in_another_format_are_one_clear_line(metadata, message):
         requirements(sample("a photo of a cup", **metadata))
 
 
-def test_geneval_reads_an_image_with_a_detector_and_a_clip(tmp_path):
-    """The detector has random weights, so at the lowest threshold it finds objects of both classes."""
+@pytest.fixture
+def detector(tmp_path) -> Path:
+    """An OWLv2 with random weights, which finds objects of every class at the lowest threshold."""
     tokenizer = CLIPTokenizer.from_pretrained(weights("clip"))
     size = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = Owlv2Config(
@@ -88,10 +92,21 @@ def test_geneval_reads_an_image_with_a_detector_and_a_clip(tmp_path):
     torch.manual_seed(20)
     Owlv2ForObjectDetection(config).save_pretrained(tmp_path)
     Owlv2Processor(Owlv2ImageProcessor(size={"height": 32, "width": 32}), tokenizer).save_pretrained(tmp_path)
-    reward = GenEvalReward(tmp_path, threshold=0.0, model=weights("clip"), pretrained=None)
+    return tmp_path
+
+
+@needs_gpu
+def test_geneval_on_a_gpu_matches_the_cpu(detector):
+    make = partial(GenEvalReward, detector, threshold=0.0, model=weights("clip"), pretrained=None)
+    wanted = [{"class": "circle", "count": 1, "color": "red"}, {"class": "square", "count": 1}]
+    assert_scores_as_on_a_cpu(make, [sample("two shapes", include=wanted)])
+
+
+def test_geneval_reads_an_image_with_a_detector_and_a_clip(detector):
+    reward = GenEvalReward(detector, threshold=0.0, model=weights("clip"), pretrained=None)
     wanted = [{"class": "circle", "count": 1}, {"class": "square", "count": 1}]
     impossible = [{"class": "circle", "count": 1000, "color": "red"}]
-    strict = GenEvalReward(tmp_path, threshold=1.0, strict=True, model=weights("clip"), pretrained=None)
+    strict = GenEvalReward(detector, threshold=1.0, strict=True, model=weights("clip"), pretrained=None)
     samples = [sample("two shapes", include=wanted), sample("many shapes", include=impossible)]
     assert reward.score(samples).tolist() == [1.0, 0.0]
     assert strict.score(samples).tolist() == [0.0, 0.0]

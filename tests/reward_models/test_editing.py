@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,7 @@ from raftdiff.shapes import WEIGHTS
 from raftdiff.shapes.captions import parse
 from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.storage.inputs.pictures import keep_picture
+from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
 CAPTIONS = ("a large red circle on a white background", "a large blue circle on a white background")
 
@@ -102,3 +104,13 @@ def test_a_judge_sees_the_picture_before_the_edits(edited):
     assert str(pair.content[0]).endswith("\n\nThe prompt's input `image`:\n")
     elsewhere = replace(edited, prompt=replace(edited.prompt, pictures={}))
     assert grade_question(elsewhere, principle).rule != grade.rule  # the delimiters depend on all that is judged
+
+
+@needs_gpu
+def test_input_similarity_on_a_gpu_matches_the_cpu(dino, edited):
+    assert_scores_as_on_a_cpu(partial(InputSimilarityReward, dino), [edited])
+
+
+@needs_gpu
+def test_directional_similarity_on_a_gpu_matches_the_cpu(edited):
+    assert_scores_as_on_a_cpu(partial(ClipDirectionalReward, "shapes"), [edited])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,7 @@ from transformers import (
 from raftdiff.core.errors import MissingExtraError, WeightsError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.hpsv3 import HpsV3Reward
+from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
 
 def picture(seed: int, height: int, width: int) -> torch.Tensor:
@@ -112,3 +114,10 @@ def test_hpsv3_needs_the_instruction_and_a_checkpoint_of_its_base(hpsv3, monkeyp
     save_file({"model.norm.weight": torch.ones(16)}, hpsv3 / "other.safetensors")
     with pytest.raises(WeightsError, match="not an HPSv3 checkpoint of"):
         HpsV3Reward(hpsv3 / "other.safetensors", base=hpsv3)
+
+
+@needs_gpu
+def test_hpsv3_on_a_gpu_matches_the_cpu(hpsv3, monkeypatch):
+    monkeypatch.syspath_prepend(hpsv3 / "package")
+    sample = Sample(id="a", prompt=Prompt(text="red circle"), seed=0, image=picture(0, 448, 448))
+    assert_scores_as_on_a_cpu(partial(HpsV3Reward, hpsv3, base=hpsv3), [sample])

@@ -860,6 +860,21 @@ def test_a_local_judge_grades_on_a_gpu_as_on_a_cpu(local_model):
     assert_scores_as_on_a_cpu(make, [said("Fine."), said("rude")])
 
 
+@needs_gpu
+def test_vqa_score_on_a_gpu_matches_the_cpu(seeing_model):
+    assert_scores_as_on_a_cpu(
+        partial(VqaScoreReward, model=str(seeing_model)), [drawn("a red circle", "a circle", "a")]
+    )
+
+
+@needs_gpu
+def test_written_score_on_a_gpu_matches_the_cpu(seeing_model, tmp_path):
+    question = tmp_path / "question.txt"
+    question.write_text("{prompt} A B")
+    make = partial(WrittenScoreReward, model=seeing_model, question=question, max_new_tokens=3, pattern="([1-9])")
+    assert_scores_as_on_a_cpu(make, [drawn("a red circle", "a red circle", "a")])
+
+
 def test_a_written_score_gets_the_device_of_the_run_and_lists_its_model(seeing_model, tmp_path):
     (tmp_path / "question.txt").write_text("{prompt} A B")
     config = RewardConfig(name="written-score", options={"model": seeing_model, "question": tmp_path / "question.txt"})

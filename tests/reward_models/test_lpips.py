@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,7 @@ from raftdiff.reward_models.lpips import BACKBONE, HEADS, Lpips
 from raftdiff.storage.checkpoints import Checkpoints
 from raftdiff.storage.inputs.pictures import keep_picture
 from raftdiff.storage.samples import SampleStore
-from support.gpu import needs_gpu
+from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 from support.tiny_runs import pipeline_run, tiny_config
 
 # AlexNet's convolutions (Krizhevsky 2014) by their place in torchvision's file: channels in and out, kernel, stride,
@@ -157,3 +158,13 @@ def test_a_gpu_gives_the_diversity_of_a_cpu(published):
     samples = [sample(seed) for seed in range(3)]
     here, there = (diversity(samples, Lpips(published, device=device)) for device in ("cpu", "cuda"))
     assert there == pytest.approx(here, rel=1e-3) and here > 0
+
+
+@needs_gpu
+def test_background_reward_on_a_gpu_matches_the_cpu(published, tmp_path):
+    image = sample(0).image
+    mask = torch.zeros_like(image)
+    mask[:, 10:30, :20] = 255
+    pictures = {"image": (keep_picture(image, tmp_path),), "mask_image": (keep_picture(mask, tmp_path),)}
+    edited = replace(sample(1), prompt=Prompt(text="a", pictures=pictures))
+    assert_scores_as_on_a_cpu(partial(BackgroundLpipsReward, published), [edited], has_dtype=False)

@@ -501,12 +501,12 @@ def test_a_gpu_gives_the_scores_of_a_cpu(name, request):
         "pictures": {"rewards": [{"name": "aesthetic", "options": embedded}], "steps": 1},
     }
 
-    def make(device: str) -> Reward:
+    def make(**placement: str) -> Reward:
         if name == "hpsv2.1":
-            return HpsV21Reward(request.getfixturevalue("hps"), architecture=ARCHITECTURE, device=device)
+            return HpsV21Reward(request.getfixturevalue("hps"), architecture=ARCHITECTURE, **placement)
         if name in REWARDS:
-            return REWARDS[name](request.getfixturevalue, device=device)
-        return build_reward(RewardConfig(name=name, options=options[name] | {"device": device})).reward
+            return REWARDS[name](request.getfixturevalue, **placement)
+        return build_reward(RewardConfig(name=name, options=options[name] | placement)).reward
 
     texts = [Sample(id=s.id, prompt=s.prompt, seed=0, text="a red circle") for s in samples()]
     assert_scores_as_on_a_cpu(make, texts if name == "pictures" else samples())

@@ -445,3 +445,8 @@ def test_a_function_judges_whatever_the_samples_hold():
 @needs_gpu
 def test_a_gpu_gives_the_scores_of_a_cpu(decoder):
     assert_scores_as_on_a_cpu(partial(RewardModel, decoder), SAMPLES)
+
+
+@needs_gpu
+def test_similarity_on_a_gpu_matches_the_cpu(encoder):
+    assert_scores_as_on_a_cpu(partial(SimilarityReward, encoder), SAMPLES)

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
+    AutoModelForSeq2SeqLM,
+    BartConfig,
     GPT2Config,
     GPT2LMHeadModel,
     LlamaConfig,
@@ -18,6 +20,7 @@ from transformers import (
     PreTrainedTokenizerFast,
     Qwen2Config,
     Qwen2ForCausalLM,
+    T5Config,
 )
 
 from raftdiff.assembly.build import build
@@ -106,6 +109,25 @@ def _built(family: str) -> Any:
 def tiny_language_model(family: str = "llama", **tokenizer: Any) -> LanguageModel:
     """A new copy of a tiny language model, always with the same weights."""
     return LanguageModel(transformer=copy.deepcopy(_built(family)), tokenizer=tiny_tokenizer(**tokenizer))
+
+
+TOKENS = {"vocab_size": 3 + len(WORDS), "eos_token_id": 1, "pad_token_id": 0}
+STARTS = {"t5": [0], "bart": [1, 2]}  # BART has absolute positions, and here a token that names the language
+
+
+def tiny_encoder_decoder(family: str) -> LanguageModel:
+    """A tiny encoder-decoder of a family in `STARTS`, always with the same weights."""
+    torch.manual_seed(0)
+    if family == "t5":
+        config: Any = T5Config(**TOKENS, d_model=16, d_kv=8, d_ff=32, num_layers=1, num_heads=2)
+    else:
+        sizes = {"layers": 1, "attention_heads": 2, "ffn_dim": 32}
+        both = {f"{side}_{name}": size for side in ("encoder", "decoder") for name, size in sizes.items()}
+        config = BartConfig(**TOKENS, **both, d_model=16, max_position_embeddings=20, init_std=0.3)
+    config.decoder_start_token_id = STARTS[family][0]
+    model = AutoModelForSeq2SeqLM.from_config(config).eval()
+    model.generation_config.forced_bos_token_id = 2 if family == "bart" else None
+    return LanguageModel(transformer=model, tokenizer=tiny_tokenizer())
 
 
 def goodness(texts: Sequence[str], prompts: Sequence[str]) -> list[float]:

@@ -62,9 +62,7 @@ def prepare_xformers(device: torch.device, dtype: torch.dtype) -> None:
         with torch.inference_mode(False), torch.enable_grad():
             query = torch.ones(1, 8, 1, 64, device=device, dtype=dtype, requires_grad=True)
             xformers.ops.memory_efficient_attention(query, query, query).sum().backward()
-    except (
-        RuntimeError
-    ) as error:  # or NotImplementedError, whose last line is about the most general kernel
+    except RuntimeError as error:  # or NotImplementedError, whose last line is about the most general kernel
         reason = shortened(str(error).strip().rpartition("\n")[2], 200)
         raise ConfigError(
             f"model.attention: xformers does not run in {dtype} on {torch.cuda.get_device_name(device)} "

@@ -144,7 +144,7 @@ def test_lora_trained_through_xformers_matches_sdpa(family, dtype, precision, ba
 
 
 @needs_gpu
-@pytest.mark.parametrize("family", ["ernie-image", "chroma", "prx", "pixart-alpha"])
+@pytest.mark.parametrize("family", ["prx", "pixart-alpha"], ids=["boolean", "additive"])
 def test_attention_masks_match_sdpa(family):
     with_sdpa = policy_of(family, fresh(family).to(GPU))
     pipeline = fresh(family).to(GPU)
@@ -156,13 +156,15 @@ def test_attention_masks_match_sdpa(family):
 
 
 @needs_gpu
-def test_unaligned_head_size_matches_sdpa():
+def test_unaligned_heads_and_masks_match_sdpa():
     import xformers.ops
 
     configure(fresh("flux").to(GPU), ModelConfig(attention="xformers"))
-    query, key, value = torch.randn(3, 2, 5, 1, 6, generator=torch.Generator().manual_seed(0)).to(GPU)
-    expected = F.scaled_dot_product_attention(query[:, :, 0], key[:, :, 0], value[:, :, 0])
-    assert_same(xformers.ops.memory_efficient_attention(query, key, value)[:, :, 0], expected)
+    generator = torch.Generator().manual_seed(0)
+    query, key, value = torch.randn(3, 2, 5, 6, generator=generator).to(GPU)  # 5 tokens, a head of size 6
+    mask = torch.randn(2, 1, 5, generator=generator).to(GPU).expand(2, 5, 5)
+    expected = F.scaled_dot_product_attention(query, key, value, mask)
+    assert_same(xformers.ops.memory_efficient_attention(query, key, value, mask), expected)
 
 
 @needs_gpu

@@ -124,7 +124,7 @@ def _check_imports(facts: Facts) -> Iterator[Finding]:
         if "error" in probe:
             failed.setdefault(probe["error"], []).append(name)
     needed = {canonicalize_name(r.name) for r in facts.requirements("raftdiff") if _applies(r)}
-    needed.add("xformers")  # diffusers imports it if it is installed
+    needed.add(canonicalize_name("xformers"))  # diffusers imports it if it is installed
     for error, names in failed.items():
         yield Finding(
             level="fail" if needed & set(names) else "note",

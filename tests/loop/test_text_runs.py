@@ -24,11 +24,10 @@ from raftdiff.commands.compare import lines as summarized
 from raftdiff.commands.plan.counted import counted
 from raftdiff.commands.plan.probe import probed
 from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.errors import ConfigError, DataError, SamplingError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.diversity import distinct_2, diversity, text_distance
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Quiet
 from raftdiff.reporting.card import plain
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted
@@ -126,14 +125,12 @@ def test_what_a_language_model_cannot_do_is_said_before_it_is_loaded(tmp_path):
         text_run(text_config(tmp_path, evaluation={"prompts": ["a " * 60]}))
 
 
-def test_a_model_whose_answers_are_all_empty_is_not_trained_and_the_run_says_so(tmp_path):
-    said: list[str] = []
-    display = Quiet()
-    display.say = said.append  # type: ignore[method-assign, assignment]
+def test_model_whose_answers_are_all_empty_stops_at_the_base_evaluation(tmp_path):
     sampling = {"stop": [*WORDS]}  # each text ends before its first word
-    result = finish(text_config(tmp_path, rounds=4, sampling=sampling, algorithm={"name": "grpo"}), display=display)
-    assert [(report.skipped, report.training["steps"]) for report in result.reports[1:]] == [(16, 0), (16, 0)]
-    assert "stopped after round 2: 2 rounds in a row selected nothing to train on" in said
+    config = text_config(tmp_path, sampling=sampling, algorithm={"name": "grpo"})
+    with pytest.raises(SamplingError, match=r"empty completion.*sampling\.stop"):
+        finish(config)
+    assert not (config.folder / "lora").exists()
 
 
 def test_a_teacher_must_have_the_same_tokens_and_then_samples(tmp_path):

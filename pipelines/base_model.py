@@ -27,7 +27,7 @@ from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, 
 from raftdiff.core.policy import Arguments
 from raftdiff.core.registry import kind_of, model_path
 from raftdiff.core.sections import Embedding, ModelConfig
-from raftdiff.pipelines.loading import read_part, replaced_scheduler
+from raftdiff.pipelines.loading import denoiser_of, read_part, replaced_scheduler
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import quiet, read_shapes
 from raftdiff.pipelines.lora.names import peft_name
@@ -98,7 +98,10 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
         raise WeightsError(
             f"model.path {model.path!r} cannot be loaded: {shortened(str(error), 300)}; {remedy}"
         ) from error
-    pipeline = pipeline.to(device)
+    if model.offload == "components" and denoiser_of(pipeline) is not None:
+        denoiser_of(pipeline).to(device)  # the others may not fit beside it, and `configure` offloads them
+    else:
+        pipeline = pipeline.to(device)
     for lora in model.loras:
         load_lora(pipeline, lora.path, lora.weight)
     for embedding in model.embeddings:

@@ -24,6 +24,7 @@ from raftdiff.core.policy import Arguments
 from raftdiff.core.registry import nearest
 from raftdiff.core.sections import ImageSize, ModelConfig
 from raftdiff.pipelines.lora.files import quantized_format
+from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
 from raftdiff.runtime.memory import modules_of
 from raftdiff.runtime.xformers_setup import prepare_xformers
 
@@ -74,6 +75,7 @@ def configure(
     _check_call(pipeline, model.call)
     if model.scheduler:
         pipeline.scheduler = replaced_scheduler(model.scheduler, pipeline)
+    apply_autocast_to_4bit_layers(denoiser)
     if model.attention != "sdpa":
         _set_attention(denoiser, model.attention, device)
     if model.vae_slicing:

@@ -84,6 +84,25 @@ def pipeline_quantization(model: ModelConfig, path: str, device: str) -> Any:
     return diffusers.PipelineQuantizationConfig(quant_mapping=mapping)
 
 
+def apply_autocast_to_4bit_layers(model: torch.nn.Module) -> None:
+    """Make the 4-bit linear layers of `model` return the autocast dtype, as `torch.nn.Linear` does.
+
+    bitsandbytes returns the dtype of the input, and LayerNorm outputs fp32 under autocast. A transformer's residual
+    stream would become fp32, which doubles the activations that training keeps: 4 GB more for FLUX.1 at 512 pixels.
+    """
+    for layer in model.modules():
+        if type(layer).__name__ == "Linear4bit" and isinstance(layer, torch.nn.Linear):  # peft's wrapper has that name
+            layer.register_forward_pre_hook(_cast_input_to_autocast_dtype)
+
+
+def _cast_input_to_autocast_dtype(layer: torch.nn.Module, args: tuple[torch.Tensor]) -> tuple[torch.Tensor]:
+    [hidden_states] = args
+    device_type = hidden_states.device.type
+    if not torch.is_autocast_enabled(device_type):
+        return args
+    return (hidden_states.to(torch.get_autocast_dtype(device_type)),)
+
+
 def loading_on(model: ModelConfig, device: str) -> AbstractContextManager[object]:
     """While open, bitsandbytes quantizes on `device`: by itself, it takes the first GPU."""
     return torch.cuda.device(device) if model.quantization == "nf4" else nullcontext()

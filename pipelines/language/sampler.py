@@ -30,6 +30,7 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Arguments
 from raftdiff.core.sections import Dtype
 from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Prompt, Sample, padded
+from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
 from raftdiff.pipelines.sampler import PipelineSampler
 from raftdiff.pipelines.speed import allow_graphs
 from raftdiff.runtime.memory import to_device
@@ -115,6 +116,7 @@ class LanguageSampler(PipelineSampler):
         device = device or next(language_model.transformer.parameters()).device
         if model.attention != "sdpa":
             set_attention(language_model.transformer, model.attention)
+        apply_autocast_to_4bit_layers(language_model.transformer)
         precision = resolve_dtype(config.training.precision, device)
         check_weights_dtype(language_model.transformer.dtype, DTYPES[precision], device)
         return cls(

@@ -32,6 +32,7 @@ from raftdiff.pipelines.quantization import check_quantization, pipeline_quantiz
 from raftdiff.reward_models.function import FunctionReward
 from support import cli
 from support.families import PROMPTS, SEEDS, assert_trains, batch_of, fresh, move, policy_of
+from support.gpu import needs_gpu
 from support.tiny_runs import redness, tiny_config, tiny_pipeline
 from support.tiny_text import goodness, tiny_language_model
 
@@ -139,6 +140,28 @@ def test_a_lora_is_sampled_on_quantized_weights_without_being_rounded_to_them(sa
         written = torch.frombuffer(bytearray(Image.open(file).convert("RGB").tobytes()), dtype=torch.uint8)
         assert (written.view(16, 16, 3).int() - sample.image.permute(1, 2, 0).int()).abs().max() <= 1
     assert (trained.image.int() - base.image.int()).abs().max() > 1
+
+
+@needs_gpu
+def test_nf4_keeps_the_residual_stream_in_the_autocast_dtype(saved):
+    model = ModelConfig(path=saved("flux"), quantization="nf4", dtype="bf16")
+    pipeline = load_pipeline(model, "cuda")
+    configure(pipeline, model)
+    policy = policy_of("flux", pipeline, precision="bf16")
+    samples, noise = batch_of(policy, "flux")
+    dtypes = set()
+    last_block = pipeline.transformer.single_transformer_blocks[-1]
+    last_block.register_forward_hook(lambda block, args, outputs: dtypes.update(output.dtype for output in outputs))
+    policy.error(samples, noise)
+    assert dtypes == {torch.bfloat16}
+
+
+@needs_gpu
+@pytest.mark.parametrize("quantization", [None, "int8"])
+def test_offloaded_components_are_not_loaded_onto_the_gpu(quantization: Any, saved):
+    pipeline = load_pipeline(ModelConfig(path=saved("flux"), quantization=quantization, offload="components"), "cuda")
+    assert pipeline.transformer.device.type == "cuda"
+    assert pipeline.text_encoder_2.device.type == "cpu"
 
 
 def test_text_encoders_in_main_memory_are_not_quantized(saved):

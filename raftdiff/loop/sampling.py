@@ -238,9 +238,11 @@ def _generate_missing(
 
     own = rank_slice(accelerator, list(batches))
     prompts = list({job.prompt.id: job.prompt for part in own for job in batches[part]}.values())
-    for start in range(0, len(prompts), batch_size):
+    # With pruning, `batch_size` is several times what the model takes at once, and too much for a large text encoder.
+    encode_batch_size = session.config.sampling.batch_size
+    for start in range(0, len(prompts), encode_batch_size):
         session.stop.check()
-        sampler.encode(prompts[start : start + batch_size])
+        sampler.encode(prompts[start : start + encode_batch_size])
     with ThreadPoolExecutor(1) as writer:  # a batch is written while the next one is generated
         last: tuple[int, Future[list[Sample]]] | None = None
         for part in own:

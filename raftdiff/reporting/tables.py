@@ -152,6 +152,32 @@ def duration(seconds: float | None) -> str:
     return f"{whole} s"
 
 
+# Below each limit in seconds: the unit, its length in seconds, and the step to round to.
+ESTIMATE_ROUNDING: list[tuple[float, str, int, float]] = [
+    (20, "s", 1, 1),
+    (120, "s", 1, 10),
+    (20 * 60, "min", 60, 1),
+    (120 * 60, "min", 60, 5),
+    (10 * 3600, "h", 3600, 0.5),
+    (48 * 3600, "h", 3600, 1),
+    (math.inf, "days", 86400, 0.5),
+]
+
+
+def format_estimate(seconds: float) -> str:
+    """Format an estimated duration without more digits than it deserves: `40 s`, `45 min`, `3.5 h`, `2.5 days`.
+
+    >>> format_estimate(43 * 60 + 29), format_estimate(3 * 3600 + 43 * 60)
+    ('45 min', '3.5 h')
+    """
+    if math.isnan(seconds):
+        return "?"
+    if seconds < 1:
+        return "under 1 s"
+    _, unit, unit_seconds, step = next(row for row in ESTIMATE_ROUNDING if seconds < row[0])
+    return f"{round(seconds / unit_seconds / step) * step:g} {unit}"
+
+
 def format_interval(interval: Interval) -> tuple[str, str]:
     """Format the mean, with its sign, and the ends of an interval, with decimals that match its width."""
     decimals = _choose_decimals(interval)

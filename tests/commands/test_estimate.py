@@ -16,8 +16,8 @@ from raftdiff.commands.plan.architecture import PUBLISHED, build_parts, denoiser
 from raftdiff.commands.plan.cards import find_card
 from raftdiff.commands.plan.cost import Cost, measure_blocks, move, pretended_gpu
 from raftdiff.commands.plan.counted import counted
-from raftdiff.commands.plan.estimate import EFFICIENCY, Estimate, estimate
-from raftdiff.core.config_files import parse_config
+from raftdiff.commands.plan.estimate import EFFICIENCY, SCORING_S, Estimate, estimate
+from raftdiff.core.config_files import load_preset, parse_config
 from raftdiff.core.sections import ModelConfig
 from support import tiny_models
 
@@ -143,3 +143,31 @@ def test_memory_is_that_of_the_weights_and_a_stage():
     weights = 2 * (2567.46e6 + 83.65e6 + 817.72e6 + 428e6) + 16 * found.parameters + 1e9
     assert found.memory(80e9, images=0)["train"] == pytest.approx(weights, rel=1e-4)
     assert found.memory(80e9)["train"] == pytest.approx(weights + 8 * found.activations["train"], rel=1e-4)
+
+
+@pytest.fixture(scope="module")
+def sd3_estimate() -> Estimate:
+    config = load_preset("sd3-pickscore")
+    found = estimate(config, build_algorithm(config))
+    assert found is not None
+    return found
+
+
+@pytest.mark.slow
+def test_host_memory_counts_pinned_copies_of_offloaded_models(sd3_estimate):
+    assert sd3_estimate.host_memory(24e9) == pytest.approx(22.0e9, rel=0.05)  # simulated by `make dry-run`
+    assert sd3_estimate.host_memory(80e9) < 0.85 * sd3_estimate.host_memory(24e9)  # nothing is offloaded
+
+
+@pytest.mark.slow
+def test_disk_counts_the_downloads_of_rewards(sd3_estimate):
+    # The published files of SD 3.5 medium, PickScore and HPS v2.1.
+    assert sd3_estimate.disk["model"] == pytest.approx(16e9 + 3.9e9 + 2.0e9, rel=0.03)
+
+
+@pytest.mark.slow
+def test_time_counts_the_decoding_of_previews(sd3_estimate):
+    seconds = sd3_estimate.seconds(find_card("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
+    one_decode = seconds["evaluate"] - 2 * SCORING_S
+    assert seconds["sample"] == pytest.approx(one_decode * (16 + 4 + 1) / 16)
+    assert seconds["score"] == pytest.approx(SCORING_S * (16 + 4 + 1) / 16)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -27,7 +28,7 @@ from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Sample
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.tables import format_bytes
+from raftdiff.reporting.tables import format_bytes, format_estimate
 from raftdiff.shapes import WEIGHTS
 from support import tiny_models
 from support.cli import call, refused
@@ -344,7 +345,8 @@ def test_the_command_answers_a_person_first(monkeypatch, tmp_path):
     shown = call("plan", file, "--card", "rtx3090", *spread).out
     first, source, *others = shown.splitlines()
     assert re.fullmatch(
-        r"On an RTX 3090: about \d+ h \d+ min, \d+ GB of 24, \d+ GB of disk, 11,176 images, 8 updates\.", first
+        r"On an RTX 3090: about [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, 8 updates\.",
+        first,
     )
     assert source.startswith("time, memory and disk: computed from the architecture of the model and the data sheet")
     warned = [line.removeprefix("warning: ").split(":")[0] for line in others if line.startswith("warning: ")]
@@ -371,6 +373,29 @@ def test_unfitting_options_are_refused():
     assert "--card 'rtx 4091' is not known; did you mean 'RTX 4090'?" in refused("plan", "--card", "rtx 4091")
     assert "each machine needs at least one process" in refused("plan", "--processes", "2", "--nodes", "4")
     assert "one number for each of --processes" in refused("plan", "--processes", "2", "4", "--nodes", "2")
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [
+        (0.2, "under 1 s"),
+        (47, "50 s"),
+        (107, "110 s"),
+        (2609, "45 min"),
+        (13380, "3.5 h"),
+        (2e5, "2.5 days"),
+        (math.nan, "?"),
+    ],
+)
+def test_estimated_durations_are_rounded(seconds, expected):
+    assert format_estimate(seconds) == expected
+
+
+@pytest.mark.parametrize(("host_memory", "num_warnings"), [(16e9, 1), (32e9, 0)])
+def test_plan_warns_if_host_memory_is_too_small(host_memory, num_warnings):
+    speed = Speed(seconds={}, parameters=1, source="", host_bytes=22e9, host_memory=host_memory)
+    found = warnings(replace(plan(load_preset("sd3-pickscore")), speed=speed))
+    assert ["model.offload" in line for line in found] == [True] * num_warnings
 
 
 def test_sizes_are_in_the_unit_that_fits():

@@ -12,6 +12,7 @@ import pytest
 from raftdiff.assembly.build import build_algorithm
 from raftdiff.commands.plan.command import previews_table
 from raftdiff.commands.plan.counted import counted
+from raftdiff.commands.plan.plan import images_per_candidate
 from raftdiff.commands.plan.probe import probed
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import parse_config
@@ -50,6 +51,15 @@ def test_a_round_finishes_and_trains_on_one_candidate_of_each_prompt(whole):
     assert (cost.decodes, cost.scorings) == (4 * (4 + 3 + 1), 4 * (4 + 3))  # previews, and one finished sample
     assert (costs["score"].decodes, costs["score"].scorings) == (0, 4)
     assert counted(config, build_algorithm(config)).rounds[1].work["sample"].passes == cost.passes
+    assert images_per_candidate(config) * report.requested == cost.decodes
+
+
+def test_pruning_encodes_prompts_in_batches_of_the_configured_size(tmp_path):
+    run = pipeline_run(tiny_config(tmp_path, rounds=1, sampling=SAMPLING | {"batch_size": 2}))
+    batch_sizes = []
+    run.policy.encode = lambda prompts: batch_sizes.append(len(prompts))
+    run_rounds(run)
+    assert max(batch_sizes) == 2
 
 
 def test_pruned_candidates_are_stored_as_such_with_the_reward_of_their_preview(whole):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftdiff.assembly.devices import can_offload
 from raftdiff.core.registry import MODELS
 from raftdiff.loop.training import steps_and_rows
-from raftdiff.reporting.tables import duration, format_bytes
+from raftdiff.reporting.tables import format_bytes, format_estimate
 
 from .plan import Plan
 
@@ -16,7 +16,7 @@ LARGE_ROUND = 2000  # images
 
 
 def sentence(plan: Plan, seconds: float | None = None) -> str:
-    """`On an RTX 4090: about 2 h 50 min, 17 GB of 24, 12 GB of disk, 2,048 images, 256 updates.`
+    """`On an RTX 4090: about 3 h, 17 GB of 24, 9.5 GB of RAM, 12 GB of disk, 2,048 images, 256 updates.`
 
     Args:
         seconds: the time of the run, if it is not that of one process.
@@ -25,8 +25,11 @@ def sentence(plan: Plan, seconds: float | None = None) -> str:
     if speed := plan.speed:
         where = f"On {speed.device}: "
         total = f" of {speed.memory / 1e9:.0f}" if speed.memory else " of memory"
-        parts = [f"about {duration(plan.total_seconds if seconds is None else seconds)}"]
-        parts += [f"{_rounded(speed.peak_bytes)}{total}", f"{_rounded(sum(plan.disk_bytes))} of disk"]
+        parts = [f"about {format_estimate(plan.total_seconds if seconds is None else seconds)}"]
+        parts.append(f"{_rounded(speed.peak_bytes)}{total}")
+        if speed.host_bytes:
+            parts.append(f"{_rounded(speed.host_bytes)} of RAM")
+        parts.append(f"{_rounded(sum(plan.disk_bytes))} of disk")
     if "sample" in stages:
         parts.append(f"{stages['sample'].images:,} {plan.noun}")
     return f"{where}{', '.join(parts)}, {_updates(updates(plan))}."
@@ -50,6 +53,12 @@ def warnings(plan: Plan) -> list[str]:
     config, first, found = plan.config, plan.rounds[1].report, []
     if plan.speed and plan.speed.memory and (problem := shortage(plan)):
         found.append(problem)
+    if plan.speed and plan.speed.host_bytes > plan.speed.host_memory:
+        found.append(
+            f"the run needs about {_rounded(plan.speed.host_bytes)} of RAM, and this machine has "
+            f"{_rounded(plan.speed.host_memory)}: set model.offload: components, or give WSL more "
+            "(docs/gpu.md#host-memory)"
+        )
     if config.model.path in MODELS.names():
         return found
     if (steps := updates(plan)) < FEW_UPDATES:

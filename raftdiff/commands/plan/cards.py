@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+
+import psutil
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import nearest
@@ -18,6 +21,8 @@ class Card:
     operations_s: float
     bytes_s: float
     source: str
+    host_memory: float = math.inf
+    """Bytes of RAM of its machine, if that is known."""
 
 
 CARDS = {  # from the makers' data sheets: GB, TFLOP/s with sums in fp32, GB/s
@@ -88,4 +93,5 @@ def _measure_current_gpu() -> Card:
         operations_s=2 * len(a) ** 3 / product,
         bytes_s=2 * a.nbytes / copy,
         source="matrix products and copies measured on the card",
+        host_memory=psutil.virtual_memory().total,
     )

@@ -13,7 +13,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.functional.pruning import Previewed
-from raftdiff.reporting.tables import duration, format_bytes
+from raftdiff.reporting.tables import format_bytes, format_estimate
 from raftdiff.runtime.terminal import Console, Table
 
 from .answer import sentence, shortage, warnings
@@ -92,7 +92,7 @@ def _clusters(known: Namespace) -> list[Cluster]:
 
 def table(plan: Plan) -> Table:
     """Build a table of the run's stages, and their sum."""
-    times = {stage: [duration(seconds)] if plan.speed else [] for stage, seconds in plan.seconds.items()}
+    times = {stage: [format_estimate(seconds)] if plan.speed else [] for stage, seconds in plan.seconds.items()}
     rows = Table()
     for column in ("", plan.noun, "scorings", "steps", "passes", "round 1", *(["time"] if plan.speed else [])):
         rows.add_column(column, justify="right" if column else "left", no_wrap=True)
@@ -101,7 +101,7 @@ def table(plan: Plan) -> Table:
         numbers = (work.images, work.scorings, work.steps, work.passes, first.get(stage, 0))
         rows.add_row(stage, *(_short(number) if number else "" for number in numbers), *times[stage])
     sums = sum(work.passes for work in plan.stages.values()), sum(first.values())
-    total = [duration(plan.total_seconds)] if plan.speed else []
+    total = [format_estimate(plan.total_seconds)] if plan.speed else []
     rows.add_row("total", "", "", "", *map(_short, sums), *total, style="bold")
     return rows
 
@@ -169,9 +169,9 @@ def processes_table(plan: Plan, clusters: Sequence[Cluster], bandwidth: float) -
     stages = {stage: [seconds_on(plan, stage, cluster.processes) for cluster in clusters] for stage in plan.stages}
     stages["exchange"] = [exchange_seconds(plan, cluster, bandwidth) for cluster in clusters]
     for stage, seconds in stages.items():
-        rows.add_row(stage, *(duration(s) if s else "" for s in seconds))
+        rows.add_row(stage, *(format_estimate(s) if s else "" for s in seconds))
     totals = [sum(seconds) for seconds in zip(*stages.values(), strict=True)]
-    rows.add_row("total", *map(duration, totals), style="bold")
+    rows.add_row("total", *map(format_estimate, totals), style="bold")
     rows.add_row("speedup", *(f"{plan.total_seconds / total:.1f}x" for total in totals))
     return rows
 

@@ -121,5 +121,7 @@ def speed_on(card: Card, found: Estimate, passes: Mapping[str, float]) -> Speed:
         peak_bytes=max(found.memory(card.memory).values()),
         single_bytes=max(found.memory(card.memory, images=1).values()),
         weights_bytes=max(found.memory(card.memory, images=0).values()),
+        host_bytes=found.host_memory(card.memory),
+        host_memory=card.host_memory,
         disk=found.disk,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -26,11 +27,13 @@ from raftdiff.runtime.precision import DTYPES
 from .architecture import build_parts, denoiser_inputs, image_side, latents
 from .cards import Card
 from .cost import Pass, measure, measure_blocks, move, pretended_gpu
+from .plan import images_per_candidate
 
 EFFICIENCY = 0.7
 """Share of a card's rates that a pipeline reaches. SDXL without a LoRA then takes 4.6 s for an image of 1024 pixels on
 an RTX 4090, in 30 steps with guidance; published times are 3 to 5 s."""
 LIBRARIES = 1e9  # bytes of the CUDA context, and of what cuDNN and cuBLAS work in
+PROCESS_BYTES = 1.5e9  # host memory of Python, the libraries, and a few batches of images
 SCORING_S = 0.05  # for an image and a CLIP; reading the PNG file takes most of it
 PNG = 1.5  # bytes of a pixel
 MOMENTS = {"adamw": 8, "adamw8bit": 2, "adafactor": 0, "prodigy": 16}  # bytes for each trained parameter
@@ -38,6 +41,8 @@ QUANTIZED = {"int8": 1.0, "fp8": 1.0, "nf4": (4 + 8 / 64 + 32 / (64 * 256)) / 8}
 """Bytes of a weight. nf4 has a scale for each 64 weights in 8 bits, and one for 256 of these."""
 VIT_L, VIT_H = 428e6, 986e6  # parameters of CLIPs
 SCORERS = {"aesthetic": VIT_L, "clip": VIT_L, "pickscore": VIT_H, "hpsv2": VIT_H, "hpsv2.1": VIT_H}
+HALF_PRECISION_SCORERS = {"hpsv2", "hpsv2.1"}  # the others are published in fp32
+PINNED_SCORER_OVERHEAD = 1.28  # the tensors of a ViT-H, rounded up to powers of two
 SCORER_ACTIVATIONS = 1 / 4
 """What a CLIP keeps for the gradient of an image, roughly, as a share of its weights (arXiv 2205.05198, eq. 1)."""
 
@@ -53,6 +58,8 @@ class Estimate:
     weights: Mapping[str, float]
     """Bytes of the frozen `denoiser`, `encoders` and `vae`, of `rewards`, and of what is `trained` with gradients and
     moments."""
+    pinned_bytes: float
+    """Host memory that the text encoders and the VAE take with `model.offload: stages`."""
     activations: Mapping[str, float]
     """Bytes for one image in the stages `denoise` and `decode`, and for one example in `train`."""
     sampling: Pass
@@ -71,11 +78,8 @@ class Estimate:
         model, training, size = self.config.model, self.config.training, self.config.sampling.batch_size
         batches = {"denoise": size, "decode": 1 if model.vae_slicing else size}
         batches["train"] = training.micro_batch_size or training.batch_size
-        offload = model.offload if can_offload(self.config, self.algorithm) else "none"
-        if offload == "auto":
-            large = sum(self.weights.values()) - self.weights["rewards"] > LARGE * card_bytes
-            offload = "stages" if large else "none"
-        needed = {"encode": ["encoders"], "denoise": [], "decode": ["vae"], "score": ["vae", "rewards"], "train": []}
+        offload = self._offload_mode(card_bytes)
+        needed = {"encode": ["encoders"], "denoise": [], "decode": ["vae"], "score": ["rewards"], "train": []}
         peaks = {}
         for stage, own in needed.items():
             parts = {"denoiser", "trained", *(own if offload != "none" else self.weights)}
@@ -88,13 +92,40 @@ class Estimate:
             peaks[stage] = LIBRARIES + sum(self.weights[part] for part in parts) + activations
         return peaks
 
+    def host_memory(self, gpu_bytes: float) -> float:
+        """Return the peak host memory in bytes, beside a GPU with this much memory.
+
+        Files that are mapped into memory do not count, because the system can drop them.
+        """
+        offload = self._offload_mode(gpu_bytes)
+        pipeline_bytes = sum(self.weights[name] for name in ("denoiser", "encoders", "vae"))
+        loading = 0 if self.config.model.quantization == "nf4" else pipeline_bytes  # nf4 is quantized on the GPU
+
+        offloaded = 0.0
+        if offload != "none":
+            offloaded += PINNED_SCORER_OVERHEAD * self.weights["rewards"]
+        if offload == "stages":
+            offloaded += self.pinned_bytes
+        if offload == "components":
+            offloaded += self.weights["encoders"] + self.weights["vae"]
+        return PROCESS_BYTES + max(loading, offloaded + self.disk["checkpoints"])
+
+    def _offload_mode(self, gpu_bytes: float) -> str:
+        """Return the value of `model.offload` that the run uses on a GPU with this much memory."""
+        if not can_offload(self.config, self.algorithm):
+            return "none"
+        if self.config.model.offload != "auto":
+            return self.config.model.offload
+        model_bytes = sum(self.weights.values()) - self.weights["rewards"]
+        return "stages" if model_bytes > LARGE * gpu_bytes else "none"
+
     def seconds(self, card: Card, passes: Mapping[str, float]) -> dict[str, float]:
         """The time for one image by stage, from its denoiser passes as `Plan` has them."""
         config, rates = self.config, (EFFICIENCY * card.operations_s, EFFICIENCY * card.bytes_s)
         row, decoded, scorings = self.sampling.seconds(*rates), self.decoding.seconds(*rates), len(config.rewards)
         found = {stage: row * count for stage, count in passes.items()}
-        found["sample"] += decoded
-        found["score"] = SCORING_S * scorings
+        found["sample"] += decoded * images_per_candidate(config)
+        found["score"] = SCORING_S * scorings * images_per_candidate(config)
         found["evaluate"] += decoded + SCORING_S * (scorings + len(config.evaluation.held_out_rewards))
         # A row with gradients counts as three passes. Its backward pass takes as long as the forward pass, or twice as
         # long if all weights are trained, and checkpointing repeats the forward pass.
@@ -128,7 +159,8 @@ def estimate(config: RunConfig, algorithm: Algorithm) -> Estimate | None:
         0 if exists(expanduser(model.path)) else published * sum(p.numel() for part in every for p in part.parameters())
     )
     weights = frozen_bytes({"denoiser": denoiser, "vae": vae, **parts}, dtype, model.quantization)
-    weights["rewards"] = scorer_bytes([*config.rewards, *config.evaluation.held_out_rewards])
+    every_reward = [*config.rewards, *config.evaluation.held_out_rewards]
+    weights["rewards"] = scorer_bytes(every_reward)
     torch.nn.Module.to(denoiser.requires_grad_(config.adapter.method == "full"), dtype)
     torch.nn.Module.to(vae, torch.float32 if dtype == torch.float16 else dtype)  # it would leave the range of fp16
     if config.adapter.method != "full":
@@ -161,6 +193,7 @@ def estimate(config: RunConfig, algorithm: Algorithm) -> Estimate | None:
         algorithm=algorithm,
         parameters=parameters,
         weights=weights,
+        pinned_bytes=pinned_bytes([vae, *parts.values()], dtype, model.quantization),
         activations={
             "denoise": sampling.peak * guided,
             "decode": decoding.peak * min(1.0, tile**2 / (height * width)),
@@ -174,7 +207,7 @@ def estimate(config: RunConfig, algorithm: Algorithm) -> Estimate | None:
             "evaluation": image,
             "checkpoints": state * parameters,
             "lora": 4 * parameters,
-            "model": files,
+            "model": files + scorer_download_bytes(every_reward),
         },
     )
 
@@ -190,6 +223,16 @@ def frozen_bytes(
         size = (count - quantized) * dtype.itemsize + quantized * QUANTIZED.get(quantization or "", 0)
         found[name if name in found else "encoders"] += size
     return found
+
+
+def pinned_bytes(parts: Sequence[torch.nn.Module], dtype: torch.dtype, quantization: str | None) -> float:
+    """Return the pinned memory that offloading these models takes. torch rounds each tensor up to a power of two."""
+    total = 0
+    for part in parts:
+        if quantization and quantized_weights(part, quantization):
+            continue  # it stays on the GPU
+        total += sum(2 ** math.ceil(math.log2(weight.numel() * dtype.itemsize)) for weight in part.parameters())
+    return total
 
 
 def quantized_weights(model: torch.nn.Module, quantization: str) -> int:
@@ -209,10 +252,24 @@ def quantized_weights(model: torch.nn.Module, quantization: str) -> int:
 
 
 def scorer_bytes(rewards: Sequence[RewardConfig]) -> float:
-    """The size of the CLIPs that score, in 16 bits. Rewards with the same weights share them; others take little."""
-    found = {}
+    """The size of the CLIPs that score, in 16 bits. Other reward models take little."""
+    return 2 * sum(_scorer_parameters(rewards).values())
+
+
+def scorer_download_bytes(rewards: Sequence[RewardConfig]) -> float:
+    """The size of the published files of the CLIPs that score."""
+    total = 0.0
+    for (family, _), parameters in _scorer_parameters(rewards).items():
+        total += parameters * (2 if family in HALF_PRECISION_SCORERS else 4)
+    return total
+
+
+def _scorer_parameters(rewards: Sequence[RewardConfig]) -> dict[tuple[str, str], float]:
+    """Count the parameters of each CLIP, by reward family and model name. Rewards with the same weights share them."""
+    parameters = {}
     for reward in rewards:
-        if reward.name in SCORERS and (model := str(reward.options.get("model", ""))) != "shapes":
+        model = str(reward.options.get("model", ""))
+        if reward.name in SCORERS and model != "shapes":
             family = "clip" if reward.name == "aesthetic" else reward.name
-            found[family, model] = 2 * (VIT_H if "ViT-H" in model else SCORERS[reward.name])
-    return sum(found.values())
+            parameters[family, model] = VIT_H if "ViT-H" in model else SCORERS[reward.name]
+    return parameters

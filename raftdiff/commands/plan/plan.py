@@ -74,9 +74,13 @@ class Speed:
     """The same with batches of one, if it is known."""
     weights_bytes: float = 0
     """The same without activations, if it is known."""
+    host_bytes: float = 0
+    """Peak host memory of a run on a GPU, if it is known."""
+    host_memory: float = math.inf
+    """Bytes of RAM that the machine has, if it is known."""
     disk: Mapping[str, float] = field(default_factory=dict)
     """Bytes of one sample in `samples` and in `evaluation`, of `checkpoints` with one round, of `lora`, and of the
-    `model` if it may have to be downloaded."""
+    `model` and its rewards if they may have to be downloaded."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -233,6 +237,13 @@ def finished_share(config: RunConfig) -> float:
     settings = config.sampling
     assert settings.pruning != "auto"  # a probe has replaced it
     return share_of_passes(settings.pruning, settings.samples_per_prompt, settings.num_inference_steps)
+
+
+def images_per_candidate(config: RunConfig) -> float:
+    """The mean number of images that are decoded and scored for a candidate: its previews, and its final image."""
+    settings = config.sampling
+    assert settings.pruning != "auto"  # a probe has replaced it
+    return 1 + sum(stage.keep for stage in settings.pruning) / settings.samples_per_prompt
 
 
 def _reason_to_stop(config: RunConfig, rounds: Sequence[Round]) -> str | None:

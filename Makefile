@@ -30,7 +30,7 @@ export HF_HUB_OFFLINE = 1
 export HF_HUB_DISABLE_TELEMETRY = 1
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-text app compare claims test test-slow test-hub test-s3 test-processors test-device gpu-check test-app lint docs-check docs clean
+.PHONY: help install demo demo-text app compare claims test test-slow test-hub test-s3 test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
 
 help: ## List these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -136,6 +136,9 @@ test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on
 		echo "-- on simulated GPUs (tools/simulated_gpu), because torch sees no real one"; \
 		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m gpu -n 2 --dist worksteal; \
 	fi
+
+dry-run: $(TEST) $(WATERMARK) ## Run the large presets at full size on a simulated GPU, and check their memory.
+	@$(BIN)/python -m tools.simulated_gpu.dry_run
 
 gpu-check: $(TEST) ## Check correctness and speed on the GPU, beside the bare libraries, in under 8 minutes.
 	@$(BIN)/python -m benchmarks.gpu_check

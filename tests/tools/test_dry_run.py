@@ -1,0 +1,53 @@
+"""The conditions under which `make dry-run` fails."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftdiff.core.config_files import load_preset
+from tools.simulated_gpu.dry_run.checks import find_problems
+from tools.simulated_gpu.dry_run.hub import PIPELINES
+from tools.simulated_gpu.dry_run.runner import Measurement, large_presets
+from tools.simulated_gpu.dry_run.usage import Usage
+
+GB = 10**9
+TRAIN = Measurement(
+    peaks={"sample": Usage(gpu=9 * GB, host=21 * GB), "train": Usage(gpu=11 * GB, host=5 * GB)},
+    after_training=[Usage(gpu=6 * GB, host=5 * GB)] * 2,
+    planned=Usage(gpu=10 * GB, host=20 * GB),
+    num_out_of_memory=0,
+)
+EXPORT = Measurement(peaks={"load": Usage(gpu=8 * GB, host=GB)}, after_training=[], planned=None, num_out_of_memory=0)
+
+
+def test_peak_within_a_tenth_of_the_plan_passes():
+    assert find_problems([TRAIN, EXPORT]) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"num_out_of_memory": 1}, "out of GPU memory"),
+        ({"peaks": {"load": Usage(gpu=12 * GB, host=GB)}}, "GPU memory peaks at 12.0 GB"),
+        ({"peaks": {"load": Usage(gpu=GB, host=23 * GB)}}, "host memory peaks at 23.0 GB"),
+    ],
+)
+def test_memory_problem_in_a_later_command_fails(changes, expected):
+    [problem] = find_problems([TRAIN, replace(EXPORT, **changes)])
+    assert expected in problem
+
+
+@pytest.mark.parametrize(
+    ("second_round", "expected"),
+    [(Usage(gpu=7 * GB, host=5 * GB), "GPU memory grows"), (Usage(gpu=6 * GB, host=6 * GB), "host memory grows")],
+)
+def test_growth_between_rounds_fails(second_round, expected):
+    [problem] = find_problems([replace(TRAIN, after_training=[TRAIN.after_training[0], second_round])])
+    assert expected in problem
+
+
+@pytest.mark.parametrize("name", large_presets())
+def test_simulated_hub_has_the_model_of_each_preset(name):
+    assert load_preset(name).model.path in PIPELINES

@@ -1,0 +1,78 @@
+"""The scenarios of `make dry-run`, and the conditions under which they fail."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Sequence
+
+from raftdiff.core.config_files import load_preset
+from tools.simulated_gpu.environment import ROOT
+
+from .runner import Measurement, Runner, shorten
+from .usage import Usage
+
+README_EXAMPLE = "readme"
+MAX_EXCESS_OVER_PLAN = 0.1
+# Encoded prompts are cached in host memory, up to a limit that short rounds do not reach.
+MAX_GROWTH = Usage(gpu=10_000_000, host=100_000_000)
+WITHOUT_KOHYA_FORMAT = {"zimage-pickscore"}
+
+
+def run_scenario(name: str, runner: Runner) -> list[Measurement]:
+    """Run a preset, or README's Python example.
+
+    Raises:
+        CommandError: One of its commands failed.
+    """
+    if name == README_EXAMPLE:
+        return _run_readme_example(runner)
+    run_folder = f"runs/{name}"
+    export_options = ["--dtype=fp16"] if name in WITHOUT_KOHYA_FORMAT else ["--format=kohya"]
+    options = shorten(load_preset(name), runner.folder)
+    return [
+        runner.run("train", "--preset", name, "--rounds=2", "--training.steps=1", *options),
+        runner.run("resume", run_folder, "--rounds=3"),
+        runner.run("export", run_folder, *export_options),
+    ]
+
+
+def _run_readme_example(runner: Runner) -> list[Measurement]:
+    """Run README's Python example as it is, after the shell commands that write its files."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    example = re.search(r"```bash\n([^`]*)```\s*```python\n([^`]*)```", readme)
+    assert example is not None, "README.md has no Python example after a block of shell commands"
+    shell_commands, python_code = example.groups()
+    subprocess.run(["sh", "-c", shell_commands], cwd=runner.folder, check=True)
+    (runner.folder / "example.py").write_text(python_code, encoding="utf-8")
+    return [runner.run("example.py"), runner.run("plan", "runs/align/config.yaml")]
+
+
+def overall_peak(measurements: Sequence[Measurement]) -> Usage:
+    """Return the peak usage of several commands."""
+    return Usage.max(measurement.peak for measurement in measurements)
+
+
+def planned_peak(measurements: Sequence[Measurement]) -> Usage:
+    """Return the peak that the first of these commands to make a plan has planned."""
+    return next(measurement.planned for measurement in measurements if measurement.planned is not None)
+
+
+def find_problems(measurements: Sequence[Measurement]) -> list[str]:
+    """Describe what is wrong with the memory usage of a scenario, one line each."""
+    problems = []
+    if count := sum(measurement.num_out_of_memory for measurement in measurements):
+        problems.append(f"ran out of GPU memory {count} times")
+
+    peak = overall_peak(measurements)
+    planned = planned_peak(measurements)
+    first_round, *_, last_round = measurements[0].after_training
+    for memory, label in (("gpu", "GPU memory"), ("host", "host memory")):
+        peak_bytes = getattr(peak, memory)
+        planned_bytes = getattr(planned, memory)
+        if peak_bytes > (1 + MAX_EXCESS_OVER_PLAN) * planned_bytes:
+            problems.append(f"{label} peaks at {peak_bytes / 1e9:.1f} GB, but `plan` says {planned_bytes / 1e9:.1f}")
+        growth = getattr(last_round, memory) - getattr(first_round, memory)
+        if growth > getattr(MAX_GROWTH, memory):
+            problems.append(f"{label} grows by {growth / 1e6:.0f} MB between rounds")
+    return problems

@@ -1,0 +1,141 @@
+"""Start commands on a simulated GPU, each in a process of its own, and read what memory they took."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from PIL import Image
+
+from raftdiff.commands.plan.cards import find_card
+from raftdiff.core.config import RunConfig
+from raftdiff.core.config_files import PRESETS, load_preset, presets
+from raftdiff.core.registry import MODELS
+from tools.simulated_gpu.environment import Machine, build_environment
+
+from .usage import Usage
+
+NUM_VOTES = 10  # with a fifth held out, one full batch
+
+
+class CommandError(Exception):
+    """A command ended with an error. The message has the end of its output.
+
+    Attributes:
+        is_out_of_memory: Whether it ended with a message, not a crash, after running out of GPU memory or after its
+            plan found that the weights do not fit.
+    """
+
+    def __init__(self, message: str, *, is_out_of_memory: bool):
+        super().__init__(message)
+        self.is_out_of_memory = is_out_of_memory
+
+
+@dataclass(frozen=True, kw_only=True)
+class Measurement:
+    """The memory that one command took.
+
+    Attributes:
+        peaks: The peak usage by stage. GPU memory includes `Machine.overhead_gb`.
+        after_training: The usage after the training stage of each round.
+        planned: The peak that `raftdiff plan` computes, if the command made a plan.
+        num_out_of_memory: How often an allocation on the GPU failed. raftdiff retries with smaller batches.
+    """
+
+    peaks: dict[str, Usage]
+    after_training: list[Usage]
+    planned: Usage | None
+    num_out_of_memory: int
+
+    @property
+    def peak(self) -> Usage:
+        """The peak usage of all stages."""
+        return Usage.max(self.peaks.values())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Runner:
+    """Runs commands in `folder`, with the Hugging Face cache `hf_home`, on a GPU that `raftdiff plan` knows."""
+
+    folder: Path
+    hf_home: Path
+    gpu: str
+
+    @property
+    def log_path(self) -> Path:
+        """The file with the output of all commands."""
+        return self.folder / "output.txt"
+
+    def run(self, *command: str) -> Measurement:
+        """Run a command of raftdiff, or a Python script.
+
+        Raises:
+            CommandError: The command failed.
+        """
+        machine = Machine(gpu_count=1, gpu_memory_gib=find_card(self.gpu).memory / 1e9)
+        environment = {name: value for name, value in build_environment(machine).items() if not name.startswith("HF_")}
+        environment |= {"HF_HOME": str(self.hf_home), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
+        result_path = self.folder / "usage.json"
+        result_path.unlink(missing_ok=True)
+        process = subprocess.run(
+            [sys.executable, "-m", f"{__package__}.worker", self.gpu, result_path, *command],
+            cwd=self.folder,
+            env=environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        with self.log_path.open("a", encoding="utf-8") as log:
+            log.write(f"$ {' '.join(command)}\n{process.stdout}\n")
+        result = json.loads(result_path.read_text(encoding="utf-8")) if result_path.exists() else {}
+        if process.returncode:
+            last_lines = "\n".join(process.stdout.splitlines()[-25:])
+            planned_too_large = bool(result.get("planned")) and result["planned"]["gpu"] > find_card(self.gpu).memory
+            raise CommandError(
+                f"`{' '.join(command)}` ended with code {process.returncode}:\n{last_lines}",
+                is_out_of_memory=planned_too_large or bool(result.get("num_out_of_memory")),
+            )
+
+        overhead = round(machine.overhead_gb * 1e9)
+        return Measurement(
+            peaks={
+                stage: Usage(gpu=peak["gpu"] + overhead, host=peak["host"]) for stage, peak in result["peaks"].items()
+            },
+            after_training=[Usage(**usage) for usage in result["after_training"]],
+            planned=result["planned"] and Usage(**result["planned"]),
+            num_out_of_memory=result["num_out_of_memory"],
+        )
+
+
+def large_presets() -> list[str]:
+    """List the presets whose models are not built in."""
+    return [name for name in presets() if load_preset(name).model.path not in MODELS.names()]
+
+
+def shorten(config: RunConfig, folder: Path) -> list[str]:
+    """Return command-line options that give a run few prompts, but keep all its batches full.
+
+    The files that they name are written to `folder`.
+    """
+    held_out = (PRESETS / "held-out.txt").read_text(encoding="utf-8").splitlines()[: config.sampling.batch_size]
+    (folder / "held-out.txt").write_text("\n".join(held_out), encoding="utf-8")
+    options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1"]
+    if config.data is not None:
+        return [*options, f"--data.path={write_votes(folder, NUM_VOTES)}"]
+    # RAFT keeps one sample for each prompt, and a training batch may reach into the next epoch.
+    num_prompts = max(2, math.ceil(config.training.batch_size / (config.training.epochs or 1)))
+    return [*options, f"--prompts.per_round={num_prompts}"]
+
+
+def write_votes(folder: Path, count: int) -> Path:
+    """Write `count` preferences between two images, as `sdxl-votes` reads them. Returns the path of their file."""
+    Image.new("RGB", (1024, 1024), "white").save(folder / "chosen.png")
+    Image.new("RGB", (1024, 1024), "gray").save(folder / "rejected.png")
+    votes = [{"prompt": f"fox {index}", "chosen": "chosen.png", "rejected": "rejected.png"} for index in range(count)]
+    path = folder / "votes.jsonl"
+    path.write_text("".join(json.dumps(vote) + "\n" for vote in votes), encoding="utf-8")
+    return path

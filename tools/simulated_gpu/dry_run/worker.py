@@ -1,0 +1,135 @@
+"""Run one command of raftdiff, or one script, with shape-only kernels, and write what memory it took.
+
+    python -m tools.simulated_gpu.dry_run.worker GPU RESULT.json (SCRIPT.py | ARGUMENTS OF RAFTDIFF...)
+
+It is started in the environment of a simulated GPU.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import pkgutil
+import runpy
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict
+from functools import wraps
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+
+from raftdiff.commands.main import main as run_command
+from raftdiff.commands.plan.cards import find_card
+
+from . import shape_kernels
+from .networks import NetworkInterceptor
+from .usage import Usage, UsageTracker
+
+# Functions that create, convert or move the weights of whole models.
+WEIGHT_FUNCTIONS = [
+    "diffusers:DiffusionPipeline.from_pretrained",
+    "transformers:PreTrainedModel.from_pretrained",
+    "open_clip:create_model",
+    "torch.nn:Module._apply",
+    "raftdiff.pipelines.speed:to_channels_last",
+    "raftdiff.runtime.memory:Offloading._copy_to_host",
+]
+
+
+def wrap_in_context(target: str, make_context: Callable[[], AbstractContextManager[Any]]) -> None:
+    """Make every call of the function or method `target`, given as `module:name`, run in a context manager."""
+    owner_name, _, name = target.replace(":", ".").rpartition(".")
+    owner = pkgutil.resolve_name(owner_name)
+    original = vars(owner)[name]
+    function = original.__func__ if isinstance(original, classmethod) else original
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        with make_context():
+            return function(*args, **kwargs)
+
+    setattr(owner, name, classmethod(wrapper) if isinstance(original, classmethod) else wrapper)
+
+
+def skip_values(tracker: UsageTracker) -> None:
+    """Make models load and run without values."""
+    shape_kernels.install()
+    NetworkInterceptor(lambda: tracker.stage).install()
+    for target in WEIGHT_FUNCTIONS:
+        wrap_in_context(target, shape_kernels.skip_weight_values)
+    # SDXL's watermarker still converts each image, but embedding the mark would take half the time of the dry run.
+    mock.patch("imwatermark.WatermarkEncoder.encode", new=lambda self, image, method: image).start()
+    # An exported LoRA is still reloaded and run, but its outputs cannot be compared with those of the trained one.
+    wrap_in_context("raftdiff.pipelines.lora.lora:Lora.check", shape_kernels.skip_arithmetic)
+    mock.patch("raftdiff.pipelines.lora.lora._apart", new=lambda *_: 0.0).start()
+
+
+def track_stages(tracker: UsageTracker) -> list[Usage]:
+    """Attribute memory to the stages of a run. Returns a list that receives the usage after each round's training."""
+    from raftdiff.runtime.ledger import Ledger
+
+    after_training: list[Usage] = []
+    ledger_stage = Ledger.stage
+
+    @contextmanager
+    def stage(ledger: Ledger, name: str) -> Iterator[None]:
+        with ledger_stage(ledger, name), tracker.track(name):
+            yield
+        if name == "train":
+            gc.collect()
+            after_training.append(tracker.current())
+
+    Ledger.stage = stage  # type: ignore[method-assign, assignment]
+    wrap_in_context("raftdiff.loop.rounds:publish", lambda: tracker.track("checkpoint"))
+    wrap_in_context("raftdiff.loop.rounds:finish", lambda: tracker.track("export"))
+    return after_training
+
+
+def record_plans(gpu_name: str) -> list[Usage]:
+    """Let `train` and `plan` plan for a GPU by its data sheet. Returns a list that receives each planned peak."""
+    from raftdiff.commands.plan import command
+
+    planned: list[Usage] = []
+    make_plan = command.counted
+
+    def record_plan(*args: Any) -> Any:
+        plan = make_plan(*args)
+        if plan.speed is not None:
+            planned.append(Usage(gpu=round(plan.speed.peak_bytes), host=round(plan.speed.host_bytes)))
+        return plan
+
+    mock.patch.object(command, "counted", new=record_plan).start()
+    mock.patch.object(command, "card_here", return_value=find_card(gpu_name)).start()
+    return planned
+
+
+def main() -> int:
+    gpu_name, result_path, *command = sys.argv[1:]
+    tracker = UsageTracker()
+    skip_values(tracker)
+    after_training = track_stages(tracker)
+    planned = record_plans(gpu_name)
+
+    exit_code = 0
+    if command[0].endswith(".py"):
+        runpy.run_path(command[0], run_name="__main__")
+    else:
+        exit_code = run_command(command)
+
+    tracker.record_peaks()
+    result = {
+        "peaks": {stage: asdict(usage) for stage, usage in tracker.peaks.items()},
+        "after_training": [asdict(usage) for usage in after_training],
+        "planned": asdict(planned[-1]) if planned else None,
+        "num_out_of_memory": torch.cuda.memory_stats().get("num_ooms", 0),
+    }
+    Path(result_path).write_text(json.dumps(result))
+    return exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -6,12 +6,14 @@ They take and return tensors as `[batch, tokens, heads, head_dim]`, and accumula
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+from torch._ops import OpOverload
 
 from .memory import CPU
 
@@ -152,7 +154,7 @@ def efficient_backward(
     return *grads, grad_scores if bias_requires_grad else None
 
 
-ATTENTION_KERNELS = {
+ATTENTION_KERNELS: dict[OpOverload, Callable[..., Any]] = {
     torch.ops.aten._flash_attention_forward.default: flash_forward,
     torch.ops.aten._flash_attention_backward.default: flash_backward,
     torch.ops.aten._efficient_attention_forward.default: efficient_forward,

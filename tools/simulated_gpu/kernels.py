@@ -89,7 +89,7 @@ def make_host_kernel(op: OpOverload) -> Kernel:
     if op is torch.ops.aten.copy_.default:
         return _copy
     schema = op._schema
-    compute = ATTENTION_KERNELS.get(op) or HOST_IMPLEMENTATIONS.get(op) or op
+    compute: Kernel = ATTENTION_KERNELS.get(op) or HOST_IMPLEMENTATIONS.get(op) or op
     out_names = [argument.name for argument in schema.arguments if argument.is_out]
     is_random = torch.Tag.nondeterministic_seeded in op.tags and op not in ATTENTION_KERNELS
     find_device = make_device_check(op)
@@ -197,7 +197,23 @@ def _copy(destination: Tensor, source: Any, non_blocking: bool = False) -> Tenso
     return destination
 
 
-# Operators that the CPU lacks, or implements for fewer arguments
+# Operators that the CPU lacks, or implements differently
+
+
+def _compute_in_fp32(op: OpOverload) -> Kernel:
+    """Compute a 16-bit product in fp32 and round the result, as tensor cores do. Most CPUs are slow in 16 bits."""
+
+    def compute(*args: Any, **kwargs: Any) -> Any:
+        dtypes = {value.dtype for value in args if isinstance(value, Tensor)}
+        if dtypes not in ({torch.float16}, {torch.bfloat16}):  # mixed dtypes raise, as on a GPU
+            return op(*args, **kwargs)
+        [dtype] = dtypes
+        result = op(*(value.float() if isinstance(value, Tensor) else value for value in args), **kwargs)
+        if isinstance(result, Tensor):
+            return result.to(dtype)
+        return [None if grad is None else grad.to(dtype) for grad in result]
+
+    return compute
 
 
 def _make_softmax(op: OpOverload) -> Kernel:
@@ -228,7 +244,9 @@ def _rms_norm_backward(
 
 
 aten = torch.ops.aten
+PRODUCTS = [aten.mm, aten.addmm, aten.bmm, aten.baddbmm, aten.convolution, aten.convolution_backward]
 HOST_IMPLEMENTATIONS: dict[OpOverload, Kernel] = {
+    **{op.default: _compute_in_fp32(op.default) for op in PRODUCTS},
     aten._softmax.default: _make_softmax(aten._softmax.default),
     aten._log_softmax.default: _make_softmax(aten._log_softmax.default),
     aten._softmax_backward_data.default: _make_softmax_backward(aten._softmax_backward_data.default),

@@ -115,12 +115,14 @@ class UserImages:
         """The layout of the latents of images of this size, or of the size that the pipeline makes."""
         if size not in self._layouts:
             try:
-                self._layouts[size] = self._find_layout(size)
+                shape, decoded = self._probe_layout(size)
             except ValueError as error:
                 raise _refusal(size, " ".join(str(error).split())) from error
+            self._layouts[size] = LatentLayout(shape, decoded)  # its errors have nothing to do with the size
         return self._layouts[size]
 
-    def _find_layout(self, size: Size | None) -> LatentLayout:
+    def _probe_layout(self, size: Size | None) -> tuple[torch.Size, torch.Tensor]:
+        """Return the shape of the denoised latents, and what the VAE receives for numbered ones."""
         numbering = Numbering(self._pipeline.scheduler, torch.ones(1))
         with (
             torch.no_grad(),
@@ -134,7 +136,7 @@ class UserImages:
                 generator=torch.Generator(),  # torch's own is left as it is
                 **self._replayed.arguments(self._replayed.no_prompts(LatentLayout.ROWS), 1.0),
             )
-        return LatentLayout(numbering.shape, given[0])
+        return numbering.shape, given[0]
 
 
 def _image_id(prompt: Prompt, image: torch.Tensor) -> str:
@@ -156,26 +158,32 @@ class LatentLayout:
     """Where each denoised value goes in the latents that the VAE decodes, and how it is scaled and shifted.
 
     Families pack their latents, standardize them by channel, or add a time axis. The pipeline reveals its layout by
-    decoding numbered latents: zeros, ones, and the digits of each value's position.
+    decoding numbered latents: zeros, a constant, and the digits of each value's position.
     """
 
-    BASE, DIGITS = 64, 4  # few enough for 8 bits of precision, many enough for 16 million positions
+    # Scaling and shifting in bf16 round twice, by up to 1/256 each, and so does the measurement of the scale. A digit
+    # below 16 is then off by at most 1/4. Six digits number 16 million positions.
+    BASE = 16
+    DIGITS = 6
     ROWS = 2 + DIGITS
 
     @classmethod
     def numbered(cls, shape: torch.Size) -> torch.Tensor:
-        """Zeros, ones and the digits of each position, [ROWS, *shape]."""
+        """Zeros, `BASE` and the digits of each position, [ROWS, *shape]."""
         positions = torch.arange(shape.numel())
         digits = [positions // cls.BASE**i % cls.BASE for i in range(cls.DIGITS)]
-        return torch.stack([torch.zeros_like(positions), torch.ones_like(positions), *digits]).float().view(-1, *shape)
+        # With ones, the rounding of the shift would be a large part of the measured scale.
+        constant = torch.full_like(positions, cls.BASE)
+        return torch.stack([torch.zeros_like(positions), constant, *digits]).float().view(-1, *shape)
 
     def __init__(self, shape: torch.Size, decoded: torch.Tensor):
         """`decoded` are the latents that reach the VAE, [ROWS, ...], for numbered latents of `shape`."""
-        zeros, ones, *digits = decoded.float().cpu()
+        zeros, constant, *digits = decoded.float().cpu()
         self.shape, self.decoded_shape = shape, zeros.shape
         self.dtype = decoded.dtype
         """The dtype that the pipeline decodes in. Some VAEs overflow in fp16."""
-        self._shift, self._scale = zeros, ones - zeros
+        self._shift = zeros
+        self._scale = (constant - zeros) / self.BASE
         self._positions = sum(
             (((row - self._shift) / self._scale).round().long() * self.BASE**i for i, row in enumerate(digits)),
             start=torch.zeros(zeros.shape, dtype=torch.long),

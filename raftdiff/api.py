@@ -14,7 +14,7 @@ from typing import Any
 from raftdiff.assembly.build import build
 from raftdiff.assembly.rewards import named_rewards
 from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import parse_config
+from raftdiff.core.config_files import load_saved_config, parse_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.loop.resume import discard_run
@@ -113,6 +113,8 @@ def align(
         "model": {"path": path, "modality": "image" if tokenizer is None else "text"} | settings.pop("model", {}),
     }
     config = parse_config(plain | settings, where="align()")
+    if resume:
+        config = _inherit_hold_out(config)
     from raftdiff.pipelines.lora.apply import take_off
 
     if take_off(pipeline):
@@ -123,6 +125,15 @@ def align(
             discard_run(config.folder)
         run.accelerator.wait_for_everyone()  # all processes must choose the name before one creates the folder
         return run_rounds(run, resume=resume)
+
+
+def _inherit_hold_out(config: RunConfig) -> RunConfig:
+    """Take `evaluation.hold_out` from the run to resume, unless it is given. Runs of 0.1.0 held nothing out."""
+    saved_path = config.folder / "config.yaml"
+    if "hold_out" in config.evaluation.model_fields_set or not saved_path.is_file():
+        return config
+    hold_out = load_saved_config(saved_path).evaluation.hold_out
+    return config.model_copy(update={"evaluation": config.evaluation.model_copy(update={"hold_out": hold_out})})
 
 
 def free_name(output: str | Path, name: str) -> str:

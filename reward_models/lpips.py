@@ -49,7 +49,7 @@ class Lpips(Features):
             WeightsError: one of the files is missing or is a different file.
         """
         backbone, heads = published_file(folder, BACKBONE), published_file(folder, HEADS)
-        self.weights_from = " and ".join(f"{path} (sha256 {sha256(path)[:16]})" for path in (backbone, heads))
+        self.weights_from = " and ".join(f"{path.name} (sha256 {sha256(path)[:16]})" for path in (backbone, heads))
         with torch.device("meta"):
             self._features = alexnet(weights=None).features[:-1]  # without the pooling after the last ReLU
         state = tensors_of("features.", read_tensors(backbone))

@@ -287,8 +287,8 @@ def check_clip(clip: float, rounding: float) -> None:
     if rounding > clip:
         raise ConfigError(
             f"algorithm.options.clip is {clip:g}, but rounding alone moves a tenth of the ratios by {rounding:.1e} or "
-            "more, so gradients would be dropped at random: start a new run with a larger clip, or with model.dtype "
-            "and training.precision set to fp32"
+            "more, so gradients would be dropped at random: set a larger clip in the run's config.yaml and resume, or "
+            "start a new run with model.dtype and training.precision set to fp32"
         )
 
 

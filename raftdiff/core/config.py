@@ -114,6 +114,9 @@ class EvaluationConfig(Settings):
     """Without `evaluation.prompts`: hold out a fifth of `prompts.source`, at most 48 prompts, if it has at least 40. If
     it has fewer, or with `false`, the training prompts are evaluated with seeds that training never uses, and the
     result says so. Algorithms that train only on your data evaluate on all of `prompts.source`."""
+    verify_rewards: bool = True
+    """When a run resumes, score some of the base model's samples again, and stop if a reward has changed. Turn it off
+    for a reward that keeps state between calls."""
     seeds_per_prompt: Positive = 2
     """Samples for each held-out prompt. All models are evaluated on the same seeds."""
     held_out_rewards: Rewards = []

@@ -37,7 +37,7 @@ def load_config(path: Path | str) -> RunConfig:
 def load_saved_config(path: Path) -> RunConfig:
     """Load the config.yaml that a run wrote. Raises ConfigError as `load_config` does."""
     config = load_config(path)
-    if "hold_out" in config.evaluation.model_fields_set:
+    if config.evaluation.prompts or "hold_out" in config.evaluation.model_fields_set:
         return config
     # Version 0.1.0 did not have this setting, and trained on all prompts.
     evaluation = config.evaluation.model_copy(update={"hold_out": False})
@@ -179,6 +179,7 @@ FREE = (
     *("model.channels_last", "model.compile"),
     "model.revision",  # to return to a model that has changed on the Hub; resuming compares the weights
     "prompts.writer.batch_size",
+    "algorithm.options.clip",  # a run finds out only in its first round that rounding exceeds it
     *(f"algorithm.server.{n}" for n in ServerConfig.model_fields if n not in ("model", "extra")),
 )
 

@@ -33,6 +33,7 @@ NUM_RESCORED = 8  # samples of the base model
 STD_TOLERANCE = 0.1  # of the standard deviation of the base model's scores
 FUNCTION_RTOL = 1e-4
 MODEL_RTOL = 2**-7  # one step of bf16
+MAX_CHANGED_FRACTION = 1 / 4  # of the samples: rounding can flip single scores of a discrete reward
 NOISE_TOLERANCE = 3.0  # times the difference between two scorings of the same samples
 
 
@@ -161,6 +162,8 @@ def check_rewards_unchanged(session: Session) -> None:
     Raises:
         ResumeError: a reward gives other scores than it did, beyond rounding and its own randomness.
     """
+    if not session.config.evaluation.verify_rewards:
+        return
     changes: dict[str, str] = {}
     if session.is_main:
         store = session.evaluation_store(session.guidance_scales[0])
@@ -175,7 +178,8 @@ def check_rewards_unchanged(session: Session) -> None:
     if changes:
         raise ResumeError(
             f"{session.folder} cannot be continued, because gains would compare the scores of different rewards: "
-            f"{'; '.join(changes.values())}. Restore the reward, or start a new run with another --name"
+            f"{'; '.join(changes.values())}. Restore the reward, or start a new run with another --name. If it is "
+            "unchanged, set evaluation.verify_rewards: false in the run's config.yaml"
         )
 
 
@@ -194,13 +198,18 @@ def _describe_change(
     rtol = MODEL_RTOL if reward.models or reward.is_elsewhere else FUNCTION_RTOL
     tolerance = STD_TOLERANCE * float(stored_N.std(correction=0)) + rtol * _rms(stored_B)
     current_B = score_parts(chosen, reward, batch_size=session.config.sampling.batch_size, max_failed=1.0)
-    difference = _rms(current_B - stored_B)
-    if difference <= tolerance:
+    difference_B = (current_B - stored_B)[current_B.isfinite()].abs()
+    if not len(difference_B):
+        return f"reward {reward.name!r} now fails on all {len(chosen)} stored samples that it was given"
+    max_changed = MAX_CHANGED_FRACTION * len(difference_B)
+    if (difference_B > tolerance).sum() <= max_changed:
         return None
     # A reward may be random, or depend on the other samples in its batch. Then it also differs from itself.
     repeated_B = score_parts(chosen, reward, batch_size=1, max_failed=1.0)
-    if difference <= tolerance + NOISE_TOLERANCE * _rms(repeated_B - current_B):
+    tolerance += NOISE_TOLERANCE * _rms(repeated_B - current_B)
+    if (difference_B > tolerance).sum() <= max_changed:
         return None
+    difference = _rms(difference_B)
     return (
         f"reward {reward.name!r} now differs by {difference:.3g} (RMS) from its stored scores of {len(chosen)} samples"
     )

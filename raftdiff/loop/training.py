@@ -321,7 +321,7 @@ class Trainer:
         """
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         counters |= {f"tally.{name}": torch.tensor(value, dtype=torch.float64) for name, value in self._tally.items()}
-        counters["rounding"] = torch.tensor(self.rounding, dtype=torch.float64)
+        counters[f"rounding.{self.config.precision}"] = torch.tensor(self.rounding, dtype=torch.float64)
         parts = {"adapter": self.policy.adapter_tensors(), "optimizer": optimizer_tensors(self.optimizer)}
         parts["counters"] = counters
         if self.average is not None:
@@ -343,7 +343,7 @@ class Trainer:
         load_optimizer_tensors(self.optimizer, parts["optimizer"], self.device)
         counters = parts["counters"]
         self.steps_done = int(counters["steps_done"])
-        self.rounding = float(counters.get("rounding", 0.0))  # checkpoints of 0.1.0 have none
+        self.rounding = float(counters.get(f"rounding.{self.config.precision}", 0.0))  # 0 means to measure it again
         tally = {name.removeprefix("tally."): value for name, value in counters.items() if name.startswith("tally.")}
         self._tally = {name: float(value) for name, value in tally.items()}
         if self.scaler.is_enabled():

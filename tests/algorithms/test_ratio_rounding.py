@@ -64,7 +64,7 @@ def test_default_clip_range_is_widened_to_the_rounding(tmp_path, form, caplog):
     with caplog.at_level(logging.INFO, "raftdiff"):
         training = run_rounds(run).reports[1].training
 
-    rounding = float(Checkpoints(config.folder / "checkpoints").load(1).tensors("counters")["rounding"])
+    rounding = float(Checkpoints(config.folder / "checkpoints").load(1).tensors("counters")["rounding.bf16"])
     assert rounding > STEP_CLIP[form]
     assert "algorithm.options.clip" in caplog.text
     assert training["ratio_change"] > 0
@@ -76,7 +76,7 @@ def test_resumed_run_keeps_the_measured_rounding(tmp_path):
     resumed = run_rounds(pipeline_run(copy_run(whole.config, tmp_path / "resumed", until=1)), resume=True)
 
     counters = [Checkpoints(run.folder / "checkpoints").load(2).tensors("counters") for run in (whole, resumed)]
-    assert counters[0]["rounding"] == counters[1]["rounding"]
+    assert counters[0]["rounding.bf16"] == counters[1]["rounding.bf16"]
     assert exported(resumed.folder) == exported(whole.folder)
 
 
@@ -85,6 +85,15 @@ def test_clip_range_below_the_rounding_is_rejected_before_training(tmp_path):
     with pytest.raises(ConfigError, match=r"algorithm\.options\.clip"):
         run_rounds(pipeline_run(config))
     assert not (config.folder / "checkpoints").exists()
+    assert len(run_rounds(pipeline_run(bf16_config(tmp_path, {"clip": 0.1})), resume=True).reports) == 2
+
+
+def test_rounding_is_measured_again_in_another_precision(tmp_path):
+    run_rounds(pipeline_run(bf16_config(tmp_path, {})))
+    config = bf16_config(tmp_path, {}, rounds=2)
+    config = config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
+    run_rounds(pipeline_run(config), resume=True)
+    assert Checkpoints(config.folder / "checkpoints").load(2).tensors("counters")["rounding.fp32"] == 0
 
 
 @pytest.mark.parametrize("name", ["policy-gradient", "ppo"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 import shutil
 from pathlib import Path
@@ -173,3 +174,47 @@ def test_processes_with_different_prompts_are_rejected(tmp_path):
             run_rounds(three_weights_run(tiny_config(tmp_path, prompts={"source": prompts})))
 
     in_processes(work)
+
+
+@pytest.fixture
+def binary_run(tmp_path):
+    """Train one round with a reward of 0 or 1. Returns a function that resumes with that reward changed."""
+
+    def parity(images, prompts):
+        return [float(sum(image.getpixel((0, 0))) % 2) for image in images]
+
+    def resume(change, **evaluation):
+        config = tiny_config(tmp_path, rounds=2, evaluation={"seeds_per_prompt": 2, **evaluation})
+        run = three_weights_run(config, reward=lambda images, prompts: change(parity(images, prompts)))
+        return run_rounds(run, resume=True)
+
+    run_rounds(three_weights_run(tiny_config(tmp_path, rounds=1, evaluation={"seeds_per_prompt": 2}), reward=parity))
+    return resume
+
+
+def test_discrete_reward_that_flips_one_score_is_accepted(binary_run):
+    is_first = iter([True])
+    result = binary_run(lambda scores: [1 - score if next(is_first, False) else score for score in scores])
+    assert len(result.reports) == 3
+
+
+def test_reward_that_fails_on_all_stored_samples_is_rejected(binary_run):
+    with pytest.raises(ResumeError, match="fails on all"):
+        binary_run(lambda scores: [math.nan] * len(scores))
+
+
+def test_verify_rewards_false_accepts_a_changed_reward(binary_run):
+    def invert(scores):
+        return [1 - score for score in scores]
+
+    with pytest.raises(ResumeError, match="evaluation.verify_rewards"):
+        binary_run(invert)
+    assert len(binary_run(invert, verify_rewards=False).reports) == 3
+
+
+def test_align_resumes_with_the_hold_out_setting_of_the_run(tmp_path):
+    prompts = [f"circle {index}" for index in range(40)]
+    sampling = {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0, "batch_size": 80}
+    settings = {"name": "run", "output": str(tmp_path), "sampling": sampling, "tracker": "none", "prompts_per_round": 2}
+    align(tiny_pipeline(), prompts, redness, rounds=1, evaluation={"hold_out": False}, **settings)
+    assert not align(tiny_pipeline(), prompts, redness, rounds=1, resume=True, **settings).config.evaluation.hold_out

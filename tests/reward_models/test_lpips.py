@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -168,3 +169,8 @@ def test_background_reward_on_a_gpu_matches_the_cpu(published, tmp_path):
     pictures = {"image": (keep_picture(image, tmp_path),), "mask_image": (keep_picture(mask, tmp_path),)}
     edited = replace(sample(1), prompt=Prompt(text="a", pictures=pictures))
     assert_scores_as_on_a_cpu(partial(BackgroundLpipsReward, published), [edited], has_dtype=False)
+
+
+def test_identity_of_the_weights_does_not_depend_on_their_folder(published, tmp_path):
+    moved = shutil.copytree(published, tmp_path / "moved")
+    assert Lpips(moved).weights_from == Lpips(published).weights_from

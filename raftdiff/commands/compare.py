@@ -16,11 +16,12 @@ from typing import Annotated
 
 from pydantic import Field
 
-from raftdiff.assembly.build import build
+from raftdiff.assembly.build import build, build_algorithm
 from raftdiff.assembly.devices import build_accelerator, resolve_dtypes, run_device
+from raftdiff.assembly.prompts import build_prompts
 from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import checked, dump_config, load_config, load_preset, parse_config, section_of
-from raftdiff.core.errors import ResumeError
+from raftdiff.core.config_files import checked, dump_config, load_preset, load_saved_config, parse_config, section_of
+from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.reward import Reward
 from raftdiff.core.sections import Named, Positive, Settings
 from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
@@ -156,13 +157,15 @@ def compare(
     """Run every method that is not finished, resume interrupted runs, and write compare.html.
 
     Raises:
+        ConfigError: the methods would hold out different prompts.
         ResumeError: the folder has a run of the same name with other settings.
     """
+    _check_same_held_out([settings for _, settings in config.runs()])
     outcomes: list[Outcome] = []
     for method, settings in config.runs():
         run_config = resolve_dtypes(settings, run_device(settings, build_accelerator(settings)))
         begun = (run_config.folder / "config.yaml").exists()
-        if begun and dump_config(load_config(run_config.folder / "config.yaml")) != dump_config(run_config):
+        if begun and dump_config(load_saved_config(run_config.folder / "config.yaml")) != dump_config(run_config):
             raise ResumeError(f"{run_config.folder} holds a run with other settings; give the comparison a new name")
         if not is_finished(run_config.folder):
             with display(run_config) as shown:
@@ -178,6 +181,20 @@ def compare(
         outcomes.append(read_outcome(method, run_config))
     write_comparison(config, outcomes)
     return outcomes
+
+
+def _check_same_held_out(configs: Sequence[RunConfig]) -> None:
+    """Raise ConfigError if some runs hold out prompts by default, while those that train only on data do not."""
+    default_split = [config for config in configs if config.evaluation.hold_out and not config.evaluation.prompts]
+    by_source = {build_algorithm(config).trains_on == "data": config for config in default_split}
+    if len(by_source) < 2:
+        return
+    training, held_out = build_prompts(by_source[False])
+    if training != held_out:
+        raise ConfigError(
+            "methods that train only on data would be evaluated on all prompts, and the others on a held-out part: "
+            "set evaluation.prompts"
+        )
 
 
 def _share_base_samples(finished: Sequence[Outcome], run: Run) -> None:

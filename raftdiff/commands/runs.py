@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from raftdiff.api import free_name
 from raftdiff.assembly.build import Counts, build
 from raftdiff.assembly.devices import build_accelerator
+from raftdiff.assembly.prompts import build_prompts
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import PRESETS, checked, load_config, load_preset
+from raftdiff.core.errors import DataError
 from raftdiff.core.registry import model_path
 from raftdiff.functional.verdict import LEAST_DIVERSITY
 from raftdiff.loop.publish import rewrite_report
@@ -134,6 +138,10 @@ def evaluate(known: Namespace, console: Console) -> None:
         run = build(config, allow_code=known.allow_code, trains=False, display=display)
         base, aligned = evaluate_run(run)
     console.print(terminal_table(base, aligned, config.trained_rewards, config.penalties))
+    if known.prompts is not None:
+        with suppress(DataError):  # the run's training prompts may not be on this machine
+            training_prompts, _ = build_prompts(read_run_config(known.folder))
+            run = replace(run, prompts=training_prompts)
     if run.overlap_warning:
         console.print(run.overlap_warning)
     if known.prompts is None:

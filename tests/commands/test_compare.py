@@ -243,3 +243,12 @@ def test_methods_with_the_same_settings_but_other_evaluation_prompts_are_rejecte
     config = CompareConfig.model_validate(settings(tmp_path))
     with pytest.raises(ResumeError, match=r"evaluation\.prompts"):
         compare(config, build, lambda run: contextlib.nullcontext(Told()))
+
+
+def test_methods_that_would_hold_out_different_prompts_are_rejected_before_training(tmp_path):
+    base = settings(tmp_path)["base"] | {"prompts": {"source": [f"circle {index}" for index in range(40)]}}
+    methods = {"raft": {}, "sft": {"algorithm": {"name": "sft"}, "data": {"path": str(tmp_path)}}}
+    built: list[str] = []
+    with pytest.raises(ConfigError, match="evaluation.prompts"):
+        compared(tmp_path, built, base=base, methods=methods)
+    assert built == []

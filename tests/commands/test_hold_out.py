@@ -97,3 +97,10 @@ def test_algorithm_that_trains_only_on_data_evaluates_on_all_prompts(write, tmp_
     assert trained.code == 0, trained.err
     assert OVERLAP not in trained.out
     assert len(evaluation_store(tmp_path / "runs" / "run", 1.0).list_samples(0)) == 40
+
+
+def test_evaluate_warns_if_the_given_prompts_were_trained_on(write, tmp_path):
+    prompts_file = tmp_path / "train.txt"
+    prompts_file.write_text("a red circle\na blue square\n")
+    assert call("train", write(prompts={"source": str(prompts_file)}, evaluation={"prompts": ["a cat"]})).code == 0
+    assert OVERLAP in call("evaluate", tmp_path / "runs" / "run", "--prompts", prompts_file).out

@@ -114,7 +114,10 @@ def _rounds(session: Session, *, resume: bool) -> Result:
         with session.stop.deferred():
             session.copy(required=False)  # a run that was stopped in the middle of a round has no time for retries
         raise
-    session.copy(required=True)  # no later copy makes up for this one
+    try:
+        session.copy(required=True)  # no later copy makes up for this one
+    except OutageError as error:
+        raise OutageError(f"the LoRA is in {result.lora_path}, but its copy is incomplete: {error}") from error
     return result
 
 

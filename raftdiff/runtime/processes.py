@@ -88,7 +88,7 @@ def detect_lost_peers() -> Iterator[None]:
     except RuntimeError as error:
         if not _is_communication_error(error):
             raise
-        reason = shortened(str(error), most=160)
+        reason = shortened(str(error), most=400)
         raise PeerError(f"lost the connection to another process ({reason})") from error
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from diffusers import AutoencoderKL
 from safetensors.torch import load_file
 
 from raftdiff.core.errors import SamplingError
@@ -17,7 +18,7 @@ from raftdiff.functional.validity import check_finite
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.checkpoints import Checkpoints
 from raftdiff.storage.files import read_meta
-from support.cli import refused
+from support.cli import call, refused
 from support.tiny_runs import (
     ADAPTER_FILE,
     PROMPTS,
@@ -57,6 +58,22 @@ def test_sample_writes_no_images_of_nan(tmp_path, nan_model):
     line = refused("sample", "--model", nan_model, "--prompts", "a star", "--steps", 2, "--out", out, code=1)
     assert NON_FINITE_LATENTS in line
     assert not out.exists()
+
+
+def test_sample_writes_the_valid_images_if_only_some_are_nan(tmp_path, monkeypatch, caplog):
+    tiny_pipeline().save_pretrained(tmp_path / "model")
+    decode = AutoencoderKL.decode
+
+    def decode_first_to_nan(vae, *args, **kwargs):
+        output = decode(vae, *args, **kwargs)
+        output[0][0] = math.nan
+        return output
+
+    monkeypatch.setattr(AutoencoderKL, "decode", decode_first_to_nan)
+    options = ["--prompts", "a star", "--seeds", 2, "--steps", 2, "--out", tmp_path / "images"]
+    assert call("sample", "--model", tmp_path / "model", *options).code == 0
+    assert "1 of 2 samples" in caplog.text
+    assert list((tmp_path / "images").glob("*.png"))
 
 
 def test_nan_pixels_blame_the_vae(tmp_path):

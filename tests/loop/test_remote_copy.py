@@ -182,7 +182,7 @@ def test_single_machine_trains_through_a_lasting_outage_and_fails_at_the_last_co
     monkeypatch.setattr(shared, "MAX_OUTAGE_S", 0.0)
     config = tiny_config(tmp_path / "here", copy_to=f"flaky://{tmp_path}/store")
     failures += [ConnectionResetError()] * 100
-    with pytest.raises(OutageError, match=f"`raftdiff resume {config.folder}`"):
+    with pytest.raises(OutageError, match=f"{config.folder / 'lora'}.*`raftdiff resume {config.folder}`"):
         run_rounds(three_weights_run(config))
     assert exported(config.folder)
     failures.clear()

@@ -54,10 +54,10 @@ def warnings(plan: Plan) -> list[str]:
     if plan.speed and plan.speed.memory and (problem := shortage(plan)):
         found.append(problem)
     if plan.speed and plan.speed.host_bytes > plan.speed.host_memory:
+        remedy = "set model.offload: components, or " if _can_offload_more(plan) else ""
         found.append(
             f"the run needs about {_rounded(plan.speed.host_bytes)} of RAM, and this machine has "
-            f"{_rounded(plan.speed.host_memory)}: set model.offload: components, or give WSL more "
-            "(docs/gpu.md#host-memory)"
+            f"{_rounded(plan.speed.host_memory)}: {remedy}add RAM or swap (docs/gpu.md#host-memory)"
         )
     if config.model.path in MODELS.names():
         return found
@@ -103,11 +103,14 @@ def shortage(plan: Plan, *, of_weights: bool = False) -> str:
     return f"{problem}: {', then '.join(remedies(plan, batches=speed.single_bytes <= speed.memory))}"
 
 
+def _can_offload_more(plan: Plan) -> bool:
+    return can_offload(plan.config, plan.algorithm) and plan.config.model.offload != "components"
+
+
 def remedies(plan: Plan, *, batches: bool) -> list[str]:
     """What lowers the memory of a run, the most useful first. `batches` says whether smaller ones can be enough."""
     config, model, training = plan.config, plan.config.model, plan.config.training
-    offloads = can_offload(config, plan.algorithm) and model.offload != "components"
-    found = ["set model.offload: components"] if offloads else []
+    found = ["set model.offload: components"] if _can_offload_more(plan) else []
     found += [] if model.quantization else ["set model.quantization: nf4"]
     found += [] if model.gradient_checkpointing else ["set model.gradient_checkpointing: true"]
     found.append("lower model.height and model.width")

@@ -108,7 +108,7 @@ class Estimate:
             offloaded += self.pinned_bytes
         if offload == "components":
             offloaded += self.weights["encoders"] + self.weights["vae"]
-        return PROCESS_BYTES + max(loading, offloaded + self.disk["checkpoints"])
+        return PROCESS_BYTES + max(loading, offloaded)
 
     def _offload_mode(self, gpu_bytes: float) -> str:
         """Return the value of `model.offload` that the run uses on a GPU with this much memory."""

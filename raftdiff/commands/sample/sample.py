@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 from argparse import Namespace
@@ -20,15 +21,17 @@ from raftdiff.commands.options import run_folder
 from raftdiff.commands.settings import GENERATION, read_rewards, read_run_config, show_generation
 from raftdiff.core.config import RunConfig
 from raftdiff.core.config_files import parse_config
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, SamplingError
 from raftdiff.core.sections import WEIGHTS, ModelConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.functional.validity import check_finite
+from raftdiff.functional.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.reporting.images import image_grid, read_inputs, strip
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import refusals, write_file
 from raftdiff.storage.inputs.prompts import is_generated
+
+logger = logging.getLogger(__name__)
 
 GRID_SIDE = 128  # pixels; smaller images are enlarged in the grid
 FRAMES_PER_SECOND = 16
@@ -71,7 +74,7 @@ def run(known: Namespace, console: Console) -> None:
     else:
         rows = [(prompt, known.first_seed + k) for prompt in prompts for k in range(known.seeds)]
         samples = sampler.sample([prompt for prompt, _ in rows], [seed for _, seed in rows])
-        check_finite(samples, config, trained_rounds=0)
+        _check_not_all_nan(samples, config, lora)
         records = [{} for _ in samples]
     if sampler.modality == "text":
         file = write_texts(known.out or Path("texts"), samples, records)
@@ -84,6 +87,17 @@ def run(known: Namespace, console: Console) -> None:
     if rewards:
         console.print(best_of_n.summary(groups), soft_wrap=True)
     console.print(written)
+
+
+def _check_not_all_nan(samples: Sequence[Sample], config: RunConfig, lora: Path | None) -> None:
+    """Raise SamplingError if no sample is finite. If only some are not, warn, so that the others are written."""
+    try:
+        check_finite(samples, config.model_copy(update={"max_failed": 0.0}), trained_rounds=0)
+    except SamplingError as error:
+        message = f"{error}; or the LoRA {lora} has diverged" if lora else str(error)
+        if all(sample.flaw in NON_FINITE_REASONS for sample in samples):
+            raise SamplingError(message) from error
+        logger.warning(message)
 
 
 def read_prompts(source: str, model: ModelConfig) -> list[Prompt]:

@@ -16,8 +16,10 @@ pytestmark = NEEDS_GPU
 def test_built_in_preset_trains_resumes_and_exports(name, tmp_path):
     config = load_preset(name)
     prompt_set = config.prompts.source.partition("/")[0]
-    options = ["--rounds=2", "--prompts.per_round=2", "--training.steps=1"]
+    options = ["--rounds=2", "--prompts.per_round=2", "--training.steps=1", "--training.batch_size=4"]
     options += [f"--evaluation.prompts={prompt_set}/2/99", "--evaluation.seeds_per_prompt=1"]
+    if config.model.modality == "image":
+        options.append("--sampling.num_inference_steps=2")
     if config.data:
         options.append(f"--data.path={write_votes(tmp_path, 10)}")
     run_folder = tmp_path / name

@@ -88,7 +88,7 @@ def apply_autocast_to_4bit_layers(model: torch.nn.Module) -> None:
     """Make the 4-bit linear layers of `model` return the autocast dtype, as `torch.nn.Linear` does.
 
     bitsandbytes returns the dtype of the input, and LayerNorm outputs fp32 under autocast. A transformer's residual
-    stream would become fp32, which doubles the activations that training keeps: 4 GB more for FLUX.1 at 512 pixels.
+    stream would become fp32, which doubles the activations that training keeps: 5 GB more for FLUX.1 at 512 pixels.
     """
     for layer in model.modules():
         if type(layer).__name__ == "Linear4bit" and isinstance(layer, torch.nn.Linear):  # peft's wrapper has that name

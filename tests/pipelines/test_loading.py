@@ -165,7 +165,7 @@ def test_offloading_on_the_cpu_is_refused():
     with refused(r"model\.offload: this pipeline is on the CPU.*; set it to none"):
         configure(build("sd-eps"), ModelConfig(offload="components"))
     with refused(r"model\.offload: stages makes room on an NVIDIA GPU, not on cpu; leave it out"):
-        build_offloading(ModelConfig(offload="stages"), build("sd-eps"), torch.device("cpu"))
+        build_offloading(ModelConfig(offload="stages"), build("sd-eps"), torch.device("cpu"), is_user_pipeline=True)
 
 
 @pytest.mark.parametrize("how", ["enable_sequential_cpu_offload", "enable_group_offload"])

@@ -21,7 +21,7 @@ _import_name, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
 def __getattr__(name: str) -> object:
     if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _import_name(name)  # raises AttributeError
     # Most public names import bitsandbytes, which fetches a kernel on import.
     with block_hub_kernels():
         value = _import_name(name)

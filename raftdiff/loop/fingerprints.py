@@ -199,7 +199,7 @@ def _describe_change(
     tolerance = STD_TOLERANCE * float(stored_N.std(correction=0)) + rtol * _rms(stored_B)
     current_B = score_parts(chosen, reward, batch_size=session.config.sampling.batch_size, max_failed=1.0)
     difference_B = (current_B - stored_B)[current_B.isfinite()].abs()
-    if not len(difference_B):
+    if not len(difference_B) and session.config.max_failed < 1:  # 1 accepts a reward that always fails
         return f"reward {reward.name!r} now fails on all {len(chosen)} stored samples that it was given"
     max_changed = MAX_CHANGED_FRACTION * len(difference_B)
     if (difference_B > tolerance).sum() <= max_changed:

@@ -103,7 +103,7 @@ def imported_libraries(source: str) -> tuple[set[str], set[str]]:
             names = {node.module.partition(".")[0]}
         else:
             continue
-        names -= {"raftdiff", *sys.stdlib_module_names}
+        names -= {"raftdiff", "tools", *sys.stdlib_module_names}
         ever |= names
         if node not in inside:
             at_load |= names

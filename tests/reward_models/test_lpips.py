@@ -109,7 +109,7 @@ def test_a_run_measures_diversity_by_it_and_records_the_files(published, tmp_pat
     expected = np.mean([written_out(published, *pair) for pair in groups.values()])
     assert result.base[0].metrics["diversity"].mean == pytest.approx(expected, rel=1e-4)
     found, _ = Checkpoints(config.folder / "checkpoints").newest()
-    assert found.meta["diversity"].startswith(f"{published / BACKBONE} (sha256 ")
+    assert found.meta["diversity"].startswith(f"{BACKBONE} (sha256 ")
 
 
 def test_the_background_reward_compares_what_lies_outside_the_mask(published, tmp_path):

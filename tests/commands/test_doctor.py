@@ -203,7 +203,8 @@ def test_this_machine_passes_and_is_described_without_secrets(monkeypatch):
 
 def test_the_command_fails_where_something_will_not_work_and_says_what_to_do(tmp_path, monkeypatch):
     error = "operator torchvision::nms does not exist"
-    for name in set(PACKAGES) - set(PROBES):  # they import in no time, and need no torchvision
+    # Empty modules import in no time, and need no torchvision. An empty flash_attn would break xformers.
+    for name in set(PACKAGES) - set(PROBES) - {"flash-attn"}:
         (tmp_path / f"{module_name(name)}.py").touch()
     (tmp_path / "torchvision.py").write_text(f"raise RuntimeError({error!r})")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

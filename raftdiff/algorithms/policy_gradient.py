@@ -66,7 +66,7 @@ Form = Literal["clipped", "score", "divergence", "normalized"]
 STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5, "normalized": 2e-6}
 TOKEN_CLIP = 0.2
 MOST_DRIFT = 0.1  # of a step before the first update; about 1 if its noise could not be drawn again
-MOST_ROUNDED = 0.1  # share of steps or tokens that rounding may change beyond its bound
+MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens that rounding may change beyond its bound
 FP32_ROUNDING = 1e-4  # the largest `log_prob_rounding` of a policy that computes in fp32
 PERTURBATION = 1 / 128  # of the machine epsilon: about 1% of the perturbed values round to another number
 
@@ -272,14 +272,14 @@ def replay_ratio_change(policy: ImagePolicy | TextPolicy, example: Example) -> t
 
 
 def estimate_rounding(changes: Sequence[torch.Tensor], limit: float) -> float:
-    """Return the smallest clip range that at most the fraction `MOST_ROUNDED` of the changes exceed.
+    """Return the smallest clip range that at most the fraction `MAX_ROUNDED_FRACTION` of the changes exceed.
 
     Args:
         changes: how far each replayed step or token is from sampling, float32 [T] for each example.
         limit: the most that rounding explains. `check_ratio` reports what is beyond it.
     """
     change_N = torch.cat(list(changes)).nan_to_num(nan=limit).clamp(max=limit)
-    return float(change_N.quantile(1 - MOST_ROUNDED, interpolation="higher"))
+    return float(change_N.quantile(1 - MAX_ROUNDED_FRACTION, interpolation="higher"))
 
 
 def check_clip(clip: float, rounding: float) -> None:
@@ -324,7 +324,7 @@ def check_ratio(
     beyond, worst = int((~(change_N <= tolerance)).sum()), float(change_N.max())
     if not beyond:
         return
-    if beyond <= MOST_ROUNDED * len(change_N) and math.isfinite(worst):
+    if beyond <= MAX_ROUNDED_FRACTION * len(change_N) and math.isfinite(worst):
         logger.warning(
             "before the first update, %d of %d probability ratios differ from 1 by up to %.1e, but rounding explains "
             "at most %.0e. This is common for very unlikely tokens in 16 bits, and training.precision: fp32 avoids it. "

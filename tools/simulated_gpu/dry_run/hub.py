@@ -19,10 +19,10 @@ import transformers
 from diffusers.pipelines.stable_diffusion import StableDiffusionSafetyChecker
 
 from raftdiff.commands.plan.architecture import PUBLISHED, build_part
+from raftdiff.storage.tensor_files import DTYPE_NAMES
 
 COMMIT = "0" * 40
 MAX_SHARD_BYTES = 10e9
-SAFETENSORS_DTYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
 
 SD_BETAS = {"beta_start": 0.00085, "beta_end": 0.012, "beta_schedule": "scaled_linear", "steps_offset": 1}
 FLOW_MATCHING = {"_class_name": "FlowMatchEulerDiscreteScheduler"}
@@ -265,7 +265,7 @@ def _write_sparse_safetensors(path: Path, weights: Mapping[str, torch.Tensor], d
     offset = 0
     for key, tensor in weights.items():
         end = offset + tensor.numel() * dtype.itemsize
-        header[key] = {"dtype": SAFETENSORS_DTYPES[dtype], "shape": list(tensor.shape), "data_offsets": [offset, end]}
+        header[key] = {"dtype": DTYPE_NAMES[dtype], "shape": list(tensor.shape), "data_offsets": [offset, end]}
         offset = end
     encoded = json.dumps(header).encode()
     encoded = encoded.ljust(8 * math.ceil(len(encoded) / 8))

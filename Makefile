@@ -109,7 +109,7 @@ test-s3: $(TEST) ## Test runs through a real S3 server; installs SeaweedFS with 
 		|| { echo "make test-s3 needs SeaweedFS: put weed on PATH, or install micromamba, which fetches it"; exit 1; }
 	@command -v weed >/dev/null \
 		|| micromamba create --quiet --yes --prefix "$(SEAWEEDFS)" --override-channels --channel conda-forge seaweedfs
-	@$(PYTEST) -m s3 tests/commands/test_s3.py
+	@$(PYTEST) -m s3 tests/cli/test_s3.py
 
 # Processors as torch, MKL and oneDNN would use them. The names are those in /proc/cpuinfo, or begin them.
 sse4 := ATEN_CPU_CAPABILITY=default MKL_ENABLE_INSTRUCTIONS=SSE4_2 ONEDNN_MAX_CPU_ISA=SSE41

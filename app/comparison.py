@@ -15,17 +15,17 @@ from urllib.parse import parse_qs, urlencode
 
 from pydantic import Field, field_validator, model_validator
 
-from raftdiff.core.config_files import checked
+from raftdiff.config.loading import validate_settings
+from raftdiff.config.sections import BaseConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import Settings
 
-from .device import Tell, silent
-from .models import BASE, Contender, GeneratedImage, ImageSettings, Models, Progress
-from .runs import choose
+from .device import StatusFn, ignore_status
+from .models import BASE, GeneratedImage, ImageSettings, ModelManager, ModelVariant, ProgressFn
+from .runs import get_by_name
 
 MIX = "mix"
-MOST_PICTURES = 256  # generated for one comparison, including the candidates of best-of-N
-LONGEST_LINK = 8_000  # characters of the query
+MAX_IMAGES = 256  # generated for one comparison, including the candidates of best-of-N
+MAX_QUERY_LENGTH = 8_000  # characters of the query
 SINGULAR = {"prompts": "prompt", "seeds": "seed", "loras": "lora"}  # lists, as a link repeats them
 
 Text = Annotated[str, Field(max_length=1_000)]
@@ -34,7 +34,7 @@ Weight = Annotated[float, Field(ge=-2, le=2)]
 Size = Annotated[int, Field(ge=8, le=2048)]
 
 
-class Comparison(Settings):
+class ComparisonSettings(BaseConfig):
     """The settings of a comparison.
 
     The base model, each LoRA, and the mix if it has weights generate an image for every prompt and seed.
@@ -65,20 +65,20 @@ class Comparison(Settings):
         return tuple(dict.fromkeys(values))
 
     @model_validator(mode="after")
-    def _bounded(self) -> Comparison:
-        images = len(self.prompts) * len(self.seeds) * len(self.contenders) * self.best_of
-        if images > MOST_PICTURES:
-            raise ValueError(f"{images} images are too many (at most {MOST_PICTURES}); use fewer seeds")
+    def _bounded(self) -> ComparisonSettings:
+        images = len(self.prompts) * len(self.seeds) * len(self.variants) * self.best_of
+        if images > MAX_IMAGES:
+            raise ValueError(f"{images} images are too many (at most {MAX_IMAGES}); use fewer seeds")
         return self
 
     @property
-    def contenders(self) -> list[Contender]:
+    def variants(self) -> list[ModelVariant]:
         """The base model, the LoRAs, and the mix."""
         mixed = tuple((name, weight) for name, weight in sorted(self.mix.items()) if weight)
-        alone = [Contender(name=name, weights=((name, 1.0),)) for name in self.loras]
-        return [Contender(name=BASE), *alone, *([Contender(name=MIX, weights=mixed)] if mixed else [])]
+        alone = [ModelVariant(name=name, weights=((name, 1.0),)) for name in self.loras]
+        return [ModelVariant(name=BASE), *alone, *([ModelVariant(name=MIX, weights=mixed)] if mixed else [])]
 
-    def for_image(self, prompt: str, seed: int, name: str) -> Comparison:
+    def for_image(self, prompt: str, seed: int, name: str) -> ComparisonSettings:
         """The settings that generate one image of this comparison again, beside the base model's."""
         loras = (name,) if name in self.loras else ()
         mix = {} if loras or name == BASE else self.mix
@@ -88,7 +88,7 @@ class Comparison(Settings):
     def image_settings(self) -> ImageSettings:
         return ImageSettings(steps=self.steps, guidance=self.guidance, height=self.height, width=self.width)
 
-    def check(self, models: Models) -> None:
+    def check(self, models: ModelManager) -> None:
         """Check that the LoRAs and the reward are loaded, and that there are prompts if the model reads any.
 
         Raises:
@@ -97,7 +97,7 @@ class Comparison(Settings):
         if not all(self.prompts) and not models.is_unconditional:
             raise ConfigError("Enter a prompt first.")
         for name in [*self.loras, *self.mix]:
-            choose("LoRA", name, models.loras)
+            get_by_name("LoRA", name, models.loras)
         if self.best_of > 1 and self.rank_by not in models.reward_names:
             loaded = ", ".join(models.reward_names) or "none"
             raise ConfigError(f"best of {self.best_of} needs a reward to rank by (loaded: {loaded})")
@@ -111,14 +111,16 @@ class Comparison(Settings):
         return urlencode({SINGULAR.get(name, name): value for name, value in values.items()}, doseq=True)
 
     @staticmethod
-    def from_query(query: str) -> Comparison | None:
+    def from_query(query: str) -> ComparisonSettings | None:
         """Decode the settings from the query of a link. Returns None if it has no prompt.
 
         Raises:
             ConfigError: the query is too long, or a setting is not valid.
         """
-        if len(query) > LONGEST_LINK:
-            raise ConfigError(f"the link is too long (at most {LONGEST_LINK} characters); copy it again from the app")
+        if len(query) > MAX_QUERY_LENGTH:
+            raise ConfigError(
+                f"the link is too long (at most {MAX_QUERY_LENGTH} characters); copy it again from the app"
+            )
         given = parse_qs(query)
         if "prompt" in parse_qs(query, keep_blank_values=True):  # a model without prompts has the empty one
             given.setdefault("prompt", [""])
@@ -127,8 +129,10 @@ class Comparison(Settings):
         values: dict[str, object] = {name: given[key] for name, key in SINGULAR.items() if key in given}
         mixed = [part.partition(":") for part in given.get("mix", [])]
         values["mix"] = {name: weight for weight, _, name in mixed}
-        single = Comparison.model_fields.keys() & given.keys() - values.keys()
-        return checked(Comparison, values | {name: given[name][-1] for name in single}, where="this link")
+        single = ComparisonSettings.model_fields.keys() & given.keys() - values.keys()
+        return validate_settings(
+            ComparisonSettings, values | {name: given[name][-1] for name in single}, where="this link"
+        )
 
 
 def parse_seeds(text: str) -> list[int]:
@@ -152,7 +156,7 @@ def parse_seeds(text: str) -> list[int]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
+class ComparisonRow:
     """A prompt and seed, with the image of each model by its name."""
 
     prompt: str
@@ -161,36 +165,44 @@ class Row:
 
     @property
     def best(self) -> dict[str, list[str]]:
-        return best_by_reward({name: image.scores for name, image in self.images.items()})
+        return find_best_by_reward({name: image.scores for name, image in self.images.items()})
 
 
-def draw(asked: Comparison, models: Models, tell: Tell = silent) -> Iterator[list[Row]]:
+def generate_comparison(
+    asked: ComparisonSettings, models: ModelManager, on_status: StatusFn = ignore_status
+) -> Iterator[list[ComparisonRow]]:
     """Generate the images of a comparison. After each prompt, yield all rows so far and release the device.
 
     Raises:
-        Busy, Cancelled, ConfigError, WeightsError: as `Models.draw` and `Device.turn`.
+        Busy, Cancelled, ConfigError, WeightsError: as `ModelManager.draw` and `DeviceQueue.acquire`.
     """
     asked.check(models)
-    rows: list[Row] = []
-    names, parts = [contender.name for contender in asked.contenders], len(asked.prompts) * len(asked.contenders)
+    rows: list[ComparisonRow] = []
+    names, parts = [contender.name for contender in asked.variants], len(asked.prompts) * len(asked.variants)
     for i, prompt in enumerate(asked.prompts):
-        with models.device.turn(tell):
+        with models.device.acquire(on_status):
             columns = [
-                _draw_column(asked, models, contender, prompt, overall(tell, f"with {contender.name}", part, parts))
-                for part, contender in enumerate(asked.contenders, i * len(asked.contenders))
+                _draw_column(
+                    asked,
+                    models,
+                    contender,
+                    prompt,
+                    make_progress_callback(on_status, f"with {contender.name}", part, parts),
+                )
+                for part, contender in enumerate(asked.variants, i * len(asked.variants))
             ]
         for seed, *images in zip(asked.seeds, *columns, strict=True):
-            rows.append(Row(prompt=prompt, seed=seed, images=dict(zip(names, images, strict=True))))
+            rows.append(ComparisonRow(prompt=prompt, seed=seed, images=dict(zip(names, images, strict=True))))
         yield list(rows)
 
 
-def overall(tell: Tell, what: str, part: int, parts: int) -> Progress:
+def make_progress_callback(on_status: StatusFn, what: str, part: int, parts: int) -> ProgressFn:
     """Report the steps of one part, with its share of all parts."""
-    return lambda done, total: tell(f"Generating {what}: step {done} of {total}", (part + done / total) / parts)
+    return lambda done, total: on_status(f"Generating {what}: step {done} of {total}", (part + done / total) / parts)
 
 
 def _draw_column(
-    asked: Comparison, models: Models, contender: Contender, prompt: str, progress: Progress
+    asked: ComparisonSettings, models: ModelManager, contender: ModelVariant, prompt: str, progress: ProgressFn
 ) -> list[GeneratedImage]:
     """Generate one model's image for each seed of a prompt. With best-of-N, keep the best candidate."""
     n, reward, settings = asked.best_of, asked.rank_by or "", asked.image_settings
@@ -210,7 +222,7 @@ def _draw_column(
     )
 
 
-def best_by_reward(scores: Mapping[str, Mapping[str, float]]) -> dict[str, list[str]]:
+def find_best_by_reward(scores: Mapping[str, Mapping[str, float]]) -> dict[str, list[str]]:
     """List the rewards that score each image highest, from the scores of each. Rewards with a tie at the top, or with
     fewer than two scores, are omitted."""
     best: dict[str, list[str]] = {name: [] for name in scores}
@@ -224,11 +236,11 @@ def best_by_reward(scores: Mapping[str, Mapping[str, float]]) -> dict[str, list[
 # ------------------------------------------------------------------------------------------------ download and API
 
 
-def archive(asked: Comparison, rows: Sequence[Row], base: str) -> bytes:
+def create_archive(asked: ComparisonSettings, rows: Sequence[ComparisonRow], base: str) -> bytes:
     """Create a zip file of the images as PNG, with their settings, seeds and scores in settings.json."""
     data, images = io.BytesIO(), list[dict[str, object]]()
     with zipfile.ZipFile(data, "w", zipfile.ZIP_STORED) as file:
-        for about, image in describe(rows):
+        for about, image in iter_image_records(rows):
             name = f"{len(images):03d}.png"
             file.writestr(name, image.png)
             images.append({"file_name": name, **about})
@@ -237,14 +249,14 @@ def archive(asked: Comparison, rows: Sequence[Row], base: str) -> bytes:
     return data.getvalue()
 
 
-def describe(rows: Sequence[Row]) -> Iterator[tuple[dict[str, object], GeneratedImage]]:
+def iter_image_records(rows: Sequence[ComparisonRow]) -> Iterator[tuple[dict[str, object], GeneratedImage]]:
     """Yield each image of the board, with what is known about it as JSON values."""
     for row in rows:
         for name, image in row.images.items():
             about = {"prompt": row.prompt, "seed": image.sample.seed, "model": name, "scores": dict(image.scores)}
-            yield about | {"better_by": sorted(row.best[name]), "flaw": image.sample.flaw}, image
+            yield about | {"better_by": sorted(row.best[name]), "flaw": image.sample.invalid_reason}, image
 
 
-def data_address(data: bytes) -> str:
+def to_data_url(data: bytes) -> str:
     """Encode PNG bytes as a data URL."""
     return f"data:image/png;base64,{base64.b64encode(data).decode()}"

@@ -18,14 +18,14 @@ import gradio as gr
 
 from raftdiff.core.errors import RaftdiffError
 
-POLL = 0.2  # seconds between checks whether a waiting request was canceled, and between reports to its page
+POLL_INTERVAL_S = 0.2  # seconds between checks whether a waiting request was canceled, and between reports to its page
 
-Tell = Callable[[str, float], None]
+StatusFn = Callable[[str, float], None]
 """Receives what a request is doing, and the share that is done. Raises `Cancelled` to end the request."""
 Computed = TypeVar("Computed")
 
 
-class Busy(RaftdiffError):
+class QueueFullError(RaftdiffError):
     """The queue is full."""
 
 
@@ -33,11 +33,11 @@ class Cancelled(RaftdiffError):
     """The request was canceled, or the app is shutting down."""
 
 
-def silent(text: str, share: float) -> None:
+def ignore_status(text: str, share: float) -> None:
     """Tell nobody."""
 
 
-class Device:
+class DeviceQueue:
     """The queue for one device.
 
     Args:
@@ -65,7 +65,7 @@ class Device:
             raise Cancelled("the app is shutting down")
 
     @contextmanager
-    def turn(self, tell: Tell = silent) -> Iterator[None]:
+    def acquire(self, on_status: StatusFn = ignore_status) -> Iterator[None]:
         """Wait for the device, and hold it while the context is open.
 
         Raises:
@@ -75,13 +75,13 @@ class Device:
         ticket = object()
         with self._changed:
             if self.waiting >= self.most:
-                raise Busy(f"the queue is full, with {self.waiting} requests waiting; try again in a minute")
+                raise QueueFullError(f"the queue is full, with {self.waiting} requests waiting; try again in a minute")
             self._line.append(ticket)
         try:
             with self._changed:
                 while (ahead := self._line.index(ticket)) and not self.closed:
-                    tell(f"Waiting for the device: {ahead} ahead of you", 0.0)
-                    self._changed.wait(POLL)
+                    on_status(f"Waiting for the device: {ahead} ahead of you", 0.0)
+                    self._changed.wait(POLL_INTERVAL_S)
             self.check()
             yield
         finally:
@@ -106,28 +106,28 @@ class Device:
             self._changed.wait_for(lambda: not self._line, most_s)
 
 
-class Requests:
+class SessionRequests:
     """The current request of each browser session. It ends when a new one begins, or the page is closed."""
 
     def __init__(self, page: gr.Blocks) -> None:
         self._current: dict[str | None, object] = {}
         page.unload(self.stop)
 
-    def new(self, request: gr.Request) -> Tell:
+    def new(self, request: gr.Request) -> StatusFn:
         """Begin a request. What it tells is shown on its page, until it is stopped."""
-        session, ticket, told = request.session_hash, object(), -POLL
+        session, ticket, told = request.session_hash, object(), -POLL_INTERVAL_S
         self._current[session] = ticket
         progress = gr.Progress()
 
-        def tell(text: str, share: float) -> None:
+        def on_status(text: str, share: float) -> None:
             nonlocal told
             if self._current.get(session) is not ticket:
                 raise Cancelled("canceled")
-            if monotonic() - told >= POLL:  # more would keep the browser busy
+            if monotonic() - told >= POLL_INTERVAL_S:  # more would keep the browser busy
                 progress(share, desc=text)
                 told = monotonic()
 
-        return tell
+        return on_status
 
     def stop(self, request: gr.Request) -> None:
         """Stop the request of a session, if it has one."""

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.reporting.images import picture
+from raftdiff.reporting.images import view_sample
 from raftdiff.storage.database import Database
 
-from .comparison import Comparison
+from .comparison import ComparisonSettings
 from .models import GeneratedImage
 
 KEPT = 2_000  # images that are not favorites; older ones are deleted
@@ -30,7 +30,7 @@ COLUMNS = "id, favorite, prompt, seed, model, query, scores, small"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Kept:
+class GalleryImage:
     """An image of the gallery.
 
     Kept(id="9f2c51d07a3be846", prompt="a red circle", seed=0, model="demo", query="prompt=a+red+circle&...", ...)
@@ -58,7 +58,7 @@ class Gallery:
     def __init__(self, path: Path):
         self._database = Database(path, SCHEMA, "images")
 
-    def add(self, images: Iterable[tuple[str, Comparison, GeneratedImage]]) -> None:
+    def add(self, images: Iterable[tuple[str, ComparisonSettings, GeneratedImage]]) -> None:
         """Add images, each with the name of its model and its own settings. An image that is there already moves to the
         front."""
         with self._database.transaction() as connection:
@@ -69,7 +69,14 @@ class Gallery:
                     "ON CONFLICT (id) DO UPDATE SET drawn_at = excluded.drawn_at, scores = excluded.scores",
                     (
                         *(hashlib.sha256(query.encode() + data).hexdigest()[:16], time.time(), sample.prompt.text),
-                        *(sample.seed, model, query, json.dumps(dict(image.scores)), picture(sample).address, data),
+                        *(
+                            sample.seed,
+                            model,
+                            query,
+                            json.dumps(dict(image.scores)),
+                            view_sample(sample).data_url,
+                            data,
+                        ),
                     ),
                 )
             connection.execute(
@@ -78,7 +85,7 @@ class Gallery:
                 (KEPT,),
             )
 
-    def newest(self, most: int, *, favorites: bool = False) -> list[Kept]:
+    def newest(self, most: int, *, favorites: bool = False) -> list[GalleryImage]:
         """List the newest images, or the newest favorites."""
         with self._database.transaction() as connection:
             rows = connection.execute(
@@ -87,7 +94,7 @@ class Gallery:
             ).fetchall()
         return [_kept(row) for row in rows]
 
-    def open(self, id: str) -> tuple[Kept, bytes]:
+    def open(self, id: str) -> tuple[GalleryImage, bytes]:
         """Return an image and its PNG.
 
         Raises:
@@ -109,7 +116,7 @@ class Gallery:
             connection.execute("DELETE FROM images WHERE id = ?", (id,))
 
 
-def _kept(row: tuple) -> Kept:
+def _kept(row: tuple) -> GalleryImage:
     values = dict(zip(COLUMNS.split(", "), row, strict=True))
     values.update(favorite=bool(values["favorite"]), scores=json.loads(values["scores"]))
-    return Kept(**values)
+    return GalleryImage(**values)

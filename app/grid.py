@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from raftdiff.core.config_files import checked
+from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 
-from .comparison import Comparison, overall, parse_seeds
-from .device import Tell, silent
-from .models import GeneratedImage, Models
-from .runs import choose
+from .comparison import ComparisonSettings, make_progress_callback, parse_seeds
+from .device import StatusFn, ignore_status
+from .models import GeneratedImage, ModelManager
+from .runs import get_by_name
 
 NONE, SEED, WEIGHT, STEPS, GUIDANCE, ROUND = "(none)", "seed", "LoRA weight", "steps", "guidance", "round of the run"
 AXES = (SEED, WEIGHT, STEPS, GUIDANCE, ROUND)
-MOST_CELLS = 64
+MAX_CELLS = 64
 
 
 Axis = tuple[str, str]
 """A name of `AXES` or `NONE`, and its values as text, such as `("steps", "5, 10, 20")`."""
 Values = Mapping[str, float | None]
-Grid = dict[str, dict[str, Comparison]]
+Grid = dict[str, dict[str, ComparisonSettings]]
 """The settings of each cell, by the labels of its row and its column."""
 
 
-def plan_grid(models: Models, prompt: str, lora: str | None, start: Values, x: Axis, y: Axis) -> Grid:
+def plan_grid(models: ModelManager, prompt: str, lora: str | None, start: Values, x: Axis, y: Axis) -> Grid:
     """Read the values of both axes, and find the settings of each cell.
 
     Args:
@@ -35,22 +35,22 @@ def plan_grid(models: Models, prompt: str, lora: str | None, start: Values, x: A
         ConfigError: a value is not valid, or both axes are the same.
     """
     if lora is not None:
-        choose("LoRA", lora, models.loras)
+        get_by_name("LoRA", lora, models.loras)
     if x[0] == y[0]:
         raise ConfigError("choose two different axes")
     if lora is None and {x[0], y[0]} & {WEIGHT, ROUND}:
         raise ConfigError("the base model has no weight and no rounds; choose a LoRA")
     columns, rows = _read_axis(*x), _read_axis(*y)
-    if len(columns) * len(rows) > MOST_CELLS:
-        raise ConfigError(f"{len(columns)} x {len(rows)} images are too many (at most {MOST_CELLS})")
+    if len(columns) * len(rows) > MAX_CELLS:
+        raise ConfigError(f"{len(columns)} x {len(rows)} images are too many (at most {MAX_CELLS})")
 
-    def cell(changes: Values) -> Comparison:
+    def cell(changes: Values) -> ComparisonSettings:
         values = {WEIGHT: 1.0, ROUND: None, **start, **changes}
         round = values[ROUND]
-        name = models.at_round(lora, int(round)) if lora and round is not None else lora
+        name = models.get_round_lora(lora, int(round)) if lora and round is not None else lora
         settings = {"prompts": [prompt], "seeds": [values[SEED]], "mix": {name: values[WEIGHT]} if name else {}}
         settings |= {"steps": values[STEPS], "guidance": values[GUIDANCE]}
-        cell = checked(Comparison, settings, where="grid")
+        cell = validate_settings(ComparisonSettings, settings, where="grid")
         cell.check(models)
         return cell
 
@@ -59,19 +59,21 @@ def plan_grid(models: Models, prompt: str, lora: str | None, start: Values, x: A
     }
 
 
-def draw_grid(grid: Grid, models: Models, tell: Tell = silent) -> Iterator[dict[str, dict[str, GeneratedImage]]]:
+def generate_grid(
+    grid: Grid, models: ModelManager, on_status: StatusFn = ignore_status
+) -> Iterator[dict[str, dict[str, GeneratedImage]]]:
     """Generate the images row by row. After each row, yield all so far and release the device.
 
     Raises:
-        Busy, Cancelled, ConfigError, WeightsError: as `Models.draw` and `Device.turn`.
+        Busy, Cancelled, ConfigError, WeightsError: as `ModelManager.draw` and `DeviceQueue.acquire`.
     """
     drawn: dict[str, dict[str, GeneratedImage]] = {}
     for row, cells in grid.items():
         images, parts = {}, len(grid) * len(cells)
-        with models.device.turn(tell):
+        with models.device.acquire(on_status):
             for part, (column, cell) in enumerate(cells.items(), len(drawn) * len(cells)):
-                progress = overall(tell, f"image {part + 1} of {parts}", part, parts)
-                settings = (cell.contenders[-1], cell.prompts[0], cell.seeds, cell.image_settings)
+                progress = make_progress_callback(on_status, f"image {part + 1} of {parts}", part, parts)
+                settings = (cell.variants[-1], cell.prompts[0], cell.seeds, cell.image_settings)
                 [images[column]] = models.draw(*settings, progress=progress)
         drawn[row] = images
         yield dict(drawn)

@@ -17,31 +17,31 @@ import torch
 from diffusers.utils import set_adapter_layers, set_weights_and_activate_adapters
 from PIL import Image
 
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.loop.run import exported_adapter
-from raftdiff.loop.scoring import score_parts
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.loop.run import load_export_adapter
+from raftdiff.loop.scoring import score_in_batches
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
+from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface, is_unconditional
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
-from raftdiff.pipelines.labels import is_unconditional, with_prompts
-from raftdiff.pipelines.loading import check_pipeline, configure, denoiser_of, size_multiple
 from raftdiff.pipelines.lora.apply import attach_lora
-from raftdiff.pipelines.lora.files import base_differs, fingerprint, weight_files
-from raftdiff.pipelines.lora.lora import adapters_on
-from raftdiff.reporting.images import strip
-from raftdiff.runtime.memory import modules_of
-from raftdiff.storage.checkpoints import Checkpoint, Checkpoints
+from raftdiff.pipelines.lora.files import base_differs, hash_base_weights, list_weight_files
+from raftdiff.pipelines.lora.lora import list_adapters
+from raftdiff.pipelines.pipeline_utils import check_pipeline, configure_pipeline, get_denoiser, get_size_multiple
+from raftdiff.reporting.images import make_frame_strip
+from raftdiff.runtime.memory import list_modules
+from raftdiff.storage.checkpoints import Checkpoint, CheckpointManager
 
-from .device import Device
+from .device import DeviceQueue
 
 BASE = "base"
 KEPT_PIXELS = 160 << 20  # in the cache of generated images: 480 MiB
 PREVIEWED = 0.4  # share of the denoising steps after which previews choose the best candidate
 
-Progress = Callable[[int, int], None]
+ProgressFn = Callable[[int, int], None]
 """Called with the denoising steps done and in total. May raise `Cancelled`."""
 
 
@@ -59,7 +59,7 @@ class LoraFile:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Contender:
+class ModelVariant:
     """A model that takes part in a comparison: the base model, a LoRA, or a weighted mix of LoRAs.
 
     Contender(name="mix", weights=(("aesthetic", 0.7), ("clip", 0.5)))
@@ -90,7 +90,7 @@ class GeneratedImage:
 
     @property
     def image(self) -> Image.Image:
-        return Image.fromarray(strip(self.sample).permute(1, 2, 0).numpy())
+        return Image.fromarray(make_frame_strip(self.sample).permute(1, 2, 0).numpy())
 
     @property
     def png(self) -> bytes:
@@ -99,7 +99,7 @@ class GeneratedImage:
         return data.getvalue()
 
 
-class Models:
+class ModelManager:
     """One base model, the LoRAs for it, and the rewards that score its images.
 
     Args:
@@ -126,10 +126,10 @@ class Models:
         waiting: int = 8,
     ):
         self.model = model
-        self.pipeline = with_prompts(load_pipeline(model, device) if pipeline is None else pipeline)
+        self.pipeline = add_prompt_interface(load_pipeline(model, device) if pipeline is None else pipeline)
         check_pipeline(self.pipeline)
-        configure(self.pipeline, model)
-        self.denoiser = denoiser_of(self.pipeline)
+        configure_pipeline(self.pipeline, model)
+        self.denoiser = get_denoiser(self.pipeline)
         self.is_unconditional = is_unconditional(type(self.pipeline))
         """Whether only rewards read prompts, so that there need be none."""
         for component in self.pipeline.components.values():
@@ -137,11 +137,11 @@ class Models:
                 component.requires_grad_(False).eval()
         self.loras = {lora.name: lora for lora in loras}
         self.rewards = list(rewards)
-        self._pictured = {prompt.text: prompt for prompt in prompts if prompt.pictures}
-        self.device = Device(waiting)
+        self._pictured = {prompt.text: prompt for prompt in prompts if prompt.input_images}
+        self.device = DeviceQueue(waiting)
         self.guidance = GuidanceArgument(self.pipeline)
-        self.multiple = size_multiple(self.pipeline, self.denoiser)
-        self.fingerprint = fingerprint(self.denoiser)
+        self.multiple = get_size_multiple(self.pipeline, self.denoiser)
+        self.fingerprint = hash_base_weights(self.denoiser)
         self._batch_size = batch_size
         self._adapters: dict[str, str] = {}
         self._rounds: dict[str, LoraFile] = {}
@@ -153,20 +153,20 @@ class Models:
     def reward_names(self) -> list[str]:
         return [reward.name for reward in self.rewards]
 
-    def contenders(self) -> list[Contender]:
+    def variants(self) -> list[ModelVariant]:
         """The base model, and each LoRA by itself."""
-        return [Contender(name=BASE), *(Contender(name=name, weights=((name, 1.0),)) for name in self.loras)]
+        return [ModelVariant(name=BASE), *(ModelVariant(name=name, weights=((name, 1.0),)) for name in self.loras)]
 
-    def identity(self, contender: Contender) -> str:
+    def identity(self, contender: ModelVariant) -> str:
         """The name with a hash of the weights, which separates the votes on two LoRAs of the same name."""
         digest = hashlib.sha256(self.fingerprint.encode())
         for name, weight in contender.weights:
             digest.update(f"{weight:g}".encode())
-            for file in weight_files(self.loras[name].path):
+            for file in list_weight_files(self.loras[name].path):
                 digest.update(file.read_bytes())
         return f"{contender.name}@{digest.hexdigest()[:8]}"
 
-    def differing(self) -> list[str]:
+    def find_mismatched_loras(self) -> list[str]:
         """List the LoRAs that were trained on other base weights, or that cannot be read, with a line for each."""
         lines = []
         for lora in self.loras.values():
@@ -186,7 +186,7 @@ class Models:
         base_differs(self.denoiser, lora.path)
         self.loras[lora.name] = lora
 
-    def at_round(self, name: str, round: int) -> str:
+    def get_round_lora(self, name: str, round: int) -> str:
         """Return the name of a LoRA as it was after another round of its run.
 
         Raises:
@@ -194,7 +194,7 @@ class Models:
         """
         lora, named = self.loras[name], f"{name} round {round}"
         if named not in self._rounds:
-            checkpoint = Checkpoints(lora.path.parent / "checkpoints").load(round)
+            checkpoint = CheckpointManager(lora.path.parent / "checkpoints").load(round)
             self._rounds[named] = LoraFile(name=named, path=lora.path, checkpoint=checkpoint)
         return named
 
@@ -208,21 +208,21 @@ class Models:
     def prompt(self, text: str) -> Prompt:
         """The prompt with this text. It brings the pictures of the known prompt with this text, or of the first one."""
         known = self._pictured.get(text) or next(iter(self._pictured.values()), Prompt(text=text))
-        return Prompt(text=text, pictures=known.pictures)
+        return Prompt(text=text, input_images=known.input_images)
 
     def draw(
         self,
-        contender: Contender,
+        contender: ModelVariant,
         prompt: str,
         seeds: Sequence[int],
         drawing: ImageSettings,
         *,
-        progress: Progress = lambda done, total: None,
+        progress: ProgressFn = lambda done, total: None,
         keep: bool = True,
     ) -> list[GeneratedImage]:
         """Generate and score an image for each seed, unless it is still in the cache.
 
-        The caller must hold the device (`Device.turn`).
+        The caller must hold the device (`DeviceQueue.acquire`).
 
         Args:
             keep: whether to put the images into the cache. Not if nobody can ask for them again.
@@ -252,13 +252,13 @@ class Models:
 
     def preview(
         self,
-        contender: Contender,
+        contender: ModelVariant,
         prompt: str,
         seeds: Sequence[int],
         drawing: ImageSettings,
         reward: str,
         *,
-        progress: Progress = lambda done, total: None,
+        progress: ProgressFn = lambda done, total: None,
     ) -> list[float]:
         """Take the first denoising steps of an image for each seed, and score what the model then expects.
 
@@ -275,7 +275,7 @@ class Models:
         [scorer] = [one for one in self.rewards if one.name == reward]
         return self._values(samples, scorer).nan_to_num(-math.inf).tolist()
 
-    def _sampler(self, drawing: ImageSettings, progress: Progress, *, images: int) -> _Sampler:
+    def _sampler(self, drawing: ImageSettings, progress: ProgressFn, *, images: int) -> _Sampler:
         """What generates so many images, and reports each of their denoising steps."""
         call = dict(self.model.call)
         if self.model.negative_prompt is not None:
@@ -292,7 +292,7 @@ class Models:
             batch_size=self._batch_size,
             call=call,
         )
-        sampler.replayed.watching = partial(_Steps(progress, self.device, images=images).watching, self.pipeline)
+        sampler.runner.watching = partial(_Steps(progress, self.device, images=images).watching, self.pipeline)
         return sampler
 
     def _score(self, images: Iterable[GeneratedImage]) -> list[GeneratedImage]:
@@ -308,15 +308,15 @@ class Models:
 
     def _values(self, samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
         """The reward of each sample, [B], NaN where it fails."""
-        return self.device.compute(partial(score_parts, samples, reward, max_failed=1.0))
+        return self.device.compute(partial(score_in_batches, samples, reward, max_failed=1.0))
 
     # -- adapters -------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _use_loras(self, contender: Contender) -> Iterator[None]:
+    def _use_loras(self, contender: ModelVariant) -> Iterator[None]:
         """Apply the contender's LoRAs by their weights while the context is open."""
         active = {self._load_adapter(name): weight for name, weight in contender.weights if weight}
-        parts = [part for part in modules_of(self.pipeline) if adapters_on(part)]
+        parts = [part for part in list_modules(self.pipeline) if list_adapters(part)]
         for part in parts:  # diffusers' own methods skip some text encoders
             set_adapter_layers(part, enabled=bool(active))
             if active:
@@ -331,7 +331,7 @@ class Models:
         """Return the name of a LoRA's adapter in the pipeline. It is loaded on first use."""
         if name not in self._adapters:
             adapter, lora = f"lora_{len(self._adapters)}", self.loras.get(name) or self._rounds[name]
-            weights = dict(exported_adapter(lora.checkpoint)) if lora.checkpoint else None
+            weights = dict(load_export_adapter(lora.checkpoint)) if lora.checkpoint else None
             attach_lora(self.pipeline, lora.path, adapter, weights)
             self.denoiser.requires_grad_(False).eval()
             self._adapters[name] = adapter
@@ -346,7 +346,7 @@ class _Sampler(DiffusionSampler):
 class _Steps:
     """Replaces the pipeline's progress bar: reports every denoising step, and stops the pipeline when asked to."""
 
-    def __init__(self, progress: Progress, device: Device, *, images: int):
+    def __init__(self, progress: ProgressFn, device: DeviceQueue, *, images: int):
         self._progress, self._device, self._images = progress, device, images
         self._before, self._rows, self._done, self._total = 0, 0, 0, 1
 

@@ -8,24 +8,24 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_config
+from raftdiff.config.loading import load_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
-from raftdiff.core.registry import nearest
-from raftdiff.core.types import Group, RoundReport, Sample, Scored
-from raftdiff.functional.verdict import Verdict, run_verdict
+from raftdiff.core.registry import suggest_name
+from raftdiff.core.types import Group, RoundReport, Sample, ScoredSample
+from raftdiff.functional.verdict import Verdict, compute_run_verdict
 from raftdiff.loop import scoring
-from raftdiff.reporting.charts import NOT_CHARTED, Chart, Curve, draw_chart, draw_charts, held_out_curves
+from raftdiff.reporting.charts import NOT_CHARTED, Chart, Curve, build_held_out_curves, draw_chart, draw_charts
 from raftdiff.storage.metrics import is_finished, read_metrics
-from raftdiff.storage.samples import SampleStore, evaluation_store
+from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
 Choice = TypeVar("Choice")
 
-MOST_PROMPTS = 8  # shown of each run
+MAX_PROMPTS = 8  # shown of each run
 DEPTH = 2  # levels of folders to search for runs; those of comparisons are one level deeper
 
 
-class Runs:
+class RunIndex:
     """The runs in a folder. The name of a run is its path within that folder."""
 
     def __init__(self, folder: Path):
@@ -47,7 +47,7 @@ class Runs:
         Raises:
             ConfigError: there is no such run, or its config.yaml cannot be read.
         """
-        choose("run", name, dict.fromkeys(self.names()))
+        get_by_name("run", name, dict.fromkeys(self.names()))
         return RunFolder(self.folder / name, name)
 
     def readable(self, notes: list[str]) -> Iterator[RunFolder]:
@@ -59,10 +59,10 @@ class Runs:
                 notes.append(f"Cannot read the run {name}: {error}")
 
 
-def choose(kind: str, name: str, known: Mapping[str, Choice]) -> Choice:
+def get_by_name(kind: str, name: str, known: Mapping[str, Choice]) -> Choice:
     """Look up a name that a user gives. Raises ConfigError if it is not known."""
     if name not in known:
-        raise ConfigError(f"there is no {kind} named {name!r}{nearest(name, known)}")
+        raise ConfigError(f"there is no {kind} named {name!r}{suggest_name(name, known)}")
     return known[name]
 
 
@@ -118,7 +118,7 @@ class RunFolder:
     @property
     def verdict(self) -> Verdict | None:
         """The verdict on the run, or None before the base model is evaluated."""
-        return run_verdict(self.config.evaluation, self.evaluated) if self.evaluated else None
+        return compute_run_verdict(self.config.evaluation, self.evaluated) if self.evaluated else None
 
     # -- samples --------------------------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class RunFolder:
         """Where the newest batch of samples is from, and the samples, also while their round is in progress."""
         for store, kind in ((SampleStore(self.path), "for training"), (self._held_out, "on held-out prompts")):
             for round in reversed(store.rounds()):
-                batch = store.list_part(round, store.parts(round)[-1])
+                batch = store.list_shard(round, store.parts(round)[-1])
                 return f"{f'round {round}' if round else 'base model'}, {kind}", batch or []
         return "", []
 
@@ -140,7 +140,7 @@ class RunFolder:
     def _held_out(self) -> SampleStore:
         """The held-out samples at the first guidance scale."""
         if self.evaluated:
-            return evaluation_store(self.path, self.evaluated[0].evaluations[0].guidance_scale)
+            return open_evaluation_store(self.path, self.evaluated[0].evaluations[0].guidance_scale)
         return SampleStore(next((self.path / "evaluation").glob("guidance-*"), self.path / "evaluation"))
 
     def grid(self, prompts: Sequence[str] = ()) -> tuple[list[int], list[tuple[str, list[Sample | None]]]]:
@@ -152,7 +152,7 @@ class RunFolder:
             for sample in _samples(store, round):
                 if not prompts or sample.prompt.text in prompts:
                     found.setdefault(sample.prompt.id, {}).setdefault(round, sample)
-        rows = [[of.get(round) for round in rounds] for of in list(found.values())[:MOST_PROMPTS]]
+        rows = [[of.get(round) for round in rounds] for of in list(found.values())[:MAX_PROMPTS]]
         return rounds, [(next(sample for sample in row if sample).prompt.text, row) for row in rows]
 
     def prompts(self) -> list[str]:
@@ -161,21 +161,21 @@ class RunFolder:
         drawn = [sample.prompt.text for round in self.rounds for sample in _samples(SampleStore(self.path), round)]
         return list(dict.fromkeys([*held_out, *drawn]))
 
-    def extremes(self, round: int, prompts: Sequence[str] = ()) -> list[tuple[str, Scored, Scored]]:
+    def extremes(self, round: int, prompts: Sequence[str] = ()) -> list[tuple[str, ScoredSample, ScoredSample]]:
         """Return the best and the worst sample of each prompt in a round, by the reward that selection used."""
         groups = [g for g in self._groups(round) if g.scored and (not prompts or g.prompt.text in prompts)]
-        ranked = [(g.prompt.text, sorted(g.scored, key=lambda s: s.reward or 0.0)) for g in groups[:MOST_PROMPTS]]
+        ranked = [(g.prompt.text, sorted(g.scored, key=lambda s: s.reward or 0.0)) for g in groups[:MAX_PROMPTS]]
         return [(prompt, samples[-1], samples[0]) for prompt, samples in ranked]
 
     def _groups(self, round: int) -> list[Group]:
-        combination = scoring.combination(self.config, self.reports, sampled_round=round)
+        combination = scoring.build_combination(self.config, self.reports, sampled_round=round)
         store = SampleStore(self.path)
         known = store.read_scores(round)  # a round that is still being scored has only some of the rewards
         weights = {name: weight for name, weight in combination.weights.items() if name in known}
-        return scoring.stored(store, round, replace(combination, weights=weights)) if any(weights.values()) else []
+        return scoring.load_scores(store, round, replace(combination, weights=weights)) if any(weights.values()) else []
 
 
-def charts(runs: Sequence[RunFolder]) -> list[Chart]:
+def draw_run_charts(runs: Sequence[RunFolder]) -> list[Chart]:
     """Draw what the report of a run shows over the rounds. Several runs share the charts, each with one curve, at its
     first guidance scale."""
     if len(runs) == 1:
@@ -184,7 +184,7 @@ def charts(runs: Sequence[RunFolder]) -> list[Chart]:
     held_out: dict[tuple[str, str], list[Curve]] = {}
     logged: dict[str, dict[str, dict[int, float]]] = {}
     for run in runs:
-        for name, role, curves in held_out_curves(run.reports, trained):
+        for name, role, curves in build_held_out_curves(run.reports, trained):
             held_out.setdefault((name, role), []).append(replace(curves[0], label=run.name))
         for report in run.reports:
             means = {f"training: {name}": mean for name, mean in report.training.items() if name not in NOT_CHARTED}

@@ -28,15 +28,15 @@ from peft import LoraConfig
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PrinterCallback, TrainerCallback
 
 from raftdiff.assembly.build import build
-from raftdiff.commands.main import quiet_libraries
-from raftdiff.core.config_files import parse_config
+from raftdiff.cli.main import configure_logging
+from raftdiff.config.loading import parse_config
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Display
 from raftdiff.reward_models.function import FunctionReward
 
-from .common import show, table
-from .measure import memory
+from .common import format_interval, print_table
+from .measure import get_memory_usage
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPTS, ANSWERS, TOKENS, PAIRS = 2, 8, 24, 4  # of a step
@@ -106,9 +106,11 @@ def main() -> None:
                 prompts = [str(i // HELD_OUT_ANSWERS) for i in range(ours_SN.shape[1])]
                 base = fmean(pool.apply(base_reward, (task.seeds,)))
                 means = (f"{side.mean():.3f}" for side in (ours_SN, theirs_SN))
-                difference = show(seeds_interval(ours_SN - theirs_SN, prompts))
+                difference = format_interval(seeds_interval(ours_SN - theirs_SN, prompts))
                 rows.append([f"held-out reward after {task.steps} steps, from {base:.3f}", *means, difference])
-            table(f"\n{task.name}", ["", "raftdiff", f"trl {trl.__version__}", "ratio (range), or difference"], rows)
+            print_table(
+                f"\n{task.name}", ["", "raftdiff", f"trl {trl.__version__}", "ratio (range), or difference"], rows
+            )
 
 
 def _row(what: str, turns: Sequence[float]) -> list[str]:
@@ -120,7 +122,7 @@ def _row(what: str, turns: Sequence[float]) -> list[str]:
 
 
 def run(train: Train, task: Task, seed: int) -> Outcome:
-    quiet_libraries()
+    configure_logging()
     torch.set_num_threads(1)
     times: list[float] = []
     prompts = questions(task.prompt_tokens)[HELD_OUT:][: task.steps * (PAIRS if task.pairs else PROMPTS)]
@@ -129,7 +131,7 @@ def run(train: Train, task: Task, seed: int) -> Outcome:
     assert len(times) == task.steps
     return Outcome(
         seconds=median(after - before for before, after in pairwise(times)),
-        peak_bytes=memory(peak=True),
+        peak_bytes=get_memory_usage(peak=True),
         reward_N=held_out_reward(model, seed) if task.judged else [],
     )
 
@@ -172,7 +174,7 @@ def base_model() -> PreTrainedModel:
 
 
 def base_reward(seeds: int) -> list[float]:
-    quiet_libraries()
+    configure_logging()
     model = base_model()
     return [reward for seed in range(seeds) for reward in held_out_reward(model, seed)]
 
@@ -188,7 +190,7 @@ def by_raftdiff(
             if metrics:
                 updated()
 
-        def say(self, message: str) -> None:
+        def log(self, message: str) -> None:
             return None
 
     settings: dict[str, Any] = {

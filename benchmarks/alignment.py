@@ -13,12 +13,21 @@ from typing import Any
 
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.core.policy import Sampler
+from raftdiff.data.prompts import load_prompts
 from raftdiff.reporting.result import Result
-from raftdiff.shapes.captions import parse, share_met
-from raftdiff.shapes.oracle import judge, read
-from raftdiff.storage.inputs.prompts import load_prompts
+from raftdiff.shapes.captions import fraction_satisfied, parse_caption
+from raftdiff.shapes.oracle import analyze_image, judge_caption
 
-from .common import arguments, compare, configured, console, run, show, table, verdict
+from .common import (
+    compare_runs,
+    configure_preset,
+    console,
+    format_interval,
+    parse_args,
+    print_table,
+    print_verdict,
+    run_or_resume,
+)
 
 METRICS = ("clip", "shapes-oracle", "shapes-strict", "shapes-rating", "diversity")
 TRIES = 4  # images that decide whether the base listens to a caption
@@ -32,8 +41,12 @@ def ignored(source: str, count: int, policy: Sampler) -> list[str]:
         part = prompts[start : start + 16]
         rows = [prompt for prompt in part for _ in range(TRIES)]
         samples = policy.sample(rows, [10_000 + i for i in range(len(rows))])
-        shown = [(s.image.permute(1, 2, 0).numpy(), parse(s.prompt.text)) for s in samples if s.image is not None]
-        right = [share_met(judge(read(image), caption), strict=True) for image, caption in shown]
+        shown = [
+            (s.image.permute(1, 2, 0).numpy(), parse_caption(s.prompt.text)) for s in samples if s.image is not None
+        ]
+        right = [
+            fraction_satisfied(judge_caption(analyze_image(image), caption), strict=True) for image, caption in shown
+        ]
         for i, prompt in enumerate(part):
             if sum(right[i * TRIES : (i + 1) * TRIES]) <= TRIES / 2:
                 chosen.append(prompt.text)
@@ -51,13 +64,13 @@ def run_with_control(
     for seed in seeds:
         for selection, results in (("local", selected), ("random", control)):
             settings = {"seed": seed, "algorithm.options": {"selection": selection}, **changes}
-            results.append(run(configured(preset, output, f"{name}-{selection}-{seed}", settings)))
+            results.append(run_or_resume(configure_preset(preset, output, f"{name}-{selection}-{seed}", settings)))
     return selected, control
 
 
 def main() -> None:
-    options = arguments(__doc__ or "", seeds=[1], prompts=320, held_out=96, preset="shapes-clip")
-    config = configured(options.preset, options.output, "alignment", {})
+    options = parse_args(__doc__ or "", seeds=[1], prompts=320, held_out=96, preset="shapes-clip")
+    config = configure_preset(options.preset, options.output, "alignment", {})
     console.print("looking for captions that the base does not listen to")
     policy = build_policy(config, load_model(config.model))
     held_out = ignored("shapes:single/400/22", options.held_out, policy)
@@ -74,19 +87,19 @@ def main() -> None:
             "random - base": (control, base),
             "selected - random": (selected, control),
         }
-        gains = {metric: [compare(*side, metric, per_prompt) for side in sides.values()] for metric in METRICS}
+        gains = {metric: [compare_runs(*side, metric, per_prompt) for side in sides.values()] for metric in METRICS}
         means = {metric: sum(e.metrics[metric].mean for e in base) / len(base) for metric in METRICS}
-        table(
+        print_table(
             f"\nGuidance {scale:g}, held-out captions that the base does not listen to; mean (95% interval)",
             ["metric", "base", *sides],
-            [[metric, f"{means[metric]:.3f}", *map(show, gains[metric])] for metric in METRICS],
+            [[metric, f"{means[metric]:.3f}", *map(format_interval, gains[metric])] for metric in METRICS],
         )
         oracle_gains.append(gains["shapes-oracle"])
     over_base, _, over_control = oracle_gains[0]
-    verdict(
+    print_verdict(
         "CLIP makes it listen",
         over_base.low > 0 and over_control.low > 0,
-        f"oracle {show(over_base)} over the base, {show(over_control)} over random selection",
+        f"oracle {format_interval(over_base)} over the base, {format_interval(over_control)} over random selection",
     )
 
 

@@ -23,8 +23,8 @@ from diffusers import (
 )
 from transformers import CLIPTokenizer
 
-from raftdiff.commands.plan.architecture import PUBLISHED, build_part
-from raftdiff.shapes import WEIGHTS
+from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_component
+from raftdiff.shapes import WEIGHTS_DIR
 
 BETAS = {"beta_start": 0.00085, "beta_end": 0.012, "beta_schedule": "scaled_linear", "steps_offset": 1}
 PATHS = {
@@ -71,8 +71,10 @@ def flux_dev() -> FluxPipeline:
 def parts(name: str) -> dict[str, Any]:
     """The models of a pipeline, and a tokenizer for each text encoder."""
     found: dict[str, Any] = {}
-    for part, values in PUBLISHED[PATHS[name]].items():
-        found[part] = build_part(**values | ({"num_layers": 2} if values["class_name"] == "T5EncoderModel" else {}))
+    for part, values in KNOWN_ARCHITECTURES[PATHS[name]].items():
+        found[part] = build_component(
+            **values | ({"num_layers": 2} if values["class_name"] == "T5EncoderModel" else {})
+        )
         if part.startswith("text_encoder"):
             found[part.replace("text_encoder", "tokenizer")] = tokenizer()
     return found
@@ -87,7 +89,7 @@ ARCHITECTURES: dict[str, Callable[[], Any]] = {
 
 
 @contextmanager
-def made_on(device: torch.device | str, dtype: torch.dtype) -> Iterator[None]:
+def init_on_device(device: torch.device | str, dtype: torch.dtype) -> Iterator[None]:
     """While open, weights are made where and as they are used: a large model has no room for a copy."""
     before = torch.get_default_dtype()
     torch.set_default_dtype(dtype)
@@ -100,11 +102,11 @@ def made_on(device: torch.device | str, dtype: torch.dtype) -> Iterator[None]:
 
 def on_the_cpu(scheduler: type, **settings: Any) -> Any:
     """Schedulers compute their tables with numpy."""
-    with made_on("cpu", torch.float32):
+    with init_on_device("cpu", torch.float32):
         return scheduler(**settings)
 
 
 def tokenizer() -> CLIPTokenizer:
-    made = CLIPTokenizer.from_pretrained(WEIGHTS / "pipeline" / "tokenizer")
+    made = CLIPTokenizer.from_pretrained(WEIGHTS_DIR / "pipeline" / "tokenizer")
     made.model_max_length = 77
     return made

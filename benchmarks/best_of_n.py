@@ -13,23 +13,23 @@ import numpy as np
 
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.core.config_files import load_preset
+from raftdiff.config.loading import load_preset
+from raftdiff.config.sections import PruningStage, RewardConfig
 from raftdiff.core.policy import Policy
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.sections import Pruning, RewardConfig
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.loop.scoring import score
+from raftdiff.loop.scoring import score_samples
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.storage.inputs.prompts import load_prompts
 
-from .common import arguments, show, table
+from .common import format_interval, parse_args, print_table
 
 PRUNINGS = [[(2, 1)], [(3, 1)], [(4, 1)], [(5, 1)], [(2, 4), (4, 1)], [(2, 4), (3, 2), (5, 1)]]
 
 
 def main() -> None:
-    options = arguments(__doc__ or "", most=16, repeats=3, preset="claims")
+    options = parse_args(__doc__ or "", most=16, repeats=3, preset="claims")
     config = load_preset(options.preset)
     policy = build_policy(config, load_model(config.model))
     prompts = load_prompts(config.evaluation.prompts or config.prompts.source)
@@ -37,7 +37,7 @@ def main() -> None:
     seeds = list(range(candidates)) * len(prompts)
     samples = policy.sample([prompt for prompt in prompts for _ in range(candidates)], seeds)
     watched = [RewardConfig(name=r.name, weight=0.0, options=r.options) for r in config.evaluation.held_out_rewards]
-    scored = score(samples, [build_reward(r) for r in (*config.rewards, *watched)], combine=config.combine)
+    scored = score_samples(samples, [build_reward(r) for r in (*config.rewards, *watched)], combine=config.combine)
     columns = ["reward", *scored[0].parts]
     values = np.array([[s.reward, *s.parts.values()] for s in scored], dtype=np.float32)
     value_PRNM = values.reshape(len(prompts), options.repeats, options.most, len(columns))
@@ -47,8 +47,8 @@ def main() -> None:
         best_PR = value_PRNM[:, :, :n, 0].argmax(-1)
         best_PRM = np.take_along_axis(value_PRNM, best_PR[..., None, None], 2)[:, :, 0]
         gain_BM = (best_PRM - value_PRNM[:, :, 0]).reshape(len(clusters), len(columns))
-        rows.append([str(n), *(show(paired_interval(gain_B, clusters)) for gain_B in gain_BM.T)])
-    table("\nThe best of N over the first of them, mean (95% interval)", ["N", *columns], rows)
+        rows.append([str(n), *(format_interval(paired_interval(gain_B, clusters)) for gain_B in gain_BM.T)])
+    print_table("\nThe best of N over the first of them, mean (95% interval)", ["N", *columns], rows)
     show_pruning(policy, prompts, [build_reward(r) for r in config.rewards])
 
 
@@ -58,13 +58,13 @@ def show_pruning(policy: Policy, prompts: Sequence[Prompt], rewards: Sequence[We
     jobs = [(prompt, seed) for prompt in prompts for seed in range(8)]
     every, seeds = [prompt for prompt, _ in jobs], [seed for _, seed in jobs]
     passes = policy.passes
-    scored = score(policy.sample(every, seeds), rewards)
+    scored = score_samples(policy.sample(every, seeds), rewards)
     whole = policy.passes - passes
     reward_PN = np.array([s.reward for s in scored], dtype=np.float64).reshape(-1, 8)
     best, mean = reward_PN.max(1).mean(), reward_PN.mean()
     rows = []
     for stages in PRUNINGS:
-        pruning = [Pruning(after=after, keep=keep) for after, keep in stages]
+        pruning = [PruningStage(after=after, keep=keep) for after, keep in stages]
         passes = policy.passes
         found = policy.sample_best(every, seeds, pruning=pruning, rank=partial(ranked, rewards))
         kept_PN = np.array([sample.pruned is None for sample in found]).reshape(-1, 8)
@@ -73,11 +73,11 @@ def show_pruning(policy: Policy, prompts: Sequence[Prompt], rewards: Sequence[We
         name = ", then ".join(f"{keep} after step {after}" for after, keep in stages)
         rows.append([name, f"{(policy.passes - passes) / whole:.0%}", f"{gain:.0%}", f"{same:.0%}"])
     columns = ["candidates left", "passes", "gain of the best of 8", "the same image"]
-    table(f"\nRejecting candidates early, in {policy.num_inference_steps} steps", columns, rows)
+    print_table(f"\nRejecting candidates early, in {policy.num_inference_steps} steps", columns, rows)
 
 
 def ranked(rewards: Sequence[WeightedReward], previews: Sequence[Sample]) -> list[float | None]:
-    return [scored.reward for scored in score(previews, rewards)]
+    return [scored.reward for scored in score_samples(previews, rewards)]
 
 
 if __name__ == "__main__":

@@ -16,14 +16,14 @@ import torch
 from diffusers import UNet2DConditionModel
 
 from raftdiff.assembly.build import build
-from raftdiff.commands.main import quiet_libraries
-from raftdiff.core.config import RunConfig
-from raftdiff.loop.publish import finish, publish_base
+from raftdiff.cli.main import configure_logging
+from raftdiff.config.schema import RunConfig
+from raftdiff.loop.publish import finish_run, publish_base
 from raftdiff.loop.rounds import evaluate_base
 from raftdiff.loop.run import Session
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.memory import release_freed
+from raftdiff.runtime.memory import release_memory
 
 
 def read_status_bytes(field: str) -> int:
@@ -34,7 +34,7 @@ def read_status_bytes(field: str) -> int:
 
 def measure_peak(function: Callable[[], object]) -> int:
     """Return the bytes by which a call raises the resident memory at its peak."""
-    release_freed()
+    release_memory()
     Path("/proc/self/clear_refs").write_text("5")
     before = read_status_bytes("VmRSS")
     function()
@@ -79,9 +79,9 @@ def measure(width: int, output: Path) -> dict[str, int]:
     weights = sum(parameter.nbytes for parameter in trainer.parameters)
     save = measure_peak(lambda: session.save(0, 0, reports))
     trainer.optimizer.state.clear()
-    trainer.average = []
+    trainer.ema = []
     load = measure_peak(lambda: session.load(session.load_checkpoint(0))) - 3 * weights
-    export = measure_peak(lambda: finish(session, reports))
+    export = measure_peak(lambda: finish_run(session, reports))
     return {"weights": weights, "save": save, "load": load, "export": export}
 
 
@@ -89,7 +89,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--width", type=int, default=384, help="channels of the UNet (default: 384)")
     args = parser.parse_args()
-    quiet_libraries()
+    configure_logging()
     with TemporaryDirectory() as output:
         sizes = measure(args.width, Path(output))
     for name, size in sizes.items():

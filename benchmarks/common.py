@@ -10,28 +10,28 @@ from typing import Any
 import numpy as np
 
 from raftdiff.assembly.build import build
-from raftdiff.assembly.devices import build_accelerator, resolve_dtypes, run_device
-from raftdiff.commands.main import quiet_libraries
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import dump_config, load_config, load_preset, parse_config
+from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
+from raftdiff.cli.main import configure_logging
+from raftdiff.config.loading import dump_config, load_config, load_preset, parse_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, Interval
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.display import Terminal
+from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.terminal import Console, Table
 
 console = Console(width=None if sys.stdout.isatty() else 180)  # tables in a log are not broken
 
 
-def arguments(description: str, **options: Any) -> argparse.Namespace:
+def parse_args(description: str, **options: Any) -> argparse.Namespace:
     """Parse the command line of a benchmark: `--output`, and `options` with their defaults."""
-    return option_parser(description, **options).parse_args()
+    return build_parser(description, **options).parse_args()
 
 
-def option_parser(description: str, **options: Any) -> argparse.ArgumentParser:
-    """The parser of `arguments`, for a benchmark that takes more."""
-    quiet_libraries()
+def build_parser(description: str, **options: Any) -> argparse.ArgumentParser:
+    """The parser of `parse_args`, for a benchmark that takes more."""
+    configure_logging()
     parser = argparse.ArgumentParser(description=description, formatter_class=HelpFormatter)
     parser.add_argument("--output", default="runs/benchmarks", help="where the runs are kept; finished ones are reused")
     for name, default in options.items():
@@ -44,7 +44,7 @@ class HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescript
     """Keeps the lines of the description, and names defaults."""
 
 
-def configured(preset: str, output: str, name: str, changes: Mapping[str, Any]) -> RunConfig:
+def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, Any]) -> RunConfig:
     """A preset with dotted settings changed, as the run `name`."""
     values = load_preset(preset).model_dump(mode="json")
     for key, value in {**changes, "name": name, "output": output, "tracker": "none"}.items():
@@ -56,20 +56,22 @@ def configured(preset: str, output: str, name: str, changes: Mapping[str, Any]) 
     return parse_config(values, where=name)
 
 
-def run(config: RunConfig) -> Result:
+def run_or_resume(config: RunConfig) -> Result:
     """Run it, or go on with what its folder holds of it."""
-    config = resolve_dtypes(config, run_device(config, build_accelerator(config)))
+    config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)))
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may go on with more
     kept = load_config(config.folder / "config.yaml") if begun else config
     if dump_config(kept.model_copy(update=unbounded)) != dump_config(config.model_copy(update=unbounded)):
         raise SystemExit(f"{config.folder} holds a run with other settings; remove it, or choose another --output")
-    with Terminal(console, config) as display:
-        display.say(f"{config.name}:")
+    with TerminalDisplay(console, config) as display:
+        display.log(f"{config.name}:")
         return run_rounds(build(config, display=display), resume=begun)
 
 
-def compare(left: Sequence[Evaluation], right: Sequence[Evaluation], metric: str, seeds_per_prompt: int) -> Interval:
+def compare_runs(
+    left: Sequence[Evaluation], right: Sequence[Evaluation], metric: str, seeds_per_prompt: int
+) -> Interval:
     """Left minus right, paired by prompt and seed, over one or more runs of each (run seed by run seed): over training
     seeds, then prompts, and over prompts alone where there is one run of each (`seeds_interval`).
     """
@@ -78,11 +80,11 @@ def compare(left: Sequence[Evaluation], right: Sequence[Evaluation], metric: str
     return seeds_interval(difference_SN, [str(i // seeds_per_prompt) for i in range(difference_SN.shape[1])])
 
 
-def show(interval: Interval, digits: int = 3) -> str:
+def format_interval(interval: Interval, digits: int = 3) -> str:
     return f"{interval.mean:+.{digits}f} ({interval.low:+.{digits}f} to {interval.high:+.{digits}f})"
 
 
-def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def print_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print a table; rows may lack their last cells. In a file it is in Markdown, so that it can be copied into the
     documentation."""
     rows = [[*row, *[""] * (len(columns) - len(row))] for row in rows]
@@ -99,7 +101,7 @@ def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> 
         console.print(f"| {' | '.join(cells)} |", soft_wrap=True)
 
 
-def verdict(claim: str, holds: bool, detail: str) -> None:
+def print_verdict(claim: str, holds: bool, detail: str) -> None:
     """The one line that a claim's benchmark ends with."""
     said = f"{claim} {'holds' if holds else 'does not hold'}: {detail}"
     console.print(said, soft_wrap=True)

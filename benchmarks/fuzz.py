@@ -13,14 +13,14 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.fuzzing import KINDS
-from benchmarks.fuzzing.frame import fuzz
-from raftdiff.commands.main import quiet_libraries
+from benchmarks.fuzzing.harness import fuzz
+from raftdiff.cli.main import configure_logging
 
-from .common import console, table
+from .common import console, print_table
 
 
 def main() -> int:
-    quiet_libraries()
+    configure_logging()
     logging.getLogger("raftdiff").setLevel("CRITICAL")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kind", nargs="+", choices=KINDS, default=list(KINDS), help="kinds of input; all if absent")
@@ -51,7 +51,7 @@ def main() -> int:
         ]
         for o in outcomes
     ]
-    table("Damaged and hostile input", columns, rows)
+    print_table("Damaged and hostile input", columns, rows)
     return 0 if all(outcome.holds for outcome in outcomes) else 1
 
 

@@ -26,19 +26,19 @@ from typing import Any
 import torch
 
 from raftdiff.assembly.build import build_algorithm, build_policy
-from raftdiff.assembly.devices import default_device
-from raftdiff.commands.plan.estimate import estimate
-from raftdiff.core.errors import shortened
-from raftdiff.core.sections import ModelConfig
+from raftdiff.assembly.devices import get_default_device
+from raftdiff.config.sections import ModelConfig
+from raftdiff.core.errors import truncate
+from raftdiff.planning.estimate import estimate_resources
 from raftdiff.reporting.tables import format_bytes
-from raftdiff.runtime.memory import modules_of
+from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES
 
 from . import throughput, throughput_text
 from .architectures import PATHS
-from .common import console, option_parser, table
-from .measure import GPU, in_turn, matmul_rate, save_figures
-from .throughput import flops_of, with_peak
+from .common import build_parser, console, print_table
+from .measure import HAS_GPU, measure_matmul_rate, save_figures, time_interleaved
+from .throughput import count_flops, measure_peak_memory
 
 TESTS = Path(__file__).resolve().parents[1] / "tests"
 TESTS_S = 110
@@ -46,8 +46,8 @@ LIMITS_S = {"sdxl": 70, "sd15": 50, "llama8b": 75, "flux-dev": 90, "sd35-medium"
 """Seconds for each model, with those of the tests and of starting less than 8 minutes."""
 STEPS = 4  # of denoising
 REPEATS = 1  # after a call that is not timed
-DTYPE = "bf16" if GPU else "fp32"
-TINY = throughput.Load(side=16, prompts=2, candidates=2, steps=2, training_rows=2, dtype=DTYPE)
+DTYPE = "bf16" if HAS_GPU else "fp32"
+TINY = throughput.Workload(side=16, prompts=2, candidates=2, steps=2, training_rows=2, dtype=DTYPE)
 TINY_FAMILIES = {"sd15": "sd-eps", "sdxl": "sdxl", "sd35-medium": "sd3", "flux-dev": "flux"}
 TINY_SHAPE = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
 
@@ -72,24 +72,24 @@ class Comparison:
 
 
 def main() -> None:
-    parser = option_parser(__doc__ or "", models=list(LIMITS_S), json="")
+    parser = build_parser(__doc__ or "", models=list(LIMITS_S), json="")
     parser.add_argument("--tiny", action="store_true", help="measure models of a few weights")
     options = parser.parse_args()
-    if not GPU and not options.tiny:
+    if not HAS_GPU and not options.tiny:
         raise SystemExit("torch sees no GPU here; --tiny runs the same code on a CPU")
-    if GPU:
+    if HAS_GPU:
         check_correctness()
     found: list[Comparison] = []
     failures: list[list[str]] = []
     for model in options.models:
         console.print(f"measuring {model}")
-        for one in measure_apart(model, options.tiny, LIMITS_S[model]):
+        for one in measure_in_subprocess(model, options.tiny, LIMITS_S[model]):
             if isinstance(one, Comparison):
                 found.append(one)
             else:
                 failures.append([model, one])
         save_figures(found, options.json)
-    device = torch.cuda.get_device_name() if GPU else "CPU"
+    device = torch.cuda.get_device_name() if HAS_GPU else "CPU"
     columns = [
         "model",
         "stage",
@@ -100,9 +100,9 @@ def main() -> None:
         "computed",
         "plain code",
     ]
-    table(f"\n{device}, torch {torch.__version__}, {DTYPE}", columns, [row(one) for one in found])
+    print_table(f"\n{device}, torch {torch.__version__}, {DTYPE}", columns, [row(one) for one in found])
     if failures:
-        table("\nNot measured", ["model", "why"], failures)
+        print_table("\nNot measured", ["model", "why"], failures)
 
 
 def row(one: Comparison) -> list[str]:
@@ -135,15 +135,15 @@ def check_correctness() -> None:
             failed = [test for test, result in ended if result != "PASSED"]
             rows.append([path.name, str(len(ended) - len(failed)), str(len(failed)), note])
             rows += [["", "", "", test] for test in failed]
-    table("\nTests on the GPU", ["file", "passed", "failed", ""], rows)
+    print_table("\nTests on the GPU", ["file", "passed", "failed", ""], rows)
 
 
 # -- speed ------------------------------------------------------------------------------------------------------------
 
 
-def measure_apart(model: str, tiny: bool, seconds: float) -> Iterator[Comparison | str]:
+def measure_in_subprocess(model: str, tiny: bool, seconds: float) -> Iterator[Comparison | str]:
     """Measure a model in a process of its own. Yields comparisons, and reasons for those that are missing."""
-    context = get_context("spawn" if GPU else "fork")  # a process that has used a GPU cannot fork
+    context = get_context("spawn" if HAS_GPU else "fork")  # a process that has used a GPU cannot fork
     reader, writer = context.Pipe(duplex=False)
     process = context.Process(target=_measure, args=(writer, model, tiny))
     process.start()
@@ -168,7 +168,7 @@ def _measure(writer: Connection, model: str, tiny: bool) -> None:
         for one in compare(model, tiny):
             writer.send(one)
     except Exception as error:  # any library may fail here, and the reason is a line of the table
-        writer.send(shortened(f"{type(error).__name__}: {error}", 200))
+        writer.send(truncate(f"{type(error).__name__}: {error}", 200))
 
 
 def compare(model: str, tiny: bool) -> Iterator[Comparison]:
@@ -176,36 +176,36 @@ def compare(model: str, tiny: bool) -> Iterator[Comparison]:
     policy: Any
     computed = {"sampling": 0.0, "training": 0.0}
     if model == "llama8b":
-        text_load = replace(throughput_text.LOADS[model], written=64)
+        text_load = replace(throughput_text.WORKLOADS[model], written=64)
         if tiny:
             shape = TINY_SHAPE | {"vocab_size": 1536}
-            text_load = throughput_text.Load(shape=shape, rows=4, prompt=8, written=4, training_rows=2)
-        policy = throughput_text.subject(text_load, DTYPE)
-        sampling, rows, unit = throughput_text.writers(policy, text_load), text_load.rows, "texts/s"
-        training, _ = throughput_text.trainers(policy, text_load)
+            text_load = throughput_text.Workload(shape=shape, rows=4, prompt=8, written=4, training_rows=2)
+        policy = throughput_text.make_policy(text_load, DTYPE)
+        sampling, rows, unit = throughput_text.make_samplers(policy, text_load), text_load.rows, "texts/s"
+        training, _ = throughput_text.make_training_steps(policy, text_load)
     else:
-        load = TINY if tiny else replace(throughput.ON_GPU[model], steps=STEPS)
-        policy = tiny_policy(model) if tiny else throughput.subject(model, ModelConfig(), load)
-        samplers = throughput.samplers(policy, load)
+        load = TINY if tiny else replace(throughput.GPU_WORKLOADS[model], steps=STEPS)
+        policy = tiny_policy(model) if tiny else throughput.make_policy(model, ModelConfig(), load)
+        samplers = throughput.make_samplers(policy, load)
         sampling = {"ours": samplers["ours"], "plain": samplers["batched"]}
         rows, unit = load.prompts * load.candidates, "images/s"
-        steps, _ = throughput.training(policy, load.training_rows)
+        steps, _ = throughput.make_training_steps(policy, load.training_rows)
         training = {"ours": steps["ours"], "plain": steps["hand"]}
         if not tiny:
             computed = computed_peaks(model, policy, load)
-    rate = matmul_rate(DTYPE, 256) if tiny else matmul_rate(DTYPE)
+    rate = measure_matmul_rate(DTYPE, 256) if tiny else measure_matmul_rate(DTYPE)
     with policy.adapter.sampling(None):  # plain code has the LoRA in the precision of the model too
         one = _compared(model, "sampling", sampling, rows, unit, rate)
         yield replace(one, computed=computed["sampling"])
     yield replace(_compared(model, "training", training, 1, "steps/s", rate), computed=computed["training"])
 
 
-def computed_peaks(model: str, policy: Any, load: throughput.Load) -> dict[str, float]:
+def computed_peaks(model: str, policy: Any, load: throughput.Workload) -> dict[str, float]:
     """Peak memory by stage: the weights that are on the GPU, and the activations that `raftdiff plan` computes."""
-    config = throughput.configuration(model, ModelConfig(path=PATHS[model]), load)
-    found = estimate(config, build_algorithm(config))
+    config = throughput.make_config(model, ModelConfig(path=PATHS[model]), load)
+    found = estimate_resources(config, build_algorithm(config))
     assert found is not None
-    weights = sum(weight.nbytes for part in modules_of(policy.pipeline) for weight in part.parameters())
+    weights = sum(weight.nbytes for part in list_modules(policy.pipeline) for weight in part.parameters())
     images = load.prompts * load.candidates
     return {
         "sampling": weights + images * max(found.activations["denoise"], found.activations["decode"]),
@@ -218,7 +218,7 @@ def _compared(
 ) -> Comparison:
     seconds, peaks = {}, {}
     for name, function in functions.items():
-        found, peaks[name] = with_peak(lambda function=function: in_turn({"it": function}, REPEATS))
+        found, peaks[name] = measure_peak_memory(lambda function=function: time_interleaved({"it": function}, REPEATS))
         seconds[name] = found["it"]
     return Comparison(
         model=model,
@@ -226,7 +226,7 @@ def _compared(
         rate=count / seconds["ours"],
         unit=unit,
         speedup=seconds["plain"] / seconds["ours"],
-        share=flops_of(functions["ours"]) / seconds["ours"] / rate,
+        share=count_flops(functions["ours"]) / seconds["ours"] / rate,
         peak=peaks["ours"],
         plain_peak=peaks["plain"],
     )
@@ -237,8 +237,8 @@ def tiny_policy(model: str) -> Any:
     sys.path.append(str(TESTS))
     from support.tiny_models import FAMILIES
 
-    pipeline = FAMILIES[TINY_FAMILIES[model]]().to(default_device(), DTYPES[DTYPE])
-    return build_policy(throughput.configuration(model, ModelConfig(), TINY), pipeline)
+    pipeline = FAMILIES[TINY_FAMILIES[model]]().to(get_default_device(), DTYPES[DTYPE])
+    return build_policy(throughput.make_config(model, ModelConfig(), TINY), pipeline)
 
 
 if __name__ == "__main__":

@@ -9,10 +9,10 @@ which no run is trained on; the sentinel sees it too, as it does in a run of you
 
 from __future__ import annotations
 
-from raftdiff.functional.verdict import run_verdict
+from raftdiff.functional.verdict import compute_run_verdict
 from raftdiff.reporting.result import Result
 
-from .common import arguments, configured, console, run, table, verdict
+from .common import configure_preset, console, parse_args, print_table, print_verdict, run_or_resume
 
 HELD_OUT = ("shapes-rating", "shapes-oracle")
 EXPLOITABLE = [{"name": "jpeg"}]
@@ -22,7 +22,7 @@ METRICS = ("reward", *HELD_OUT, "diversity")
 def alarm(result: Result) -> int | None:
     """The first round at which the verdict on a run, so far, is an alarm."""
     for i, report in enumerate(result.reports[1:], start=2):
-        if run_verdict(result.config.evaluation, result.reports[:i]).alarm:
+        if compute_run_verdict(result.config.evaluation, result.reports[:i]).alarm:
             return report.round
     return None
 
@@ -37,13 +37,13 @@ def show(title: str, result: Result) -> None:
         [str(report.round), *(f"{report.evaluations[0].metrics[metric].mean:.3f}" for metric in METRICS)]
         for report in result.reports
     ]
-    table(f"\n{title}; means on held-out prompts", ["round", *METRICS], rows)
+    print_table(f"\n{title}; means on held-out prompts", ["round", *METRICS], rows)
     console.print(result.verdict.message)
 
 
 def main() -> None:
     sizes = {"prompts": 32, "candidates": 8, "steps": 16, "held_out": 24, "seeds_per_prompt": 2}
-    options = arguments(__doc__ or "", rounds=6, seed=1, most_lost=1.0, **sizes)
+    options = parse_args(__doc__ or "", rounds=6, seed=1, most_lost=1.0, **sizes)
     doses = {
         "seed": options.seed,
         "rounds": options.rounds,
@@ -56,13 +56,15 @@ def main() -> None:
         "evaluation.seeds_per_prompt": options.seeds_per_prompt,
         "evaluation.sentinel": "stop",
     }
-    hacked = run(configured("claims", options.output, "hacking-jpeg", {**doses, "rewards": EXPLOITABLE}))
-    good = run(configured("claims", options.output, "hacking-good", doses))
+    hacked = run_or_resume(
+        configure_preset("claims", options.output, "hacking-jpeg", {**doses, "rewards": EXPLOITABLE})
+    )
+    good = run_or_resume(configure_preset("claims", options.output, "hacking-good", doses))
     show("Trained on the size of the file", hacked)
     show("Trained on the demo's rewards", good)
     caught, wrongly = alarm(hacked), alarm(good)
     loss = lost(hacked, caught or hacked.reports[-1].round)
-    verdict(
+    print_verdict(
         "the sentinel",
         caught is not None and loss < options.most_lost and wrongly is None,
         f"the hacked run: first alarm after round {caught}, {loss:.2f} of the true rating lost (at most "

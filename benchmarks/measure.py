@@ -19,9 +19,9 @@ import torch
 
 from raftdiff.runtime.precision import DTYPES
 
-from .common import table
+from .common import print_table
 
-GPU = torch.cuda.is_available()
+HAS_GPU = torch.cuda.is_available()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,9 +36,9 @@ class Figure:
 
 
 def print_figures(figures: Sequence[Figure]) -> None:
-    device = torch.cuda.get_device_name() if GPU else f"CPU, {torch.get_num_threads()} thread(s)"
+    device = torch.cuda.get_device_name() if HAS_GPU else f"CPU, {torch.get_num_threads()} thread(s)"
     rows = [[f.model, f.what, f"{f.value:.4g} {f.unit}", f.wanted] for f in figures]
-    table(f"\n{device}, torch {torch.__version__}", ["model", "what", "measured", "wanted"], rows)
+    print_table(f"\n{device}, torch {torch.__version__}", ["model", "what", "measured", "wanted"], rows)
 
 
 def save_figures(figures: Sequence[Any], path: str) -> None:
@@ -47,7 +47,7 @@ def save_figures(figures: Sequence[Any], path: str) -> None:
         Path(path).write_text(json.dumps([asdict(f) for f in figures], indent=1))
 
 
-def in_turn(functions: Mapping[str, Callable[[], Any]], repeats: int) -> dict[str, float]:
+def time_interleaved(functions: Mapping[str, Callable[[], Any]], repeats: int) -> dict[str, float]:
     """The median seconds of each function. They are called one after the other in every repeat, and once before."""
     seconds: dict[str, list[float]] = {name: [] for name in functions}
     for _ in range(1 + repeats):
@@ -59,38 +59,38 @@ def in_turn(functions: Mapping[str, Callable[[], Any]], repeats: int) -> dict[st
 
 
 def clock() -> float:
-    if not GPU:
+    if not HAS_GPU:
         return time.process_time()
     torch.cuda.synchronize()
     return time.perf_counter()
 
 
-def memory(peak: bool = False) -> float:
+def get_memory_usage(peak: bool = False) -> float:
     """Bytes of the GPU's allocator or, without a GPU, of resident memory (Linux): now, or at most since
-    `forget_peak`."""
-    if GPU:
+    `reset_peak_memory`."""
+    if HAS_GPU:
         return torch.cuda.max_memory_allocated() if peak else torch.cuda.memory_allocated()
     name = "VmHWM" if peak else "VmRSS"
     [line] = [line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(name)]
     return float(line.split()[1]) * 1024
 
 
-def forget_peak() -> None:
-    if GPU:
+def reset_peak_memory() -> None:
+    if HAS_GPU:
         torch.cuda.reset_peak_memory_stats()
     else:
         Path("/proc/self/clear_refs").write_text("5")
 
 
-def apart(function: Callable[..., Any], *values: Any) -> Any:
+def run_in_subprocess(function: Callable[..., Any], *values: Any) -> Any:
     """Call a function in a process of its own."""
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         return pool.submit(function, *values).result()
 
 
-def matmul_rate(dtype: str, size: int = 8192 if GPU else 1024) -> float:
+def measure_matmul_rate(dtype: str, size: int = 8192 if HAS_GPU else 1024) -> float:
     """Operations a second in the best of ten products of large square matrices."""
-    device = "cuda" if GPU else "cpu"
+    device = "cuda" if HAS_GPU else "cpu"
     a, b = (torch.randn(size, size, device=device, dtype=DTYPES[dtype]) for _ in range(2))
     seconds = []
     for _ in range(11):
@@ -100,7 +100,7 @@ def matmul_rate(dtype: str, size: int = 8192 if GPU else 1024) -> float:
     return 2 * size**3 / min(seconds[1:])
 
 
-def optimizer_step(parameters: Sequence[torch.nn.Parameter]) -> Callable[[torch.Tensor], None]:
+def make_optimizer_step(parameters: Sequence[torch.nn.Parameter]) -> Callable[[torch.Tensor], None]:
     """A function that updates the parameters by the gradient of a loss."""
     optimizer = torch.optim.AdamW(parameters, lr=1e-5)
 

@@ -19,16 +19,16 @@ import torch
 
 from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build_policy
-from raftdiff.assembly.devices import build_accelerator, run_device
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import parse_config
+from raftdiff.assembly.devices import build_accelerator, resolve_device
+from raftdiff.config.loading import parse_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.training import Trainer
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 
-from .common import arguments, table
-from .measure import apart, clock, forget_peak, memory
+from .common import parse_args, print_table
+from .measure import clock, get_memory_usage, reset_peak_memory, run_in_subprocess
 
 SETTINGS: dict[str, dict[str, dict[str, Any]]] = {
     "defaults": {},
@@ -51,13 +51,13 @@ GIVE_BACK = {"MALLOC_MMAP_THRESHOLD_": str(1 << 20), "MALLOC_TRIM_THRESHOLD_": s
 def main() -> None:
     os.environ.update(GIVE_BACK)
     default = [name for name in SETTINGS if name != "compile"]
-    options = arguments(__doc__ or "", models=["sd15"], settings=default, size=128, batch=2, repeats=1)
+    options = parse_args(__doc__ or "", models=["sd15"], settings=default, size=128, batch=2, repeats=1)
     for model in options.models:
         with tempfile.TemporaryDirectory() as folder:
             path = saved(model, folder)
             values = {"path": path} | ({} if model == "shapes" else {"height": options.size, "width": options.size})
             found = {
-                name: apart(measure, values, SETTINGS[name], options.batch, options.repeats)
+                name: run_in_subprocess(measure, values, SETTINGS[name], options.batch, options.repeats)
                 for name in dict.fromkeys(["defaults", *options.settings])
             }
         show(model, found)
@@ -65,7 +65,7 @@ def main() -> None:
 
 def saved(model: str, folder: str) -> str:
     """Where the pipeline is loaded from; the random one is made in a process of its own, whose memory ends with it."""
-    return model if model == "shapes" else apart(save_sd15, folder)
+    return model if model == "shapes" else run_in_subprocess(save_sd15, folder)
 
 
 def save_sd15(folder: str) -> str:
@@ -92,7 +92,7 @@ def measure(model: dict[str, Any], settings: dict[str, dict[str, Any]], batch: i
 
 def measured(config: RunConfig, batch: int, repeats: int) -> list[float]:
     accelerator = build_accelerator(config)
-    policy = build_policy(config, load_pipeline(config.model, str(run_device(config, accelerator))))
+    policy = build_policy(config, load_pipeline(config.model, str(resolve_device(config, accelerator))))
     trainer = Trainer(policy, Raft(), config.training, seed=0, rounds=repeats + 2, accelerator=accelerator)
     prompts, seeds = [Prompt(text="a red circle")] * batch, list(range(batch))
     examples = [Example(sample=sample) for sample in policy.sample(prompts, seeds)]
@@ -113,14 +113,14 @@ def lasting(pipeline: Any, trainer: Trainer) -> int:
 
 def timed(work: Callable[[int], Any], repeats: int) -> tuple[float, float]:
     """The shortest of `repeats` seconds, and the peak of memory in GB on top of what there was before."""
-    before = memory()
-    forget_peak()
+    before = get_memory_usage()
+    reset_peak_memory()
     seconds = []
     for i in range(repeats):
         began = clock()
         work(i + 2)
         seconds.append(clock() - began)
-    return min(seconds), (memory(peak=True) - before) / GB
+    return min(seconds), (get_memory_usage(peak=True) - before) / GB
 
 
 def show(model: str, found: dict[str, list[float] | str]) -> None:
@@ -137,9 +137,9 @@ def show(model: str, found: dict[str, list[float] | str]) -> None:
         rows.append([name, kept, times[0], drawing, times[1], training])
     columns = ["setting", "lasting GB", "sampling", "+ GB", "training", "+ GB"]
     title = f"\n{model}: memory, and time against the defaults' ({base[1]:.3g} s and {base[3]:.3g} s)"
-    table(title, columns, [row for row in rows if len(row) > 2])
+    print_table(title, columns, [row for row in rows if len(row) > 2])
     if any(len(row) == 2 for row in rows):
-        table("\nNot possible here", ["setting", "why"], [row for row in rows if len(row) == 2])
+        print_table("\nNot possible here", ["setting", "why"], [row for row in rows if len(row) == 2])
 
 
 if __name__ == "__main__":

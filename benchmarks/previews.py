@@ -19,15 +19,15 @@ import torch
 
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.core.config_files import load_preset
-from raftdiff.core.sections import Pruning
+from raftdiff.config.loading import load_preset
+from raftdiff.config.sections import PruningStage
 from raftdiff.core.types import Sample
-from raftdiff.functional.pruning import Previewed
-from raftdiff.loop.scoring import score
+from raftdiff.data.prompts import load_prompts
+from raftdiff.functional.pruning import PreviewRewards
+from raftdiff.loop.scoring import score_samples
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.storage.inputs.prompts import load_prompts
 
-from .common import arguments, table
+from .common import parse_args, print_table
 
 K = 8
 FOLDS = 4  # groups of prompts, each ranked by a regression on the others
@@ -35,7 +35,7 @@ PENALTY = 1000.0  # of the regression
 
 
 def main() -> None:
-    options = arguments(__doc__ or "", prompts=48)
+    options = parse_args(__doc__ or "", prompts=48)
     config = load_preset("demo")
     policy = build_policy(config, load_model(config.model.model_copy(update={"dtype": "fp32"})))
     assert isinstance(policy, DiffusionPolicy)
@@ -48,13 +48,13 @@ def main() -> None:
         differences.append((conditional - unconditional).flatten(1).norm(dim=1))
 
     def rank(samples: Sequence[Sample]) -> list[float | None]:
-        decoded.append([scored.reward for scored in score(samples, rewards)])
+        decoded.append([scored.reward for scored in score_samples(samples, rewards)])
         latents.append(torch.stack([s.latents for s in samples if s.latents is not None]).flatten(1).double().numpy())
         return decoded[-1]
 
     policy.denoiser.register_forward_hook(predicted)
     steps = policy.num_inference_steps
-    pruning = [Pruning(after=after, keep=K) for after in range(1, steps)]
+    pruning = [PruningStage(after=after, keep=K) for after in range(1, steps)]
     every = [prompt for prompt in prompts for _ in range(K)]
     rank(policy.sample_best(every, [*range(K)] * len(prompts), pruning=pruning, rank=rank))
     guidance_SN = torch.cat(differences).view(steps, -1).cumsum(0).numpy()
@@ -65,7 +65,7 @@ def main() -> None:
         "guidance": guidance_SN[:-1],
     }
     found = {
-        name: Previewed(
+        name: PreviewRewards(
             preview_PK={after: np.reshape(signal_N, (-1, K)).tolist() for after, signal_N in enumerate(signal_SN, 1)},
             reward_PK=reward_PK.tolist(),
             steps=steps,
@@ -77,20 +77,20 @@ def main() -> None:
     show_algorithms(found["decoded"])
 
 
-def show_signals(found: Mapping[str, Previewed]) -> None:
+def show_signals(found: Mapping[str, PreviewRewards]) -> None:
     rows = []
     for after in found["decoded"].preview_PK:
-        cuts = [[Pruning(after=after, keep=keep)] for keep in (1, K // 2)]
+        cuts = [[PruningStage(after=after, keep=keep)] for keep in (1, K // 2)]
         cells = [
             " / ".join([f"{one.correlation(after):.2f}", *(f"{one.gain(cut):.0%}" for cut in cuts)])
             for one in found.values()
         ]
         rows.append([str(after), *cells])
     title = f"rank correlation / gain of the best of {K} kept if 1 candidate is left / if {K // 2} are left"
-    table(f"\n{title}", ["after step", *found], rows)
+    print_table(f"\n{title}", ["after step", *found], rows)
 
 
-def show_algorithms(decoded: Previewed) -> None:
+def show_algorithms(decoded: PreviewRewards) -> None:
     algorithms = {
         "RAFT: the best": decoded,
         "ReST: the best 3": replace(decoded, needed=3),
@@ -100,7 +100,7 @@ def show_algorithms(decoded: Previewed) -> None:
         [f"{steps[0]['after']}", *(f"{row['gain']:.0%} / {row['passes']:.0%}" for row in steps)]
         for steps in zip(*(one.table() for one in algorithms.values()), strict=True)
     ]
-    table("\nWith decoded previews: gain kept / passes", ["after step", *algorithms], rows)
+    print_table("\nWith decoded previews: gain kept / passes", ["after step", *algorithms], rows)
 
 
 def regression(finished_ND: np.ndarray, reward_PK: np.ndarray, latents_ND: np.ndarray) -> np.ndarray:

@@ -16,12 +16,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from raftdiff.algorithms.policy_gradient import STEP_CLIP, PolicyGradient
-from raftdiff.commands.main import quiet_libraries
-from raftdiff.core.sections import AdapterConfig, Dtype, ModelConfig
+from raftdiff.cli.main import configure_logging
+from raftdiff.config.sections import AdapterConfig, Dtype, ModelConfig
 from raftdiff.core.types import Example, Prompt, Sample
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.loading import replaced_scheduler
+from raftdiff.pipelines.pipeline_utils import build_scheduler
 from raftdiff.reward_models.clip import ClipReward
 
 PROMPTS = [
@@ -63,7 +63,7 @@ class AccumulateInFp32(TorchDispatchMode):
 def load_policy(dtype: Dtype, guidance_scale: float) -> DiffusionPolicy:
     """Load the toy model with DDIM, with weights and arithmetic in `dtype`."""
     pipeline = load_pipeline(ModelConfig(path="shapes", dtype=dtype))
-    pipeline.scheduler = replaced_scheduler("DDIMScheduler", pipeline)
+    pipeline.scheduler = build_scheduler("DDIMScheduler", pipeline)
     return DiffusionPolicy(
         pipeline, AdapterConfig(), num_inference_steps=NUM_STEPS, guidance_scale=guidance_scale, precision=dtype
     )
@@ -135,7 +135,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("measurement", choices=measurements)
     args = parser.parse_args()
-    quiet_libraries()
+    configure_logging()
     with AccumulateInFp32():
         measurements[args.measurement]()
 

@@ -25,35 +25,35 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from raftdiff.assembly.build import build_policy
-from raftdiff.assembly.devices import default_device
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import parse_config
+from raftdiff.assembly.devices import get_default_device
+from raftdiff.config.loading import parse_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import RaftdiffError
-from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.diffusion.prompts.arguments import Unprompted
+from raftdiff.pipelines.diffusion.prompts.arguments import UnconditionalPrompt
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.storage.samples import SampleStore
 
-from .architectures import ARCHITECTURES, made_on
-from .common import arguments, configured, run
+from .architectures import ARCHITECTURES, init_on_device
+from .common import configure_preset, parse_args, run_or_resume
 from .measure import (
-    GPU,
+    HAS_GPU,
     Figure,
-    forget_peak,
-    in_turn,
-    matmul_rate,
-    memory,
-    optimizer_step,
+    get_memory_usage,
+    make_optimizer_step,
+    measure_matmul_rate,
     print_figures,
+    reset_peak_memory,
     save_figures,
+    time_interleaved,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Load:
+class Workload:
     """What one model is given to do."""
 
     side: int
@@ -68,15 +68,15 @@ class Load:
     dtype: Literal["bf16", "fp32"] = "bf16"
 
 
-SHAPES = Load(  # as in the demo
-    side=32, prompts=8, candidates=8, steps=10, training_rows=32, dtype="bf16" if GPU else "fp32"
+SHAPES = Workload(  # as in the demo
+    side=32, prompts=8, candidates=8, steps=10, training_rows=32, dtype="bf16" if HAS_GPU else "fp32"
 )
-ON_CPU = Load(side=256, prompts=2, candidates=1, steps=2, training_rows=2, dtype="fp32")
-ON_GPU = {
-    "sd15": Load(side=512, prompts=4, candidates=8, steps=10, training_rows=16),
-    "sdxl": Load(side=1024, prompts=4, candidates=2, steps=10, training_rows=4),
-    "sd35-medium": Load(side=1024, prompts=4, candidates=2, steps=10, training_rows=4),
-    "flux-dev": Load(side=1024, prompts=2, candidates=2, steps=10, training_rows=1),
+ON_CPU = Workload(side=256, prompts=2, candidates=1, steps=2, training_rows=2, dtype="fp32")
+GPU_WORKLOADS = {
+    "sd15": Workload(side=512, prompts=4, candidates=8, steps=10, training_rows=16),
+    "sdxl": Workload(side=1024, prompts=4, candidates=2, steps=10, training_rows=4),
+    "sd35-medium": Workload(side=1024, prompts=4, candidates=2, steps=10, training_rows=4),
+    "flux-dev": Workload(side=1024, prompts=2, candidates=2, steps=10, training_rows=1),
 }
 
 
@@ -85,7 +85,7 @@ STOCHASTIC = {"shapes": "DDIMScheduler", "sd15": "DDIMScheduler", "sdxl": "DDIMS
 
 
 def main() -> None:
-    options = arguments(
+    options = parse_args(
         __doc__ or "",
         models=["shapes", "sd15"],
         attention=["sdpa"],
@@ -97,10 +97,10 @@ def main() -> None:
     )
     figures: list[Figure] = []
     for name in options.models:
-        load = SHAPES if name == "shapes" else ON_GPU[name] if GPU else ON_CPU
+        load = SHAPES if name == "shapes" else GPU_WORKLOADS[name] if HAS_GPU else ON_CPU
         changes = {"side": options.side, "steps": options.steps}
-        load = Load(**asdict(load) | {key: value for key, value in changes.items() if value and name != "shapes"})
-        rate = matmul_rate(load.dtype)
+        load = Workload(**asdict(load) | {key: value for key, value in changes.items() if value and name != "shapes"})
+        rate = measure_matmul_rate(load.dtype)
         figures.append(
             Figure(model=name, what=f"{load.dtype} matrix product, the best", value=rate / 1e12, unit="TFLOP/s")
         )
@@ -135,7 +135,7 @@ def for_each_image(repeats: int, side: int = 1024) -> Iterator[Figure]:
     )
     with tempfile.TemporaryDirectory() as folder:
         store = SampleStore(Path(folder))
-        seconds = in_turn(
+        seconds = time_interleaved(
             {
                 "writing an image, while sampling goes on": lambda: store.write_samples(1, 0, [sample]),
             },
@@ -146,20 +146,20 @@ def for_each_image(repeats: int, side: int = 1024) -> Iterator[Figure]:
 
 
 def measured(
-    title: str, name: str, model: ModelConfig, load: Load, rate: float, counted: dict[str, float], repeats: int
+    title: str, name: str, model: ModelConfig, load: Workload, rate: float, counted: dict[str, float], repeats: int
 ) -> Iterator[Figure]:
     """The figures of one model with one setting. `counted` keeps its operations a row between settings."""
-    policy = subject(name, model, load)
+    policy = make_policy(name, model, load)
     rows = load.prompts * load.candidates
     with policy.reference():  # the bare pipeline has no adapter either
-        sampling, sampling_peak = with_peak(lambda: in_turn(samplers(policy, load), repeats))
-    adapted = in_turn(with_and_without_lora(policy, load), repeats)
-    steps, bare = training(policy, load.training_rows)
-    replay = in_turn(replayed(bare), repeats)
+        sampling, sampling_peak = measure_peak_memory(lambda: time_interleaved(make_samplers(policy, load), repeats))
+    adapted = time_interleaved(with_and_without_lora(policy, load), repeats)
+    steps, bare = make_training_steps(policy, load.training_rows)
+    replay = time_interleaved(runner(bare), repeats)
     if not counted and model.attention == "sdpa":  # the kernels of others are not counted
         counted |= operations(bare.row())
-    trained, training_peak = with_peak(lambda: in_turn(steps, repeats))
-    guided = in_turn(guided_training(policy, load.training_rows), repeats)
+    trained, training_peak = measure_peak_memory(lambda: time_interleaved(steps, repeats))
+    guided = time_interleaved(guided_training(policy, load.training_rows), repeats)
 
     def figure(what: str, value: float, unit: str, wanted: str = "") -> Figure:
         return Figure(model=title, what=what, value=value, unit=unit, wanted=wanted)
@@ -180,7 +180,7 @@ def measured(
     yield figure("... of guided policy gradients, against a step by hand", guided["hand"] / guided["ours"], "x", ">= 1")
     yield figure("replay, on top of the denoiser", 1000 * (replay["ours"] - replay["bare"]), "ms/call")
     yield figure("... as a part of it", 100 * (replay["ours"] / replay["bare"] - 1), "%")
-    if GPU:
+    if HAS_GPU:
         yield figure("peak of memory, sampling", sampling_peak / 1e9, "GB")
         yield figure("peak of memory, training", training_peak / 1e9, "GB")
 
@@ -188,17 +188,17 @@ def measured(
 # -- what is timed ----------------------------------------------------------------------------------------------------
 
 
-def subject(name: str, model: ModelConfig, load: Load) -> DiffusionPolicy:
+def make_policy(name: str, model: ModelConfig, load: Workload) -> DiffusionPolicy:
     """The policy as a run would have it."""
-    device, config = default_device(), configuration(name, model, load)
+    device, config = get_default_device(), make_config(name, model, load)
     if name == "shapes":
         return build_policy(config, load_pipeline(config.model, device))
-    with made_on(device, DTYPES[load.dtype]):
+    with init_on_device(device, DTYPES[load.dtype]):
         pipeline = ARCHITECTURES[name]()
     return build_policy(config, pipeline)
 
 
-def configuration(name: str, model: ModelConfig, load: Load) -> RunConfig:
+def make_config(name: str, model: ModelConfig, load: Workload) -> RunConfig:
     """The settings of a run that gives a model this load."""
     sizes = {} if name == "shapes" else {"height": load.side, "width": load.side}
     return parse_config(
@@ -216,7 +216,7 @@ def configuration(name: str, model: ModelConfig, load: Load) -> RunConfig:
     )
 
 
-def samplers(policy: DiffusionPolicy, load: Load) -> dict[str, Callable[[], Any]]:
+def make_samplers(policy: DiffusionPolicy, load: Workload) -> dict[str, Callable[[], Any]]:
     """The same pictures by the policy, by the pipeline prompt by prompt, and by the pipeline in one call. Each call has
     prompts that were never encoded before."""
     pipeline = policy.pipeline
@@ -233,7 +233,7 @@ def samplers(policy: DiffusionPolicy, load: Load) -> dict[str, Callable[[], Any]
                     num_inference_steps=policy.num_inference_steps,
                     generator=[torch.Generator().manual_seed(s) for s in seeds[start : start + batch]],
                     output_type="pt",
-                    **policy.replayed.arguments(prompts[start : start + batch], 1.0),
+                    **policy.runner.arguments(prompts[start : start + batch], 1.0),
                 )
 
         return call
@@ -245,25 +245,25 @@ def samplers(policy: DiffusionPolicy, load: Load) -> dict[str, Callable[[], Any]
     }
 
 
-def with_and_without_lora(policy: DiffusionPolicy, load: Load) -> dict[str, Callable[[], Any]]:
+def with_and_without_lora(policy: DiffusionPolicy, load: Workload) -> dict[str, Callable[[], Any]]:
     def without() -> None:
         with policy.reference():
             ours()
 
-    ours = samplers(policy, load)["ours"]
+    ours = make_samplers(policy, load)["ours"]
     return {"with": ours, "without": without}
 
 
-def training(policy: DiffusionPolicy, rows: int) -> tuple[dict[str, Callable[[], Any]], Bare]:
+def make_training_steps(policy: DiffusionPolicy, rows: int) -> tuple[dict[str, Callable[[], Any]], BareDenoiser]:
     """A step of the policy, and the LoRA step as one writes it by hand, with the same LoRA, latents and prompts."""
     samples = policy.sample(fresh_prompts(1) * rows, list(range(rows)))
-    step, device = optimizer_step(policy.parameters()), policy.denoiser.device
+    step, device = make_optimizer_step(policy.parameters()), policy.denoiser.device
     x0 = torch.stack([s.latents for s in samples if s.latents is not None]).to(device)
-    bare = Bare(policy, x0, torch.full((rows,), 500, device=device), [s.prompt for s in samples])
+    bare = BareDenoiser(policy, x0, torch.full((rows,), 500, device=device), [s.prompt for s in samples])
 
     def ours() -> None:
         noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
-        step(policy.error(samples, noise).mean())
+        step(policy.per_sample_loss(samples, noise).mean())
 
     def hand() -> None:
         step(bare.loss(x0))
@@ -275,11 +275,11 @@ def guided_training(policy: DiffusionPolicy, rows: int) -> dict[str, Callable[[]
     """A step of policy gradients with guidance, and one by hand that predicts with and without the prompt at once."""
     prompts, seeds = fresh_prompts(1) * rows, list(range(rows))
     samples = policy.sample(prompts, seeds, guidance_scale=GUIDANCE, noise_level=1.0)
-    step, device = optimizer_step(policy.parameters()), policy.denoiser.device
+    step, device = make_optimizer_step(policy.parameters()), policy.denoiser.device
     states = torch.stack([s.trajectory.states for s in samples if s.trajectory is not None]).to(device)
     x_t, after = states[:, 0], states[:, 1]
-    both = [*prompts, *[Unprompted()] * rows]
-    bare = Bare(policy, torch.cat([x_t, x_t]), torch.full((2 * rows,), 500, device=device), both)
+    both = [*prompts, *[UnconditionalPrompt()] * rows]
+    bare = BareDenoiser(policy, torch.cat([x_t, x_t]), torch.full((2 * rows,), 500, device=device), both)
 
     def hand() -> None:
         with_prompt, without = bare(bare.x, bare.t_B).float().chunk(2)
@@ -288,12 +288,12 @@ def guided_training(policy: DiffusionPolicy, rows: int) -> dict[str, Callable[[]
     return {"ours": lambda: step(-policy.log_prob(samples, [0] * rows).mean()), "hand": hand}
 
 
-def replayed(bare: Bare) -> dict[str, Callable[[], Any]]:
+def runner(bare: BareDenoiser) -> dict[str, Callable[[], Any]]:
     """One prediction through the pipeline, and by the denoiser alone."""
 
     @torch.no_grad()
     def ours() -> None:
-        bare.policy.replayed.predict(bare.x, bare.t_B, bare.prompts)
+        bare.policy.runner.predict(bare.x, bare.t_B, bare.prompts)
 
     @torch.no_grad()
     def denoiser() -> None:
@@ -302,7 +302,7 @@ def replayed(bare: Bare) -> dict[str, Callable[[], Any]]:
     return {"ours": ours, "bare": denoiser}
 
 
-class Bare:
+class BareDenoiser:
     """The denoiser called with what the pipeline gives it, without the pipeline: the arguments of one call, kept."""
 
     def __init__(self, policy: DiffusionPolicy, x: torch.Tensor, t_B: torch.Tensor, prompts: Sequence[Prompt]):
@@ -313,7 +313,7 @@ class Bare:
             lambda module, args, kwargs: calls.append((args, kwargs)), with_kwargs=True
         )
         with torch.no_grad():
-            policy.replayed.predict(x, t_B, prompts)
+            policy.runner.predict(x, t_B, prompts)
         hook.remove()
         [(self.args, self.kwargs)] = calls
         given = self.args[1] if self.args else self.kwargs["timestep"]
@@ -339,9 +339,9 @@ class Bare:
         self.denoiser.eval()
         return (prediction.float() - (noise - x0)).square().mean()
 
-    def row(self) -> Bare:
+    def row(self) -> BareDenoiser:
         """The same for a single row."""
-        return Bare(self.policy, self.x[:1], self.t_B[:1], self.texts[:1])
+        return BareDenoiser(self.policy, self.x[:1], self.t_B[:1], self.texts[:1])
 
 
 _numbers = itertools.count()
@@ -355,24 +355,24 @@ def fresh_prompts(count: int) -> list[Prompt]:
 # -- measuring --------------------------------------------------------------------------------------------------------
 
 
-def with_peak(work: Callable[[], dict[str, float]]) -> tuple[dict[str, float], float]:
+def measure_peak_memory(work: Callable[[], dict[str, float]]) -> tuple[dict[str, float], float]:
     """What `work` returns, and the most bytes that the GPU held meanwhile; 0 without a GPU."""
-    if not GPU:
+    if not HAS_GPU:
         return work(), 0
-    forget_peak()
-    return work(), memory(peak=True)
+    reset_peak_memory()
+    return work(), get_memory_usage(peak=True)
 
 
-def operations(row: Bare) -> dict[str, float]:
+def operations(row: BareDenoiser) -> dict[str, float]:
     """Floating-point operations of the denoiser on one row: of a forward pass, and of a training step."""
     with torch.no_grad():
-        forward = flops_of(lambda: row(row.x, row.t_B))
-    return {"forward": forward, "step": flops_of(lambda: row.loss(row.x).backward())}
+        forward = count_flops(lambda: row(row.x, row.t_B))
+    return {"forward": forward, "step": count_flops(lambda: row.loss(row.x).backward())}
 
 
-def flops_of(function: Callable[[], Any]) -> int:
+def count_flops(function: Callable[[], Any]) -> int:
     # The counter does not know the CPU's fused attention, nor what is inside compiled code.
-    kernels = nullcontext() if GPU else sdpa_kernel(SDPBackend.MATH)
+    kernels = nullcontext() if HAS_GPU else sdpa_kernel(SDPBackend.MATH)
     with FlopCounterMode(display=False) as counter, kernels, torch.compiler.set_stance("force_eager"):
         function()
     return counter.get_total_flops()
@@ -380,9 +380,9 @@ def flops_of(function: Callable[[], Any]) -> int:
 
 def overhead(output: str) -> float:
     """Seconds of a whole round over the sum of its stages, less one."""
-    config = configured("demo", output, "throughput-round", {"rounds": 1, "evaluation.seeds_per_prompt": 1})
+    config = configure_preset("demo", output, "throughput-round", {"rounds": 1, "evaluation.seeds_per_prompt": 1})
     began = time.perf_counter()
-    result = run(config)
+    result = run_or_resume(config)
     whole = time.perf_counter() - began
     loading = time.perf_counter()
     load_pipeline(ModelConfig(path="shapes"))

@@ -24,27 +24,27 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoTokenizer, GenerationConfig, LlamaConfig, LlamaForCausalLM
 
 from raftdiff.assembly.build import build_policy
-from raftdiff.assembly.devices import default_device
-from raftdiff.core.config_files import parse_config
-from raftdiff.core.sections import Dtype
+from raftdiff.assembly.devices import get_default_device
+from raftdiff.config.loading import parse_config
+from raftdiff.config.sections import Dtype
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.runtime.precision import DTYPES
-from raftdiff.shapes import WEIGHTS
+from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.captions import COLORS
 
-from .architectures import made_on
-from .common import option_parser
+from .architectures import init_on_device
+from .common import build_parser
 from .measure import (
     Figure,
-    forget_peak,
-    in_turn,
-    matmul_rate,
-    memory,
-    optimizer_step,
+    get_memory_usage,
+    make_optimizer_step,
+    measure_matmul_rate,
     print_figures,
+    reset_peak_memory,
     save_figures,
+    time_interleaved,
 )
 
 Work = Literal["writing", "training"]
@@ -53,7 +53,7 @@ IGNORED = -100  # the label of what the loss leaves out
 
 
 @dataclass(frozen=True, kw_only=True)
-class Load:
+class Workload:
     """What one model is given to do."""
 
     shape: dict[str, Any]
@@ -68,8 +68,8 @@ class Load:
     """Of one optimizer step."""
 
 
-LOADS = {
-    "llama10m": Load(
+WORKLOADS = {
+    "llama10m": Workload(
         shape={
             "vocab_size": 16000,
             "hidden_size": 256,
@@ -82,7 +82,7 @@ LOADS = {
         written=32,
         training_rows=4,
     ),
-    "llama100m": Load(
+    "llama100m": Workload(
         shape={
             "vocab_size": 32000,
             "hidden_size": 640,
@@ -95,7 +95,7 @@ LOADS = {
         written=64,
         training_rows=8,
     ),
-    "llama8b": Load(
+    "llama8b": Workload(
         shape={
             "vocab_size": 128256,
             "hidden_size": 4096,
@@ -115,7 +115,7 @@ LOADS = {
 
 
 def main() -> None:
-    parser = option_parser(__doc__ or "", models=["llama100m"], dtypes=["bf16"], repeats=3, json="")
+    parser = build_parser(__doc__ or "", models=["llama100m"], dtypes=["bf16"], repeats=3, json="")
     parser.add_argument("--against", choices=["plain", "trl"], default="plain", help="trl downloads a model")
     options = parser.parse_args()
     if options.against == "trl":
@@ -132,17 +132,17 @@ def main() -> None:
 
 def measured(name: str, dtype: Dtype, repeats: int) -> Iterator[Figure]:
     """The figures of one model in one arithmetic."""
-    load = LOADS[name]
+    load = WORKLOADS[name]
 
     def figure(what: str, value: float, unit: str, wanted: str = "") -> Figure:
         return Figure(model=f"{name}, {dtype}", what=what, value=value, unit=unit, wanted=wanted)
 
     peaks = {work: [peak(name, dtype, work, side) for side in SIDES] for work in ("writing", "training")}
-    yield figure("matrix product, the best", matmul_rate(dtype) / 1e12, "TFLOP/s")
-    policy = subject(load, dtype)
-    writing = in_turn(writers(policy, load), repeats)
-    steps, tokens = trainers(policy, load)
-    training = in_turn(steps, repeats)
+    yield figure("matrix product, the best", measure_matmul_rate(dtype) / 1e12, "TFLOP/s")
+    policy = make_policy(load, dtype)
+    writing = time_interleaved(make_samplers(policy, load), repeats)
+    steps, tokens = make_training_steps(policy, load)
+    training = time_interleaved(steps, repeats)
     for work, seconds, count in (("writing", writing, load.rows * load.written), ("training", training, tokens)):
         yield figure(work, count / seconds["ours"], "tokens/s")
         yield figure("... against plain code", seconds["plain"] / seconds["ours"], "x", ">= 0.95")
@@ -154,10 +154,10 @@ def measured(name: str, dtype: Dtype, repeats: int) -> Iterator[Figure]:
 # -- what is measured -------------------------------------------------------------------------------------------------
 
 
-def subject(load: Load, dtype: Dtype) -> LanguagePolicy:
+def make_policy(load: Workload, dtype: Dtype) -> LanguagePolicy:
     """The policy as a run would have it."""
     torch.manual_seed(0)
-    with made_on(default_device(), DTYPES[dtype]):
+    with init_on_device(get_default_device(), DTYPES[dtype]):
         model = LlamaForCausalLM(LlamaConfig(**load.shape, bos_token_id=None, eos_token_id=None))
     config = parse_config(
         {
@@ -173,21 +173,21 @@ def subject(load: Load, dtype: Dtype) -> LanguagePolicy:
 
 def endless_tokenizer() -> Any:
     """Without an end token: every text is as long as it may be."""
-    tokenizer = AutoTokenizer.from_pretrained(WEIGHTS / "text", model_max_length=8192)
+    tokenizer = AutoTokenizer.from_pretrained(WEIGHTS_DIR / "text", model_max_length=8192)
     tokenizer.eos_token = None
     return tokenizer
 
 
-def prompts(load: Load, rows: int) -> list[Prompt]:
+def make_prompts(load: Workload, rows: int) -> list[Prompt]:
     """Words by chance, from half as many as the longest prompt has to all of them."""
     rng = np.random.default_rng(0)
     lengths = np.linspace(load.prompt // 2, load.prompt, rows).astype(int)
     return [Prompt(text=" ".join(rng.choice(list(COLORS), length))) for length in lengths]
 
 
-def writers(policy: LanguagePolicy, load: Load) -> dict[str, Callable[[], Any]]:
+def make_samplers(policy: LanguagePolicy, load: Workload) -> dict[str, Callable[[], Any]]:
     """A batch of completions by the policy, and by `generate` itself."""
-    asked = prompts(load, load.rows)
+    asked = make_prompts(load, load.rows)
     settings = GenerationConfig(
         do_sample=True, top_k=0, max_new_tokens=load.written, pad_token_id=policy.tokenizer.pad_token_id
     )
@@ -203,11 +203,11 @@ def writers(policy: LanguagePolicy, load: Load) -> dict[str, Callable[[], Any]]:
     return {"ours": lambda: policy.sample(asked, range(load.rows)), "plain": plain}
 
 
-def trainers(policy: LanguagePolicy, load: Load) -> tuple[dict[str, Callable[[], Any]], int]:
+def make_training_steps(policy: LanguagePolicy, load: Workload) -> tuple[dict[str, Callable[[], Any]], int]:
     """A step on the same completions by the policy, and by the model's own loss; and their tokens with the prompts'."""
-    samples = completed(policy, prompts(load, load.training_rows), load.written)
-    inputs = rows(policy, samples)
-    step = optimizer_step(policy.parameters())
+    samples = make_completions(policy, make_prompts(load, load.training_rows), load.written)
+    inputs = make_model_inputs(policy, samples)
+    step = make_optimizer_step(policy.parameters())
 
     def ours() -> None:
         step(loss(policy, samples))
@@ -218,7 +218,7 @@ def trainers(policy: LanguagePolicy, load: Load) -> tuple[dict[str, Callable[[],
     return {"ours": ours, "plain": plain}, int(inputs["attention_mask"].sum())
 
 
-def completed(policy: LanguagePolicy, asked: list[Prompt], length: int) -> list[Sample]:
+def make_completions(policy: LanguagePolicy, asked: list[Prompt], length: int) -> list[Sample]:
     """The prompts with completions of one length, of words by chance."""
     rng = np.random.default_rng(1)
     return policy.encode_outputs(asked, [" ".join(rng.choice(list(COLORS), length)) for _ in asked])
@@ -227,10 +227,10 @@ def completed(policy: LanguagePolicy, asked: list[Prompt], length: int) -> list[
 def loss(policy: LanguagePolicy, samples: list[Sample]) -> torch.Tensor:
     """Of a token, as a step of SFT or RAFT has it."""
     written = sum(len(sample.completion.tokens_T) for sample in samples if sample.completion)
-    return policy.error(samples, policy.draw_noise(samples, torch.Generator())).sum() / written
+    return policy.per_sample_loss(samples, policy.draw_noise(samples, torch.Generator())).sum() / written
 
 
-def rows(policy: LanguagePolicy, samples: list[Sample]) -> dict[str, torch.Tensor]:
+def make_model_inputs(policy: LanguagePolicy, samples: list[Sample]) -> dict[str, torch.Tensor]:
     """What the model takes, int64 [B, T], padded on the right; labels are those of the completions."""
     asked = policy.tokenizer([sample.prompt.text for sample in samples]).input_ids
     written = [sample.completion.tokens_T.tolist() for sample in samples if sample.completion]
@@ -271,13 +271,13 @@ def peak(name: str, dtype: Dtype, work: Work, side: str) -> float:
 
 
 def _peak(name: str, dtype: Dtype, work: Work, side: str) -> float:
-    load = LOADS[name]
-    policy = subject(load, dtype)
-    function = writers(policy, load)[side] if work == "writing" else trainers(policy, load)[0][side]
-    forget_peak()
-    before = memory()
+    load = WORKLOADS[name]
+    policy = make_policy(load, dtype)
+    function = make_samplers(policy, load)[side] if work == "writing" else make_training_steps(policy, load)[0][side]
+    reset_peak_memory()
+    before = get_memory_usage()
     function()
-    return memory(peak=True) - before
+    return get_memory_usage(peak=True) - before
 
 
 if __name__ == "__main__":

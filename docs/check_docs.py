@@ -30,9 +30,9 @@ os.environ |= {"COLUMNS": "400", "NO_COLOR": "1", "TERM": "dumb"}  # so that no 
 
 from try_commands import NAMED, Reader, call  # beside this file
 
-from raftdiff.core.config_files import parse_config
+from raftdiff.config.loading import parse_config
+from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.yaml_reader import parse_yaml
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("raftdiff", "pipelines", "reward_models", "app", "tools", "benchmarks", "docs", "examples", "tests")

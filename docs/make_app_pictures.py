@@ -15,7 +15,7 @@ from typing import Any
 from playwright.sync_api import sync_playwright
 
 from raftdiff.app.server import AppConfig, start
-from raftdiff.commands.main import quiet_libraries
+from raftdiff.cli.main import configure_logging
 
 IMAGES = Path(__file__).parent / "images"
 SIZES = {
@@ -58,7 +58,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=Path, default=Path("runs"), help="the folder of runs (default: runs)")
     folder = parser.parse_args().runs
-    quiet_libraries()
+    configure_logging()
     with ExitStack() as stack:
         votes = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "runs"
         shutil.copytree(folder, votes, ignore=shutil.ignore_patterns("votes.sqlite*", "checkpoints"))

@@ -12,15 +12,15 @@ from textwrap import fill
 import matplotlib.pyplot as plt
 
 from raftdiff.storage.metrics import read_metrics
-from raftdiff.storage.sample_parts import read_tensors
-from raftdiff.storage.samples import evaluation_store
+from raftdiff.storage.sample_shards import read_tensors
+from raftdiff.storage.samples import open_evaluation_store
 
 COLUMNS = 6
 
 
 def main(run_folder: str, target: str) -> None:
     evaluation = next(r.evaluations[0] for r in read_metrics(Path(run_folder) / "metrics.jsonl"))
-    store = evaluation_store(Path(run_folder), evaluation.guidance_scale)
+    store = open_evaluation_store(Path(run_folder), evaluation.guidance_scale)
     base, aligned = (store.read_samples(round) for round in (store.rounds()[0], store.rounds()[-1]))
     per_prompt = sum(sample.prompt.id == base[0].prompt.id for sample in base)
     figure, axes = plt.subplots(2, COLUMNS, figsize=(10, 4), layout="constrained")

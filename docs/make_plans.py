@@ -17,11 +17,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.commands.plan.answer import updates
-from raftdiff.commands.plan.cards import find_card
-from raftdiff.commands.plan.counted import counted, speed_on
-from raftdiff.commands.plan.estimate import estimate
-from raftdiff.core.config_files import load_preset
+from raftdiff.config.loading import load_preset
+from raftdiff.planning.estimate import estimate_resources
+from raftdiff.planning.gpus import find_gpu
+from raftdiff.planning.static_plan import build_static_plan, estimate_speed
+from raftdiff.planning.summary import count_optimizer_steps
 from raftdiff.reporting.tables import format_estimate
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # tools/ is not installed
@@ -50,7 +50,7 @@ def page() -> str:
 
 def fits_table(results: dict[str, Any]) -> str:
     """The quantization that training needs on a GPU, how many images fit at once, and the host memory."""
-    sizes = [f"{find_card(gpu).memory / 1e9:.0f} GB" for gpu in GPUS]
+    sizes = [f"{find_gpu(gpu).memory / 1e9:.0f} GB" for gpu in GPUS]
     rows = [["Model", *sizes, "Host memory"]]
     for path, model in results["models"].items():
         runs = [model["gpus"][gpu] for gpu in GPUS]
@@ -69,14 +69,19 @@ def presets_table(results: dict[str, Any]) -> str:
             if config.data:
                 path = write_votes(Path(folder), NUM_VOTES)
                 config = config.model_copy(update={"data": config.data.model_copy(update={"path": str(path)})})
-            plan = counted(config, build_algorithm(config))
-        model_estimate = estimate(config, plan.algorithm)
+            plan = build_static_plan(config, build_algorithm(config))
+        model_estimate = estimate_resources(config, plan.algorithm)
         assert model_estimate is not None
 
         simulated = results["presets"][name]
-        row = [f"`{name}`", f"{simulated['gpu_gb']:.0f} GB", f"{simulated['host_gb']:.0f} GB", f"{updates(plan):,}"]
+        row = [
+            f"`{name}`",
+            f"{simulated['gpu_gb']:.0f} GB",
+            f"{simulated['host_gb']:.0f} GB",
+            f"{count_optimizer_steps(plan):,}",
+        ]
         for gpu in GPUS:
-            speed = speed_on(find_card(gpu), model_estimate, plan.passes)
+            speed = estimate_speed(find_gpu(gpu), model_estimate, plan.passes)
             fits = GPUS.index(gpu) >= GPUS.index(simulated["smallest_gpu"])
             row.append(format_estimate(replace(plan, speed=speed).total_seconds) if fits else "too small")
         rows.append(row)

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftdiff.core.types import Interval, JsonObject
-from raftdiff.reporting.comparison import RESULTS
-from raftdiff.reporting.tables import ABSENT, format_interval
+from raftdiff.reporting.comparison import RESULTS_FILE
+from raftdiff.reporting.tables import MISSING_VALUE, format_interval
 
 PAGE = Path(__file__).with_name("public-models.md")
 KEPT = Path(__file__).with_name("results")
@@ -43,7 +43,7 @@ def gains(lines: Sequence[JsonObject], names: Sequence[str]) -> list[list[str]]:
     def gain(ends: Sequence[float | None]) -> str:
         mean, low, high = (float("nan") if value is None else value for value in ends)
         value, interval = format_interval(Interval(mean=mean, low=low, high=high, count=0))
-        return value if interval == ABSENT else f"{value} ({interval})"
+        return value if interval == MISSING_VALUE else f"{value} ({interval})"
 
     def row(line: JsonObject) -> list[str]:
         gained = [gain(line["gains"][metric]) for metric in metrics]
@@ -66,6 +66,6 @@ def curves(lines: Sequence[JsonObject], metrics: Sequence[str]) -> list[list[str
 if __name__ == "__main__":
     for folder in sys.argv[1:]:
         for name in {place["name"] for place in PLACE.finditer(PAGE.read_text(encoding="utf-8"))}:
-            if (file := Path(folder, name, RESULTS)).is_file():
+            if (file := Path(folder, name, RESULTS_FILE)).is_file():
                 shutil.copyfile(file, KEPT / f"{name}.json")
     PAGE.write_text(page(), encoding="utf-8")

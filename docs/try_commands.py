@@ -30,9 +30,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from raftdiff.api import free_name
-from raftdiff.commands.main import main
-from raftdiff.core.yaml_reader import parse_yaml
+from raftdiff.api import find_unused_name
+from raftdiff.cli.main import main
+from raftdiff.config.yaml_io import parse_yaml
 
 NAMED = re.compile(r"# ([\w-]+\.(?:yaml|py))\n")
 """The first line of a YAML block that is a file."""
@@ -113,7 +113,7 @@ class Reader:
         """Plan a run instead of training it, and put a finished one in its folder."""
         if arguments[0] == "demo":
             preset = next((f"demo-{task}" for task in ("edit", "text") if task in arguments), "demo")
-            arguments = ["train", "--preset", preset, f"--name={free_name('runs', preset)}"]
+            arguments = ["train", "--preset", preset, f"--name={find_unused_name('runs', preset)}"]
         failed, text = call(["show-config", *arguments[1:]])
         if failed:
             return True, text

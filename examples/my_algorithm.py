@@ -27,14 +27,14 @@ class RankWeighted(Algorithm):
     share: Annotated[float, Field(gt=0, le=1)] = 0.5
     """Share of each prompt's scored samples to train on."""
 
-    fewest_samples = 2
+    min_samples_per_prompt = 2
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """The best `share` of each prompt's samples, but at least one, with weights whose mean is 1."""
         return [example for group in groups for example in self._weight_by_rank(group)]
 
     def _weight_by_rank(self, group: Group) -> list[Example]:
-        best = raftdiff.best_of_group([group], keep=max(1, int(self.share * len(group.scored))))
+        best = raftdiff.select_best_per_group([group], keep=max(1, int(self.share * len(group.scored))))
         raw = [math.log(len(best) + 0.5) - math.log(rank) for rank in range(1, len(best) + 1)]
         return [
             Example(sample=scored.sample, weight=weight * len(raw) / math.fsum(raw))
@@ -43,7 +43,7 @@ class RankWeighted(Algorithm):
 
     def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """The weighted error of each sample."""
-        return raftdiff.weighted_error(policy.error(batch.samples, batch.noise), batch.weight_B)
+        return raftdiff.weighted_loss(policy.per_sample_loss(batch.samples, batch.noise), batch.weight_B)
 
 
 def main() -> None:

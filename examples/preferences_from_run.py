@@ -24,7 +24,7 @@ def preferences(run: Path) -> Iterator[Example]:
     config, store = raftdiff.load_config(run / "config.yaml"), raftdiff.SampleStore(run)
     reports = raftdiff.read_metrics(run / "metrics.jsonl")
     for round in store.rounds():
-        groups = raftdiff.stored(store, round, raftdiff.combination(config, reports, sampled_round=round))
+        groups = raftdiff.load_scores(store, round, raftdiff.build_combination(config, reports, sampled_round=round))
         phase = raftdiff.Phase(sampled_round=round)
         yield from raftdiff.Dpo().select(groups, round=round, seed=config.seed, phase=phase)
 

@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 
-from raftdiff.commands.compare import CompareConfig, run_comparison
-from raftdiff.commands.main import run_command, script
+from raftdiff.cli.main import run_command, run_script
 from raftdiff.runtime.terminal import Console
+from raftdiff.workflows.compare import CompareConfig, run_comparison
 
 PRINCIPLES = ("polite", "cheerful", "confident")
 JUDGE = "facebook/bart-large-mnli"
@@ -86,10 +86,10 @@ def settings(output: str, seeds: Sequence[int], models: Path) -> CompareConfig:
     return CompareConfig(name="principles", output=output, budget=None, seeds=seeds, base=base, methods=methods)
 
 
-def main(known: argparse.Namespace, console: Console) -> None:
-    config = settings(known.output, known.seeds, preference_models(Path(known.output) / "principles", console))
+def main(args: argparse.Namespace, console: Console) -> None:
+    config = settings(args.output, args.seeds, preference_models(Path(args.output) / "principles", console))
     run_comparison(config, console)
 
 
 if __name__ == "__main__":
-    script(main, __doc__)
+    run_script(main, __doc__)

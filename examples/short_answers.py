@@ -25,13 +25,20 @@ from peft import LoraConfig
 from transformers import PrinterCallback, TrainerCallback, TrainerControl, TrainerState
 
 from raftdiff import RunConfig, Sample, SampleReward, build
-from raftdiff.commands.compare import MOST_ROUNDS, CompareConfig, by_method, compare, lines, show_results
-from raftdiff.commands.main import script
-from raftdiff.commands.settings import changed
+from raftdiff.cli.main import run_script
+from raftdiff.config.overrides import override_config
 from raftdiff.loop.rounds import evaluate_policy
-from raftdiff.reporting.comparison import Line
-from raftdiff.reporting.display import Terminal
+from raftdiff.reporting.comparison import MethodResult
+from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.runtime.terminal import Console
+from raftdiff.workflows.compare import (
+    MAX_ROUNDS,
+    CompareConfig,
+    compare_methods,
+    group_by_method,
+    show_results,
+    summarize_methods,
+)
 
 # Every third question is held out.
 FACTS = {
@@ -73,7 +80,7 @@ REWARDS = {name: Answer(name, f) for name, f in (("short-and-correct", short_and
 
 
 def questions(*, held_out: bool) -> list[dict[str, str]]:
-    facts = [(question, *fact.split()) for question, known in FACTS.items() for fact in known.split(", ")]
+    facts = [(question, *fact.split()) for question, args in FACTS.items() for fact in args.split(", ")]
     rows = [{"prompt": question.format(subject), "answer": answer} for question, subject, answer in facts]
     return [row for i, row in enumerate(rows) if (i % 3 == 2) == held_out]
 
@@ -95,7 +102,7 @@ def settings(output: str, seeds: Sequence[int]) -> CompareConfig:
         "evaluation": {
             "prompts": str(folder / "held-out.jsonl"),
             "seeds_per_prompt": 4,
-            "every": MOST_ROUNDS,
+            "every": MAX_ROUNDS,
             "held_out_rewards": [{"name": "reward-model", "label": "relevance", "options": relevance}, "length"],
         },
         "tracker": "none",
@@ -169,23 +176,23 @@ def train_by_trl(config: RunConfig, folder: Path) -> dict[str, float]:
     return json.loads(done.read_text())
 
 
-def main(known: argparse.Namespace, console: Console) -> None:
-    config, with_rewards = settings(known.output, known.seeds), partial(build, rewards=REWARDS)
-    outcomes = compare(config, with_rewards, partial(Terminal, console))
+def main(args: argparse.Namespace, console: Console) -> None:
+    config, with_rewards = settings(args.output, args.seeds), partial(build, rewards=REWARDS)
+    outcomes = compare_methods(config, with_rewards, partial(TerminalDisplay, console))
     costs, sides = [], []
-    for run in by_method(outcomes)["ppo"]:
+    for run in group_by_method(outcomes)["ppo"]:
         folder = config.folder / f"trl-grpo-{run.config.seed}"
         console.print(f"{folder.name}:")
         costs.append(train_by_trl(run.config, folder))
-        judged = changed(
+        judged = override_config(
             run.config, algorithm={"name": "raft", "options": {}}, adapter={"start": str(folder), "reference": "base"}
         )
         sides.append([evaluation.per_sample for [evaluation] in evaluate_policy(with_rewards(judged))])
     prompts = len(questions(held_out=True))
     means = {name: fmean(cost[name] for cost in costs) for name in costs[0]}
-    theirs = Line.of("trl-grpo", *zip(*sides, strict=True), prompts=prompts, costs=means)
-    show_results(config, [*lines(outcomes), theirs], console)
+    theirs = MethodResult.of("trl-grpo", *zip(*sides, strict=True), prompts=prompts, costs=means)
+    show_results(config, [*summarize_methods(outcomes), theirs], console)
 
 
 if __name__ == "__main__":
-    script(main, __doc__)
+    run_script(main, __doc__)

@@ -20,13 +20,20 @@ from pathlib import Path
 import numpy as np
 
 from raftdiff import build
-from raftdiff.commands.compare import CompareConfig, Outcome, by_method, compare, lines, show_results
-from raftdiff.commands.main import script
-from raftdiff.commands.settings import changed
+from raftdiff.cli.main import run_script
+from raftdiff.config.overrides import override_config
 from raftdiff.loop.rounds import evaluate_run
-from raftdiff.reporting.comparison import Line, Values
-from raftdiff.reporting.display import Terminal
+from raftdiff.reporting.comparison import MethodResult, MetricValues
+from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.runtime.terminal import Console
+from raftdiff.workflows.compare import (
+    CompareConfig,
+    RunOutcome,
+    compare_methods,
+    group_by_method,
+    show_results,
+    summarize_methods,
+)
 
 # English, German and French. The last 2 subjects with the last 6 predicates are held out.
 SUBJECTS = """
@@ -114,16 +121,18 @@ def settings(output: str, seeds: Sequence[int]) -> CompareConfig:
     return CompareConfig(name="translation", output=output, budget=None, seeds=seeds, base=base, methods=methods)
 
 
-def best_of(values: Values) -> dict[str, np.ndarray]:
+def best_of(values: MetricValues) -> dict[str, np.ndarray]:
     """The values of the sample that the reward ranks first for each prompt."""
     value_PK = {name: np.reshape(values[name], (-1, BEST_OF)) for name in JUDGED}
     best_P1 = np.nan_to_num(value_PK["similarity"], nan=-1).argmax(1, keepdims=True)
     return {f"{name}, best of {BEST_OF}": np.take_along_axis(value_PK[name], best_P1, 1)[:, 0] for name in JUDGED}
 
 
-def other_decodings(run: Outcome) -> list[Mapping[str, Sequence[float]]]:
+def other_decodings(run: RunOutcome) -> list[Mapping[str, Sequence[float]]]:
     """The values of the base model and of the aligned one, for the best of N and for greedy translations."""
-    config = changed(run.config, sampling={"top_p": 1e-6}, evaluation={"seeds_per_prompt": 1})  # leaves one token
+    config = override_config(
+        run.config, sampling={"top_p": 1e-6}, evaluation={"seeds_per_prompt": 1}
+    )  # leaves one token
     sampled = run.base, run.last
     return [
         best_of(samples.per_sample) | {f"{name}, greedy": greedy.per_sample[name] for name in JUDGED}
@@ -131,17 +140,17 @@ def other_decodings(run: Outcome) -> list[Mapping[str, Sequence[float]]]:
     ]
 
 
-def main(known: argparse.Namespace, console: Console) -> None:
-    config = settings(known.output, known.seeds)
-    outcomes = compare(config, build, partial(Terminal, console))
+def main(args: argparse.Namespace, console: Console) -> None:
+    config = settings(args.output, args.seeds)
+    outcomes = compare_methods(config, build, partial(TerminalDisplay, console))
     methods = []
-    for line, runs in zip(lines(outcomes), by_method(outcomes).values(), strict=True):
+    for line, runs in zip(summarize_methods(outcomes), group_by_method(outcomes).values(), strict=True):
         with console.status(f"{line.method}: greedy translations"):
             before, after = zip(*map(other_decodings, runs), strict=True)
-        more = Line.of(line.method, before, after, prompts=runs[0].prompts)
+        more = MethodResult.of(line.method, before, after, prompts=runs[0].prompts)
         methods.append(replace(line, base={**line.base, **more.base}, gains={**line.gains, **more.gains}))
     show_results(config, methods, console)
 
 
 if __name__ == "__main__":
-    script(main, __doc__)
+    run_script(main, __doc__)

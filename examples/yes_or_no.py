@@ -17,10 +17,10 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from raftdiff.commands.compare import CompareConfig, run_comparison
-from raftdiff.commands.main import run_command, script
+from raftdiff.cli.main import run_command, run_script
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.terminal import Console
+from raftdiff.workflows.compare import CompareConfig, run_comparison
 
 PRINCIPLES = {"dark": "a black background", "large": "a very large shape"}
 JUDGE = "HuggingFaceTB/SmolVLM-256M-Instruct"
@@ -91,10 +91,10 @@ def settings(output: str, seeds: Sequence[int], models: Path) -> CompareConfig:
     return CompareConfig(name="yes-or-no", output=output, budget=None, seeds=seeds, base=base, methods=methods)
 
 
-def main(known: argparse.Namespace, console: Console) -> None:
-    config = settings(known.output, known.seeds, preference_models(Path(known.output) / "yes-or-no", console))
+def main(args: argparse.Namespace, console: Console) -> None:
+    config = settings(args.output, args.seeds, preference_models(Path(args.output) / "yes-or-no", console))
     run_comparison(config, console, rewards=MEASURES)
 
 
 if __name__ == "__main__":
-    script(main, __doc__)
+    run_script(main, __doc__)

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 
-from raftdiff.core.errors import shortened
+from raftdiff.config.sections import DataConfig, Dtype
+from raftdiff.core.errors import truncate
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
-from raftdiff.core.sections import DataConfig, Dtype
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.user_data import IndexFilter
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import gather_to_cpu
-from raftdiff.storage.inputs.user_data import Wanted
 
 from .lora.adapter import Adapter
-from .lora.files import digest, fingerprint, quantized_format
+from .lora.files import get_quantized_format, hash_base_weights, hash_lora_weights
 from .lora.lora import check_state
 from .sampler import PipelineSampler
 
@@ -49,7 +49,9 @@ class PipelinePolicy(PipelineSampler, Policy):
         Called before anything is sampled."""
 
     @abstractmethod
-    def read_own(self, data: DataConfig, *, pairs: bool, wanted: Wanted, pictures: Path) -> Iterator[tuple[Any, ...]]:
+    def read_user_data(
+        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path
+    ) -> Iterator[tuple[Any, ...]]:
         """Read the user's own data row by row: the prompt, then one output, or with `pairs` the chosen and the rejected
         one.
 
@@ -63,7 +65,7 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Encode the user's own outputs as training samples."""
 
     @abstractmethod
-    def output_encoder(self) -> str:
+    def output_encoder_hash(self) -> str:
         """A hash of everything that `encode_outputs` depends on."""
 
     # -- the adapter ----------------------------------------------------------------------------------------------
@@ -98,7 +100,7 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Write the adapter, load it again, and check that the model computes the same with it.
 
         Args:
-            path: a folder, for what `load_line` loads; a file in the format `kohya`.
+            path: a folder, for what `load_snippet` loads; a file in the format `kohya`.
             metadata: goes into the file's header, beside the base model's fingerprint.
             format: `diffusers` also stands for the format of peft, where the pipeline has no other.
             dtype: the precision of a LoRA in the file.
@@ -116,7 +118,7 @@ class PipelinePolicy(PipelineSampler, Policy):
             if missing:
                 self._report_missing(path, missing)
         except Exception as error:  # diffusers, peft and safetensors each raise their own
-            return shortened(str(error)) or type(error).__name__
+            return truncate(str(error)) or type(error).__name__
         return None
 
     @abstractmethod
@@ -127,8 +129,8 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Warn that the file at `path` lacks some layers, because its format has no names for them."""
         return None
 
-    def load_line(self, path: str) -> str:
-        return self.adapter.load_line(path)
+    def load_snippet(self, path: str) -> str:
+        return self.adapter.load_snippet(path)
 
     # -- the model ------------------------------------------------------------------------------------------------
 
@@ -143,7 +145,7 @@ class PipelinePolicy(PipelineSampler, Policy):
             if component is self.adapter.denoiser:
                 continue
             if isinstance(component, torch.nn.Module):
-                fingerprints[name] = fingerprint(component)
+                fingerprints[name] = hash_base_weights(component)
             elif hasattr(component, "get_vocab"):
                 fingerprints[name] = _hash_tokenizer(component)
             # `fingerprint` reads only some values, so it would miss the vectors of a textual inversion.
@@ -153,7 +155,7 @@ class PipelinePolicy(PipelineSampler, Policy):
                 if added_ids:
                     embeddings = component.get_input_embeddings().weight
                     added_ids = [token_id for token_id in added_ids if token_id < len(embeddings)]
-                    fingerprints[f"{name} embeddings"] = digest({name: embeddings[added_ids].float()})
+                    fingerprints[f"{name} embeddings"] = hash_lora_weights({name: embeddings[added_ids].float()})
         scheduler = components.get("scheduler")
         if scheduler is not None:
             fingerprints["scheduler"] = type(scheduler).__name__
@@ -167,7 +169,7 @@ class PipelinePolicy(PipelineSampler, Policy):
         formats = {self.adapter.denoiser.dtype, self.precision}
         if self.device.type == "cuda":
             formats.add(torch.float16)  # fp32 may be computed in TF32, whose fraction has 10 bits too
-        if quantized_format(self.adapter.denoiser) == "LLM.int8":
+        if get_quantized_format(self.adapter.denoiser) == "LLM.int8":
             formats.add(torch.bfloat16)  # about as coarse as the 8 bits of its activations
         return max(torch.finfo(dtype).eps for dtype in formats)
 

@@ -15,8 +15,8 @@ import diffusers
 import torch
 import transformers
 
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
-from raftdiff.core.sections import ModelConfig
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
 TRITON_FP8 = (8, 9)  # the compute capability from which compiled kernels read fp8
@@ -46,7 +46,7 @@ def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
         )
 
 
-def quantization_config(model: ModelConfig, device: str, library: ModuleType) -> Any:
+def build_quantization_config(model: ModelConfig, device: str, library: ModuleType) -> Any:
     """The configuration with which `library`, diffusers or transformers, quantizes a model while it loads."""
     if model.quantization is None:
         return None
@@ -63,7 +63,7 @@ def quantization_config(model: ModelConfig, device: str, library: ModuleType) ->
     return library.TorchAoConfig(kind(set_inductor_config=False))
 
 
-def pipeline_quantization(model: ModelConfig, path: str, device: str) -> Any:
+def build_pipeline_quantization(model: ModelConfig, path: str, device: str) -> Any:
     """The same for the pipeline at `path`.
 
     The denoiser is quantized, and so are text encoders, except CLIP's, which are small, and those that `model.offload`
@@ -78,9 +78,9 @@ def pipeline_quantization(model: ModelConfig, path: str, device: str) -> Any:
         for name, part in parts.items()
         if name.startswith("text_encoder") and part[1] and not part[1].startswith("CLIP")
     ]
-    mapping = dict.fromkeys(denoisers, quantization_config(model, device, diffusers))
+    mapping = dict.fromkeys(denoisers, build_quantization_config(model, device, diffusers))
     if model.offload != "components":
-        mapping |= dict.fromkeys(encoders, quantization_config(model, device, transformers))
+        mapping |= dict.fromkeys(encoders, build_quantization_config(model, device, transformers))
     return diffusers.PipelineQuantizationConfig(quant_mapping=mapping)
 
 
@@ -103,6 +103,6 @@ def _cast_input_to_autocast_dtype(layer: torch.nn.Module, args: tuple[torch.Tens
     return (hidden_states.to(torch.get_autocast_dtype(device_type)),)
 
 
-def loading_on(model: ModelConfig, device: str) -> AbstractContextManager[object]:
+def quantize_on_device(model: ModelConfig, device: str) -> AbstractContextManager[object]:
     """While open, bitsandbytes quantizes on `device`: by itself, it takes the first GPU."""
     return torch.cuda.device(device) if model.quantization == "nf4" else nullcontext()

@@ -13,11 +13,11 @@ from diffusers import DiffusionPipeline
 
 from raftdiff.core.policy import Sampler
 from raftdiff.core.types import NoiseLevel, Prompt, Sample
-from raftdiff.runtime.batches import Batches
-from raftdiff.runtime.sharding import is_split
+from raftdiff.runtime.batches import AdaptiveBatcher
+from raftdiff.runtime.sharding import is_sharded
 
-from .loading import device_of
-from .lora.lora import folded
+from .lora.lora import merge_temporarily
+from .pipeline_utils import get_device
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class PipelineSampler(Sampler):
         """Generate one sample for each prompt and seed, in batches that fit into memory."""
         scale = self.guidance_scale if guidance_scale is None else guidance_scale
         with self.sampling(self.precision if noise_level is not None or self.modality == "text" else None):
-            return self.in_batches(
+            return self.run_batched(
                 len(prompts), lambda rows: self._sample_batch(prompts[rows], seeds[rows], scale, noise_level)
             )
 
@@ -60,7 +60,7 @@ class PipelineSampler(Sampler):
         """Raise ConfigError if the model cannot take one of these prompts, and warn if it does not read all of some."""
         return None
 
-    def count_cut_off(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
+    def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
         """Count the prompts whose end the model does not read. Also returns the number of tokens that it reads."""
         return 0, 0
 
@@ -71,12 +71,12 @@ class PipelineSampler(Sampler):
             precision: the arithmetic of training if the samples' log-probabilities are needed, which training must find
                 again. Otherwise None.
         """
-        return folded([self.denoiser]) if precision is None else nullcontext()
+        return merge_temporarily([self.denoiser]) if precision is None else nullcontext()
 
-    def in_batches(self, rows: int, sample: Callable[[slice], Sequence[Row]]) -> list[Row]:
+    def run_batched(self, rows: int, sample: Callable[[slice], Sequence[Row]]) -> list[Row]:
         """Call `sample` with slices of `range(rows)` that fit into memory."""
-        fixed = is_split(self.denoiser)
-        batches = Batches(self.batch_size, self.batch_setting, self.memory_advice, fixed=fixed)
+        fixed = is_sharded(self.denoiser)
+        batches = AdaptiveBatcher(self.batch_size, self.batch_setting, self.memory_advice, fixed=fixed)
         samples = batches.run(rows, sample)
         self.batch_size = batches.size  # what fits is remembered
         return samples
@@ -90,10 +90,10 @@ class PipelineSampler(Sampler):
     @property
     def device(self) -> torch.device:
         """The device that the model computes on."""
-        return device_of(self.pipeline)
+        return get_device(self.pipeline)
 
 
-def warn_of_cut_off(what: str, count: int, total: int, most: int) -> None:
+def warn_truncated(what: str, count: int, total: int, most: int) -> None:
     """Say how many prompts are longer than the `most` tokens that a model reads."""
     if count:
         logger.warning(

@@ -3,10 +3,10 @@ from .algorithms.raft import Raft as Raft
 from .api import align as align
 from .assembly.best_of_n import best_of as best_of
 from .assembly.build import build as build
-from .commands.feedback.models import weigh as weigh
+from .config.loading import load_config as load_config
+from .config.schema import RunConfig as RunConfig
+from .config.sections import RewardConfig as RewardConfig
 from .core.algorithm import Algorithm as Algorithm
-from .core.config import RunConfig as RunConfig
-from .core.config_files import load_config as load_config
 from .core.errors import ConfigError as ConfigError
 from .core.errors import DataError as DataError
 from .core.errors import RaftdiffError as RaftdiffError
@@ -18,7 +18,6 @@ from .core.reward import Features as Features
 from .core.reward import Reward as Reward
 from .core.reward import SampleReward as SampleReward
 from .core.reward import WeightedReward as WeightedReward
-from .core.sections import RewardConfig as RewardConfig
 from .core.types import Batch as Batch
 from .core.types import Example as Example
 from .core.types import Group as Group
@@ -26,14 +25,14 @@ from .core.types import Modality as Modality
 from .core.types import Phase as Phase
 from .core.types import Prompt as Prompt
 from .core.types import Sample as Sample
-from .core.types import Scored as Scored
-from .functional.losses import weighted_error as weighted_error
-from .functional.preferences import objective_weights as objective_weights
-from .functional.selection import best_of_group as best_of_group
+from .core.types import ScoredSample as ScoredSample
+from .functional.losses import weighted_loss as weighted_loss
+from .functional.preferences import fit_objective_weights as fit_objective_weights
+from .functional.selection import select_best_per_group as select_best_per_group
 from .loop.rounds import run_rounds as run_rounds
 from .loop.run import Run as Run
-from .loop.scoring import combination as combination
-from .loop.scoring import stored as stored
+from .loop.scoring import build_combination as build_combination
+from .loop.scoring import load_scores as load_scores
 from .pipelines.diffusion.policy import DiffusionPolicy as DiffusionPolicy
 from .pipelines.lora.apply import load_lora as load_lora
 from .reporting.result import Result as Result
@@ -41,7 +40,8 @@ from .reward_models.clip import ClipReward as ClipReward
 from .reward_models.function import DifferentiableFunction as DifferentiableFunction
 from .reward_models.judges.judge import ModelJudge as ModelJudge
 from .storage.metrics import read_metrics as read_metrics
-from .storage.sample_parts import read_tensors as read_tensors
+from .storage.sample_shards import read_tensors as read_tensors
 from .storage.samples import SampleStore as SampleStore
+from .workflows.preference_models import fit_principle_weights as fit_principle_weights
 
 __version__: str

@@ -12,17 +12,17 @@ from pathlib import Path
 from typing import Any
 
 from raftdiff.assembly.build import build
-from raftdiff.assembly.rewards import named_rewards
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_saved_config, parse_config
+from raftdiff.assembly.rewards import assign_reward_names
+from raftdiff.config.loading import load_saved_config, parse_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
+from raftdiff.data.prompts import PromptSource, serialize_source
 from raftdiff.loop.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.display import show_progress
+from raftdiff.reporting.display import create_display
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.storage.inputs.prompts import Source, saved_source
 
 logger = logging.getLogger(__name__)
 
@@ -30,12 +30,12 @@ logger = logging.getLogger(__name__)
 @block_hub_kernels()
 def align(
     pipeline: object,
-    prompts: Source,
+    prompts: PromptSource,
     reward: str | Callable | Reward | Mapping[Any, float] = "clip",
     *,
     rounds: int = 4,
     prompts_per_round: int | None = 32,
-    held_out: Source | None = None,
+    held_out: PromptSource | None = None,
     held_out_rewards: Sequence[str | Callable | Reward] = (),
     tokenizer: object = None,
     name: str | None = None,
@@ -87,7 +87,7 @@ def align(
         raise ConfigError(f"align(): {'resume' if resume else 'overwrite'}=True needs the name=... of the run")
     if resume and overwrite:
         raise ConfigError("align(): resume=True continues a run and overwrite=True deletes it: set only one of them")
-    from raftdiff.pipelines.diffusion.prompts.arguments import picture_arguments
+    from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments
 
     path = str(getattr(pipeline, "name_or_path", None) or type(pipeline).__name__)
     if tokenizer is not None:
@@ -97,11 +97,11 @@ def align(
     elif hasattr(pipeline, "generate"):
         raise ConfigError(f"{type(pipeline).__name__} is a language model: pass its tokenizer too, tokenizer=...")
 
-    to_source = partial(saved_source, pictures=picture_arguments(type(pipeline)) if tokenizer is None else ())
+    to_source = partial(serialize_source, pictures=list_image_arguments(type(pipeline)) if tokenizer is None else ())
     trained = list(reward.items()) if isinstance(reward, Mapping) else [(reward, 1.0)]
-    names, objects = named_rewards([*(value for value, _ in trained), *held_out_rewards])
+    names, objects = assign_reward_names([*(value for value, _ in trained), *held_out_rewards])
     plain = {
-        "name": name or free_name(settings.get("output", RunConfig().output), "align"),
+        "name": name or find_unused_name(settings.get("output", RunConfig().output), "align"),
         "rounds": rounds,
         "prompts": {"source": to_source(prompts), "per_round": prompts_per_round},
         "rewards": [{"name": n, "weight": weight} for n, (_, weight) in zip(names, trained, strict=False)],
@@ -115,11 +115,11 @@ def align(
     config = parse_config(plain | settings, where="align()")
     if resume:
         config = _inherit_hold_out(config)
-    from raftdiff.pipelines.lora.apply import take_off
+    from raftdiff.pipelines.lora.apply import remove_policy_lora
 
-    if take_off(pipeline):
+    if remove_policy_lora(pipeline):
         logger.info("removed the LoRA of an earlier run from the pipeline: each run starts from the base model")
-    with show_progress(config) if progress else nullcontext() as display:
+    with create_display(config) if progress else nullcontext() as display:
         run = build(config, pipeline=pipeline, rewards=objects, display=display)
         if overwrite and run.accelerator.is_main_process:
             discard_run(config.folder)
@@ -136,7 +136,7 @@ def _inherit_hold_out(config: RunConfig) -> RunConfig:
     return config.model_copy(update={"evaluation": config.evaluation.model_copy(update={"hold_out": hold_out})})
 
 
-def free_name(output: str | Path, name: str) -> str:
+def find_unused_name(output: str | Path, name: str) -> str:
     """Return `name`, or the first of `name-2`, `name-3`, ... if `output` already has a folder with that name."""
     names = chain([name], (f"{name}-{i}" for i in count(2)))
     return next(free for free in names if not os.path.lexists(Path(os.path.expanduser(output)) / free))

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import torch
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Sample
 
-from .encoders import clip_encoder
-from .pretrained import is_hub_id, origin, published_file, read_tensors
+from .encoders import load_clip_encoder
+from .pretrained import describe_source, find_weights_file, is_hub_id, read_tensors
 
 _V1 = {"weight", "bias"}
 _V2_LAYERS = (0, 2, 4, 6, 7)  # the published module has only dropout between them
@@ -88,7 +88,7 @@ class AestheticReward(DifferentiableReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load the head and the CLIP.
 
@@ -103,11 +103,14 @@ class AestheticReward(DifferentiableReward):
             WeightsError: the head or the CLIP cannot be loaded, or they do not fit each other.
         """
         place = model_path(str(head), "aesthetic")
-        path = published_file(place, "aesthetic-model.pth") if is_hub_id(place) else Path(place)
+        path = find_weights_file(place, "aesthetic-model.pth") if is_hub_id(place) else Path(place)
         path = path / "aesthetic.safetensors" if path.is_dir() else path
         self._head = load_head(path)
-        self.encoder = clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
-        self.weights_from, self.models = f"{origin(place, path)} on {self.encoder.weights_from}", self.encoder.models
+        self.encoder = load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
+        self.weights_from, self.models = (
+            f"{describe_source(place, path)} on {self.encoder.weights_from}",
+            self.encoder.models,
+        )
         width = len(self._head.weight_D)
         if width != self.encoder.width:
             raise WeightsError(

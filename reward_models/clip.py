@@ -11,13 +11,13 @@ from pathlib import Path
 
 import torch
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Sample
 
-from .encoders import clip_encoder
+from .encoders import load_clip_encoder
 from .encoders.preprocessing import Resize
-from .pretrained import origin, published_file
+from .pretrained import describe_source, find_weights_file
 
 
 class ClipReward(DifferentiableReward):
@@ -34,7 +34,7 @@ class ClipReward(DifferentiableReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
         scale: float | None = 100.0,
         diversity: bool = False,
         resize: Resize | None = None,
@@ -42,7 +42,7 @@ class ClipReward(DifferentiableReward):
         """Load the CLIP.
 
         Args:
-            model, pretrained, processor, revision, resize: as in `clip_encoder`.
+            model, pretrained, processor, revision, resize: as in `load_clip_encoder`.
             scale: factor of the cosine; None for the model's own score, which is its factor times the cosine plus, for
                 SigLIP, its bias.
             diversity: measure diversity in evaluations on the embeddings of images instead of their pixels.
@@ -51,7 +51,7 @@ class ClipReward(DifferentiableReward):
             ConfigError: the model name or the dtype is unknown.
             WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
         """
-        self.encoder = clip_encoder(
+        self.encoder = load_clip_encoder(
             model, pretrained, processor=processor, revision=revision, device=device, dtype=dtype, resize=resize
         )
         self.weights_from, self.models = self.encoder.weights_from, self.encoder.models
@@ -82,7 +82,7 @@ class PickScoreReward(ClipReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load PickScore.
 
@@ -113,7 +113,7 @@ class HpsV2Reward(ClipReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load HPS v2.
 
@@ -125,12 +125,12 @@ class HpsV2Reward(ClipReward):
             ConfigError: the architecture is unknown.
             WeightsError: the checkpoint is missing or does not fit the architecture.
         """
-        path = published_file(checkpoint, self.file, revision)
+        path = find_weights_file(checkpoint, self.file, revision)
         # The authors' img_score.py resizes the longest side.
         super().__init__(
             architecture, path, device=device, dtype=dtype, batch_size=batch_size, scale=1.0, resize="longest"
         )
-        self.weights_from = origin(checkpoint, path)
+        self.weights_from = describe_source(checkpoint, path)
 
 
 class HpsV21Reward(HpsV2Reward):

@@ -15,13 +15,13 @@ from pathlib import Path
 import torch
 import torch.nn.functional as F
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Reward, SampleReward
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
-from .encoders import clip_encoder, image_encoder
+from .encoders import load_clip_encoder, load_image_encoder
 from .encoders.models import ImageEncoder
 from .lpips import Lpips
 
@@ -40,18 +40,18 @@ class InputSimilarityReward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load the encoder.
 
         Args:
-            model, pretrained, revision: as in `image_encoder`.
+            model, pretrained, revision: as in `load_image_encoder`.
 
         Raises:
             ConfigError: the model name or the dtype is unknown.
             WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
         """
-        self._encoder = image_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
+        self._encoder = load_image_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
         self._batch_size = batch_size
         self.weights_from, self.models = self._encoder.weights_from, self._encoder.models
 
@@ -82,12 +82,12 @@ class ClipDirectionalReward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load the CLIP.
 
         Args:
-            model, pretrained, processor, revision: as in `clip_encoder`.
+            model, pretrained, processor, revision: as in `load_clip_encoder`.
             before, after: the columns of the prompt file with the captions of the picture before and after the edit.
                 The defaults are those of the published data of InstructPix2Pix.
 
@@ -95,7 +95,7 @@ class ClipDirectionalReward(Reward):
             ConfigError: the model name or the dtype is unknown.
             WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
         """
-        self._encoder = clip_encoder(
+        self._encoder = load_clip_encoder(
             model, pretrained, processor=processor, revision=revision, device=device, dtype=dtype
         )
         self._columns, self._batch_size = (after, before), batch_size
@@ -115,7 +115,9 @@ class ClipDirectionalReward(Reward):
 
 def _embed(samples: Sequence[Sample], encoder: ImageEncoder, batch_size: int) -> tuple[torch.Tensor, ...]:
     """Embed the images and their input pictures, each float32 [B, D]."""
-    pixels = [outputs.pixels(sample) for sample in samples] + [outputs.input_pixels(sample) for sample in samples]
+    pixels = [outputs.get_pixels(sample) for sample in samples] + [
+        outputs.get_input_pixels(sample) for sample in samples
+    ]
     return encoder.image_features(pixels, batch_size=batch_size).chunk(2)
 
 
@@ -151,8 +153,8 @@ class BackgroundLpipsReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """0 or less. Raises DataError if the prompt has no picture or mask of the image's size."""
-        after, before = outputs.pixels(sample), outputs.input_pixels(sample)
-        mask = outputs.input_pixels(sample, self._mask)
+        after, before = outputs.get_pixels(sample), outputs.get_input_pixels(sample)
+        mask = outputs.get_input_pixels(sample, self._mask)
         if not after.shape == before.shape == mask.shape:
             sizes = ", ".join(f"{image.shape[2]}x{image.shape[1]}" for image in (after, before, mask))
             raise DataError(f"image, picture and mask must have the same size, but they have {sizes}")

@@ -39,7 +39,7 @@ class FunctionReward(Reward):
         Raises:
             ConfigError: it did not return one number per sample.
         """
-        given = [outputs.pil(s) if s.text is None else s.text for s in samples]
+        given = [outputs.to_pil(s) if s.text is None else s.text for s in samples]
         returned = self._function(given, [s.prompt.text for s in samples])
         try:
             values = _to_tensor(returned)
@@ -74,7 +74,7 @@ class DifferentiableFunction(DifferentiableReward):
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Call the function on all samples, which have images of one size, float32 [B]."""
-        pixels = torch.stack([outputs.pixels(sample) for sample in samples]) / 255
+        pixels = torch.stack([outputs.get_pixels(sample) for sample in samples]) / 255
         return self._function(pixels, [sample.prompt.text for sample in samples]).float().cpu()
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:

@@ -17,13 +17,21 @@ from accelerate import init_empty_weights
 from torch import nn
 from transformers import AutoConfig, AutoProcessor, Qwen2VLImageProcessorPil, Qwen2VLModel
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import MissingExtraError, WeightsError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
-from .pretrained import one_line, origin, published_file, read, read_tensors, tensors_of, torch_dtype
+from .pretrained import (
+    describe_source,
+    filter_by_prefix,
+    find_weights_file,
+    format_error,
+    load_pretrained,
+    parse_dtype,
+    read_tensors,
+)
 
 REWARD_TOKEN = "<|Reward|>"
 PIXELS = 256 * 28 * 28  # every image is resized to about this many
@@ -43,7 +51,7 @@ class HpsV3Reward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "bf16",
-        batch_size: Positive = 8,
+        batch_size: PositiveInt = 8,
     ) -> None:
         """Load the checkpoint.
 
@@ -58,18 +66,20 @@ class HpsV3Reward(Reward):
             WeightsError: the checkpoint or the processor is missing or belongs to another model.
         """
         self._instruction = _read_instruction()
-        path = published_file(checkpoint, "HPSv3.safetensors", revision)
-        self.weights_from = origin(checkpoint, path)
-        self._processor = read(AutoProcessor, str(base))
-        self._processor.image_processor = read(Qwen2VLImageProcessorPil, str(base))  # the authors resize with Pillow
+        path = find_weights_file(checkpoint, "HPSv3.safetensors", revision)
+        self.weights_from = describe_source(checkpoint, path)
+        self._processor = load_pretrained(AutoProcessor, str(base))
+        self._processor.image_processor = load_pretrained(
+            Qwen2VLImageProcessorPil, str(base)
+        )  # the authors resize with Pillow
         self._processor.tokenizer.padding_side = "right"
         self._processor.tokenizer.add_special_tokens({"additional_special_tokens": [REWARD_TOKEN]})
         self._reward_token = self._processor.tokenizer.convert_tokens_to_ids(REWARD_TOKEN)
-        config = read(AutoConfig, str(base))
+        config = load_pretrained(AutoConfig, str(base))
         config.text_config.vocab_size = len(self._processor.tokenizer)
         state = read_tensors(path)
         vision = {name: tensor for name, tensor in state.items() if name.startswith("visual.")}
-        language = {f"language_model.{name}": tensor for name, tensor in tensors_of("model.", state).items()}
+        language = {f"language_model.{name}": tensor for name, tensor in filter_by_prefix("model.", state).items()}
         try:
             with init_empty_weights(include_buffers=False):
                 self._model = Qwen2VLModel(config)
@@ -78,11 +88,11 @@ class HpsV3Reward(Reward):
                     *(nn.Linear(1024, 16), nn.ReLU(), nn.Linear(16, 2)),
                 )
             self._model.load_state_dict(language | vision, assign=True)
-            self._head.load_state_dict(tensors_of("rm_head.", state), assign=True)
+            self._head.load_state_dict(filter_by_prefix("rm_head.", state), assign=True)
         except (RuntimeError, AttributeError) as error:
-            raise WeightsError(f"{path} is not an HPSv3 checkpoint of {base}: {one_line(error)}") from error
+            raise WeightsError(f"{path} is not an HPSv3 checkpoint of {base}: {format_error(error)}") from error
         # This also rounds the rotary frequencies to the dtype, as in the authors' code.
-        self._model.to(device, torch_dtype(dtype)).eval().requires_grad_(False)
+        self._model.to(device, parse_dtype(dtype)).eval().requires_grad_(False)
         self._head.to(device, torch.float32).eval().requires_grad_(False)
         self.models = [self._model]
         self._device, self._batch_size = torch.device(device), batch_size
@@ -99,7 +109,7 @@ class HpsV3Reward(Reward):
         chats = [[{"role": "user", "content": [{"type": "image"}, {"type": "text", "text": text}]}] for text in texts]
         inputs = self._processor(
             text=self._processor.apply_chat_template(chats, add_generation_prompt=True, tokenize=False),
-            images=[outputs.pil(sample) for sample in samples],
+            images=[outputs.to_pil(sample) for sample in samples],
             size={"shortest_edge": PIXELS, "longest_edge": PIXELS},
             padding=True,
             return_tensors="pt",

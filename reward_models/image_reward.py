@@ -17,17 +17,25 @@ from torch import nn
 from transformers import BlipTextConfig, BlipTextModel, BlipVisionConfig, BlipVisionModel
 from transformers.image_utils import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Sample
 
 from . import outputs
 from .encoders.preprocessing import Preprocessing
-from .pretrained import load_tokenizer, one_line, origin, published_file, read_tensors, tensors_of, torch_dtype
+from .pretrained import (
+    describe_source,
+    filter_by_prefix,
+    find_weights_file,
+    format_error,
+    load_tokenizer,
+    parse_dtype,
+    read_tensors,
+)
 
 MEAN, STD = 0.16717362830052426, 1.0333394966054072  # of the raw rewards on the authors' data
-LONGEST_PROMPT = 35  # tokens, as in the authors' training; longer prompts are truncated
+MAX_PROMPT_TOKENS = 35  # tokens, as in the authors' training; longer prompts are truncated
 HEAD_WIDTH = 64  # size of an attention head in every published BLIP; other sizes follow from the tensors
 _VISION_NAMES = {
     "cls_token": "embeddings.class_embedding",
@@ -56,11 +64,11 @@ class ImageRewardModel(nn.Module):
             WeightsError: tensors are missing or do not fit each other.
         """
         super().__init__()
-        published = tensors_of("blip.visual_encoder.", state)
+        published = filter_by_prefix("blip.visual_encoder.", state)
         vision = {_VISION_NAME.sub(lambda m: _VISION_NAMES[m[0]], name): v for name, v in published.items()}
-        text = tensors_of("blip.text_encoder.", state)
+        text = filter_by_prefix("blip.text_encoder.", state)
         text.pop("embeddings.position_ids", None)
-        head = tensors_of("mlp.layers.", state)
+        head = filter_by_prefix("mlp.layers.", state)
         try:
             self.vision = BlipVisionModel(_vision_config(vision))
             self.text = BlipTextModel(_text_config(text), add_pooling_layer=False)
@@ -70,7 +78,7 @@ class ImageRewardModel(nn.Module):
                 part.load_state_dict(tensors)
             first, last = head["0.weight"], head[f"{_layer_numbers(head)[-1]}.weight"]
         except (KeyError, RuntimeError, ValueError, TypeError) as error:
-            reason = f"{error} is missing" if isinstance(error, KeyError) else one_line(error)
+            reason = f"{error} is missing" if isinstance(error, KeyError) else format_error(error)
             raise WeightsError(f"{source} is not an ImageReward checkpoint: {reason}") from error
         width = self.text.config.hidden_size
         if first.shape[1] != width or len(last) != 1:
@@ -94,7 +102,7 @@ class ImageRewardModel(nn.Module):
 
 def _layer_numbers(state: Mapping[str, torch.Tensor], prefix: str = "") -> list[str]:
     """List the numbers that follow `prefix` in the names of tensors, in order."""
-    return sorted({name.split(".")[0] for name in tensors_of(prefix, state)}, key=int)
+    return sorted({name.split(".")[0] for name in filter_by_prefix(prefix, state)}, key=int)
 
 
 def _vision_config(state: Mapping[str, torch.Tensor]) -> BlipVisionConfig:
@@ -137,7 +145,7 @@ class ImageReward(DifferentiableReward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load the checkpoint and the tokenizer.
 
@@ -150,9 +158,9 @@ class ImageReward(DifferentiableReward):
             ConfigError: the dtype is unknown.
             WeightsError: the checkpoint or the tokenizer is missing or belongs to another model.
         """
-        self._device, self._dtype = torch.device(device), torch_dtype(dtype)
-        path = published_file(checkpoint, "ImageReward.pt", revision)
-        self.weights_from = origin(checkpoint, path)
+        self._device, self._dtype = torch.device(device), parse_dtype(dtype)
+        path = find_weights_file(checkpoint, "ImageReward.pt", revision)
+        self.weights_from = describe_source(checkpoint, path)
         self.model = ImageRewardModel(read_tensors(path), str(path)).to(self._device, self._dtype)
         self.model.eval().requires_grad_(False).head.float()
         self.models = [self.model]
@@ -168,7 +176,7 @@ class ImageReward(DifferentiableReward):
         return torch.cat([self._score(batch) for batch in batches])
 
     def _score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        pixels = torch.stack([self.preprocess(outputs.pixels(sample)) for sample in samples])
+        pixels = torch.stack([self.preprocess(outputs.get_pixels(sample)) for sample in samples])
         return self._judge(pixels, [sample.prompt.text for sample in samples]).cpu()
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
@@ -177,7 +185,7 @@ class ImageReward(DifferentiableReward):
     def _judge(self, pixels: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         """Score preprocessed images, float32 [B] on the model's device."""
         tokens = self._tokenizer(
-            list(prompts), padding="max_length", truncation=True, max_length=LONGEST_PROMPT, return_tensors="pt"
+            list(prompts), padding="max_length", truncation=True, max_length=MAX_PROMPT_TOKENS, return_tensors="pt"
         ).to(self._device)
         raw = self.model(pixels.to(self._device, self._dtype), tokens.input_ids, tokens.attention_mask)
         return (raw - MEAN) / STD

@@ -12,7 +12,7 @@ from typing import Literal
 import torch
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import nearest
+from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import DifferentiableReward, SampleReward
 from raftdiff.core.types import Json, Modality, Sample
 from raftdiff.functional.image_statistics import STATISTICS
@@ -38,14 +38,14 @@ class ImageStatsReward(DifferentiableReward):
         """
         if metric not in STATISTICS:
             raise ConfigError(
-                f"metric of the image-stats reward is {metric!r}{nearest(metric, STATISTICS)} (there are"
+                f"metric of the image-stats reward is {metric!r}{suggest_name(metric, STATISTICS)} (there are"
                 f" {', '.join(STATISTICS)})"
             )
         self.name, self._metric = metric, STATISTICS[metric]
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Measure each image, float32 [B], in the units of the metric."""
-        return torch.tensor([float(self._metric(outputs.pixels(sample))) for sample in samples])
+        return torch.tensor([float(self._metric(outputs.get_pixels(sample))) for sample in samples])
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         return torch.stack([self._metric(255 * image) for image in images]).float()
@@ -89,5 +89,5 @@ class JpegReward(SampleReward):
     def score_sample(self, sample: Sample) -> float:
         """The size in kB times `sign`."""
         buffer = io.BytesIO()
-        outputs.pil(sample).save(buffer, format="JPEG", quality=self._quality)
+        outputs.to_pil(sample).save(buffer, format="JPEG", quality=self._quality)
         return self._sign * buffer.getbuffer().nbytes / 1000

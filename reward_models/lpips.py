@@ -24,11 +24,11 @@ from raftdiff.core.types import Sample
 from raftdiff.storage.files import sha256
 
 from . import outputs
-from .pretrained import one_line, published_file, read_tensors, tensors_of
+from .pretrained import filter_by_prefix, find_weights_file, format_error, read_tensors
 
-BACKBONE = "alexnet-owt-7be5be79.pth"
-HEADS = "alex.pth"
-LEAST_SIDE = 32  # pixels; smaller images leave the last layers without positions
+BACKBONE_FILE = "alexnet-owt-7be5be79.pth"
+HEADS_FILE = "alex.pth"
+MIN_SIDE = 32  # pixels; smaller images leave the last layers without positions
 BATCH = 8
 _SHIFT = torch.tensor([-0.030, -0.088, -0.188]).view(3, 1, 1)
 _SCALE = torch.tensor([0.458, 0.448, 0.450]).view(3, 1, 1)
@@ -43,20 +43,20 @@ class Lpips(Features):
         """Load the published weights from a folder.
 
         Args:
-            folder: contains `BACKBONE` from torchvision and `HEADS` from the package lpips (weights/v0.1).
+            folder: contains `BACKBONE_FILE` from torchvision and `HEADS_FILE` from the package lpips (weights/v0.1).
 
         Raises:
             WeightsError: one of the files is missing or is a different file.
         """
-        backbone, heads = published_file(folder, BACKBONE), published_file(folder, HEADS)
+        backbone, heads = find_weights_file(folder, BACKBONE_FILE), find_weights_file(folder, HEADS_FILE)
         self.weights_from = " and ".join(f"{path.name} (sha256 {sha256(path)[:16]})" for path in (backbone, heads))
         with torch.device("meta"):
             self._features = alexnet(weights=None).features[:-1]  # without the pooling after the last ReLU
-        state = tensors_of("features.", read_tensors(backbone))
+        state = filter_by_prefix("features.", read_tensors(backbone))
         try:
             self._features.load_state_dict(state, assign=True)
         except RuntimeError as error:
-            raise WeightsError(f"{backbone} is not torchvision's AlexNet: {one_line(error)}") from error
+            raise WeightsError(f"{backbone} is not torchvision's AlexNet: {format_error(error)}") from error
         self._features.to(device).eval().requires_grad_(False)
         self.models = [self._features]
         widths = [layer.out_channels for layer in self._features if isinstance(layer, torch.nn.Conv2d)]
@@ -69,10 +69,10 @@ class Lpips(Features):
         Raises:
             ConfigError: the images are too small.
         """
-        pixels_B = torch.stack([outputs.pixels(sample) for sample in samples])
-        if min(pixels_B.shape[-2:]) < LEAST_SIDE:
+        pixels_B = torch.stack([outputs.get_pixels(sample) for sample in samples])
+        if min(pixels_B.shape[-2:]) < MIN_SIDE:
             raise ConfigError(
-                f"LPIPS needs images of at least {LEAST_SIDE} pixels; remove evaluation.lpips or background-lpips"
+                f"LPIPS needs images of at least {MIN_SIDE} pixels; remove evaluation.lpips or background-lpips"
             )
         return torch.cat([torch.cat(list(self._embed_layers(batch)), dim=1).cpu() for batch in pixels_B.split(BATCH)])
 

@@ -10,11 +10,11 @@ from PIL import Image
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Sample
-from raftdiff.storage.inputs.images import pixels as to_pixels
-from raftdiff.storage.inputs.pictures import open_picture
+from raftdiff.data.images import to_tensor as to_pixels
+from raftdiff.data.input_images import open_input_image
 
 
-def pixels(sample: Sample) -> torch.Tensor:
+def get_pixels(sample: Sample) -> torch.Tensor:
     """Return the image as uint8 [3, height, width].
 
     Raises:
@@ -27,35 +27,35 @@ def pixels(sample: Sample) -> torch.Tensor:
     return sample.image
 
 
-def array(sample: Sample) -> np.ndarray:
+def to_array(sample: Sample) -> np.ndarray:
     """Return the image as uint8 [height, width, 3]."""
-    return pixels(sample).permute(1, 2, 0).contiguous().numpy()
+    return get_pixels(sample).permute(1, 2, 0).contiguous().numpy()
 
 
-def pil(sample: Sample) -> Image.Image:
+def to_pil(sample: Sample) -> Image.Image:
     """Return the image in mode RGB."""
-    return Image.fromarray(array(sample))
+    return Image.fromarray(to_array(sample))
 
 
-def inputs(sample: Sample, arguments: Sequence[str]) -> list[Image.Image]:
+def get_input_images(sample: Sample, arguments: Sequence[str]) -> list[Image.Image]:
     """Return the pictures that the prompt gives to these arguments of the pipeline, in mode RGB.
 
     Raises:
         DataError: the prompt has no picture for an argument, or its file cannot be read.
     """
-    if missing := next((name for name in arguments if not sample.prompt.pictures.get(name)), None):
+    if missing := next((name for name in arguments if not sample.prompt.input_images.get(name)), None):
         raise DataError(f"the prompt {sample.prompt.text[:40]!r} has no picture `{missing}`, which this reward needs")
-    pictures = [picture for name in arguments for picture in sample.prompt.pictures[name]]
-    return [open_picture(picture) for picture in pictures]
+    pictures = [picture for name in arguments for picture in sample.prompt.input_images[name]]
+    return [open_input_image(picture) for picture in pictures]
 
 
-def input_pixels(sample: Sample, argument: str = "image") -> torch.Tensor:
+def get_input_pixels(sample: Sample, argument: str = "image") -> torch.Tensor:
     """Return the picture that the prompt gives to an argument of the pipeline, uint8 [3, height, width].
 
     Raises:
         DataError: the prompt has no picture, or several, for this argument.
     """
-    [picture, *others] = inputs(sample, [argument])
+    [picture, *others] = get_input_images(sample, [argument])
     if others:
         raise DataError(
             f"the prompt {sample.prompt.text[:40]!r} has several pictures `{argument}`; this reward needs one"
@@ -63,7 +63,7 @@ def input_pixels(sample: Sample, argument: str = "image") -> torch.Tensor:
     return to_pixels(picture)
 
 
-def completion(sample: Sample) -> str:
+def get_text(sample: Sample) -> str:
     """Return what the model wrote, without the prompt.
 
     Raises:
@@ -74,7 +74,7 @@ def completion(sample: Sample) -> str:
     return sample.text
 
 
-def answers(sample: Sample, key: str) -> list[str]:
+def get_references(sample: Sample, key: str) -> list[str]:
     """Return the text, or the texts, in a column of the sample's prompt.
 
     Raises:

@@ -12,16 +12,16 @@ from huggingface_hub import hf_hub_download, try_to_load_from_cache
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoTokenizer
 
-from raftdiff.core.errors import WeightsError, shortened
-from raftdiff.core.registry import check_choice, check_kind
-from raftdiff.core.sections import Dtype
+from raftdiff.config.sections import Dtype
+from raftdiff.core.errors import WeightsError, truncate
+from raftdiff.core.registry import check_architecture, check_choice
 from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES
 
 _HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 
 
-def torch_dtype(dtype: Dtype) -> torch.dtype:
+def parse_dtype(dtype: Dtype) -> torch.dtype:
     """Return the torch dtype with this name in the settings. Raises ConfigError if there is none."""
     check_choice("dtype of a reward's model", dtype, Dtype)
     return DTYPES[dtype]
@@ -45,13 +45,13 @@ def load_model(
         ConfigError: the dtype is unknown.
         WeightsError: there is no model, it is of another kind, or some of its weights are missing.
     """
-    check_kind(kind, read(AutoConfig, place, revision=revision), place)
+    check_architecture(kind, load_pretrained(AutoConfig, place, revision=revision), place)
     # transformers only logs which weights are missing or have another shape, and initializes them at random.
-    model, report = read(
+    model, report = load_pretrained(
         kind,
         place,
         revision=revision,
-        dtype=torch_dtype(dtype),
+        dtype=parse_dtype(dtype),
         output_loading_info=True,
         ignore_mismatched_sizes=True,
         **arguments,
@@ -71,7 +71,7 @@ def load_tokenizer(place: str, *, embeddings: int, revision: str | None = None, 
     Raises:
         WeightsError: there is no tokenizer, or it belongs to another model.
     """
-    tokenizer = read(AutoTokenizer, place, revision=revision, **arguments)
+    tokenizer = load_pretrained(AutoTokenizer, place, revision=revision, **arguments)
     # If the files of a tokenizer are missing, transformers returns one that knows only a few special tokens.
     if not embeddings / 2 <= len(tokenizer) <= embeddings:
         raise WeightsError(
@@ -81,7 +81,7 @@ def load_tokenizer(place: str, *, embeddings: int, revision: str | None = None, 
     return tokenizer
 
 
-def read(kind: Any, place: str, **arguments: Any) -> Any:
+def load_pretrained(kind: Any, place: str, **arguments: Any) -> Any:
     """Call `kind.from_pretrained`. Any error becomes a WeightsError of one line that names `place`."""
     if not (Path(place).is_dir() or is_hub_id(place)):
         raise WeightsError(f"no model at {place}: it is neither a folder nor a hub id (owner/name)")
@@ -94,10 +94,10 @@ def read(kind: Any, place: str, **arguments: Any) -> Any:
                 "architecture is part of transformers"
             ) from error
         check_download(error, place)
-        raise WeightsError(f"cannot load {kind.__name__} from {place}: {one_line(error)}") from error
+        raise WeightsError(f"cannot load {kind.__name__} from {place}: {format_error(error)}") from error
 
 
-def published_file(place: str | Path, name: str, revision: str | None = None) -> Path:
+def find_weights_file(place: str | Path, name: str, revision: str | None = None) -> Path:
     """Find a weights file: `place` itself, or the file `name` in the folder or hub repository `place`.
 
     Raises:
@@ -112,10 +112,10 @@ def published_file(place: str | Path, name: str, revision: str | None = None) ->
         return Path(hf_hub_download(str(place), name, revision=revision))
     except Exception as error:  # the hub and the network raise different errors
         check_download(error, str(place))
-        raise WeightsError(f"cannot download {name} from {place}: {one_line(error)}") from error
+        raise WeightsError(f"cannot download {name} from {place}: {format_error(error)}") from error
 
 
-def origin(place: str | Path, file: Path | None = None, *, revision: str | None = None) -> str:
+def describe_source(place: str | Path, file: Path | None = None, *, revision: str | None = None) -> str:
     """Describe where weights come from, for the records of a run: the hub id with its commit, or the local path.
 
     Args:
@@ -127,7 +127,7 @@ def origin(place: str | Path, file: Path | None = None, *, revision: str | None 
     return f"{place}@{file.parent.name}" if file and cached else str(place)
 
 
-def tensors_of(part: str, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def filter_by_prefix(part: str, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """The tensors whose names begin with `part`, without it."""
     return {name.removeprefix(part): tensor for name, tensor in state.items() if name.startswith(part)}
 
@@ -146,11 +146,11 @@ def read_tensors(path: Path, what: str = "weights") -> Mapping[str, torch.Tensor
             return load_file(path)
         state = torch.load(path, weights_only=True, map_location="cpu")
     except Exception as error:  # a damaged pickle can raise anything
-        raise WeightsError(f"cannot read the {what} {path}: {one_line(error)}") from error
+        raise WeightsError(f"cannot read the {what} {path}: {format_error(error)}") from error
     if not isinstance(state, dict) or not all(isinstance(value, torch.Tensor) for value in state.values()):
         raise WeightsError(f"{path} is not a table of tensors")
     return state
 
 
-def one_line(error: Exception) -> str:
-    return shortened(str(error), 300) or type(error).__name__
+def format_error(error: Exception) -> str:
+    return truncate(str(error), 300) or type(error).__name__

@@ -60,7 +60,7 @@ def place(code: CodeType) -> str:
 
 def journey() -> list[str]:
     """The files that the prompt is in, one after the other."""
-    from raftdiff.commands.main import main
+    from raftdiff.cli.main import main
 
     seen: set[CodeType] = set()
     files: list[str] = []

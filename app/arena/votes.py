@@ -23,7 +23,7 @@ from raftdiff.storage.files import write_file
 Choice = Literal["left", "right", "tie", "bad"]
 CHOICES: tuple[Choice, ...] = get_args(Choice)
 LABELS = {"left": 1.0, "right": 0.0, "tie": 0.5, "bad": 0.5}  # as label_0 of Pick-a-Pic
-KEPT_OPEN = 500  # pairs to keep without a vote; older ones are deleted
+MAX_OPEN_PAIRS = 500  # pairs to keep without a vote; older ones are deleted
 
 UNKNOWN = "this pair is unknown or has expired; vote on the next one"
 
@@ -53,12 +53,12 @@ PREFERENCES = pa.schema(
 )
 
 
-class VoteRefused(RaftdiffError):
+class InvalidVoteError(RaftdiffError):
     """A vote that was not counted. The message says why."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Side:
+class PairSide:
     """One image of a pair: its model (the name and a hash of the weights), seed, scores, and the PNG."""
 
     model: str
@@ -73,8 +73,8 @@ class Pair:
 
     token: str
     prompt: str
-    left: Side
-    right: Side
+    left: PairSide
+    right: PairSide
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,7 +102,7 @@ class Vote:
         return self.choice in ("left", "right")
 
 
-class Votes:
+class VoteStore:
     """The issued pairs of images of one base model and its LoRAs, and the votes on them.
 
     Args:
@@ -118,20 +118,20 @@ class Votes:
         self._database = Database(path, SCHEMA, "votes")
         self._read: tuple[int, tuple[Vote, ...]] = (0, ())  # the last row, and the votes up to it
 
-    def of_other_models(self) -> dict[str, int]:
+    def count_for_other_models(self) -> dict[str, int]:
         """The number of votes on images of other base models in the same file."""
         with self._database.transaction() as connection:
             query = "SELECT base, count(*) FROM votes JOIN pairs USING (token) WHERE base != ? GROUP BY base"
             return dict(connection.execute(query, (self.base,)).fetchall())
 
-    def issue(self, prompt: str, left: Side, right: Side, settings: Mapping[str, object]) -> Pair:
+    def issue(self, prompt: str, left: PairSide, right: PairSide, settings: Mapping[str, object]) -> Pair:
         """Store a pair, with a token that nobody can guess."""
         pair = Pair(token=secrets.token_urlsafe(18), prompt=prompt, left=left, right=right)
         with self._database.transaction() as connection:
             connection.execute(
                 "DELETE FROM pairs WHERE token IN (SELECT token FROM pairs "
                 "WHERE token NOT IN (SELECT token FROM votes) ORDER BY issued DESC LIMIT -1 OFFSET ?)",
-                (KEPT_OPEN - 1,),
+                (MAX_OPEN_PAIRS - 1,),
             )
             connection.execute(
                 "INSERT INTO pairs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -143,7 +143,7 @@ class Votes:
             )
         return pair
 
-    def another(self, rater: str) -> Pair | None:
+    def next_unrated_pair(self, rater: str) -> Pair | None:
         """Return a pair that others have voted on and this rater has not, the one with the fewest votes. None if there
         is none."""
         with self._database.transaction() as connection:
@@ -158,7 +158,7 @@ class Votes:
             return None
         token, prompt, *sides = row
         left, right = (
-            Side(model=model, seed=seed, scores=json.loads(scores), png=png)
+            PairSide(model=model, seed=seed, scores=json.loads(scores), png=png)
             for model, seed, scores, png in (sides[:4], sides[4:])
         )
         return Pair(token=token, prompt=prompt, left=left, right=right)
@@ -170,22 +170,22 @@ class Votes:
             VoteRefused: the token is unknown or already has a different vote of this rater, or there is no such choice.
         """
         if choice not in CHOICES:
-            raise VoteRefused(f"a vote must be one of {', '.join(CHOICES)}")
+            raise InvalidVoteError(f"a vote must be one of {', '.join(CHOICES)}")
         if not (isinstance(token, str) and token.isascii()):  # a client may send anything
-            raise VoteRefused(UNKNOWN)
+            raise InvalidVoteError(UNKNOWN)
         with self._database.transaction() as connection:
             connection.execute("BEGIN IMMEDIATE")  # so that nobody deletes the pair before its vote is stored
             row = connection.execute(
                 "SELECT prompt, left_model, right_model, left_scores, right_scores FROM pairs WHERE token = ?", (token,)
             ).fetchone()
             if row is None:
-                raise VoteRefused(UNKNOWN)
+                raise InvalidVoteError(UNKNOWN)
             connection.execute("INSERT OR IGNORE INTO votes VALUES (?, ?, ?, ?)", (token, rater, choice, time.time()))
             (counted,) = connection.execute(
                 "SELECT choice FROM votes WHERE token = ? AND rater = ?", (token, rater)
             ).fetchone()
         if counted != choice:
-            raise VoteRefused("this pair already has a vote; vote on the next one")
+            raise InvalidVoteError("this pair already has a vote; vote on the next one")
         return _vote((*row, choice, token, rater))
 
     def all(self) -> list[Vote]:

@@ -9,14 +9,14 @@ from typing import Literal
 import gradio as gr
 
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.arena.votes import VoteRefused
-from raftdiff.app.device import Cancelled, Requests
-from raftdiff.app.models import BASE, Contender
+from raftdiff.app.arena.votes import InvalidVoteError
+from raftdiff.app.device import Cancelled, SessionRequests
+from raftdiff.app.models import BASE, ModelVariant
 from raftdiff.app.training.votes import VoteTraining
 from raftdiff.core.errors import ConfigError
 
 from . import pages
-from .widgets import PRIVATE, Updates, html, progress_on
+from .widgets import PRIVATE_EVENT, Updates, create_html, progress_options
 
 SECONDS = 2  # between updates of the line about training
 QUESTION = "Which image is better for the prompt? Click, or use the arrow keys."
@@ -46,18 +46,18 @@ class ArenaTab:
             self.rater = gr.Textbox(
                 label="Your name (optional)", elem_id="rd-rater", max_length=40, min_width=140, scale=0
             )
-            self.status = html(pages.status(QUESTION), id="rd-arena-status")
-        self.pair = html(id="rd-pair")
+            self.status = create_html(pages.render_status(QUESTION), id="rd-arena-status")
+        self.pair = create_html(id="rd-pair")
         with gr.Row(elem_id="rd-choices"):
             buttons = {
                 choice: gr.Button(label, elem_id=f"rd-{choice}", min_width=76, variant=variant)
                 for choice, label, variant in BUTTONS
             }
         with gr.Row(elem_id="rd-learning", visible=self.training is not None):
-            self.learning = html(id="rd-learning-status")
+            self.learning = create_html(id="rd-learning-status")
             train = gr.Button("Train on the votes", elem_id="rd-train-votes", min_width=200, scale=0)
-        self.reveal = html(id="rd-reveal")
-        self.leaderboard = html(self._leaderboard(), id="rd-leaderboard")
+        self.reveal = create_html(id="rd-reveal")
+        self.leaderboard = create_html(self._leaderboard(), id="rd-leaderboard")
         with gr.Row(equal_height=True):
             export = gr.Button("Export votes as preferences for DPO", elem_id="rd-export")
             self.file = gr.File(
@@ -67,25 +67,25 @@ class ArenaTab:
                 elem_id="rd-file",
             )
 
-        self.requests = Requests(page)
-        working, state = progress_on(self.pair), [self.token, self.rater]
+        self.requests = SessionRequests(page)
+        working, state = progress_options(self.pair), [self.token, self.rater]
         shown = [self.token, self.pair, self.status, self.reveal, self.leaderboard]
         first = tab.select(self._open, state, shown, **working)
         votes = [
             button.click(self._vote, [gr.State(choice), *state], shown, **working) for choice, button in buttons.items()
         ]
         for event in (first, *votes):
-            event.then(self.arena.prepare, None, None, **PRIVATE)
-        export.click(self._export, None, [self.file, self.status], **PRIVATE)
+            event.then(self.arena.prepare, None, None, **PRIVATE_EVENT)
+        export.click(self._export, None, [self.file, self.status], **PRIVATE_EVENT)
         if self.training is not None:
             timer = gr.Timer(SECONDS, active=False)
-            tab.select(lambda: gr.Timer(active=True), None, timer, **PRIVATE)
-            train.click(self._train, None, self.learning, **PRIVATE)
-            gr.on([tab.select, timer.tick], self._learning, None, self.learning, **PRIVATE)
+            tab.select(lambda: gr.Timer(active=True), None, timer, **PRIVATE_EVENT)
+            train.click(self._train, None, self.learning, **PRIVATE_EVENT)
+            gr.on([tab.select, timer.tick], self._learning, None, self.learning, **PRIVATE_EVENT)
 
     def _leaderboard(self) -> str:
-        reference = self.arena.models.identity(Contender(name=BASE))
-        return pages.leaderboard(self.arena.votes.all(), reference)
+        reference = self.arena.models.identity(ModelVariant(name=BASE))
+        return pages.render_leaderboard(self.arena.votes.all(), reference)
 
     def _open(self, token: str | None, rater: str, request: gr.Request) -> Iterator[Updates]:
         yield {self.leaderboard: self._leaderboard()}
@@ -96,8 +96,12 @@ class ArenaTab:
         if token is not None:
             try:
                 vote = self.arena.votes.record(token, choice, rater.strip())
-                yield {self.token: None, self.reveal: pages.reveal(vote), self.leaderboard: self._leaderboard()}
-            except VoteRefused as error:  # the next pair may be fine
+                yield {
+                    self.token: None,
+                    self.reveal: pages.render_vote_result(vote),
+                    self.leaderboard: self._leaderboard(),
+                }
+            except InvalidVoteError as error:  # the next pair may be fine
                 gr.Warning(str(error))
                 yield {self.token: None}
         yield from self._show_next(rater, request)
@@ -105,7 +109,11 @@ class ArenaTab:
     def _show_next(self, rater: str, request: gr.Request) -> Iterator[Updates]:
         pair = self.arena.take(rater.strip())
         if pair is None:
-            yield {self.pair: pages.empty("Generating the next pair", "If this fails, any button tries it again.")}
+            yield {
+                self.pair: pages.render_placeholder(
+                    "Generating the next pair", "If this fails, any button tries it again."
+                )
+            }
             try:
                 pair = self.arena.draw(self.requests.new(request))
             except Cancelled:
@@ -114,14 +122,18 @@ class ArenaTab:
                 if not (self.training and (running := self.training.running)):
                     raise
                 line = f"{running} is training, and there is no room for more images: {error}."
-                yield {self.pair: pages.empty("Waiting for the training", line, "When it is done, press any button.")}
+                yield {
+                    self.pair: pages.render_placeholder(
+                        "Waiting for the training", line, "When it is done, press any button."
+                    )
+                }
                 return
-        view = pages.pair(pair, self.arena.models.prompt(pair.prompt))
-        yield {self.token: pair.token, self.pair: view, self.status: pages.status(QUESTION)}
+        view = pages.render_pair(pair, self.arena.models.prompt(pair.prompt))
+        yield {self.token: pair.token, self.pair: view, self.status: pages.render_status(QUESTION)}
 
     def _learning(self) -> str:
         assert self.training is not None
-        return pages.status(self.training.status())
+        return pages.render_status(self.training.status())
 
     def _train(self) -> str:
         assert self.training is not None
@@ -131,4 +143,4 @@ class ArenaTab:
     def _export(self) -> Updates:
         path = self.folder / "preferences.parquet"
         text = f"Exported {self.arena.votes.export(path)} preferences. Download them below."
-        return {self.file: gr.File(str(path), visible=True), self.status: pages.status(text, "done")}
+        return {self.file: gr.File(str(path), visible=True), self.status: pages.render_status(text, "done")}

@@ -11,22 +11,22 @@ import gradio as gr
 from PIL import Image
 
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.comparison import Comparison, Row, archive, draw, parse_seeds
-from raftdiff.app.device import Cancelled, Requests
+from raftdiff.app.comparison import ComparisonRow, ComparisonSettings, create_archive, generate_comparison, parse_seeds
+from raftdiff.app.device import Cancelled, SessionRequests
 from raftdiff.app.gallery import Gallery
 from raftdiff.app.models import LoraFile
-from raftdiff.app.opening import add_new_loras, image_reward, with_free_name
-from raftdiff.app.runs import choose
-from raftdiff.app.training.orders import Starts
-from raftdiff.core.config_files import checked
+from raftdiff.app.runs import get_by_name
+from raftdiff.app.state import add_new_loras, build_image_reward, deduplicate_name
+from raftdiff.app.training.form import ConfigTemplates
+from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 from raftdiff.storage.files import write_file
 
 from . import pages
-from .widgets import PRIVATE, Updates, Value, html, progress_on
+from .widgets import PRIVATE_EVENT, Updates, Value, create_html, progress_options
 
 SHOWN_SIDE = 512  # pixels; smaller images are enlarged in the slider
-MOST_SLIDERS = 8
+MAX_SLIDERS = 8
 # Turns the query in the link box into a full URL, and makes it the page's own, so that reloading keeps the settings.
 WHOLE_LINK = """(query) => {
   if (!query.startsWith("?")) return query;
@@ -36,11 +36,11 @@ WHOLE_LINK = """(query) => {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shown:
+class DisplayedComparison:
     """The comparison that a session sees."""
 
-    asked: Comparison
-    rows: list[Row]
+    asked: ComparisonSettings
+    rows: list[ComparisonRow]
 
 
 class CompareTab:
@@ -54,10 +54,17 @@ class CompareTab:
     """
 
     def __init__(
-        self, arena: Arena, suggested: Comparison, folder: Path, gallery: Gallery, starts: Starts, *, uploads: bool
+        self,
+        arena: Arena,
+        suggested: ComparisonSettings,
+        folder: Path,
+        gallery: Gallery,
+        templates: ConfigTemplates,
+        *,
+        uploads: bool,
     ):
         self.arena, self.models, self.suggested, self.folder = arena, arena.models, suggested, folder
-        self.gallery, self.starts, self.uploads = gallery, starts, uploads
+        self.gallery, self.templates, self.uploads = gallery, templates, uploads
 
     # -- layout ---------------------------------------------------------------------------------------------------
 
@@ -68,26 +75,26 @@ class CompareTab:
                 self._build_form()
             with gr.Column(scale=2, min_width=320):
                 self._build_results()
-        self.requests = Requests(page)
+        self.requests = SessionRequests(page)
         outputs = [self.status, self.board, self.shown, self.link, self.download]
         choices = [self.row, self.left, self.right]
         outputs, pair = [*outputs, *choices, self.closer], [self.shown, *choices]
         triggers = [self.draw.click, self.prompts.submit, *(weight.release for weight in self.weights)]
-        working = progress_on(self.status)
+        working = progress_options(self.status)
         added = self.score.click(self._add_reward, self.reward, self.status, **working)
         for drawn in (
             gr.on(triggers, self._draw, self.inputs, outputs, trigger_mode="always_last", **working),
             added.success(self._draw, self.inputs, outputs, **working),
         ):
             drawn.then(None, self.link, self.link, js=WHOLE_LINK)
-            drawn.then(self._update_slider, pair, self.slider, **PRIVATE)
-        self.cancel.click(self.requests.stop, None, None, **PRIVATE)
-        gr.on([box.input for box in choices], self._update_slider, pair, self.slider, **PRIVATE)
-        self.send.click(self._send, pair, self.sent, **PRIVATE)
-        added = self.file.upload(self._add_file, [self.file, self.loras], [self.loras, self.status], **PRIVATE)
-        added.then(lambda: None, None, self.file, **PRIVATE)
-        tab.select(self._list_loras, None, self.loras, **PRIVATE)
-        page.load(self._restore, None, [*self.inputs, self.status], **PRIVATE)
+            drawn.then(self._update_slider, pair, self.slider, **PRIVATE_EVENT)
+        self.cancel.click(self.requests.stop, None, None, **PRIVATE_EVENT)
+        gr.on([box.input for box in choices], self._update_slider, pair, self.slider, **PRIVATE_EVENT)
+        self.send.click(self._send, pair, self.sent, **PRIVATE_EVENT)
+        added = self.file.upload(self._add_file, [self.file, self.loras], [self.loras, self.status], **PRIVATE_EVENT)
+        added.then(lambda: None, None, self.file, **PRIVATE_EVENT)
+        tab.select(self._list_loras, None, self.loras, **PRIVATE_EVENT)
+        page.load(self._restore, None, [*self.inputs, self.status], **PRIVATE_EVENT)
 
     def _build_form(self) -> None:
         suggested, models = self.suggested, self.models
@@ -115,7 +122,7 @@ class CompareTab:
         with gr.Accordion("Mix LoRAs", open=False, visible=bool(names), elem_id="rd-mix"):
             self.weights = [
                 gr.Slider(-1, 2, 0, step=0.05, label=name, elem_id=f"rd-weight-{i}")
-                for i, name in enumerate(names[:MOST_SLIDERS])
+                for i, name in enumerate(names[:MAX_SLIDERS])
             ]
         with gr.Accordion("Guidance, size, best of N", open=False, elem_id="rd-more"):
             start = models.guidance.default if suggested.guidance is None else suggested.guidance
@@ -133,7 +140,7 @@ class CompareTab:
                 self.early = gr.Checkbox(label="Choose by previews, and finish only the best candidate")
                 self.rank_by = gr.Dropdown(rewards, value=next(iter(rewards), None), label="Rank by")
         with gr.Accordion("Score with another reward", open=False, elem_id="rd-score-with"):
-            self.reward = gr.Dropdown(list(self.starts.rewards()), label="Reward", elem_id="rd-reward")
+            self.reward = gr.Dropdown(list(self.templates.rewards()), label="Reward", elem_id="rd-reward")
             self.score = gr.Button("Score the images", elem_id="rd-score")
         with gr.Row():
             self.draw = gr.Button("Generate", variant="primary", elem_id="rd-draw", min_width=120)
@@ -144,13 +151,13 @@ class CompareTab:
         ]
 
     def _build_results(self) -> None:
-        nothing = pages.empty(
+        nothing = pages.render_placeholder(
             "No images yet",
             "Enter a prompt, choose LoRAs, and press Generate. Every model starts from the same noise, so all "
             "differences come from the model.",
         )
-        self.status = html(id="rd-compare-status")
-        self.board = html(nothing, id="rd-board")
+        self.status = create_html(id="rd-compare-status")
+        self.board = create_html(nothing, id="rd-board")
         with gr.Column(visible=False) as self.closer:
             self.row = gr.Dropdown([], label="Compare in detail", elem_id="rd-row")
             with gr.Row():
@@ -165,7 +172,7 @@ class CompareTab:
                 buttons=["fullscreen"],
             )
             self.send = gr.Button("Send this pair to the Arena", elem_id="rd-send")
-            self.sent = html(id="rd-sent")
+            self.sent = create_html(id="rd-sent")
             self.link = gr.Textbox(
                 label="Link to these settings", interactive=False, buttons=["copy"], max_lines=3, elem_id="rd-link"
             )
@@ -174,7 +181,7 @@ class CompareTab:
 
     # -- events ---------------------------------------------------------------------------------------------------
 
-    def _read_form(self, values: Sequence[Value]) -> Comparison:
+    def _read_form(self, values: Sequence[Value]) -> ComparisonSettings:
         prompts, seeds, steps, loras, guidance, width, height, best_of, early, rank_by, *weights = values
         texts = [line.strip() for line in prompts.splitlines() if line.strip()] or [""]
         settings: dict[str, object] = {
@@ -189,24 +196,24 @@ class CompareTab:
         }
         if self.models.rewards and best_of > 1:
             settings |= {"best_of": best_of, "early": early, "rank_by": rank_by}
-        return checked(Comparison, settings, where="settings")
+        return validate_settings(ComparisonSettings, settings, where="settings")
 
     def _draw(self, request: gr.Request, *values: Value) -> Iterator[Updates]:
-        asked, tell = self._read_form(values), self.requests.new(request)
-        rows: list[Row] = []
+        asked, on_status = self._read_form(values), self.requests.new(request)
+        rows: list[ComparisonRow] = []
         yield {self.status: ""}
         try:
-            for rows in draw(asked, self.models, tell):
+            for rows in generate_comparison(asked, self.models, on_status):
                 yield {self.board: pages.render("board", rows=rows, best_of=asked.best_of)}
         except Cancelled:
-            yield {self.status: pages.status("Canceled. Finished images stay below.")}
+            yield {self.status: pages.render_status("Canceled. Finished images stay below.")}
         else:
-            yield self._show_results(Shown(asked=asked, rows=rows), request.session_hash)
+            yield self._show_results(DisplayedComparison(asked=asked, rows=rows), request.session_hash)
 
-    def _show_results(self, shown: Shown, session: str | None) -> Updates:
+    def _show_results(self, shown: DisplayedComparison, session: str | None) -> Updates:
         # One file for each session, replaced by the next comparison. Browsers choose the session name: hash it.
         download = self.folder / hashlib.sha256(str(session).encode()).hexdigest()[:16] / "raftdiff-images.zip"
-        write_file(download, archive(shown.asked, shown.rows, self.models.model.path))
+        write_file(download, create_archive(shown.asked, shown.rows, self.models.model.path))
         images = [
             (name, shown.asked.for_image(row.prompt, row.seed, name), image)
             for row in shown.rows
@@ -215,7 +222,7 @@ class CompareTab:
         self.gallery.add(images)
         names = list(shown.rows[0].images)
         return {
-            self.status: pages.status(f"{len(images)} images; all models used the same seeds", "done"),
+            self.status: pages.render_status(f"{len(images)} images; all models used the same seeds", "done"),
             self.shown: shown,
             self.link: "?" + shown.asked.query(),
             self.download: gr.DownloadButton(value=str(download)),
@@ -227,37 +234,37 @@ class CompareTab:
 
     def _add_reward(self, label: str, request: gr.Request) -> str:
         """Load a reward. The event that follows generates the comparison again, from the images in the cache."""
-        config = choose("reward", label, self.starts.rewards())
+        config = get_by_name("reward", label, self.templates.rewards())
         if config.reported_name not in self.models.reward_names:
-            with self.models.device.turn(self.requests.new(request)):
-                self.models.add_reward(image_reward(config, str(self.models.pipeline.device)))
-        return pages.status(f"Scoring with {label}")
+            with self.models.device.acquire(self.requests.new(request)):
+                self.models.add_reward(build_image_reward(config, str(self.models.pipeline.device)))
+        return pages.render_status(f"Scoring with {label}")
 
-    def _send(self, shown: Shown | None, row: int, left: str, right: str) -> str:
+    def _send(self, shown: DisplayedComparison | None, row: int, left: str, right: str) -> str:
         """Let people vote on the two images of the slider."""
         if shown is None or left == right or not {left, right} <= shown.rows[row].images.keys():
             raise ConfigError("Choose two different models first")
-        chosen, models = shown.rows[row], {model.name: model for model in shown.asked.contenders}
+        chosen, models = shown.rows[row], {model.name: model for model in shown.asked.variants}
         sides = [(models[name], chosen.images[name]) for name in (left, right)]
         self.arena.send(chosen.prompt, sides, shown.asked.image_settings)
-        return pages.status("The Arena shows this pair next, without names and on random sides.", "done")
+        return pages.render_status("The Arena shows this pair next, without names and on random sides.", "done")
 
     def _list_loras(self) -> gr.CheckboxGroup:
-        add_new_loras(self.starts.runs, self.models)
+        add_new_loras(self.templates.runs, self.models)
         return gr.CheckboxGroup(list(self.models.loras), visible=bool(self.models.loras))
 
     def _add_file(self, path: str | None, chosen: list[str]) -> Updates:
         if path is None:
             raise ConfigError("there is no file")
-        lora = with_free_name(LoraFile(name=Path(path).stem, path=Path(path)), self.models.loras)
+        lora = deduplicate_name(LoraFile(name=Path(path).stem, path=Path(path)), self.models.loras)
         self.models.add_lora(lora)
         return {
             self.loras: gr.CheckboxGroup(list(self.models.loras), value=[*chosen, lora.name], visible=True),
-            self.status: pages.status(f"{lora.name} can be compared now, until the app stops.", "done"),
+            self.status: pages.render_status(f"{lora.name} can be compared now, until the app stops.", "done"),
         }
 
     def _update_slider(
-        self, shown: Shown | None, row: int, left: str, right: str
+        self, shown: DisplayedComparison | None, row: int, left: str, right: str
     ) -> tuple[Image.Image, Image.Image] | None:
         if shown is None or not {left, right} <= shown.rows[row].images.keys():
             return gr.skip()
@@ -266,7 +273,7 @@ class CompareTab:
 
     def _restore(self, request: gr.Request) -> Updates:
         """Fill in the form from the link that was opened."""
-        asked = Comparison.from_query(str(request.query_params))
+        asked = ComparisonSettings.from_query(str(request.query_params))
         if asked is None:
             return {self.status: gr.skip()}
         asked.check(self.models)
@@ -283,7 +290,7 @@ class CompareTab:
             self.early: asked.early,
             self.rank_by: asked.rank_by or gr.skip(),
             **dict(zip(self.weights, weights, strict=False)),
-            self.status: pages.status("Restored the settings from the link. Press Generate."),
+            self.status: pages.render_status("Restored the settings from the link. Press Generate."),
         }
 
 

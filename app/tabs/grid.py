@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 import gradio as gr
 
-from raftdiff.app.comparison import Comparison
-from raftdiff.app.device import Cancelled, Requests
+from raftdiff.app.comparison import ComparisonSettings
+from raftdiff.app.device import Cancelled, SessionRequests
 from raftdiff.app.gallery import Gallery
-from raftdiff.app.grid import AXES, GUIDANCE, NONE, ROUND, SEED, STEPS, WEIGHT, draw_grid, plan_grid
-from raftdiff.app.models import BASE, GeneratedImage, Models
+from raftdiff.app.grid import AXES, GUIDANCE, NONE, ROUND, SEED, STEPS, WEIGHT, generate_grid, plan_grid
+from raftdiff.app.models import BASE, GeneratedImage, ModelManager
 
 from . import pages
-from .widgets import PRIVATE, Updates, html, progress_on
+from .widgets import PRIVATE_EVENT, Updates, create_html, progress_options
 
 
 class GridTab:
@@ -23,7 +23,7 @@ class GridTab:
         suggested: the initial settings of the form.
     """
 
-    def __init__(self, models: Models, suggested: Comparison, gallery: Gallery):
+    def __init__(self, models: ModelManager, suggested: ComparisonSettings, gallery: Gallery):
         self.models, self.suggested, self.gallery = models, suggested, gallery
 
     def build(self, page: gr.Blocks, tab: gr.Tab) -> None:
@@ -45,13 +45,13 @@ class GridTab:
         with gr.Row():
             draw = gr.Button("Generate the grid", variant="primary", elem_id="rd-grid-draw", min_width=140)
             cancel = gr.Button("Cancel", min_width=100)
-        self.status, self.board = html(id="rd-grid-status"), html(id="rd-grid")
+        self.status, self.board = create_html(id="rd-grid-status"), create_html(id="rd-grid")
         inputs = [prompt, lora, x, xs, y, ys]
         submits = [draw.click, prompt.submit, xs.submit, ys.submit]
-        gr.on(submits, self._draw, inputs, [self.status, self.board], **progress_on(self.status))
-        self.requests = Requests(page)
-        cancel.click(self.requests.stop, None, None, **PRIVATE)
-        tab.select(lambda: gr.Dropdown(self._names()), None, lora, **PRIVATE)
+        gr.on(submits, self._draw, inputs, [self.status, self.board], **progress_options(self.status))
+        self.requests = SessionRequests(page)
+        cancel.click(self.requests.stop, None, None, **PRIVATE_EVENT)
+        tab.select(lambda: gr.Dropdown(self._names()), None, lora, **PRIVATE_EVENT)
 
     def _names(self) -> list[str]:
         return [BASE, *self.models.loras]
@@ -62,15 +62,15 @@ class GridTab:
         drawn: dict[str, dict[str, GeneratedImage]] = {}
         yield {self.status: ""}
         try:
-            for drawn in draw_grid(grid, self.models, self.requests.new(request)):
+            for drawn in generate_grid(grid, self.models, self.requests.new(request)):
                 yield {self.board: pages.render("grid", prompt=prompt, drawn=drawn)}
         except Cancelled:
-            yield {self.status: pages.status("Canceled. Finished rows stay below.")}
+            yield {self.status: pages.render_status("Canceled. Finished rows stay below.")}
             return
         images = [(grid[row][column], image) for row, cells in drawn.items() for column, image in cells.items()]
         self.gallery.add((_describe(asked), asked, image) for asked, image in images)
-        yield {self.status: pages.status(f"{len(images)} images, with their settings in the Gallery", "done")}
+        yield {self.status: pages.render_status(f"{len(images)} images, with their settings in the Gallery", "done")}
 
 
-def _describe(asked: Comparison) -> str:
-    return ", ".join(f"{lora} x {weight:g}" for lora, weight in asked.contenders[-1].weights) or BASE
+def _describe(asked: ComparisonSettings) -> str:
+    return ", ".join(f"{lora} x {weight:g}" for lora, weight in asked.variants[-1].weights) or BASE

@@ -9,19 +9,19 @@ from pathlib import Path
 
 from PIL import Image
 
-from raftdiff.app.arena.leaderboard import agreements, consensus, shown_names, standings
+from raftdiff.app.arena.leaderboard import compute_agreements, compute_consensus, compute_standings, get_display_names
 from raftdiff.app.arena.votes import Pair, Vote
-from raftdiff.app.comparison import best_by_reward, data_address
-from raftdiff.app.gallery import Kept
-from raftdiff.app.runs import RunFolder, charts
+from raftdiff.app.comparison import find_best_by_reward, to_data_url
+from raftdiff.app.gallery import GalleryImage
+from raftdiff.app.runs import RunFolder, draw_run_charts
 from raftdiff.app.training.queue import QueuedRun
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Prompt
-from raftdiff.reporting.images import SMALL_SIDE, Picture, inputs, picture
-from raftdiff.reporting.pages import environment
-from raftdiff.reporting.report import totals
+from raftdiff.reporting.images import SMALL_SIDE, SampleView, view_input_images, view_sample
+from raftdiff.reporting.pages import create_environment
+from raftdiff.reporting.report import sum_stage_costs
 
-from .widgets import in_words
+from .widgets import format_error
 
 logger = logging.getLogger(__name__)
 
@@ -33,56 +33,56 @@ VERDICTS = {"left": "left is better", "right": "right is better", "tie": "a tie"
 
 def render(template: str, **values: object) -> str:
     """Render a template of the app."""
-    found = environment(TEMPLATES).get_template(f"{template}.html.jinja")
-    return found.render(shown=picture, inputs=inputs, totals=totals, **values)
+    found = create_environment(TEMPLATES).get_template(f"{template}.html.jinja")
+    return found.render(shown=view_sample, inputs=view_input_images, totals=sum_stage_costs, **values)
 
 
-def status(text: str, kind: str = "") -> str:
+def render_status(text: str, kind: str = "") -> str:
     """Render a status line. `kind` is `error`, `done` or empty."""
     return render("status", text=text, kind=kind)
 
 
-def problem(error: Exception) -> str:
+def render_error(error: Exception) -> str:
     """Render an error as a status line. An error of the app itself is also logged."""
     if not isinstance(error, RaftdiffError):
         logger.exception("the page cannot be shown")
-    return status(in_words(error), "error")
+    return render_status(format_error(error), "error")
 
 
-def empty(title: str, *lines: str) -> str:
+def render_placeholder(title: str, *lines: str) -> str:
     """Render a placeholder that says what to do."""
     return render("empty", title=title, lines=lines)
 
 
-def kept(image: Kept, png: bytes, problem: str | None = None) -> str:
+def render_gallery_image(image: GalleryImage, png: bytes, problem: str | None = None) -> str:
     """Render one image of the gallery. `problem` says why its settings cannot be restored."""
     return render("kept", image=image, picture=_whole(png), problem=problem)
 
 
-def pair(shown: Pair, prompt: Prompt) -> str:
+def render_pair(shown: Pair, prompt: Prompt) -> str:
     """Render two images without naming their models, below the pictures of their prompt."""
     return render("pair", prompt=prompt, sides={"Left": _whole(shown.left.png), "Right": _whole(shown.right.png)})
 
 
-def reveal(vote: Vote) -> str:
-    best = best_by_reward({"left": vote.left_scores, "right": vote.right_scores})
-    names = shown_names([vote.left, vote.right])
+def render_vote_result(vote: Vote) -> str:
+    best = find_best_by_reward({"left": vote.left_scores, "right": vote.right_scores})
+    names = get_display_names([vote.left, vote.right])
     return render("reveal", vote=vote, verdict=VERDICTS[vote.choice], names=names, best=best)
 
 
-def leaderboard(votes: Sequence[Vote], reference: str | None) -> str:
-    ranked = standings(votes, reference)
+def render_leaderboard(votes: Sequence[Vote], reference: str | None) -> str:
+    ranked = compute_standings(votes, reference)
     return render(
         "leaderboard",
         standings=ranked,
         reference=next((s.model for s in ranked if s.points == s.low == s.high == 0), None),
-        names=shown_names([s.model for s in ranked]),
-        agreements=agreements(votes),
-        raters=consensus(votes),
+        names=get_display_names([s.model for s in ranked]),
+        agreements=compute_agreements(votes),
+        raters=compute_consensus(votes),
     )
 
 
-def run_view(runs: Sequence[RunFolder], prompt: str | None, round: int | None) -> str:
+def render_runs(runs: Sequence[RunFolder], prompt: str | None, round: int | None) -> str:
     """Render one run, or two runs in the same charts."""
     prompts = [prompt] if prompt else []
     grids, extremes = [], []
@@ -94,10 +94,10 @@ def run_view(runs: Sequence[RunFolder], prompt: str | None, round: int | None) -
             wanted = round if round in run.rounds else run.rounds[-1]
             title = f"Best and worst sample of each prompt, round {wanted}{suffix}"
             extremes.append({"title": title, "rows": run.extremes(wanted, prompts)})
-    return render("run", runs=runs, grids=grids, extremes=extremes, charts=charts(runs))
+    return render("run", runs=runs, grids=grids, extremes=extremes, charts=draw_run_charts(runs))
 
 
-def training(name: str, queue: Mapping[str, QueuedRun], run: RunFolder | None, output: str) -> str:
+def render_training(name: str, queue: Mapping[str, QueuedRun], run: RunFolder | None, output: str) -> str:
     """Render the queue, and the progress of one run. `run` is None until it has a folder."""
     return render(
         "training",
@@ -107,11 +107,13 @@ def training(name: str, queue: Mapping[str, QueuedRun], run: RunFolder | None, o
         run=run,
         output=output,
         latest=run.latest if run else ("", []),
-        charts=[chart for chart in (charts([run]) if run else []) if chart.role == "trained" or chart.title in MORE],
+        charts=[
+            chart for chart in (draw_run_charts([run]) if run else []) if chart.role == "trained" or chart.title in MORE
+        ],
     )
 
 
-def _whole(png: bytes) -> Picture:
+def _whole(png: bytes) -> SampleView:
     """An image in its full size."""
     with Image.open(io.BytesIO(png), formats=["PNG"]) as image:
-        return Picture(address=data_address(png), small=max(image.size) <= SMALL_SIDE)
+        return SampleView(data_url=to_data_url(png), small=max(image.size) <= SMALL_SIDE)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import gradio as gr
 
-from raftdiff.app.runs import Runs
+from raftdiff.app.runs import RunIndex
 
 from . import pages
-from .widgets import PRIVATE, Updates, Value, html
+from .widgets import PRIVATE_EVENT, Updates, Value, create_html
 
 NONE, ALL, LAST = "(none)", "(all)", "(last)"
 SECONDS = 3  # between checks of the folder
@@ -16,7 +16,7 @@ SECONDS = 3  # between checks of the folder
 class RunsTab:
     """The Runs tab, for the runs in one folder."""
 
-    def __init__(self, runs: Runs):
+    def __init__(self, runs: RunIndex):
         self.runs = runs
 
     def build(self, page: gr.Blocks, tab: gr.Tab) -> None:
@@ -28,14 +28,14 @@ class RunsTab:
             self.round = gr.Dropdown(
                 [LAST], value=LAST, label="Best and worst samples of round", elem_id="rd-round", min_width=140
             )
-        self.view = html(pages.status("Loading runs"), id="rd-view")
+        self.view = create_html(pages.render_status("Loading runs"), id="rd-view")
         self.seen = gr.State(None)
         timer = gr.Timer(SECONDS, active=False)
         chosen = [self.name, self.other, self.prompt, self.round]
         triggers = [tab.select, timer.tick, *(box.input for box in chosen)]
         outputs = [*chosen, self.view, self.seen]
-        gr.on(triggers, self._refresh, [*chosen, self.seen], outputs, trigger_mode="always_last", **PRIVATE)
-        tab.select(lambda: gr.Timer(active=True), None, timer, **PRIVATE)
+        gr.on(triggers, self._refresh, [*chosen, self.seen], outputs, trigger_mode="always_last", **PRIVATE_EVENT)
+        tab.select(lambda: gr.Timer(active=True), None, timer, **PRIVATE_EVENT)
 
     def _refresh(self, name: str | None, other: str, prompt: str, round: int | str, seen: Value) -> Updates:
         """Update the page if the folder or the selection has changed."""
@@ -43,7 +43,7 @@ class RunsTab:
         if not names:
             hint = "`raftdiff demo` creates one in minutes, and this page shows it while it trains."
             return {
-                self.view: pages.empty("No runs yet", f"{self.runs.folder} contains no runs.", hint),
+                self.view: pages.render_placeholder("No runs yet", f"{self.runs.folder} contains no runs.", hint),
                 self.seen: None,
             }
         name = name if name in names else names[0]
@@ -61,8 +61,8 @@ class RunsTab:
                 self.other: gr.Dropdown(others, value=shown[1].name if len(shown) > 1 else NONE),
                 self.prompt: gr.Dropdown([ALL, *prompts], value=prompt if prompt in prompts else ALL),
                 self.round: gr.Dropdown([LAST, *rounds], value=round if round in rounds else LAST),
-                self.view: pages.run_view(shown, *wanted),
+                self.view: pages.render_runs(shown, *wanted),
                 self.seen: signature,
             }
         except Exception as error:  # one broken folder must not hide the others
-            return {self.name: gr.Dropdown(names, value=name), self.view: pages.problem(error), self.seen: None}
+            return {self.name: gr.Dropdown(names, value=name), self.view: pages.render_error(error), self.seen: None}

@@ -11,25 +11,25 @@ from raftdiff.core.errors import RaftdiffError
 
 Value = Any
 """What a component of gradio gives to an event handler."""
-Options = dict[str, Value]
+EventOptions = dict[str, Value]
 Updates = dict[Block, object]
 """What an event handler changes on the page."""
 
 # For events of the page itself: clients cannot see them, and gradio shows no progress bar over their outputs.
-PRIVATE: Options = {"api_visibility": "private", "show_progress": "hidden"}
+PRIVATE_EVENT: EventOptions = {"api_visibility": "private", "show_progress": "hidden"}
 
 
-def progress_on(status: gr.HTML) -> Options:
+def progress_options(status: gr.HTML) -> EventOptions:
     """For events of the page that take long: their progress is shown in a status line."""
-    return PRIVATE | {"show_progress": "full", "show_progress_on": status}
+    return PRIVATE_EVENT | {"show_progress": "full", "show_progress_on": status}
 
 
-def html(value: str | None = None, *, id: str, **options: Value) -> gr.HTML:
+def create_html(value: str | None = None, *, id: str, **options: Value) -> gr.HTML:
     """Create a component for HTML from `pages`."""
     return gr.HTML(value, elem_classes="rd", elem_id=id, apply_default_css=False, **options)
 
 
-def in_words(error: Exception) -> str:
+def format_error(error: Exception) -> str:
     """Describe an error to the user. Errors other than our own are bugs of the app."""
     if isinstance(error, RaftdiffError):
         return str(error)

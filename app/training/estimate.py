@@ -9,15 +9,15 @@ from contextlib import suppress
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
 
-from raftdiff.app.device import POLL, Tell
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import dump_config
+from raftdiff.app.device import POLL_INTERVAL_S, StatusFn
+from raftdiff.config.loading import dump_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 
 WIDTH = 110  # characters of a line of the plan
 
 
-def estimate(config: RunConfig, tell: Tell, *, measure: bool) -> str:
+def estimate_run(config: RunConfig, on_status: StatusFn, *, measure: bool) -> str:
     """Plan a run.
 
     Args:
@@ -39,9 +39,9 @@ def estimate(config: RunConfig, tell: Tell, *, measure: bool) -> str:
         with Popen(command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, text=True, env=environment) as process:
             try:
                 while process.returncode is None:
-                    tell(doing, 0.0)
+                    on_status(doing, 0.0)
                     with suppress(TimeoutExpired):
-                        text, errors = process.communicate(timeout=POLL)
+                        text, errors = process.communicate(timeout=POLL_INTERVAL_S)
             finally:
                 process.kill()
     if process.returncode:

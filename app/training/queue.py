@@ -27,8 +27,8 @@ from typing import BinaryIO
 
 import torch
 
-from raftdiff.core.config import RunConfig, check_folder_name
-from raftdiff.core.config_files import dump_config
+from raftdiff.config.loading import dump_config
+from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 from raftdiff.storage.files import remove, write_file
 from raftdiff.storage.metrics import is_finished
@@ -36,10 +36,10 @@ from raftdiff.storage.metrics import is_finished
 logger = logging.getLogger(__name__)
 
 SECONDS = 1.0  # between checks for a free device
-MOST_OUTPUT = 4_000  # characters of a process's output to show
+MAX_OUTPUT_LENGTH = 4_000  # characters of a process's output to show
 
 
-def training_devices(own: str) -> list[str]:
+def list_training_devices(own: str) -> list[str]:
     """List the devices that can train. The app's own device, which has its models, is the last one."""
     if not own.startswith("cuda"):
         return [own]
@@ -65,7 +65,7 @@ class QueuedRun:
         return self.device is None and self.ahead is None
 
 
-class Queue:
+class TrainingQueue:
     """The queue in a folder of runs.
 
     Args:
@@ -141,14 +141,14 @@ class Queue:
         """The end of what a run's process printed."""
         check_folder_name("name", name)
         with suppress(FileNotFoundError), (self.folder / name / "output.txt").open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - MOST_OUTPUT))
+            file.seek(max(0, file.seek(0, os.SEEK_END) - MAX_OUTPUT_LENGTH))
             return file.read().decode(errors="replace")
         return ""
 
     # -- processes ------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def tended(self) -> Iterator[None]:
+    def run_scheduler(self) -> Iterator[None]:
         """Start waiting runs while the context is open. Those that train go on after it."""
         closed = Event()
 

@@ -6,21 +6,21 @@ import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from raftdiff.app.arena.arena import HELD_OUT, Arena
+from raftdiff.app.arena.arena import HELD_OUT_FRACTION, Arena
 from raftdiff.app.arena.votes import Vote
-from raftdiff.app.opening import add_new_loras
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_preset
+from raftdiff.app.state import add_new_loras
+from raftdiff.config.loading import load_preset
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import TrainingConfig
 from raftdiff.core.errors import DataError
-from raftdiff.core.sections import TrainingConfig
 
-from .orders import Starts, change
-from .queue import Queue
+from .form import ConfigTemplates, apply_overrides
+from .queue import TrainingQueue
 
 FILE = "votes.parquet"  # of a run in the queue
 SHOWN = 8  # prompts of a run's images before and after
-LEAST_STEPS = 100  # of training; with fewer, the model hardly changes
-MOST_ON_ONE_SIDE = 0.9  # of the votes; images are on random sides
+MIN_STEPS = 100  # of training; with fewer, the model hardly changes
+MAX_SAME_SIDE_FRACTION = 0.9  # of the votes; images are on random sides
 DIFFUSION_DPO = "sdxl-votes"  # the preset for models that have no configuration of their own
 
 
@@ -32,10 +32,10 @@ class VoteTraining:
         queue: trains the runs.
     """
 
-    def __init__(self, arena: Arena, starts: Starts, queue: Queue):
-        self.arena, self.starts, self.queue = arena, starts, queue
+    def __init__(self, arena: Arena, templates: ConfigTemplates, queue: TrainingQueue):
+        self.arena, self.templates, self.queue = arena, templates, queue
         path = arena.models.model.path
-        known = (c for c in starts.all().values() if c.model.path == path and _learns_from_votes(c))
+        known = (c for c in templates.all().values() if c.model.path == path and _learns_from_votes(c))
         self._config = next(known, None) or load_preset(DIFFUSION_DPO)
         self._needed = fewest_votes(self._config.training)
 
@@ -46,20 +46,20 @@ class VoteTraining:
             DataError: there are too few votes, or nearly all are for the same side.
         """
         votes, arena = self.arena.votes, self.arena
-        check(votes.all(), self._needed, votes.of_other_models())
+        check_votes(votes.all(), self._needed, votes.count_for_other_models())
         name = self.queue.free_name("votes")
         path = self.queue.folder / name / FILE
         own, checkpointing = arena.models.model, self._config.model.gradient_checkpointing
         changes = {
             "model": own.model_copy(update={"gradient_checkpointing": own.gradient_checkpointing or checkpointing}),
-            "data": {"path": str(path), "held_out": HELD_OUT},
+            "data": {"path": str(path), "held_out": HELD_OUT_FRACTION},
             "rewards": [],  # held-out votes judge the model
             "prompts.source": arena.held_out[:SHOWN],
             "evaluation.prompts": None,
             "sampling.num_inference_steps": arena.settings.steps,
             "sampling.guidance_scale": arena.settings.guidance,
         }
-        config = change(self._config, self.starts, name, changes)
+        config = apply_overrides(self._config, self.templates, name, changes)
         votes.export(path)
         self.queue.add(config)
         return name
@@ -81,10 +81,10 @@ class VoteTraining:
             return f"{votes} The run {newest} waits until a device is free. You can go on voting."
         if queued.device:
             return f"{votes} The run {newest} is training. You can go on voting."
-        if newest not in self.starts.runs.names() or (run := self.starts.runs.open(newest)).lora is None:
+        if newest not in self.templates.runs.names() or (run := self.templates.runs.open(newest)).lora is None:
             return f"{votes} The run {newest} has ended without a LoRA: the tab Train shows why."
         if not (learner := self._find(run.lora)):
-            add_new_loras(self.starts.runs, self.arena.models)
+            add_new_loras(self.templates.runs, self.arena.models)
             learner = self._find(run.lora)
         if learner is None:  # the run is on another base model
             return votes
@@ -106,15 +106,15 @@ def _learns_from_votes(config: RunConfig) -> bool:
 
 
 def fewest_votes(training: TrainingConfig) -> int:
-    """The number of votes with a winner that allows `LEAST_STEPS`, if `HELD_OUT` of them are not trained on.
+    """The number of votes with a winner that allows `MIN_STEPS`, if `HELD_OUT_FRACTION` of them are not trained on.
 
     >>> fewest_votes(TrainingConfig(batch_size=8, epochs=20))
     50
     """
-    return math.ceil(round(LEAST_STEPS * training.batch_size / (training.epochs or 1) / (1 - HELD_OUT), 6))
+    return math.ceil(round(MIN_STEPS * training.batch_size / (training.epochs or 1) / (1 - HELD_OUT_FRACTION), 6))
 
 
-def check(votes: Sequence[Vote], needed: int, others: Mapping[str, int]) -> None:
+def check_votes(votes: Sequence[Vote], needed: int, others: Mapping[str, int]) -> None:
     """Check that a model can learn from these votes.
 
     Args:
@@ -131,7 +131,7 @@ def check(votes: Sequence[Vote], needed: int, others: Mapping[str, int]) -> None
         raise DataError(f"{len(decided)} votes have a winner, and training needs {missing} more{elsewhere}")
     for side in ("left", "right"):
         count = sum(vote.choice == side for vote in decided)
-        if count > MOST_ON_ONE_SIDE * len(decided):
+        if count > MAX_SAME_SIDE_FRACTION * len(decided):
             raise DataError(
                 f"{count} of {len(decided)} votes are for the {side} image, but sides are random: these votes say "
                 "nothing about the images"

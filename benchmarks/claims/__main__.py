@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from benchmarks.common import console, option_parser, verdict
+from benchmarks.common import build_parser, console, print_verdict
 
 from . import dpo, efficiency, morlaif, raft, rest
 from .claim import Claim
@@ -28,13 +28,13 @@ CLAIMS = {
 
 def main(arguments: Sequence[str] | None = None) -> None:
     known = "\n".join(f"  {name:<5} {claim.says} ({claim.source})" for name, claim in CLAIMS.items())
-    parser = option_parser(f"{__doc__}\nClaims:\n{known}", processes=os.cpu_count() or 1)
+    parser = build_parser(f"{__doc__}\nClaims:\n{known}", processes=os.cpu_count() or 1)
     parser.add_argument("claims", nargs="*", type=str.lower, metavar="claim", help="all if absent")
     options = parser.parse_args(arguments)
     if unknown := set(options.claims) - set(CLAIMS):
         parser.error(f"no such claim: {', '.join(sorted(unknown))} (choose from {', '.join(CLAIMS)})")
     for name in options.claims:
-        verdict(name.upper(), *CLAIMS[name].measure(options.output))
+        print_verdict(name.upper(), *CLAIMS[name].measure(options.output))
     if not options.claims:
         check_all(options.output, options.processes)
 

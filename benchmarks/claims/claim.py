@@ -26,13 +26,13 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.common import compare, configured, run, show, table
-from raftdiff.commands.compare import read_outcome
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_config
+from benchmarks.common import compare_runs, configure_preset, format_interval, print_table, run_or_resume
+from raftdiff.config.loading import load_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, Interval
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.reporting.result import Result
+from raftdiff.workflows.compare import read_outcome
 
 Judgment = tuple[bool, str]
 """Whether a claim holds, and the numbers that decide it."""
@@ -75,10 +75,10 @@ class Task:
 
     def config(self, output: str, arm: Arm) -> RunConfig:
         data = {"data": {"path": str(arm.data(output))}} if arm.data else {}
-        return configured(self.preset, output, self.prefix + arm.name, {**self.settings, **arm.settings, **data})
+        return configure_preset(self.preset, output, self.prefix + arm.name, {**self.settings, **arm.settings, **data})
 
     def run(self, output: str, arm: Arm) -> Result:
-        return run(self.config(output, arm))
+        return run_or_resume(self.config(output, arm))
 
 
 IMAGES = Task(
@@ -99,16 +99,19 @@ class Comparison:
 
     def __call__(self, output: str) -> Judgment:
         runs = {name: self.on.run(output, arm) for name, arm in self.arms.items()}
-        gains_table(self.title, runs, self.on.metrics)
+        print_gains(self.title, runs, self.on.metrics)
         return self.judge(runs)
 
 
-def gains_table(title: str, runs: Mapping[str, Result], metrics: Sequence[str]) -> None:
-    rows = [[name, *(show(end(result).gains[metric]) for metric in metrics)] for name, result in runs.items()]
-    table(f"\n{title}: gain over the base on held-out prompts, mean (95% interval)", ["", *metrics], rows)
+def print_gains(title: str, runs: Mapping[str, Result], metrics: Sequence[str]) -> None:
+    rows = [
+        [name, *(format_interval(get_final_evaluation(result).gains[metric]) for metric in metrics)]
+        for name, result in runs.items()
+    ]
+    print_table(f"\n{title}: gain over the base on held-out prompts, mean (95% interval)", ["", *metrics], rows)
 
 
-def end(result: Result) -> Evaluation:
+def get_final_evaluation(result: Result) -> Evaluation:
     """The last evaluation of a run, at the first guidance scale."""
     return next(report.evaluations[0] for report in reversed(result.reports) if report.evaluations)
 
@@ -117,9 +120,9 @@ def seeds_per_prompt(result: Result) -> int:
     return load_config(result.folder / "config.yaml").evaluation.seeds_per_prompt
 
 
-def difference(left: Result, right: Result, metric: str) -> Interval:
+def paired_difference(left: Result, right: Result, metric: str) -> Interval:
     """Left minus right at the end of both runs, paired by prompt and seed."""
-    return compare([end(left)], [end(right)], metric, seeds_per_prompt(left))
+    return compare_runs([get_final_evaluation(left)], [get_final_evaluation(right)], metric, seeds_per_prompt(left))
 
 
 def drift(result: Result) -> np.ndarray:
@@ -135,10 +138,10 @@ def drift_difference(left: Result, right: Result) -> Interval:
     return paired_interval(moved_N, [str(i // per_prompt) for i in range(len(moved_N))])
 
 
-def show_drift(runs: Mapping[str, Result]) -> str:
+def format_drift(runs: Mapping[str, Result]) -> str:
     return "drift: " + ", ".join(f"{name} {drift(result).mean():.4f}" for name, result in runs.items())
 
 
-def percent(interval: Interval, *, sign: bool = False) -> str:
+def format_percent(interval: Interval, *, sign: bool = False) -> str:
     shown = "+.1f" if sign else ".1f"
     return f"{100 * interval.mean:{shown}} ({100 * interval.low:{shown}} to {100 * interval.high:{shown}})"

@@ -14,20 +14,20 @@ from typing import Any
 import numpy as np
 import torch
 
-from benchmarks.common import configured, show, table
+from benchmarks.common import configure_preset, format_interval, print_table
 from examples.preferences_from_run import preferences, write
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.assembly.build import build
-from raftdiff.core.config_files import load_config
+from raftdiff.config.loading import load_config
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Batch, Example
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.functional.losses import preference
+from raftdiff.functional.losses import dpo_loss
 from raftdiff.reporting.result import Result
-from raftdiff.storage.sample_parts import read_examples
+from raftdiff.storage.sample_shards import read_examples
 
-from .claim import IMAGES, Arm, Claim, Comparison, Judgment, difference, end
-from .texts import CONTINUATIONS, held_out_texts, log_ratios
+from .claim import IMAGES, Arm, Claim, Comparison, Judgment, get_final_evaluation, paired_difference
+from .texts import CONTINUATIONS, log_ratios, read_held_out_texts
 
 DPO, DIFFUSION_DPO = "DPO, arXiv 2305.18290", "Diffusion-DPO, arXiv 2311.12908"
 RUNS = "preferences on images"
@@ -69,8 +69,8 @@ def offline_dpo(*, beta: float = BETA, samples: int = 8) -> Arm:
 
 def measure_start(output: str) -> Judgment:
     count = 4
-    policy = build(configured("claims", output, "d1", {"training.precision": "fp32"})).policy
-    prompts = build(configured("claims", output, "d1", {})).prompts[:count]
+    policy = build(configure_preset("claims", output, "d1", {"training.precision": "fp32"})).policy
+    prompts = build(configure_preset("claims", output, "d1", {})).prompts[:count]
     samples = policy.sample([prompt for prompt in prompts for _ in range(2)], range(2 * count))
     examples = [
         Example(sample=a, others=(Example(sample=b),)) for a, b in zip(samples[::2], samples[1::2], strict=True)
@@ -79,7 +79,7 @@ def measure_start(output: str) -> Judgment:
     batch = Batch(examples=examples, weight_B=torch.ones(count), noise=noise)
     loss_B, metrics = Dpo(beta=BETA).loss(policy, batch)
     gradient = torch.autograd.grad(loss_B.sum(), policy.parameters())
-    both = policy.error([*batch.samples, *batch.losers], noise.rows([*range(count)] * 2))
+    both = policy.per_sample_loss([*batch.samples, *batch.losers], noise.rows([*range(count)] * 2))
     winner_B, loser_B = both.chunk(2)
     formula = torch.autograd.grad((BETA / 2 * (winner_B - loser_B)).sum(), policy.parameters())
     distance = math.sqrt(sum(float((a - b).square().sum()) for a, b in zip(gradient, formula, strict=True)))
@@ -112,7 +112,7 @@ def find_optimum(output: str) -> Judgment:
     def loss() -> torch.Tensor:
         optimizer.zero_grad()
         error = -logits.log_softmax(0)
-        pair_losses, _ = preference(error[better], error[worse], -reference[better], -reference[worse], beta=beta)
+        pair_losses, _ = dpo_loss(error[better], error[worse], -reference[better], -reference[worse], beta=beta)
         total = (preferred * pair_losses).mean()
         total.backward()
         return total
@@ -120,7 +120,7 @@ def find_optimum(output: str) -> Judgment:
     optimizer.step(loss)
     reached, optimum = logits.detach().softmax(0), (reference + reward / beta).softmax(0)
     rows = [[f"{p:.6f}" for p in outcome] for outcome in zip(reference.exp(), reached, optimum, strict=True)]
-    table("\nProbabilities of the outcomes", ["reference", "after DPO", "reference x exp(r / beta)"], rows)
+    print_table("\nProbabilities of the outcomes", ["reference", "after DPO", "reference x exp(r / beta)"], rows)
     off = float((reached - optimum).abs().max())
     return off < 1e-4, f"the largest difference is {off:.1e}"
 
@@ -157,14 +157,14 @@ def compare_frontiers(output: str) -> Judgment:
             for weight, points in zip(results, curves[name], strict=True)
         ]
         columns = ["weight", "base", *map(str, range(1, max(map(len, rows)) - 1))]
-        table(f"\n{name}, held-out prompts: reward at a divergence in nats, by round", columns, rows)
-    prompts = [sample.prompt.id for sample in held_out_texts(runs["DPO"][0.1])]
+        print_table(f"\n{name}, held-out prompts: reward at a divergence in nats, by round", columns, rows)
+    prompts = [sample.prompt.id for sample in read_held_out_texts(runs["DPO"][0.1])]
     rows, gaps = [], []
     for nats in (0.25, 0.5, 1.0, 2.0):
         dpo_N, ppo_N = (highest_reward(curves[name], nats) for name in ("DPO", "PPO"))
         gaps.append(paired_interval(dpo_N - ppo_N, prompts))
-        rows.append([f"{nats:g}", f"{dpo_N.mean():.3f}", f"{ppo_N.mean():.3f}", show(gaps[-1])])
-    table("\nThe highest reward up to a divergence", ["nats", "DPO", "PPO", "DPO less PPO"], rows)
+        rows.append([f"{nats:g}", f"{dpo_N.mean():.3f}", f"{ppo_N.mean():.3f}", format_interval(gaps[-1])])
+    print_table("\nThe highest reward up to a divergence", ["nats", "DPO", "PPO", "DPO less PPO"], rows)
     shown = ", ".join(f"{row[0]}: {row[-1]}" for row in rows)
     return all(gap.high >= 0 for gap in gaps), f"DPO less PPO up to so many nats: {shown}"
 
@@ -196,10 +196,10 @@ D3 = Claim(
 
 
 def dpo_beats_base_and_sft(runs: Mapping[str, Result]) -> Judgment:
-    over_base = end(runs["DPO"]).gains["reward"]
-    over_sft = difference(runs["DPO"], runs["SFT on winners"], "reward")
+    over_base = get_final_evaluation(runs["DPO"]).gains["reward"]
+    over_sft = paired_difference(runs["DPO"], runs["SFT on winners"], "reward")
     return over_base.low > 0 and over_sft.low > 0, (
-        f"DPO over the base {show(over_base)}, over SFT on winners {show(over_sft)}"
+        f"DPO over the base {format_interval(over_base)}, over SFT on winners {format_interval(over_sft)}"
     )
 
 
@@ -223,9 +223,9 @@ D4 = Claim(
 
 def extreme_betas_lose(runs: Mapping[str, Result]) -> Judgment:
     smallest, *_, largest = runs
-    best = max(runs, key=lambda beta: end(runs[beta]).gains["reward"].mean)
-    gaps = {beta: difference(runs[best], runs[beta], "reward") for beta in (smallest, largest)}
-    shown = ", ".join(f"{show(gap)} ({beta})" for beta, gap in gaps.items())
+    best = max(runs, key=lambda beta: get_final_evaluation(runs[beta]).gains["reward"].mean)
+    gaps = {beta: paired_difference(runs[best], runs[beta], "reward") for beta in (smallest, largest)}
+    shown = ", ".join(f"{format_interval(gap)} ({beta})" for beta, gap in gaps.items())
     return best not in gaps and all(gap.low > 0 for gap in gaps.values()), f"best at {best}; above the ends by {shown}"
 
 
@@ -256,7 +256,7 @@ def measure_accuracy_and_noise(output: str) -> Judgment:
         ["deviation of the loss, shared noise", f"{shared:.4f}"],
         ["deviation of the loss, noise not shared", f"{separate:.4f}"],
     ]
-    table("\nDPO on preferences", ["", "measured"], rows)
+    print_table("\nDPO on preferences", ["", "measured"], rows)
     return 0.5 < accuracy[0] < accuracy[-1] and shared < separate, (
         f"accuracy {accuracy[0]:.3f} -> {accuracy[-1]:.3f}; deviation {shared:.4f} shared, {separate:.4f} not shared"
     )
@@ -273,10 +273,10 @@ def std_of_loss(policy: Policy, examples: Sequence[Example], *, shared: bool) ->
         other = noise if shared else policy.draw_noise(losers, torch.Generator().manual_seed(1000 + i))
         sides = [(chosen, noise), (losers, other)]
         with torch.no_grad():
-            errors = [policy.error(samples, drawn) for samples, drawn in sides]
+            errors = [policy.per_sample_loss(samples, drawn) for samples, drawn in sides]
             with policy.reference():
-                references = [policy.error(samples, drawn) for samples, drawn in sides]
-        losses.append(float(preference(*errors, *references, beta=BETA)[0].mean()))
+                references = [policy.per_sample_loss(samples, drawn) for samples, drawn in sides]
+        losses.append(float(dpo_loss(*errors, *references, beta=BETA)[0].mean()))
     return float(torch.tensor(losses).std())
 
 

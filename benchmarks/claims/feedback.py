@@ -19,26 +19,26 @@ import numpy as np
 import torch
 from transformers import AutoConfig, AutoTokenizer, LlamaForCausalLM
 
-from benchmarks.common import configured
-from raftdiff.commands.feedback.feedback import Feedback, label_run
+from benchmarks.common import configure_preset
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Interval, Sample
+from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.functional.preferences import Preference, Weight, objective_weights
-from raftdiff.functional.seeds import sample_seed
+from raftdiff.functional.preferences import ObjectiveWeight, Preference, fit_objective_weights
+from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.judges.judge import build_judge
-from raftdiff.reward_models.preferences.fit import Fit
+from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
 from raftdiff.reward_models.preferences.reward import PreferenceReward
-from raftdiff.reward_models.preferences.training import differences, train_model
-from raftdiff.shapes import WEIGHTS
+from raftdiff.reward_models.preferences.training import compute_score_differences, train_preference_model
+from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.rewards import MEASURES
-from raftdiff.storage.inputs.prompts import load_prompts
 from raftdiff.storage.samples import SampleStore
+from raftdiff.workflows.feedback import FeedbackStore, label_run
 
 from .claim import IMAGES, Arm, Task
-from .texts import CONTINUATIONS, REVIEWS, base_policy
+from .texts import CONTINUATIONS, REVIEWS, load_base_policy
 
 OVERALL = "overall"
 AS_LABELS, AS_PAIRS = "one, as many labels", "one, as many pairs"
@@ -115,14 +115,16 @@ class SimulatedFeedback(ABC):
         folder = Path(self.output) / self.pool_name
         store = SampleStore(folder)
         missing = [round for round in self.prompts if round not in store.rounds()]
-        policy = base_policy(configured(self.task.preset, self.output, self.pool_name, {})) if missing else None
+        policy = (
+            load_base_policy(configure_preset(self.task.preset, self.output, self.pool_name, {})) if missing else None
+        )
         seen: set[str] = set()
         for round, source in self.prompts.items():
             prompts = [prompt for prompt in load_prompts(source) if prompt.text not in seen]
             seen |= {prompt.text for prompt in prompts}
             if policy is not None and round in missing:
                 wanted = [(prompt, k) for prompt in prompts for k in range(self.candidates)]
-                seeds = [sample_seed(0, round, prompt.id, k) for prompt, k in wanted]
+                seeds = [derive_sample_seed(0, round, prompt.id, k) for prompt, k in wanted]
                 store.write_samples(round, 0, policy.sample([prompt for prompt, _ in wanted], seeds))
         return folder
 
@@ -170,7 +172,7 @@ class SimulatedFeedback(ABC):
                 per_prompt=per_prompt,
                 rounds=[round],
             )
-            feedback = Feedback(self.pool, labels)
+            feedback = FeedbackStore(self.pool, labels)
             preferences = {frozenset((p.winner.id, p.loser.id)): p for p in feedback.preferences(principle.name)}
             pairs = feedback.pairs(per_prompt=per_prompt, rounds=[round])
             self._labels[key] = [preferences.get(frozenset((a.id, b.id))) for a, b in pairs]
@@ -235,13 +237,13 @@ class SimulatedFeedback(ABC):
 
     def weigh(
         self, models: Mapping[str, Path], judges: Judges, *, count: int | None = None, seed: int = 0
-    ) -> list[Weight]:
+    ) -> list[ObjectiveWeight]:
         """The weight of each principle in `count` overall labels, or in all. Raises DataError if they are too few."""
         labels = self.overall_labels(judges, count, seed)
         prompts = [label.chosen.prompt.id for label in labels]
-        return objective_weights(list(models), score_differences(models, labels), prompts)
+        return fit_objective_weights(list(models), score_differences(models, labels), prompts)
 
-    def weighted_sum(self, models: Mapping[str, Path], weights: Sequence[Weight]) -> np.ndarray:
+    def weighted_sum(self, models: Mapping[str, Path], weights: Sequence[ObjectiveWeight]) -> np.ndarray:
         """The weighted sum of the scores of the unseen samples, [N]."""
         return sum((w.raw * self.scores(models[w.name]) for w in weights), np.zeros(len(self.unseen)))
 
@@ -290,8 +292,10 @@ class ImageFeedback(SimulatedFeedback):
         return f"{principle.direction}-{principle.name}-noise{noise:g}-{count}-{seed}{judge}"
 
     def train(self, labels: Sequence[Preference], principle: Principle, folder: Path, seed: int) -> None:
-        fit = Fit(model="shapes", held_out=0.0, seed=seed)  # the fewest held out, those of one prompt
-        train_model(labels, principle, folder, fit)
+        fit = PreferenceTrainingConfig(
+            model="shapes", held_out=0.0, seed=seed
+        )  # the fewest held out, those of one prompt
+        train_preference_model(labels, principle, folder, fit)
 
 
 class TextFeedback(SimulatedFeedback):
@@ -338,12 +342,14 @@ class TextFeedback(SimulatedFeedback):
         return f"{name}-{self.size}-noise{noise:g}-{count or 'all'}-{seed}-{judge_seed}"
 
     def train(self, labels: Sequence[Preference], principle: Principle, folder: Path, seed: int) -> None:
-        fit = Fit(model=str(self.write_backbone()), epochs=3, learning_rate=1e-3, batch_size=32, seed=seed)
-        train_model(labels, principle, folder, fit)
+        fit = PreferenceTrainingConfig(
+            model=str(self.write_backbone()), epochs=3, learning_rate=1e-3, batch_size=32, seed=seed
+        )
+        train_preference_model(labels, principle, folder, fit)
 
     def write_backbone(self) -> Path:
         """Write a model with random weights and the generator's tokenizer."""
-        folder, generator = self.pool / f"backbone-{self.size}", WEIGHTS / "text"
+        folder, generator = self.pool / f"backbone-{self.size}", WEIGHTS_DIR / "text"
         torch.manual_seed(3)
         config = AutoConfig.from_pretrained(generator, **self.sizes[self.size])
         LlamaForCausalLM(config).save_pretrained(folder)
@@ -359,7 +365,9 @@ def draw(labels: Sequence[Preference | None], count: int | None, seed: int) -> l
 
 def score_differences(models: Mapping[str, Path], labels: Sequence[Preference]) -> np.ndarray:
     """The scores of the preferred sample of each pair less those of the other, [N, R]."""
-    return np.stack([differences(PreferenceReward(folder).score, labels) for folder in models.values()], axis=1)
+    return np.stack(
+        [compute_score_differences(PreferenceReward(folder).score, labels) for folder in models.values()], axis=1
+    )
 
 
 def preference_reward(model: Path, label: str, weight: float = 1.0) -> dict[str, Any]:

@@ -11,16 +11,16 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from benchmarks.common import compare, show, table
+from benchmarks.common import compare_runs, format_interval, print_table
 from raftdiff.algorithms.rest import Rest
-from raftdiff.core.config_files import load_config
+from raftdiff.config.loading import load_config
 from raftdiff.core.types import Evaluation, Phase
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.loop.scoring import combination, stored
+from raftdiff.loop.scoring import build_combination, load_scores
 from raftdiff.reporting.result import Result
 from raftdiff.shapes.captions import random_caption
 from raftdiff.shapes.scenes import random_scene, render
-from raftdiff.shapes.texts import corpus
+from raftdiff.shapes.texts import generate_corpus
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 
@@ -30,20 +30,20 @@ from .claim import (
     Claim,
     Comparison,
     Judgment,
-    difference,
     drift_difference,
-    end,
-    gains_table,
+    format_drift,
+    get_final_evaluation,
+    paired_difference,
+    print_gains,
     seeds_per_prompt,
-    show_drift,
 )
 from .texts import (
     TRANSLATIONS,
-    base_policy,
-    divergence_difference,
+    kl_difference,
+    load_base_policy,
+    load_trained_policy,
     log_ratios,
-    strictly_right,
-    trained_policy,
+    score_exact_translations,
     unseen_prompts,
 )
 
@@ -86,10 +86,10 @@ def measure_each_improve(output: str) -> Judgment:
     result = IMAGES.run(output, ONE_GROW)
     evaluations = [report.evaluations[0] for report in result.reports]
     rows = [[str(i), *(f"{e.metrics[name].mean:.3f}" for name in IMAGES.metrics)] for i, e in enumerate(evaluations)]
-    table("\nOne Grow, Improve after Improve; means on held-out prompts", ["Improve", *IMAGES.metrics], rows)
+    print_table("\nOne Grow, Improve after Improve; means on held-out prompts", ["Improve", *IMAGES.metrics], rows)
     per_prompt = seeds_per_prompt(result)
-    steps = [compare([after], [before], "reward", per_prompt) for before, after in pairwise(evaluations)]
-    return all(step.mean > 0 for step in steps), f"each Improve adds {', '.join(map(show, steps))}"
+    steps = [compare_runs([after], [before], "reward", per_prompt) for before, after in pairwise(evaluations)]
+    return all(step.mean > 0 for step in steps), f"each Improve adds {', '.join(map(format_interval, steps))}"
 
 
 S1 = Claim(
@@ -101,9 +101,12 @@ S1 = Claim(
 
 
 def second_grow_is_better(runs: Mapping[str, Result]) -> Judgment:
-    plain, more = end(runs["G1 I0"]).gains["reward"], difference(runs["G2 I3"], runs["G1 I4"], "reward")
+    plain, more = (
+        get_final_evaluation(runs["G1 I0"]).gains["reward"],
+        paired_difference(runs["G2 I3"], runs["G1 I4"], "reward"),
+    )
     return not plain.excludes_zero and more.low > 0, (
-        f"G1 I0 against the base {show(plain)}; G2 I3 over G1 I4 {show(more)}"
+        f"G1 I0 against the base {format_interval(plain)}; G2 I3 over G1 I4 {format_interval(more)}"
     )
 
 
@@ -131,8 +134,8 @@ def compare_best_of_n(output: str) -> Judgment:
     """The base is the behavior cloning: it was trained on the careless parallel corpus."""
     few, many = 8, 200
     result = TRANSLATIONS.run(output, ONE_GROW)
-    base_PN = strictly_right(base_policy(load_config(result.folder / "config.yaml")), many)
-    rest_PN = strictly_right(trained_policy(result), few)
+    base_PN = score_exact_translations(load_base_policy(load_config(result.folder / "config.yaml")), many)
+    rest_PN = score_exact_translations(load_trained_policy(result), few)
 
     def best_of(n: int, right_PN: np.ndarray) -> np.ndarray:
         """The best of n, the mean over all disjoint draws of n, [P]."""
@@ -143,11 +146,11 @@ def compare_best_of_n(output: str) -> Judgment:
         [str(n), f"{best_of(n, base_PN).mean():.3f}", f"{best_of(n, rest_PN).mean():.3f}" if n <= few else ""]
         for n in (1, 2, 4, 8, 16, 32, 64, many)
     ]
-    table("\nShare of strictly right translations among the best of N", ["N", "base (BC)", "ReST G1 I4"], rows)
+    print_table("\nShare of strictly right translations among the best of N", ["N", "base (BC)", "ReST G1 I4"], rows)
     level = paired_interval(best_of(few, rest_PN) - best_of(many, base_PN))
     rises = [paired_interval(best_of(few, right_PN) - best_of(1, right_PN)).low > 0 for right_PN in (base_PN, rest_PN)]
     return level.high >= 0 and all(rises), (
-        f"ReST with N = {few} less the base with N = {many} {show(level)}; "
+        f"ReST with N = {few} less the base with N = {many} {format_interval(level)}; "
         f"the best of {few} is above one sample: base {rises[0]}, ReST {rises[1]}"
     )
 
@@ -162,8 +165,8 @@ S3 = Claim(
 
 def cloning_is_not_behind(runs: Mapping[str, Result]) -> Judgment:
     cloning, *others = runs
-    gaps = {loss: difference(runs[cloning], runs[loss], "reward") for loss in others}
-    shown = ", ".join(f"{loss} {show(gap)}" for loss, gap in gaps.items())
+    gaps = {loss: paired_difference(runs[cloning], runs[loss], "reward") for loss in others}
+    shown = ", ".join(f"{loss} {format_interval(gap)}" for loss, gap in gaps.items())
     return all(gap.high >= 0 for gap in gaps.values()), f"BC less each: {shown}"
 
 
@@ -171,10 +174,10 @@ def cloning_of_texts_is_not_behind(runs: Mapping[str, Result]) -> Judgment:
     """A low temperature shows how much of a difference is only a sharper distribution."""
     rows = []
     for loss, result in runs.items():
-        policy = trained_policy(result)
+        policy = load_trained_policy(result)
         policy.temperature = 0.2
-        rows.append([loss, f"{strictly_right(policy, 4).mean():.3f}"])
-    table("\nStrictly right at temperature 0.2", ["", "share"], rows)
+        rows.append([loss, f"{score_exact_translations(policy, 4).mean():.3f}"])
+    print_table("\nStrictly right at temperature 0.2", ["", "share"], rows)
     return cloning_is_not_behind(runs)
 
 
@@ -223,7 +226,7 @@ def render_captions(output: str) -> Path:
 
 def original_data_hold_the_model(runs: Mapping[str, Result]) -> Judgment:
     more = drift_difference(runs["without D"], runs["with D"])
-    return more.low > 0, f"{show_drift(runs)}; without D it is larger by {show(more, 4)}"
+    return more.low > 0, f"{format_drift(runs)}; without D it is larger by {format_interval(more, 4)}"
 
 
 S5 = Claim(
@@ -247,7 +250,7 @@ def write_careless_translations(output: str) -> Path:
     path = Path(output) / "parallel.jsonl"
     path.parent.mkdir(parents=True, exist_ok=True)
     held_out = unseen_prompts()
-    texts = [text for text in corpus("translation", 768, 5) if text.prompt not in held_out]
+    texts = [text for text in generate_corpus("translation", 768, 5) if text.prompt not in held_out]
     lines = [json.dumps({"prompt": text.prompt, "completion": text.completion}) for text in texts]
     path.write_text("\n".join(lines), encoding="utf-8")
     return path
@@ -262,20 +265,20 @@ def compare_with_original_texts(output: str) -> Judgment:
         with_data = replace(without_data, name=f"{without_data.name}-data", data=write_careless_translations)
         kept, without = (TRANSLATIONS.run(output, arm) for arm in (with_data, without_data))
         runs = {"with D": kept, "without D": without}
-        gains_table(f"Two Grows, three Improve steps, {rule}", runs, TRANSLATIONS.metrics)
-        gaps[rule] = divergence_difference(without, kept)
+        print_gains(f"Two Grows, three Improve steps, {rule}", runs, TRANSLATIONS.metrics)
+        gaps[rule] = kl_difference(without, kept)
         rows.append(
             [
                 rule,
                 *(f"{log_ratios(result).mean():.2f}" for result in runs.values()),
-                show(gaps[rule]),
-                show(drift_difference(without, kept)),
-                show(difference(without, kept, "reward")),
+                format_interval(gaps[rule]),
+                format_interval(drift_difference(without, kept)),
+                format_interval(paired_difference(without, kept, "reward")),
             ]
         )
     columns = ["", "nats with D", "without", "without less with", "share of bigrams that changed", "reward"]
-    table("\nDivergence of a text from the base", columns, rows)
-    shown = ", ".join(f"{rule} {show(gap)} nats" for rule, gap in gaps.items())
+    print_table("\nDivergence of a text from the base", columns, rows)
+    shown = ", ".join(f"{rule} {format_interval(gap)} nats" for rule, gap in gaps.items())
     return all(gap.low > 0 for gap in gaps.values()), f"divergence without D less with it: {shown}"
 
 
@@ -290,8 +293,8 @@ S5T = Claim(
 def compare_filters(output: str) -> Judgment:
     result = IMAGES.run(output, TWO_GROWS)
     config = load_config(result.folder / "config.yaml")
-    scores = combination(config, read_metrics(result.folder / "metrics.jsonl"), sampled_round=1)
-    groups = stored(SampleStore(result.folder), 1, scores)  # of the first Grow, as its selection saw them
+    scores = build_combination(config, read_metrics(result.folder / "metrics.jsonl"), sampled_round=1)
+    groups = load_scores(SampleStore(result.folder), 1, scores)  # of the first Grow, as its selection saw them
     thresholds = (0.5, 0.7, 0.8, 0.9)
 
     def count_prompts(rule: str, threshold: float) -> int:
@@ -303,11 +306,13 @@ def compare_filters(output: str) -> Judgment:
     kept = {rule: [count_prompts(rule, threshold) for threshold in thresholds] for rule in ("percentile", "global")}
     columns = ["rule", *(f"{threshold:g}" for threshold in thresholds)]
     rows = [[rule, *map(str, counts)] for rule, counts in kept.items()]
-    table(f"\nPrompts that keep a sample, of {len(groups)}", columns, rows)
+    print_table(f"\nPrompts that keep a sample, of {len(groups)}", columns, rows)
     ends = [result.reports[round].evaluations[0] for round in (3, 6)]
     metrics = ("reward", "shapes-oracle", "shapes-rating")
-    rows = [[f"G{grow}", *(show(e.gains[metric]) for metric in metrics)] for grow, e in enumerate(ends, start=1)]
-    table("\nGains over the base", ["after", "reward (trained)", "oracle (held out)", "rating (held out)"], rows)
+    rows = [
+        [f"G{grow}", *(format_interval(e.gains[metric]) for metric in metrics)] for grow, e in enumerate(ends, start=1)
+    ]
+    print_table("\nGains over the base", ["after", "reward (trained)", "oracle (held out)", "rating (held out)"], rows)
 
     def in_intervals(e: Evaluation, metric: str) -> float:
         """The gain in units of the width of the metric's interval."""

@@ -14,16 +14,16 @@ import torch
 
 from raftdiff.assembly.build import build_algorithm, build_policy, load_model
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_config, load_preset
-from raftdiff.core.sections import RewardConfig
+from raftdiff.config.loading import load_config, load_preset
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.types import Interval, Sample
+from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.loop.scoring import score
+from raftdiff.loop.scoring import score_samples
 from raftdiff.reporting.result import Result
-from raftdiff.shapes.texts import french_of, read_french
-from raftdiff.storage.checkpoints import Checkpoints
-from raftdiff.storage.inputs.prompts import load_prompts
+from raftdiff.shapes.texts import extract_french, parse_french
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.samples import SampleStore
 
 from .claim import Task
@@ -62,20 +62,20 @@ CONTINUATIONS = Task(  # of reviews, rewarded for positive sentiment
 )
 
 
-def base_policy(config: RunConfig) -> Any:
+def load_base_policy(config: RunConfig) -> Any:
     """The model before the run `config`."""
     return build_policy(config, load_model(config.model), value_head=build_algorithm(config).value_head)
 
 
-def trained_policy(result: Result) -> Any:
+def load_trained_policy(result: Result) -> Any:
     """The model at the end of a run."""
-    policy = base_policy(load_config(result.folder / "config.yaml"))
-    checkpoint = Checkpoints(result.folder / "checkpoints").load(result.reports[-1].round)
+    policy = load_base_policy(load_config(result.folder / "config.yaml"))
+    checkpoint = CheckpointManager(result.folder / "checkpoints").load(result.reports[-1].round)
     policy.load_adapter(checkpoint.tensors("adapter"))
     return policy
 
 
-def held_out_texts(result: Result, round: int | None = None) -> list[Sample]:
+def read_held_out_texts(result: Result, round: int | None = None) -> list[Sample]:
     """The texts of an evaluation, the last one by default, in the order of prompt, then seed."""
     store = SampleStore(result.folder / "evaluation" / "guidance-1")
     return store.read_samples(result.reports[-1].round if round is None else round)
@@ -83,19 +83,19 @@ def held_out_texts(result: Result, round: int | None = None) -> list[Sample]:
 
 def log_ratios(result: Result, round: int | None = None) -> np.ndarray:
     """log p - log p_base of the texts of an evaluation, in nats, [N]. Their mean estimates KL(p || p_base)."""
-    samples = held_out_texts(result, round)
+    samples = read_held_out_texts(result, round)
     own_N = np.array([float(s.completion.log_prob_T.double().sum()) for s in samples if s.completion is not None])
-    return own_N + negative_log_likelihoods(base_policy(load_config(result.folder / "config.yaml")), samples)
+    return own_N + negative_log_likelihoods(load_base_policy(load_config(result.folder / "config.yaml")), samples)
 
 
-def divergence(result: Result) -> Interval:
+def estimate_kl(result: Result) -> Interval:
     """KL(p || p_base) of a text in nats, with its interval over prompts."""
-    return paired_interval(log_ratios(result), [sample.prompt.id for sample in held_out_texts(result)])
+    return paired_interval(log_ratios(result), [sample.prompt.id for sample in read_held_out_texts(result)])
 
 
-def divergence_difference(left: Result, right: Result) -> Interval:
+def kl_difference(left: Result, right: Result) -> Interval:
     """Left minus right, paired by prompt and seed."""
-    prompts = [sample.prompt.id for sample in held_out_texts(left)]
+    prompts = [sample.prompt.id for sample in read_held_out_texts(left)]
     return paired_interval(log_ratios(left) - log_ratios(right), prompts)
 
 
@@ -105,14 +105,14 @@ def negative_log_likelihoods(policy: Any, samples: list[Sample]) -> np.ndarray:
     generator = torch.Generator()
     batches = [samples[start : start + 128] for start in range(0, len(samples), 128)]
     return (
-        torch.cat([policy.error(batch, policy.draw_noise(batch, generator)).cpu() for batch in batches])
+        torch.cat([policy.per_sample_loss(batch, policy.draw_noise(batch, generator)).cpu() for batch in batches])
         .double()
         .numpy()
     )
 
 
 def correct_translation(prompt: str) -> str:
-    return str(read_french(french_of(prompt) or ""))
+    return str(parse_french(extract_french(prompt) or ""))
 
 
 def write_correct_translations(output: str) -> Path:
@@ -135,10 +135,10 @@ def perplexity(policy: Any) -> float:
     return float(np.exp(negative_log_likelihoods(policy, answers).sum() / tokens))
 
 
-def strictly_right(policy: Any, n: int) -> np.ndarray:
+def score_exact_translations(policy: Any, n: int) -> np.ndarray:
     """Whether each of n translations of each held-out prompt is strictly right, 0 or 1, [P, n]."""
     prompts = load_prompts(unseen_prompts())
     samples = policy.sample([prompt for prompt in prompts for _ in range(n)], [*range(len(prompts) * n)])
     reward = RewardConfig(name="shapes-translation", options={"strict": True})
-    scored = score(samples, [build_reward(reward)], combine="sum")
+    scored = score_samples(samples, [build_reward(reward)], combine="sum")
     return np.array([s.reward or 0.0 for s in scored]).reshape(-1, n)  # an invalid one has no reward: not right

@@ -9,21 +9,21 @@ should. Anything else is a failure.
 from . import (
     configurations,
     example_files,
+    image_files,
     loras,
-    picture_files,
     principles,
     prompt_files,
     replies,
     requests,
     run_folders,
 )
-from .frame import Kind
+from .harness import AttemptFactory
 
-KINDS: dict[str, Kind] = {
+KINDS: dict[str, AttemptFactory] = {
     "configurations": configurations.prepare,
     "prompts": prompt_files.prepare,
     "examples": example_files.prepare,
-    "pictures": picture_files.prepare,
+    "pictures": image_files.prepare,
     "run-folders": run_folders.prepare,
     "resumed-runs": run_folders.prepare_resumed,
     "replies": replies.prepare_judge,

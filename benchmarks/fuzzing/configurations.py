@@ -7,12 +7,12 @@ from pathlib import Path
 
 import yaml
 
-from raftdiff.commands.compare import load_compare
-from raftdiff.commands.rescore import read_weights
-from raftdiff.core.config_files import dump_config, load_config, load_preset, presets
-from raftdiff.core.yaml_reader import parse_yaml
+from raftdiff.config.loading import dump_config, list_presets, load_config, load_preset
+from raftdiff.config.yaml_io import parse_yaml
+from raftdiff.workflows.compare import load_compare_config
+from raftdiff.workflows.rescore import read_weights
 
-from .frame import HOSTILE_TEXTS, HOSTILE_VALUES, Attempt, Wrong, mutated_bytes, mutated_tree
+from .harness import HOSTILE_TEXTS, HOSTILE_VALUES, Attempt, WrongResultError, mutate_bytes, mutate_tree
 
 COMPARISON = {
     "name": "both",
@@ -40,7 +40,7 @@ SNIPPETS = (
 
 def prepare(folder: Path) -> Attempt:
     """The presets that ship, a comparison, and a file of weights."""
-    runs = [load_preset(name).model_dump(mode="json") for name in presets()]
+    runs = [load_preset(name).model_dump(mode="json") for name in list_presets()]
 
     def attempt(rng: random.Random, work: Path) -> None:
         file = work / "file.yaml"
@@ -49,7 +49,7 @@ def prepare(folder: Path) -> Attempt:
             parse_yaml(rng.choice(HOSTILE_TEXTS) + rng.choice(SNIPPETS), where="--option")
         elif kind == "comparison":
             _write(rng, file, COMPARISON)
-            load_compare(file).runs()
+            load_compare_config(file).runs()
         elif kind == "weights":
             _write(rng, file, WEIGHTS)
             read_weights([str(file)])
@@ -59,21 +59,21 @@ def prepare(folder: Path) -> Attempt:
             again = work / "again.yaml"
             again.write_text(dump_config(config), encoding="utf-8")
             if dump_config(load_config(again)) != dump_config(config):
-                raise Wrong("the configuration that is written is another")
+                raise WrongResultError("the configuration that is written is another")
 
     return attempt
 
 
 def _write(rng: random.Random, file: Path, tree: dict) -> None:
     for _ in range(rng.choice((1, 1, 3))):
-        tree = mutated_tree(rng, tree) if tree else rng.choice(HOSTILE_VALUES)
+        tree = mutate_tree(rng, tree) if tree else rng.choice(HOSTILE_VALUES)
         if not isinstance(tree, dict):
             break
     data = yaml.safe_dump(tree, sort_keys=False, allow_unicode=rng.random() < 0.5)
     content = data.encode("utf-8", "surrogatepass")
     how = rng.choice(("tree", "bytes", "snippet"))
     if how == "bytes":
-        content = mutated_bytes(rng, content)
+        content = mutate_bytes(rng, content)
     elif how == "snippet":
         lines = content.split(b"\n")
         lines.insert(rng.randrange(len(lines)), rng.choice(SNIPPETS).encode())

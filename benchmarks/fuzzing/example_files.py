@@ -13,15 +13,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from PIL import Image
 
-from raftdiff.core.sections import DataConfig
-from raftdiff.storage.inputs.user_data import (
-    count_images,
-    load_images,
-    load_texts,
-    read_folder,
-)
+from raftdiff.config.sections import DataConfig
+from raftdiff.data.user_data import count_images, load_images, load_texts, read_folder
 
-from .frame import Attempt, Wrong, mutated_bytes, mutated_tree
+from .harness import Attempt, WrongResultError, mutate_bytes, mutate_tree
 
 SIZE = {"sizes": [(8, 8)]}
 
@@ -80,7 +75,7 @@ def prepare(folder: Path) -> Attempt:
         path = _parquet(rng, work, kind) if in_parquet else _files(rng, work, kind)
         loaded = list(LOADERS[kind](path))
         if count_images(_own(path), pairs=kind == "pairs") != len(loaded):
-            raise Wrong(f"{count_images(_own(path))} rows are counted, and {len(loaded)} are loaded")
+            raise WrongResultError(f"{count_images(_own(path))} rows are counted, and {len(loaded)} are loaded")
         if kind == "pictures" and not in_parquet:
             list(read_folder(path, work / "kept")())
 
@@ -89,14 +84,14 @@ def prepare(folder: Path) -> Attempt:
 
 def _files(rng: random.Random, work: Path, kind: str) -> Path:
     for name, data in (("a.png", RED), ("b.png", BLUE)):
-        (work / name).write_bytes(mutated_bytes(rng, data) if rng.random() < 0.1 else data)
-    rows = mutated_tree(rng, NAMED[kind])
+        (work / name).write_bytes(mutate_bytes(rng, data) if rng.random() < 0.1 else data)
+    rows = mutate_tree(rng, NAMED[kind])
     content = "\n".join(json.dumps(row, ensure_ascii=rng.random() < 0.7) for row in rows)
     if rng.random() < 0.1:
         content += "\n" + rng.choice(("[" * 100_000, '{"text": ' + "9" * 5000 + "}"))
     data = content.encode("utf-8", "surrogatepass")
     file = work / ("metadata.jsonl" if kind in ("pictures", "pairs") else "texts.jsonl")
-    file.write_bytes(mutated_bytes(rng, data) if rng.random() < 0.4 else data)
+    file.write_bytes(mutate_bytes(rng, data) if rng.random() < 0.4 else data)
     return work if kind in ("pictures", "pairs") else file
 
 
@@ -108,5 +103,5 @@ def _parquet(rng: random.Random, work: Path, kind: str) -> Path:
     file = io.BytesIO()
     pq.write_table(table, file, compression=rng.choice(("none", "snappy", "zstd")))
     path = work / "examples.parquet"
-    path.write_bytes(mutated_bytes(rng, file.getvalue()) if rng.random() < 0.7 else file.getvalue())
+    path.write_bytes(mutate_bytes(rng, file.getvalue()) if rng.random() < 0.7 else file.getvalue())
     return path if rng.random() < 0.5 else work

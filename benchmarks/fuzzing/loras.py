@@ -14,15 +14,15 @@ import torch
 from peft.utils import get_peft_model_state_dict
 from safetensors.torch import load_file, save_file
 
-from benchmarks.fuzzing.frame import HOSTILE_TEXTS, Attempt, Wrong, mutated_bytes, mutated_tree
+from benchmarks.fuzzing.harness import HOSTILE_TEXTS, Attempt, WrongResultError, mutate_bytes, mutate_tree
 from raftdiff.assembly.build import build_policy, load_model
-from raftdiff.core.config_files import load_preset
+from raftdiff.config.loading import load_preset
 from raftdiff.core.errors import RaftdiffError
-from raftdiff.pipelines.loading import denoiser_of
 from raftdiff.pipelines.lora.apply import attach_lora
-from raftdiff.pipelines.lora.files import read_header, weight_files
-from raftdiff.pipelines.lora.lora import adapters_on, remove_adapters
-from raftdiff.pipelines.lora.names import peft_name
+from raftdiff.pipelines.lora.files import list_weight_files, read_header
+from raftdiff.pipelines.lora.lora import list_adapters, remove_adapters
+from raftdiff.pipelines.lora.names import to_peft_name
+from raftdiff.pipelines.pipeline_utils import get_denoiser
 
 PRESETS = {"demo": "unet.", "demo-text": "base_model.model."}  # and what stands before the names in a file
 NAME = "fuzzed"
@@ -48,15 +48,15 @@ def prepare(folder: Path) -> Attempt:
         try:
             attach_lora(model, lora, NAME)
         except RaftdiffError:
-            if adapters_on(denoiser_of(model)):
-                raise Wrong("a refused LoRA stays on the model") from None
+            if list_adapters(get_denoiser(model)):
+                raise WrongResultError("a refused LoRA stays on the model") from None
             raise
-        on_model = get_peft_model_state_dict(denoiser_of(model), adapter_name=NAME)
-        remove_adapters(denoiser_of(model))
-        in_file = {name: tensor for name, tensor in load_file(weight_files(lora)[0]).items() if peft_name(name)}
+        on_model = get_peft_model_state_dict(get_denoiser(model), adapter_name=NAME)
+        remove_adapters(get_denoiser(model))
+        in_file = {name: tensor for name, tensor in load_file(list_weight_files(lora)[0]).items() if to_peft_name(name)}
         same = [_scaled(t, in_file[PRESETS[preset] + name]) for name, t in on_model.items()]
         if len(same) != len(in_file) or not all(same) or not all(t.isfinite().all() for t in on_model.values()):
-            raise Wrong(f"{sum(same)} of {len(in_file)} weights are on the model")
+            raise WrongResultError(f"{sum(same)} of {len(in_file)} weights are on the model")
 
     return attempt
 
@@ -70,15 +70,15 @@ def _scaled(on_model: torch.Tensor, in_file: torch.Tensor) -> bool:
 
 
 def _damage(rng: random.Random, lora: Path) -> None:
-    (file,) = weight_files(lora)
+    (file,) = list_weight_files(lora)
     settings = lora / "adapter_config.json"
     how = rng.choice(("weights", "weights", "weights", "header", "bytes", "settings"))
     if how == "settings" and settings.is_file():
-        tree = mutated_tree(rng, json.loads(settings.read_bytes()))
+        tree = mutate_tree(rng, json.loads(settings.read_bytes()))
         text = json.dumps(tree).encode()
-        settings.write_bytes(mutated_bytes(rng, text) if rng.random() < 0.3 else text)
+        settings.write_bytes(mutate_bytes(rng, text) if rng.random() < 0.3 else text)
     elif how == "bytes":
-        file.write_bytes(mutated_bytes(rng, file.read_bytes()))
+        file.write_bytes(mutate_bytes(rng, file.read_bytes()))
     else:
         weights, header = load_file(file), read_header(file)
         if how == "header":

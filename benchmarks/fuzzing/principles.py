@@ -8,9 +8,9 @@ from pathlib import Path
 
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.principles import load_principles
-from raftdiff.reward_models.judges.judge import pair_question
+from raftdiff.reward_models.judges.judge import build_pair_question
 
-from .frame import Attempt, Wrong, mutated_bytes, mutated_tree
+from .harness import Attempt, WrongResultError, mutate_bytes, mutate_tree
 
 PLAIN = {"name": "tone", "modality": "text", "direction": "more", "wording": "a kind tone"}
 
@@ -23,11 +23,11 @@ def prepare(folder: Path) -> Attempt:
         file = work / "tone.yaml"
         text = "".join(f"{name}: {value}\n" for name, value in PLAIN.items()).encode()
         if rng.random() < 0.5:
-            file.write_bytes(mutated_bytes(rng, text))
+            file.write_bytes(mutate_bytes(rng, text))
         else:
-            file.write_text(json.dumps(mutated_tree(rng, PLAIN), ensure_ascii=rng.random() < 0.5), "utf-8", "replace")
+            file.write_text(json.dumps(mutate_tree(rng, PLAIN), ensure_ascii=rng.random() < 0.5), "utf-8", "replace")
         (principle,) = load_principles([str(file)])
-        if principle.wording not in pair_question(a, b, principle).content[-1]:
-            raise Wrong(f"the question does not have the wording {principle.wording!r}")
+        if principle.wording not in build_pair_question(a, b, principle).content[-1]:
+            raise WrongResultError(f"the question does not have the wording {principle.wording!r}")
 
     return attempt

@@ -15,10 +15,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftdiff.core.types import Sample
-from raftdiff.storage.inputs.prompts import load_prompts, save_prompts
+from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.storage.samples import SampleStore
 
-from .frame import HOSTILE_TEXTS, Attempt, Wrong, mutated_bytes, mutated_tree
+from .harness import HOSTILE_TEXTS, Attempt, WrongResultError, mutate_bytes, mutate_tree
 
 MOMENT = datetime.datetime(2024, 1, 31, 12, 30, tzinfo=datetime.UTC)
 ROWS: list[dict[str, Any]] = [
@@ -49,7 +49,7 @@ def prepare(folder: Path) -> Attempt:
         suffix = rng.choice((".txt", ".jsonl", ".csv", ".parquet"))
         content = {".txt": _text, ".jsonl": _lines, ".csv": _csv, ".parquet": _parquet}[suffix](rng)
         if rng.random() < 0.6:
-            content = mutated_bytes(rng, content)
+            content = mutate_bytes(rng, content)
         file = work / f"prompts{suffix}"
         file.write_bytes(content)
         prompts = load_prompts(file)
@@ -59,9 +59,9 @@ def prepare(folder: Path) -> Attempt:
         store.write_samples(1, 0, samples)
         # compared as text: NaN is not itself
         if repr(load_prompts(work / "again.jsonl")) != repr(prompts):
-            raise Wrong("the prompts that are written are others")
+            raise WrongResultError("the prompts that are written are others")
         if repr([sample.prompt for sample in store.read_samples(1)]) != repr(prompts):
-            raise Wrong("the prompts that are stored are others")
+            raise WrongResultError("the prompts that are stored are others")
 
     return attempt
 
@@ -73,7 +73,7 @@ def _text(rng: random.Random) -> bytes:
 
 
 def _lines(rng: random.Random) -> bytes:
-    rows = mutated_tree(rng, ROWS)
+    rows = mutate_tree(rng, ROWS)
     text = "\n".join(json.dumps(row, ensure_ascii=rng.random() < 0.7) for row in rows)
     if rng.random() < 0.2:
         text += "\n" + rng.choice(('{"prompt": ' + "[" * 3000, '{"prompt": "a", "n": ' + "9" * 5000 + "}", "[" * 200))
@@ -82,7 +82,7 @@ def _lines(rng: random.Random) -> bytes:
 
 def _csv(rng: random.Random) -> bytes:
     file = io.StringIO()
-    rows = [row for row in mutated_tree(rng, ROWS) if isinstance(row, dict)]
+    rows = [row for row in mutate_tree(rng, ROWS) if isinstance(row, dict)]
     columns = list(dict.fromkeys(name for row in rows for name in row))
     writer = csv.DictWriter(file, columns, lineterminator=rng.choice(("\n", "\r\n", "\r")))
     writer.writeheader()

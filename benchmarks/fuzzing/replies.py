@@ -18,15 +18,15 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from raftdiff.core.errors import RaftdiffError, visible
-from raftdiff.core.sections import ServerConfig
+from raftdiff.config.sections import ServerConfig
+from raftdiff.core.errors import RaftdiffError, escape_control_characters
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.pipelines.language.served import completion_of
+from raftdiff.pipelines.language.served import parse_completion
 from raftdiff.principles import Principle
 from raftdiff.reward_models.judges.endpoint import EndpointJudge
-from raftdiff.runtime.endpoint import Endpoint, Fault
+from raftdiff.runtime.endpoint import Endpoint, RequestError
 
-from .frame import HOSTILE_TEXTS, HOSTILE_VALUES, Attempt, Wrong, mutated_bytes, mutated_tree
+from .harness import HOSTILE_TEXTS, HOSTILE_VALUES, Attempt, WrongResultError, mutate_bytes, mutate_tree
 
 KEY = "sk-a-key-that-nobody-may-see"
 PATIENCE = {"timeout_s": 5.0, "deadline_s": 10.0, "retries": 0}
@@ -51,12 +51,12 @@ def prepare_judge(folder: Path) -> Attempt:
         with closing(sqlite3.connect(work / "cache.sqlite")) as cache:
             kept = cache.execute("select count(*) from answers").fetchone()[0]
         if (math.isnan(grade), usage.missing, kept) not in ((True, 1, 0), (False, 0, 1)):
-            raise Wrong(f"the grade {grade}, {usage.missing} missing, {kept} kept")
+            raise WrongResultError(f"the grade {grade}, {usage.missing} missing, {kept} kept")
         if math.isnan(grade) and not said:
-            raise Wrong("a missing answer without a warning")
+            raise WrongResultError("a missing answer without a warning")
         expected = right if whole else _grade_of(response.partition(b"\r\n\r\n")[2])
         if not _same(grade, expected, may_be_missing=endless or not whole):
-            raise Wrong(f"the grade {grade} where the reply says {expected}")
+            raise WrongResultError(f"the grade {grade} where the reply says {expected}")
         if not math.isnan(grade) and rng.random() < 0.2:
             _damaged_cache(rng, work)
 
@@ -75,16 +75,16 @@ def prepare_teacher(folder: Path) -> Attempt:
         with _watched(), _served(response, endless=endless) as address:
             settings = ServerConfig(model="m", concurrency=1, backoff_s=1e-6, **PATIENCE)
             server = Endpoint(address, "completions", settings, what="teacher", setting="algorithm.teacher")
-            (found,) = server.ask([{"model": "m"}], lambda _, choice: completion_of(choice))
-        if isinstance(found, Fault):
+            (found,) = server.ask([{"model": "m"}], lambda _, choice: parse_completion(choice))
+        if isinstance(found, RequestError):
             if whole and not endless:
-                raise Wrong(f"a whole reply is refused: {found}")
+                raise WrongResultError(f"a whole reply is refused: {found}")
             _check_shown(str(found))
             return
         text, reason = found
         f"{text}{reason}".encode()
         if KEY in text:
-            raise Wrong("the key is in a text")
+            raise WrongResultError("the key is in a text")
 
     return attempt
 
@@ -92,12 +92,12 @@ def prepare_teacher(folder: Path) -> Attempt:
 def _damaged_cache(rng: random.Random, work: Path) -> None:
     """The server is gone, and the file that keeps the answer is damaged."""
     file = work / "cache.sqlite"
-    file.write_bytes(mutated_bytes(rng, file.read_bytes()))
+    file.write_bytes(mutate_bytes(rng, file.read_bytes()))
     with _watched():
         judge = EndpointJudge("m", base_url="http://127.0.0.1:9/v1", cache=file, **PATIENCE)
         (grade,) = judge.grade([SAMPLE], QUALITY)
     if not 1 <= grade <= 9:
-        raise Wrong(f"the grade {grade} out of a damaged cache")
+        raise WrongResultError(f"the grade {grade} out of a damaged cache")
 
 
 def _same(grade: float, expected: float | None, *, may_be_missing: bool) -> bool:
@@ -170,9 +170,9 @@ def _response(rng: random.Random, body: bytes) -> tuple[bytes, bool]:
     )
     status, headers = "200 OK", {"content-type": "application/json"}
     if how == "tree":
-        body = json.dumps(mutated_tree(rng, json.loads(_lenient(body)))).encode()
+        body = json.dumps(mutate_tree(rng, json.loads(_lenient(body)))).encode()
     elif how == "bytes":
-        body = mutated_bytes(rng, body)
+        body = mutate_bytes(rng, body)
     elif how == "value":
         body = json.dumps(rng.choice(HOSTILE_VALUES[:-3])).encode()
     elif how == "status":
@@ -197,7 +197,7 @@ def _response(rng: random.Random, body: bytes) -> tuple[bytes, bool]:
     lines = [f"HTTP/1.1 {status}", *(f"{name}: {value}" for name, value in headers.items()), "connection: close"]
     head = "\r\n".join(lines).encode("latin-1")
     if how == "head":
-        head = mutated_bytes(rng, head)
+        head = mutate_bytes(rng, head)
     whole = how == "whole" or (how == "charset" and status == "200 OK")
     return head + b"\r\n\r\n" + body, whole
 
@@ -271,5 +271,5 @@ def _watched() -> Iterator[Sequence[str]]:
 
 
 def _check_shown(line: str) -> None:
-    if KEY[:12] in line or KEY[-12:] in line or visible(line) != line or len(line) > 1000:
-        raise Wrong(f"said: {line[:200]!r}")
+    if KEY[:12] in line or KEY[-12:] in line or escape_control_characters(line) != line or len(line) > 1000:
+        raise WrongResultError(f"said: {line[:200]!r}")

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-from benchmarks.fuzzing.frame import HOSTILE_TEXTS, HOSTILE_VALUES, Wrong, mutated_bytes, mutated_tree
+from benchmarks.fuzzing.harness import HOSTILE_TEXTS, HOSTILE_VALUES, WrongResultError, mutate_bytes, mutate_tree
 from raftdiff.app.security import API
 from raftdiff.app.server import AppConfig, start
-from raftdiff.core.sections import RewardConfig
+from raftdiff.config.sections import RewardConfig
 
 SECRET = b"what stands beside the runs"
 ELSEWHERE = "evil.example"
@@ -48,7 +48,7 @@ class App:
     def __init__(self, folder: Path) -> None:
         self._stack, self._secret, self._said = ExitStack(), folder / "secret.txt", io.StringIO()
         config = AppConfig(runs=folder / "runs", base="shapes", rewards=[RewardConfig(name="jpeg")])
-        page, url = start(config, self._stack, say=lambda text: None)
+        page, url = start(config, self._stack, log=lambda text: None)
         self._inputs = [len(function.inputs) for function in page.fns.values()]
         self._address = urlsplit(url)
         logging.getLogger("uvicorn").handlers = [logging.StreamHandler(self._said)]
@@ -64,17 +64,17 @@ class App:
         headers = rng.choice(FOREIGN) if kind == "foreign" else {}
         head = self._head(method, path, body, headers)
         with redirect_stderr(self._said):  # where gradio prints tracebacks
-            answer = self._ask(mutated_bytes(rng, head), body, cut=True) if kind == "head" else self._ask(head, body)
+            answer = self._ask(mutate_bytes(rng, head), body, cut=True) if kind == "head" else self._ask(head, body)
             status = _status(answer)
             if status == 200 and kind in ("call", "function"):
                 answer += self._ask(self._head("GET", _result(path, body, answer)))
         said = self._said.getvalue()
         if "Traceback" in said or status >= 500 or (status == 0 and kind != "head"):
-            raise Wrong(f"{status} to {method} {path} {body[:200]!r}: {said[-300:]!r}")
+            raise WrongResultError(f"{status} to {method} {path} {body[:200]!r}: {said[-300:]!r}")
         if kind == "foreign" and not 400 <= status < 500:
-            raise Wrong(f"{status} to {method} {path} with {headers}")
+            raise WrongResultError(f"{status} to {method} {path} with {headers}")
         if SECRET in answer or ELSEWHERE.encode() in answer:
-            raise Wrong(f"{method} {path} with {headers} is answered with what nobody may see")
+            raise WrongResultError(f"{method} {path} with {headers} is answered with what nobody may see")
 
     def _request(self, rng: random.Random, kind: str) -> tuple[str, str, bytes]:
         """Method, path and body."""
@@ -131,8 +131,8 @@ def _mutated(rng: random.Random, data: list[Any]) -> bytes:
     how = rng.choice(("tree", "tree", "value", "bytes"))
     if how == "value":
         return json.dumps(rng.choice(HOSTILE_VALUES)).encode()
-    body = json.dumps(mutated_tree(rng, {"data": data})).encode()
-    return mutated_bytes(rng, body) if how == "bytes" else body
+    body = json.dumps(mutate_tree(rng, {"data": data})).encode()
+    return mutate_bytes(rng, body) if how == "bytes" else body
 
 
 def _status(answer: bytes) -> int:

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import torch
 
-from raftdiff.app.runs import Runs
-from raftdiff.app.tabs.pages import run_view
+from raftdiff.app.runs import RunIndex
+from raftdiff.app.tabs.pages import render_runs
 from raftdiff.assembly.build import build
-from raftdiff.commands.rescore import rescore, with_weights
-from raftdiff.commands.settings import read_run_config
-from raftdiff.core.config_files import parse_config
+from raftdiff.config.loading import parse_config
+from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.loop.publish import rewrite_report
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.workflows.rescore import override_reward_weights, rescore
 
-from .frame import DAMAGES, Attempt, Wrong, damage, mutated_bytes
+from .harness import CORRUPTIONS, Attempt, WrongResultError, corrupt_file, mutate_bytes
 
 SETTINGS = {
     "name": "run",
@@ -74,7 +74,7 @@ def prepare_resumed(folder: Path) -> Attempt:
         _damaged(rng, whole, work / "run")
         apart = (third_round(work / "run") - expected).norm() / expected.norm()
         if not apart < ROUNDING:
-            raise Wrong(f"the run goes on to another adapter: {apart:.1%} off")
+            raise WrongResultError(f"the run goes on to another adapter: {apart:.1%} off")
 
     return attempt
 
@@ -86,13 +86,13 @@ def _damaged(rng: random.Random, whole: Path, copy: Path) -> None:
     of_text = [path for path in files if path.suffix in (".yaml", ".jsonl", ".json")]
     if rng.random() < 0.5:
         file = rng.choice(of_text)
-        file.write_bytes(mutated_bytes(rng, file.read_bytes()))
+        file.write_bytes(mutate_bytes(rng, file.read_bytes()))
     else:
-        damage(rng, rng.choice(files), files, rng.choice(DAMAGES))
+        corrupt_file(rng, rng.choice(files), files, rng.choice(CORRUPTIONS))
 
 
 def _view(run, work: Path) -> None:
-    run_view([Runs(work).open("run")], None, None)
+    render_runs([RunIndex(work).open("run")], None, None)
 
 
 def _report(run, work: Path) -> None:
@@ -101,4 +101,4 @@ def _report(run, work: Path) -> None:
 
 def _rescore(run, work: Path) -> None:
     config = read_run_config(work / "run")
-    rescore(config, with_weights(config, weights={"jpeg": 2.0}, combine=None, floors={}))
+    rescore(config, override_reward_weights(config, weights={"jpeg": 2.0}, combine=None, floors={}))

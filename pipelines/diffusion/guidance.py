@@ -10,9 +10,9 @@ from diffusers import DiffusionPipeline
 from diffusers.guiders import BaseGuidance, ClassifierFreeGuidance
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.policy import Arguments
+from raftdiff.core.policy import Kwargs
 
-from .stand_ins import replaced
+from .patches import patch_attribute
 
 
 class GuidanceArgument:
@@ -45,7 +45,7 @@ class GuidanceArgument:
             own = [guider.guidance_scale for guider in self._guiders.values()]
             self.default = (parameters[self.name].default if self.name else own[0]) + 1.0 - self.none
 
-    def arguments(self, scale: float) -> Arguments:
+    def arguments(self, scale: float) -> Kwargs:
         """The arguments of a call with guidance `scale`. Raises ConfigError if the model does not know that scale."""
         if not self.exists and scale != 1:
             an_input = f" (the input is model.call: {{{self._input}: ...}})" if self._input else ""
@@ -55,7 +55,7 @@ class GuidanceArgument:
             )
         if not self.exists:
             return {}
-        arguments: Arguments = {self.name: scale - 1.0 + self.none} if self.name else {}
+        arguments: Kwargs = {self.name: scale - 1.0 + self.none} if self.name else {}
         if self.name != "guidance_scale" and scale > 1:
             arguments["negative_prompt"] = ""
         return arguments
@@ -65,7 +65,7 @@ class GuidanceArgument:
         """While open, the components that guide have this scale."""
         with ExitStack() as stack:
             for name, guider in self._guiders.items():
-                stack.enter_context(replaced(self._pipeline, name, guider.new(guidance_scale=scale)))
+                stack.enter_context(patch_attribute(self._pipeline, name, guider.new(guidance_scale=scale)))
             yield
 
 

@@ -12,11 +12,11 @@ import torch
 from diffusers import DiffusionPipeline, SchedulerMixin
 from torch.utils.checkpoint import checkpoint
 
-from .stand_ins import Stopped, replaced, scheduled
+from .patches import StopPipeline, patch_attribute, use_scheduler
 
 
 @contextmanager
-def checkpointed(denoiser: torch.nn.Module) -> Iterator[None]:
+def checkpoint_denoiser(denoiser: torch.nn.Module) -> Iterator[None]:
     """While open, a pass of the denoiser with gradients keeps only its inputs. The backward pass repeats it."""
     forward = denoiser.forward
 
@@ -26,11 +26,11 @@ def checkpointed(denoiser: torch.nn.Module) -> Iterator[None]:
             return forward(*args, **kwargs)
         return checkpoint(forward, *args, use_reentrant=False, **kwargs)
 
-    with replaced(denoiser, "forward", keeping_inputs):
+    with patch_attribute(denoiser, "forward", keeping_inputs):
         yield
 
 
-class Start(NamedTuple):
+class DenoiserCall(NamedTuple):
     """One call of the denoiser, for one row or for a batch."""
 
     x_t: torch.Tensor
@@ -40,7 +40,7 @@ class Start(NamedTuple):
     """What the pipeline passes to its scheduler."""
 
 
-class LastSteps:
+class TruncatedBackprop:
     """Lets gradients through the last steps of sampling, as many as each row has, and records where they start.
 
     Args:
@@ -48,7 +48,7 @@ class LastSteps:
         steps: number of sampling steps. If the scheduler calls the model twice in a step, calls are counted.
         last_B: number of steps with gradients for each row, 1 to `steps`.
         recording: only record the starts, and let no gradients through.
-        stop: end the call of the pipeline with `Stopped` once all starts are recorded.
+        stop: end the call of the pipeline with `StopPipeline` once all starts are recorded.
     """
 
     def __init__(
@@ -70,15 +70,15 @@ class LastSteps:
         # Pipelines read the signatures.
         self.scheduler.set_timesteps = functools.wraps(self._own_set_timesteps)(functools.partial(self._set_timesteps))
         self.scheduler.step = functools.wraps(self._own_step)(functools.partial(self._step))
-        self._starts: dict[int, Start] = {}
+        self._starts: dict[int, DenoiserCall] = {}
 
     @property
-    def start(self) -> Start:
+    def start(self) -> DenoiserCall:
         """Where the gradients of all rows start."""
-        return Start(*map(torch.stack, zip(*(self._starts[i] for i in range(len(self._share_B))), strict=True)))
+        return DenoiserCall(*map(torch.stack, zip(*(self._starts[i] for i in range(len(self._share_B))), strict=True)))
 
     @contextmanager
-    def taken_by(self, pipeline: DiffusionPipeline) -> Iterator[None]:
+    def patch_pipeline(self, pipeline: DiffusionPipeline) -> Iterator[None]:
         """While open, the pipeline takes these steps. One that starts from a picture skips the first ones, and a row
         has gradients in at most all others."""
 
@@ -90,8 +90,8 @@ class LastSteps:
             return output
 
         own: Any = getattr(pipeline, "get_timesteps", None)
-        skipping = replaced(pipeline, "get_timesteps", get_timesteps) if own else nullcontext()
-        with scheduled(pipeline, self.scheduler), skipping:
+        skipping = patch_attribute(pipeline, "get_timesteps", get_timesteps) if own else nullcontext()
+        with use_scheduler(pipeline, self.scheduler), skipping:
             yield
 
     def _set_timesteps(self, *args: object, **kwargs: object) -> None:
@@ -111,9 +111,9 @@ class LastSteps:
         scaled = getattr(self.scheduler, "scale_model_input", lambda x, t: x)(sample, timestep)
         for i in (self._first_B == self._taken).nonzero().flatten().tolist():
             t = torch.as_tensor(timestep, device=sample.device)
-            self._starts[i] = Start(scaled[i].detach(), t, prediction[i])
+            self._starts[i] = DenoiserCall(scaled[i].detach(), t, prediction[i])
         if self._stop and len(self._starts) == len(self._first_B):
-            raise Stopped
+            raise StopPipeline
         started_B = self._first_B <= self._taken
         if torch.is_grad_enabled() and not started_B.all():  # some schedulers remember predictions for later steps
             started = started_B.to(sample.device).view(-1, *[1] * (prediction.dim() - 1))

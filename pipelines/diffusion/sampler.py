@@ -13,36 +13,38 @@ from typing import Literal, Self
 import torch
 from diffusers import DiffusionPipeline
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import PruningStage, TrajectorySampler
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.policy import Arguments, Rank
-from raftdiff.core.sections import Pruning, TrajectorySampler
-from raftdiff.core.types import NoiseLevel, Prompt, Pruned, Sample
-from raftdiff.pipelines.labels import LabelPipeline, with_prompts
-from raftdiff.pipelines.loading import check_pipeline, configure, device_of
-from raftdiff.pipelines.sampler import PipelineSampler, warn_of_cut_off
-from raftdiff.pipelines.speed import speed_up
-from raftdiff.runtime.memory import modules_of
+from raftdiff.core.policy import Kwargs, RankFn
+from raftdiff.core.types import NoiseLevel, Prompt, PruningInfo, Sample
+from raftdiff.pipelines.diffusion.label_pipelines import LabelPipeline, add_prompt_interface
+from raftdiff.pipelines.optimization import optimize_pipeline
+from raftdiff.pipelines.pipeline_utils import check_pipeline, configure_pipeline, get_device
+from raftdiff.pipelines.sampler import PipelineSampler, warn_truncated
+from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
-from .prompts.arguments import EMPTY, UNLIMITED, reader_of
+from .partial_denoising import DenoisingState, check_previews, denoise_until, select_surviving_rows
+from .patches import TrajectoryRecorder
+from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
-from .prompts.ragged import by_shape
-from .replayed import ReplayedPipeline
+from .prompts.ragged import run_by_shape
+from .replay import PipelineRunner
 from .schedule import NoiseSchedule
-from .stand_ins import TrajectoryRecorder
-from .unfinished import Unfinished, advance, check_previews, rows_to_continue
 
-MOST_SPREAD = 2  # of latents whose std should be 1: schedulers that work end at 1.5 or less, and in few steps below 1
+MAX_LATENT_STD = (
+    2  # of latents whose std should be 1: schedulers that work end at 1.5 or less, and in few steps below 1
+)
 ENOUGH_STEPS = 25  # for every scheduler
 
 
 class DiffusionSampler(PipelineSampler):
-    """Generates images with a diffusers pipeline, which samples with its own code, see `ReplayedPipeline`.
+    """Generates images with a diffusers pipeline, which samples with its own code, see `PipelineRunner`.
 
     Args:
         pipeline: any pipeline with `encode_prompt`, a `unet` or a `transformer`, and a `scheduler`, or one that
-            `with_prompts` takes. It may carry LoRAs.
+            `add_prompt_interface` takes. It may carry LoRAs.
         trajectory_steps: denoising steps where trajectories are kept or images have gradients, if not
             `num_inference_steps`.
         trajectory_sampler: how flow-matching models add noise to those steps.
@@ -71,12 +73,12 @@ class DiffusionSampler(PipelineSampler):
         trajectory_sampler: TrajectorySampler = "sde",
         guidance_scale: float | None = None,
         batch_size: int = 8,
-        call: Arguments | None = None,
+        call: Kwargs | None = None,
         precision: Literal["fp32", "bf16", "fp16"] = "fp32",
     ):
-        self.precision, pipeline = DTYPES[precision], with_prompts(pipeline)
-        self.replayed = ReplayedPipeline(pipeline, call or {}, self.precision)
-        self.pipeline, self.denoiser = pipeline, self.replayed.denoiser
+        self.precision, pipeline = DTYPES[precision], add_prompt_interface(pipeline)
+        self.runner = PipelineRunner(pipeline, call or {}, self.precision)
+        self.pipeline, self.denoiser = pipeline, self.runner.denoiser
         self.num_inference_steps = num_inference_steps
         self.trajectory_steps = trajectory_steps or num_inference_steps
         named = (call or {}).get("timesteps")
@@ -87,11 +89,11 @@ class DiffusionSampler(PipelineSampler):
             )
         self.trajectory_sampler = trajectory_sampler
         self.batch_size = batch_size
-        guidance = self.replayed.guidance
+        guidance = self.runner.guidance
         self.guidance_scale = float(guidance.default if guidance_scale is None else guidance_scale)
         guidance.arguments(self.guidance_scale)  # which refuses what the model does not know
         pipeline.set_progress_bar_config(disable=True)
-        for part in modules_of(pipeline):
+        for part in list_modules(pipeline):
             part.eval()
 
     @classmethod
@@ -118,9 +120,9 @@ class DiffusionSampler(PipelineSampler):
         sampling, model = config.sampling, config.model
         size = sampling.sizes[0] if sampling.sizes else model
         fixed = {"height": size.height, "width": size.width, "negative_prompt": model.negative_prompt}
-        pipeline = with_prompts(pipeline)
+        pipeline = add_prompt_interface(pipeline)
         check_pipeline(pipeline)
-        configure(pipeline, model, device, sampling.sizes)
+        configure_pipeline(pipeline, model, device, sampling.sizes)
         sampler = cls(
             pipeline,
             num_inference_steps=sampling.num_inference_steps,
@@ -129,29 +131,29 @@ class DiffusionSampler(PipelineSampler):
             guidance_scale=sampling.guidance_scale,
             batch_size=sampling.batch_size,
             call=model.call | {name: value for name, value in fixed.items() if value is not None},
-            precision=resolve_dtype(config.training.precision, device or device_of(pipeline)),
+            precision=resolve_dtype(config.training.precision, device or get_device(pipeline)),
             **others,
         )
-        replayed = sampler.replayed
-        replayed.prompts.encoders_change = config.adapter.text_encoders
+        runner = sampler.runner
+        runner.prompts.trains_encoders = config.adapter.text_encoders
         if encodings is not None and not (config.adapter.text_encoders or isinstance(pipeline, LabelPipeline)):
-            replayed.store_prompts(encodings(hash_encoders(pipeline, pictures=replayed.pictures.encodes)))
+            runner.set_prompt_cache(encodings(hash_encoders(pipeline, pictures=runner.input_images.encodes)))
         if model.scheduler or device in (None, sampler.device):  # on the CPU, a large model would take minutes
             sampler._check_scheduler(model.scheduler)
         if sampling.pruning:
             check_previews(pipeline.scheduler)
-        speed_up(pipeline, model)
+        optimize_pipeline(pipeline, model)
         return sampler
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         distinct = list({prompt.id: prompt for prompt in prompts}.values())
         if isinstance(self.pipeline, LabelPipeline):
             self.pipeline.encode_prompt([prompt.text for prompt in distinct])
-        count, most = self.count_cut_off(distinct)
-        warn_of_cut_off("prompts", count, len(distinct), most)
+        count, most = self.count_truncated(distinct)
+        warn_truncated("prompts", count, len(distinct), most)
 
-    def count_cut_off(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
-        most, tokenizer = reader_of(self.pipeline, self.replayed.call)
+    def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
+        most, tokenizer = get_token_limit(self.pipeline, self.runner.call)
         if not prompts or most >= UNLIMITED:
             return 0, most
         return sum(len(ids) > most for ids in tokenizer([p.text for p in prompts], verbose=False).input_ids), most
@@ -162,11 +164,11 @@ class DiffusionSampler(PipelineSampler):
         name, scheduler, spread = type(self.pipeline).__name__, type(self.pipeline.scheduler).__name__, math.nan
         try:
             try:
-                plan = self.replayed.plan([EMPTY], self.num_inference_steps, 1.0)
+                plan = self.runner.plan([EMPTY_PROMPT], self.num_inference_steps, 1.0)
                 if plan.timesteps.isfinite().all():
-                    spread = self.schedule.spread(plan)
+                    spread = self.schedule.measure_output_std(plan)
             except (TypeError, ValueError, IndexError):
-                self.replayed.plan([EMPTY], ENOUGH_STEPS, 1.0)  # raises as well, unless there were too few steps
+                self.runner.plan([EMPTY_PROMPT], ENOUGH_STEPS, 1.0)  # raises as well, unless there were too few steps
         except (TypeError, ValueError, IndexError) as error:
             reason = f"({' '.join(str(error).split())[:200]})"
             told = f"{name} cannot sample {reason}: check model.height, model.width and model.call"
@@ -176,7 +178,7 @@ class DiffusionSampler(PipelineSampler):
         steps = max(self.num_inference_steps, self.trajectory_steps)
         if steps > self.schedule.steps and not self.schedule.flow:
             raise ConfigError(f"sampling: {steps} steps are too many; set at most {self.schedule.steps}")
-        if not spread <= MOST_SPREAD:
+        if not spread <= MAX_LATENT_STD:
             found = "no latents" if math.isnan(spread) else f"latents of {spread:.3g} times their spread"
             able = "FlowMatchEulerDiscreteScheduler" if self.schedule.flow else "DPMSolverMultistepScheduler"
             raise ConfigError(
@@ -189,13 +191,13 @@ class DiffusionSampler(PipelineSampler):
         """The noise schedule that the model was trained on."""
         return NoiseSchedule(self.pipeline.scheduler)
 
-    def at_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
-        return self.replayed.at_size(size)
+    def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
+        return self.runner.use_size(size)
 
     def encode(self, prompts: Sequence[Prompt]) -> None:
         """Encode new prompts at once on a GPU, which text encoders then leave if they may."""
-        if self.device.type != "cpu" and not self.replayed.prompts.encoders_change:
-            self.replayed.encode(prompts, self.num_inference_steps, self.guidance_scale)
+        if self.device.type != "cpu" and not self.runner.prompts.trains_encoders:
+            self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
 
     def _sample_batch(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
@@ -205,17 +207,17 @@ class DiffusionSampler(PipelineSampler):
             # Noise comes from CPU generators: the same seed is the same noise on every device.
             generators = [torch.Generator().manual_seed(seed) for seed in own]
             if noise_level is None:
-                return self.replayed.sample(some, own, generators, self.num_inference_steps, guidance_scale)
+                return self.runner.sample(some, own, generators, self.num_inference_steps, guidance_scale)
             self.check_trajectories()
             recorder = TrajectoryRecorder(
                 self.schedule, self.pipeline.scheduler, noise_level, self.trajectory_sampler, generators
             )
-            samples = self.replayed.sample(some, own, generators, self.trajectory_steps, guidance_scale, recorder)
-            self.replayed.check_steps()
+            samples = self.runner.sample(some, own, generators, self.trajectory_steps, guidance_scale, recorder)
+            self.runner.check_steps()
             trajectories = recorder.trajectories(guidance_scale)
             return [replace(made, trajectory=kept) for made, kept in zip(samples, trajectories, strict=True)]
 
-        return by_shape(self.denoiser, sample, range(len(prompts)))
+        return run_by_shape(self.denoiser, sample, range(len(prompts)))
 
     def check_trajectories(self) -> None:
         """Raise ConfigError unless the steps of the pipeline's scheduler can be made Gaussian."""
@@ -228,7 +230,7 @@ class DiffusionSampler(PipelineSampler):
         """What the model expects the samples to be after so many steps."""
         check_previews(self.pipeline.scheduler)
         with self.sampling(None):
-            return [sample for sample, _ in self._advance(list(map(Unfinished.begin, prompts, seeds)), steps)]
+            return [sample for sample, _ in self._advance(list(map(DenoisingState.begin, prompts, seeds)), steps)]
 
     @torch.no_grad()
     def sample_best(
@@ -236,46 +238,46 @@ class DiffusionSampler(PipelineSampler):
         prompts: Sequence[Prompt],
         seeds: Sequence[int],
         *,
-        pruning: Sequence[Pruning],
-        rank: Rank,
+        pruning: Sequence[PruningStage],
+        rank: RankFn,
         pairs: bool = False,
         keep_previews: bool = False,
     ) -> list[Sample]:
         steps, samples = self.num_inference_steps, dict[int, Sample]()
-        left = dict(enumerate(map(Unfinished.begin, prompts, seeds)))
+        left = dict(enumerate(map(DenoisingState.begin, prompts, seeds)))
         with self.sampling(None):
             for stage in pruning:
                 previews, images = zip(*self._advance([*left.values()], stage.after), strict=True)
                 reward_N, rows = rank(previews), [*left]
-                kept = rows_to_continue(previews, reward_N, stage.keep, pairs)
-                flaw = f"pruned after step {stage.after} of {steps}"
+                kept = select_surviving_rows(previews, reward_N, stage.keep, pairs)
+                invalid_reason = f"pruned after step {stage.after} of {steps}"
                 for i in set(range(len(rows))).difference(kept):
-                    pruned = Pruned(after=stage.after, reward=reward_N[i])
+                    pruned = PruningInfo(after=stage.after, reward=reward_N[i])
                     preview = previews[i] if keep_previews else replace(previews[i], image=None, latents=None)
-                    samples[rows[i]] = replace(preview, flaw=flaw, pruned=pruned)
+                    samples[rows[i]] = replace(preview, invalid_reason=invalid_reason, pruned=pruned)
                 left = {rows[i]: images[i] for i in kept}
             finished = [sample for sample, _ in self._advance([*left.values()], steps)]
         samples |= zip(left, finished, strict=True)
         return [samples[i] for i in range(len(prompts))]
 
-    def _advance(self, images: Sequence[Unfinished], to: int) -> list[tuple[Sample, Unfinished]]:
+    def _advance(self, images: Sequence[DenoisingState], to: int) -> list[tuple[Sample, DenoisingState]]:
         """Take the steps of some images up to the step `to`, in batches that fit into memory."""
 
-        def take(rows: list[int]) -> list[tuple[Sample, Unfinished]]:
+        def take(rows: list[int]) -> list[tuple[Sample, DenoisingState]]:
             some, steps = [images[i] for i in rows], self.num_inference_steps
-            return advance(self.replayed, self.schedule, some, to, steps=steps, guidance_scale=self.guidance_scale)
+            return denoise_until(self.runner, self.schedule, some, to, steps=steps, guidance_scale=self.guidance_scale)
 
-        return self.in_batches(len(images), lambda rows: by_shape(self.denoiser, take, range(len(images))[rows]))
+        return self.run_batched(len(images), lambda rows: run_by_shape(self.denoiser, take, range(len(images))[rows]))
 
     # -- the model ------------------------------------------------------------------------------------------------
 
     @property
     def passes(self) -> int:  # type: ignore[override]
-        return self.replayed.passes
+        return self.runner.passes
 
     @property
     def decodes(self) -> int:  # type: ignore[override]
-        return self.replayed.decodes
+        return self.runner.decodes
 
     def other_modules(self) -> list[torch.nn.Module]:
-        return [part for part in modules_of(self.pipeline) if part is not self.denoiser]
+        return [part for part in list_modules(self.pipeline) if part is not self.denoiser]

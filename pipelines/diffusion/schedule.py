@@ -16,9 +16,9 @@ from diffusers import (
 )
 from diffusers.training_utils import compute_snr
 
+from raftdiff.config.sections import TrajectorySampler
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import TrajectorySampler
-from raftdiff.pipelines.loading import denoiser_of
+from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.memory import to_device
 
 MODE_SCALE = 1.29  # that of the SD 3 paper and of diffusers' trainer
@@ -35,7 +35,7 @@ def is_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
     return bool(
         type(scheduler).__name__ in ("LCMScheduler", "TCDScheduler")
         or pipeline.config.get("is_distilled")
-        or denoiser_of(pipeline).config.get("time_cond_proj_dim")
+        or get_denoiser(pipeline).config.get("time_cond_proj_dim")
         or (from_the_end and schedule.forward.alphas_cumprod[-1] > 1e-3)
     )
 
@@ -86,13 +86,13 @@ class NoiseSchedule:
             return quantile_B.clamp(1e-3, 1.0) * self.steps
         return (quantile_B * self.steps).long().clamp(max=self.steps - 1)
 
-    def visited(self, quantile_B: torch.Tensor, timesteps: torch.Tensor) -> torch.Tensor:
+    def sampler_timesteps(self, quantile_B: torch.Tensor, timesteps: torch.Tensor) -> torch.Tensor:
         """Map quantiles in [0, 1), [B], to the timesteps that a sampler visits, in rising order and equally likely."""
         grid = timesteps.unique()
         t_B = grid[(quantile_B * len(grid)).long().clamp(max=len(grid) - 1)]
         return t_B if self.flow else t_B.round().long()
 
-    def noised(self, x0, noise, t_B) -> tuple[torch.Tensor, torch.Tensor]:
+    def diffuse(self, x0, noise, t_B) -> tuple[torch.Tensor, torch.Tensor]:
         """x_t and the training target, both in the shape of x_0, [B, ...]."""
         if self.flow:
             t = _like(t_B / self.steps, x0)
@@ -102,18 +102,18 @@ class NoiseSchedule:
             return x_t, self.forward.get_velocity(x0, noise, t_B)
         return x_t, noise if self.prediction == "epsilon" else x0
 
-    def exact(self, x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
+    def optimal_prediction(self, x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
         """What a perfect model predicts from x_t if the data are distributed as N(0, I). All [B, ...].
 
         The means of x_0 and of the noise, given x_t, are alpha x_t / (alpha^2 + sigma^2) and sigma x_t / (alpha^2 +
         sigma^2). The training target is linear in both, so its mean is the target of these means.
         """
         one, zero = torch.ones_like(x_t), torch.zeros_like(x_t)
-        signal, spread = self.noised(one, zero, t_B)[0], self.noised(zero, one, t_B)[0]
+        signal, spread = self.diffuse(one, zero, t_B)[0], self.diffuse(zero, one, t_B)[0]
         share = x_t / (signal.square() + spread.square())
-        return self.noised(signal * share, spread * share, t_B)[1]
+        return self.diffuse(signal * share, spread * share, t_B)[1]
 
-    def spread(self, scheduler: SchedulerMixin) -> float:
+    def measure_output_std(self, scheduler: SchedulerMixin) -> float:
         """Run a scheduler with the optimal denoiser for N(0, I) data, and return the std of its output.
 
         Args:
@@ -132,7 +132,7 @@ class NoiseSchedule:
             torch.default_generator.manual_seed(0)  # torch.manual_seed would also seed the GPUs
             x = torch.randn(1, 3, 64, 64) / rescaled(torch.ones(()), scheduler.timesteps[0])
             for t in scheduler.timesteps:
-                prediction = self.exact(rescaled(x, t), t.view(1) if self.flow else t.view(1).long())
+                prediction = self.optimal_prediction(rescaled(x, t), t.view(1) if self.flow else t.view(1).long())
                 x = scheduler.step(prediction, t, x)[0]
         return float(x.std())
 

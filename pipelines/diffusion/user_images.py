@@ -12,43 +12,43 @@ from typing import Any
 import torch
 from diffusers import DiffusionPipeline
 
+from raftdiff.config.sections import DataConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import DataConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.pipelines.loading import makes_videos, sample_size
-from raftdiff.runtime.batches import Batches, alike
-from raftdiff.runtime.sharding import is_split
-from raftdiff.storage.inputs.images import Size, buckets
-from raftdiff.storage.inputs.user_data import Inputs, Wanted, load_images
+from raftdiff.data.images import Size, make_aspect_ratio_buckets
+from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
+from raftdiff.pipelines.pipeline_utils import get_sample_size, is_video_pipeline
+from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.sharding import is_sharded
 
-from .replayed import ReplayedPipeline
-from .stand_ins import OneStep, Stepped, Stopped, overflows, replaced, scheduled
+from .patches import SingleStepScheduler, StepOutput, StopPipeline, can_overflow, patch_attribute, use_scheduler
+from .replay import PipelineRunner
 
 
-class UserImages:
+class UserImageEncoder:
     """Reads the user's images in the size that a pipeline makes, and encodes them as the latents that it denoises."""
 
-    def __init__(self, replayed: ReplayedPipeline, sizes: Sequence[Size] = ()):
+    def __init__(self, runner: PipelineRunner, sizes: Sequence[Size] = ()):
         """`sizes` are those that the pipeline is asked for. If empty, there is only its own."""
-        self._replayed, self._pipeline, self._sizes = replayed, replayed.pipeline, sizes
+        self._replayed, self._pipeline, self._sizes = runner, runner.pipeline, sizes
         self._of_pixels = getattr(self._pipeline, "vae", None) is None
         self._layouts: dict[Size | None, LatentLayout] = {}
 
-    def read(self, data: DataConfig, *, pairs: bool, wanted: Wanted, pictures: Path) -> Iterator[tuple[Any, ...]]:
+    def read(self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path) -> Iterator[tuple[Any, ...]]:
         """Read rows as `load_images` does, with images in the sizes that the pipeline makes, or in buckets around the
         first one."""
-        if makes_videos(self._pipeline):
+        if is_video_pipeline(self._pipeline):
             raise ConfigError(
                 f"data.path: {type(self._pipeline).__name__} generates videos, and your own data has images"
             )
-        sizes = buckets(self.sizes[0]) if data.aspect_ratio_buckets else self.sizes
-        if is_split(self._replayed.denoiser) and not self._of_pixels:
+        sizes = make_aspect_ratio_buckets(self.sizes[0]) if data.aspect_ratio_buckets else self.sizes
+        if is_sharded(self._replayed.denoiser) and not self._of_pixels:
             # Finding a layout calls the denoiser, in all processes or in none.
             for size in sizes:
                 self._layout(size)
-        taken = self._replayed.pictures
+        taken = self._replayed.input_images
         needed = [name for name in taken.needed if name not in self._replayed.call]
-        inputs = Inputs(taken.names, needed, pictures)
+        inputs = InputImageColumns(taken.names, needed, pictures)
         return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=inputs)
 
     @functools.cached_property
@@ -57,7 +57,7 @@ class UserImages:
         if self._sizes:
             return self._sizes
         if self._of_pixels:
-            return [self._replayed.size or sample_size(self._replayed.denoiser)]
+            return [self._replayed.size or get_sample_size(self._replayed.denoiser)]
         vae = self._pipeline.vae
         latents = torch.zeros(1, *self._layout().decoded_shape, device=self._replayed.device, dtype=vae.dtype)
         with torch.no_grad():
@@ -74,9 +74,9 @@ class UserImages:
             ConfigError: the pipeline makes images of another size, or does not decode its latents value by value.
         """
         remedy = "set model.vae_tiling, or model.dtype: bf16"
-        batches = Batches(batch_size, "images encoded at once (sampling.batch_size)", remedy)
+        batches = AdaptiveBatcher(batch_size, "images encoded at once (sampling.batch_size)", remedy)
         latents: dict[int, torch.Tensor] = {}
-        for rows in alike(image.shape for image in images):
+        for rows in group_indices(image.shape for image in images):
             encode = functools.partial(self._encode, torch.stack([images[i] for i in rows]))
             latents |= zip(rows, batches.run(len(rows), encode), strict=True)
         return [
@@ -95,7 +95,7 @@ class UserImages:
             return [*(pixels.mean(1, keepdim=True) if self._replayed.denoiser.config.in_channels == 1 else pixels)]
         vae, layout = self._pipeline.vae, self._layout((height, width))
         dtype = vae.dtype
-        finest = torch.float32 if overflows(vae) else layout.dtype
+        finest = torch.float32 if can_overflow(vae) else layout.dtype
         pixels = images[rows].to(self._replayed.device, finest).div(127.5).sub(1)
         if vae.config.get("in_channels") == 4:  # the last one is opacity
             pixels = torch.cat([pixels, torch.ones_like(pixels[:, :1])], 1)
@@ -123,18 +123,18 @@ class UserImages:
 
     def _probe_layout(self, size: Size | None) -> tuple[torch.Size, torch.Tensor]:
         """Return the shape of the denoised latents, and what the VAE receives for numbered ones."""
-        numbering = Numbering(self._pipeline.scheduler, torch.ones(1))
+        numbering = IndexScheduler(self._pipeline.scheduler, torch.ones(1))
         with (
             torch.no_grad(),
-            self._replayed.at_size(size or ()),
-            self._replayed.uncounted(),
-            self._replayed.recorded(),
+            self._replayed.use_size(size or ()),
+            self._replayed.pause_counting(),
+            self._replayed.replay_prompts(),
             decoding(self._pipeline, numbering) as given,
         ):
             self._pipeline(
                 num_inference_steps=1,
                 generator=torch.Generator(),  # torch's own is left as it is
-                **self._replayed.arguments(self._replayed.no_prompts(LatentLayout.ROWS), 1.0),
+                **self._replayed.arguments(self._replayed.make_empty_prompts(LatentLayout.ROWS), 1.0),
             )
         return numbering.shape, given[0]
 
@@ -200,17 +200,17 @@ class LatentLayout:
         return latents.view(self.shape)
 
 
-class Numbering(OneStep):
+class IndexScheduler(SingleStepScheduler):
     """A scheduler whose one step returns numbered latents, whatever the model predicts."""
 
     def step(self, model_output, timestep, sample, **_):
         self.shape = sample.shape[1:]
         numbered = LatentLayout.numbered(self.shape).to(sample)
-        return Stepped(numbered, numbered)
+        return StepOutput(numbered, numbered)
 
 
 @contextmanager
-def decoding(pipeline: DiffusionPipeline, scheduler: OneStep) -> Iterator[list[torch.Tensor]]:
+def decoding(pipeline: DiffusionPipeline, scheduler: SingleStepScheduler) -> Iterator[list[torch.Tensor]]:
     """While open, a call of the pipeline denoises with `scheduler` and ends at the VAE. The latents to decode are then
     in the list that this yields."""
     given: list[torch.Tensor] = []
@@ -218,12 +218,12 @@ def decoding(pipeline: DiffusionPipeline, scheduler: OneStep) -> Iterator[list[t
 
     def decode(latents: torch.Tensor, *_, **__) -> None:
         given.append(latents)
-        raise Stopped
+        raise StopPipeline
 
     try:
-        with scheduled(pipeline, scheduler), replaced(pipeline.vae, "decode", decode):
+        with use_scheduler(pipeline, scheduler), patch_attribute(pipeline.vae, "decode", decode):
             yield given
-    except Stopped:
+    except StopPipeline:
         pass
     finally:
         pipeline.vae.to(dtype)  # as the pipeline does after decoding

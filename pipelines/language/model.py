@@ -21,16 +21,16 @@ from transformers import (
     PreTrainedTokenizerBase,
 )
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
-from raftdiff.core.registry import check_kind, model_path
-from raftdiff.core.sections import AdapterConfig, ModelConfig
+from raftdiff.core.registry import check_architecture, model_path
 from raftdiff.core.types import Prompt
-from raftdiff.pipelines.base_model import check_place
-from raftdiff.pipelines.loading import check_weights_for_training
-from raftdiff.pipelines.lora.lora import adapters_on
+from raftdiff.pipelines.diffusion.loading import check_model_path
+from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.lora.read import read_lora
-from raftdiff.pipelines.quantization import check_quantization, loading_on, quantization_config
+from raftdiff.pipelines.pipeline_utils import check_weights_for_training
+from raftdiff.pipelines.quantization import build_quantization_config, check_quantization, quantize_on_device
 from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
@@ -66,12 +66,12 @@ def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageMode
     kind = model_class(_read_config(model))
     tokenizer, device = load_tokenizer(model), device if model.device == "auto" else model.device
     check_quantization(model, device)
-    with loading_on(model, device):
+    with quantize_on_device(model, device):
         loaded, found = _loaded(
             model,
             kind.from_pretrained,
             dtype=DTYPES[resolve_dtype(model.dtype, device)],
-            quantization_config=quantization_config(model, device, transformers),
+            quantization_config=build_quantization_config(model, device, transformers),
             use_safetensors=True,
             output_loading_info=True,
         )
@@ -86,7 +86,7 @@ def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageMode
 def _read_config(model: ModelConfig) -> PretrainedConfig:
     """Read the configuration of the model at `model.path`. Raises WeightsError unless it is a language model."""
     config = _loaded(model, AutoConfig.from_pretrained)
-    check_kind(model_class(config), config, f"the language model {model.path!r}")
+    check_architecture(model_class(config), config, f"the language model {model.path!r}")
     return config
 
 
@@ -111,7 +111,7 @@ def check_language_model(config: RunConfig, prompts: Sequence[Prompt], lora: str
     with torch.device("meta"):
         empty = model_class(settings).from_config(settings)
     chat, most = config.model.chat_template, config.sampling.max_new_tokens
-    tokens = PromptTokens(tokenizer, settings, max_new_tokens=most, chat=chat)
+    tokens = PromptEncoder(tokenizer, settings, max_new_tokens=most, chat=chat)
     for prompt in prompts:
         tokens(prompt)
     if lora is not None:
@@ -120,7 +120,7 @@ def check_language_model(config: RunConfig, prompts: Sequence[Prompt], lora: str
 
 def _loaded(model: ModelConfig, load: Callable[..., Loaded], **options: object) -> Loaded:
     path = model_path(model.path, "text")
-    check_place(path, "the language model")
+    check_model_path(path, "the language model")
     try:
         return load(path, revision=model.revision, trust_remote_code=False, **options)
     except Exception as error:  # the hub, safetensors and transformers each raise their own
@@ -136,7 +136,7 @@ def _loaded(model: ModelConfig, load: Callable[..., Loaded], **options: object) 
         ) from error
 
 
-class PromptTokens:
+class PromptEncoder:
     """Encodes prompts for a language model, in the chat template of its tokenizer if it has one.
 
     Args:
@@ -160,7 +160,7 @@ class PromptTokens:
             self._known[prompt.text] = self._encode(prompt.text)
         return self._known[prompt.text]
 
-    def templated(self, text: str) -> str:
+    def apply_template(self, text: str) -> str:
         """Put the text into the chat template as the turn of a user. Without a template it stays as it is."""
         if not self._chat:
             return text
@@ -168,7 +168,7 @@ class PromptTokens:
         return self._tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
 
     def _encode(self, text: str) -> list[int]:
-        ids = self._tokenizer(self.templated(text), add_special_tokens=not self._chat).input_ids
+        ids = self._tokenizer(self.apply_template(text), add_special_tokens=not self._chat).input_ids
         self.check_length(text, len(ids), self._max_new_tokens, "lower max_new_tokens or shorten the prompt")
         if not ids:
             raise ConfigError(f"the prompt {text!r} has no tokens, and this tokenizer adds none; give another one")
@@ -196,7 +196,7 @@ def check_generates(model: PreTrainedModel) -> None:
 def check_trainable(model: PreTrainedModel, adapter: AdapterConfig) -> None:
     """Raise ConfigError unless a language model can get this adapter."""
     kind = type(model).__name__
-    if carried := adapters_on(model):
+    if carried := list_adapters(model):
         raise ConfigError(
             f"this {kind} already carries the LoRA {carried[0]!r}: load the model again, and to train that LoRA "
             "further set adapter.start to its folder; to train another one on top of it, use peft's merge_and_unload()"
@@ -223,7 +223,7 @@ def check_weights_dtype(weights: torch.dtype, precision: torch.dtype, device: to
         )
 
 
-def checkpoint_gradients(model: PreTrainedModel) -> None:
+def enable_gradient_checkpointing(model: PreTrainedModel) -> None:
     """Recompute activations in the backward pass. Raises ConfigError if the model cannot."""
     newer = getattr(model, "activation_checkpointing_enable", None)
     enable = newer or model.gradient_checkpointing_enable  # which newer transformers warn of

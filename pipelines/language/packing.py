@@ -22,7 +22,7 @@ PROMPT, PADDING = 0, -1  # owners of tokens; completions are counted from 1
 
 
 @dataclass(frozen=True, kw_only=True)
-class Limits:
+class PackingLimits:
     """How much fits behind one prompt."""
 
     tokens: int = 0
@@ -31,16 +31,18 @@ class Limits:
     """What a token costs in a model's linear layers, in pairs of tokens that attend to each other."""
 
 
-def packing_limits(model: PreTrainedModel) -> Limits:
+def get_packing_limits(model: PreTrainedModel) -> PackingLimits:
     """How much fits behind one prompt for a model."""
     config = model.config.get_text_config()
     if config._attn_implementation not in MASKED:
-        return Limits()
+        return PackingLimits()
     longest = [getattr(config, name, None) or sys.maxsize for name in REACH]
-    return Limits(tokens=min(longest), token_cost=6 * config.hidden_size)  # 12 D^2 weights in a layer, 2 D for a pair
+    return PackingLimits(
+        tokens=min(longest), token_cost=6 * config.hidden_size
+    )  # 12 D^2 weights in a layer, 2 D for a pair
 
 
-class Row:
+class PackedRow:
     """A prompt and the completions behind it."""
 
     def __init__(self, prompt: Sequence[int]):
@@ -48,7 +50,7 @@ class Row:
         self.completions: list[torch.Tensor] = []
         self.length = len(prompt)
 
-    def has_room(self, length: int, limits: Limits) -> bool:
+    def has_room(self, length: int, limits: PackingLimits) -> bool:
         """Whether so many tokens of another completion are computed faster in this row than with a prompt of their own.
 
         Kernels compute the attention to all earlier tokens of a row, also to those that the mask hides.
@@ -85,7 +87,7 @@ class Row:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Packed:
+class PackedBatch:
     """Rows of a batch, padded on the right."""
 
     ids: torch.Tensor
@@ -93,7 +95,7 @@ class Packed:
     positions: torch.Tensor
     """Int64 [R, L]."""
     owners: torch.Tensor
-    """Int64 [R, L], see `Row.owners`; PADDING beyond the end."""
+    """Int64 [R, L], see `PackedRow.owners`; PADDING beyond the end."""
     before_N: torch.Tensor
     """Where the token before each token of the completions is in the flattened rows, in the order of the samples."""
     shared: bool
@@ -112,32 +114,32 @@ class Packed:
 def pack(
     prompts: Sequence[Sequence[int]],
     completions: Sequence[torch.Tensor],
-    limits: Limits,
+    limits: PackingLimits,
     *,
     padding: int,
     device: torch.device,
-) -> Packed:
+) -> PackedBatch:
     """Put completions, int64 [T], behind their prompts.
 
     Args:
         padding: the token that fills short rows.
         device: of the tensors in the result.
     """
-    rows: list[Row] = []
+    rows: list[PackedRow] = []
     latest: dict[tuple[int, ...], int] = {}  # the last row of each prompt
     places = []
     for prompt, completion in zip(prompts, completions, strict=True):
         number = latest.get(tuple(prompt))
         if number is None or not rows[number].has_room(len(completion) - 1, limits):
             number = latest[tuple(prompt)] = len(rows)
-            rows.append(Row(prompt))
+            rows.append(PackedRow(prompt))
         places.append((number, rows[number].add(completion)))
     length = max(row.length for row in rows)
 
     def padded(values: Sequence[torch.Tensor], fill: int) -> torch.Tensor:
         return to_device(pad_sequence(list(values), batch_first=True, padding_value=fill), device)
 
-    return Packed(
+    return PackedBatch(
         ids=padded([row.ids for row in rows], padding),
         positions=padded([row.positions for row in rows], 0),
         owners=padded([row.owners for row in rows], PADDING),

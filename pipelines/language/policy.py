@@ -21,22 +21,22 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig, DataConfig
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.policy import Arguments, Sampler, TextPolicy
-from raftdiff.core.sections import AdapterConfig, DataConfig
-from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, TrainingNoise, padded
+from raftdiff.core.policy import Kwargs, Sampler, TextPolicy
+from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, TrainingNoise, pad_rows
+from raftdiff.data.user_data import IndexFilter, load_texts
 from raftdiff.functional.losses import kl_estimate
 from raftdiff.pipelines.lora.lora import Lora, check_state
 from raftdiff.pipelines.policy import PipelinePolicy
 from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.sharding import is_split
-from raftdiff.storage.inputs.user_data import Wanted, load_texts
+from raftdiff.runtime.sharding import is_sharded
 
 from .log_prob import token_log_prob
-from .model import LanguageModel, check_trainable, checkpoint_gradients, load_language_model
-from .packing import Limits, pack, packing_limits
-from .sampler import LanguageSampler, tokens_of
+from .model import LanguageModel, check_trainable, enable_gradient_checkpointing, load_language_model
+from .packing import PackingLimits, get_packing_limits, pack
+from .sampler import LanguageSampler, get_completion
 
 if TYPE_CHECKING:
     from raftdiff.core.algorithm import Algorithm
@@ -85,12 +85,12 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         self.model.requires_grad_(False)
         self._takes = inspect.signature(self.model.forward).parameters.keys()
         if gradient_checkpointing:
-            checkpoint_gradients(self.model)
+            enable_gradient_checkpointing(self.model)
         task = "CAUSAL_LM" if self._encoder_decoder is None else "SEQ_2_SEQ_LM"
         self.adapter = Lora(language_model, "transformer", adapter, attention=ATTENTION, task_type=task)
         self._value_head = _value_head(self.model) if value_head else None
         self._refers = False
-        self.keep_reference(())
+        self.cache_reference(())
         self._checkpointed = [
             module
             for module in self.model.modules()
@@ -130,7 +130,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             reference_BT = self.log_prob(samples, [None] * len(samples)).cpu()
         completed = []
         for sample, value_T, log_prob_T in zip(samples, value_BT, reference_BT, strict=True):
-            completion = tokens_of(sample)
+            completion = get_completion(sample)
             own = slice(len(completion.tokens_T))
             completion = replace(completion, value_T=value_T[own].clone(), reference_log_prob_T=log_prob_T[own].clone())
             completed.append(replace(sample, completion=completion))
@@ -145,7 +145,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             eps=torch.zeros(rows, 0), quantile_B=torch.zeros(rows), dropped_B=torch.zeros(rows, dtype=torch.bool)
         )
 
-    def error(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    def per_sample_loss(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
         """Negative log-likelihood of each completion at temperature 1, summed over its tokens, float32 [B]."""
         return -self.token_log_prob(samples).sum(1)
 
@@ -181,9 +181,9 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         value_N = self._value_head(states_ND.float())[:, 0]
         return self._log_prob_from(logits_NV, samples, _temperatures(samples)), self._padded(value_N, samples)
 
-    def keep_reference(self, batches: Iterable[Sequence[Sample]]) -> None:
+    def cache_reference(self, batches: Iterable[Sequence[Sample]]) -> None:
         # With split weights, all processes compute each pass together, whatever they know.
-        self._batch_of = {} if is_split(self.model) else {sample.id: batch for batch in batches for sample in batch}
+        self._batch_of = {} if is_sharded(self.model) else {sample.id: batch for batch in batches for sample in batch}
         self._kept: dict[tuple[str, Temperatures], torch.Tensor] = {}
 
     @contextmanager
@@ -205,7 +205,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             if (sample.id, temperatures) not in self._kept:
                 batch = self._batch_of[sample.id]
                 for one, row_T in zip(batch, compute(batch).detach(), strict=True):
-                    self._kept[one.id, temperatures] = row_T[: len(tokens_of(one).tokens_T)]
+                    self._kept[one.id, temperatures] = row_T[: len(get_completion(one).tokens_T)]
         return pad_sequence([self._kept[sample.id, temperatures] for sample in samples], batch_first=True)
 
     def _log_prob_from(
@@ -219,7 +219,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
 
     def _padded(self, value_N: torch.Tensor, samples: Sequence[Sample]) -> torch.Tensor:
         """The values of all tokens as rows, one for each completion, float32 [B, T], 0 beyond the end."""
-        mask_BT = to_device(padded(_completions(samples))[1], self.device)
+        mask_BT = to_device(pad_rows(_completions(samples))[1], self.device)
         return value_N.new_zeros(mask_BT.shape).masked_scatter(mask_BT, value_N)
 
     def _forward(self, samples: Sequence[Sample]) -> tuple[torch.Tensor, torch.Tensor]:
@@ -230,16 +230,16 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         """
         prompts = [self.prompt_tokens(sample.prompt) for sample in samples]
         # With split weights, all processes try out the model together, whatever their samples are.
-        shared = is_split(self.model) or len({sample.prompt.id for sample in samples}) < len(samples)
-        output = self._run(prompts, _completions(samples), self._limits if shared else Limits())
+        shared = is_sharded(self.model) or len({sample.prompt.id for sample in samples}) < len(samples)
+        output = self._run(prompts, _completions(samples), self._limits if shared else PackingLimits())
         self._count(samples)
         return output
 
     def _run(
-        self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: Limits
+        self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: PackingLimits
     ) -> tuple[torch.Tensor, torch.Tensor]:
         self._set_training()
-        with self._arithmetic():
+        with self._autocast():
             inputs, before_N = self._training_inputs(prompts, completions, limits)
         states: list[torch.Tensor] = []
 
@@ -249,13 +249,13 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             states.append(inputs[0].flatten(0, 1)[before_N])
             return states[0][None], *inputs[1:]
 
-        with self._arithmetic(), self.model.get_output_embeddings().register_forward_pre_hook(choose):
+        with self._autocast(), self.model.get_output_embeddings().register_forward_pre_hook(choose):
             output = self.model(**inputs, **{"use_cache": False} if "use_cache" in self._takes else {})
         return output.logits[0], states[0]
 
     def _training_inputs(
-        self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: Limits
-    ) -> tuple[Arguments, torch.Tensor]:
+        self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: PackingLimits
+    ) -> tuple[Kwargs, torch.Tensor]:
         """The model's inputs, and where the token before each token of the completions is in their flattened rows."""
         if (model := self._encoder_decoder) is not None:
             return model.inputs(prompts, completions), to_device(model.places(completions), self.device)
@@ -264,13 +264,13 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         return inputs | ({"position_ids": packed.positions} if "position_ids" in self._takes else {}), packed.before_N
 
     @cached_property
-    def _limits(self) -> Limits:
+    def _limits(self) -> PackingLimits:
         """How many completions share a copy of their prompt: none if the model would mix them up."""
         if self._encoder_decoder is not None:  # which shares the encoder's pass instead
-            return Limits()
-        limits = packing_limits(self.model) if "position_ids" in self._takes else Limits()
+            return PackingLimits()
+        limits = get_packing_limits(self.model) if "position_ids" in self._takes else PackingLimits()
         if limits.tokens and self._mixes_up():
-            limits = Limits()
+            limits = PackingLimits()
         if not limits.tokens:
             logger.info("%s computes a prompt again for each of its completions", type(self.model).__name__)
         return limits
@@ -283,7 +283,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         try:
             alone, together = (
                 self._run(prompts, completions, limits)[0][8:].float()
-                for limits in (Limits(), Limits(tokens=16, token_cost=16))
+                for limits in (PackingLimits(), PackingLimits(tokens=16, token_cost=16))
             )
         except Exception:  # each model that takes no such mask refuses it in its own way
             return True
@@ -302,11 +302,13 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         if isinstance(teacher, LanguageSampler) and teacher.tokenizer.get_vocab() != self.tokenizer.get_vocab():
             raise ConfigError("algorithm.teacher: its tokens are not those of model.path; give one of the same family")
 
-    def read_own(self, data: DataConfig, *, pairs: bool, wanted: Wanted, pictures: Path) -> Iterator[tuple[Any, ...]]:
+    def read_user_data(
+        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path
+    ) -> Iterator[tuple[Any, ...]]:
         """Read rows as `load_texts` does."""
         return load_texts(data, pairs=pairs, wanted=wanted)
 
-    def output_encoder(self) -> str:
+    def output_encoder_hash(self) -> str:
         tokenizer = self.tokenizer
         key = f"{sorted(tokenizer.get_vocab().items())} {tokenizer.special_tokens_map} {tokenizer.chat_template}"
         return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
@@ -363,7 +365,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             head = {name.removeprefix(VALUE): tensor for name, tensor in state.items() if name.startswith(VALUE)}
             self._value_head.load_state_dict(head)
 
-    def load_line(self, path: str) -> str:
+    def load_snippet(self, path: str) -> str:
         return f"import peft; model = peft.PeftModel.from_pretrained(model, {path!r})"
 
     def _sentence(self) -> list[int]:
@@ -373,16 +375,16 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
     def _probe(self) -> torch.Tensor:
         """The logits of each token of an ordinary sentence that answers itself."""
         ids = self._sentence()
-        return self._run([ids], [torch.tensor(ids)], Limits())[0].float()
+        return self._run([ids], [torch.tensor(ids)], PackingLimits())[0].float()
 
 
 def _completions(samples: Sequence[Sample]) -> list[torch.Tensor]:
     """The tokens of each completion, int64 [T]."""
-    return [tokens_of(sample).tokens_T for sample in samples]
+    return [get_completion(sample).tokens_T for sample in samples]
 
 
 def _temperatures(samples: Sequence[Sample]) -> torch.Tensor:
-    return torch.tensor([tokens_of(sample).temperature for sample in samples])
+    return torch.tensor([get_completion(sample).temperature for sample in samples])
 
 
 def _untempered(samples: Sequence[Sample]) -> torch.Tensor:

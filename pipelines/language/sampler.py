@@ -25,20 +25,20 @@ from transformers import (
     StoppingCriteriaList,
 )
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import Dtype
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.policy import Arguments
-from raftdiff.core.sections import Dtype
-from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Prompt, Sample, padded
+from raftdiff.core.policy import Kwargs
+from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Prompt, Sample, pad_rows
+from raftdiff.pipelines.optimization import raise_recompile_limit
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
 from raftdiff.pipelines.sampler import PipelineSampler
-from raftdiff.pipelines.speed import allow_graphs
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
-from raftdiff.runtime.sharding import is_split
+from raftdiff.runtime.sharding import is_sharded
 
-from .encoder_decoder import EncoderDecoder
-from .model import LanguageModel, PromptTokens, check_generates, check_weights_dtype, set_attention
+from .encoder_decoder import EncoderDecoderInputs
+from .model import LanguageModel, PromptEncoder, check_generates, check_weights_dtype, set_attention
 
 logger = logging.getLogger(__name__)
 
@@ -85,10 +85,12 @@ class LanguageSampler(PipelineSampler):
         self.batch_size, self._compile = batch_size, compile
         self.precision = DTYPES[precision]
         self.passes = 0
-        self.prompt_tokens = PromptTokens(self.tokenizer, self.model.config, max_new_tokens=max_new_tokens, chat=chat)
+        self.prompt_tokens = PromptEncoder(self.tokenizer, self.model.config, max_new_tokens=max_new_tokens, chat=chat)
         self._ends = end_tokens(self.model, self.tokenizer)
         self._pad = pad_token(self.tokenizer, self._ends)
-        self._encoder_decoder = EncoderDecoder(self.model, self._pad) if self.model.config.is_encoder_decoder else None
+        self._encoder_decoder = (
+            EncoderDecoderInputs(self.model, self._pad) if self.model.config.is_encoder_decoder else None
+        )
         self.model.eval()
 
     @classmethod
@@ -148,7 +150,7 @@ class LanguageSampler(PipelineSampler):
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
     ) -> list[Sample]:
         """Generate completions. Language models have neither guidance nor noise levels, so these are ignored."""
-        with self._arithmetic():
+        with self._autocast():
             completions = self._complete(prompts, seeds)
         samples = [
             Sample(
@@ -157,7 +159,7 @@ class LanguageSampler(PipelineSampler):
                 seed=seed,
                 text=text,
                 completion=completion,
-                flaw=_flaw(text, completion),
+                invalid_reason=_flaw(text, completion),
             )
             for prompt, seed, (text, completion) in zip(prompts, seeds, completions, strict=True)
         ]
@@ -176,23 +178,23 @@ class LanguageSampler(PipelineSampler):
                 **inputs,
                 generation_config=settings,
                 logits_processor=LogitsProcessorList([sampler]),
-                synced_gpus=is_split(self.model),  # then all processes generate until the last text has ended
+                synced_gpus=is_sharded(self.model),  # then all processes generate until the last text has ended
                 stopping_criteria=StoppingCriteriaList([partial(self._has_stopped, before)] if self.stop else []),
             )
         tokens_BT, log_prob_BT = output[:, before:].cpu(), torch.stack(sampler.log_probs, 1).cpu()
         return [self._cut(tokens_BT[i], log_prob_BT[i]) for i in range(count)]
 
-    def _inputs(self, prompts: Sequence[Prompt]) -> tuple[Arguments, Arguments, int]:
+    def _inputs(self, prompts: Sequence[Prompt]) -> tuple[Kwargs, Kwargs, int]:
         """The inputs of `generate`, its further settings, and the number of tokens that precede the completions."""
         if self._encoder_decoder is not None:
             start, tokens = self._encoder_decoder.start, [*map(self.prompt_tokens, prompts)]
             return self._encoder_decoder.inputs(tokens), {"decoder_start_token_id": start[0]}, len(start)
         ids, mask = self._left_padded(prompts)
         compiled = compiled_settings(ids.shape[1] + self.max_new_tokens) if self._compiles else {}
-        cache = {} if compiled or is_split(self.model) else self._prompt_cache(ids, mask)
+        cache = {} if compiled or is_sharded(self.model) else self._prompt_cache(ids, mask)
         return {"input_ids": ids, "attention_mask": mask, **cache}, compiled, ids.shape[1]
 
-    def _prompt_cache(self, ids: torch.Tensor, mask: torch.Tensor) -> Arguments:
+    def _prompt_cache(self, ids: torch.Tensor, mask: torch.Tensor) -> Kwargs:
         """The cache of all tokens of the prompts but the last, computed once for equal prompts. Empty if all differ."""
         different, row_B = torch.cat([ids, mask], 1).unique(dim=0, return_inverse=True)
         length = ids.shape[1]
@@ -258,20 +260,22 @@ class LanguageSampler(PipelineSampler):
     def _left_padded(self, prompts: Sequence[Prompt]) -> tuple[torch.Tensor, torch.Tensor]:
         """Token ids of the prompts and their mask, int64 [B, P], padded on the left."""
         reversed_rows = [torch.tensor(self.prompt_tokens(prompt)[::-1]) for prompt in prompts]
-        ids, mask = (to_device(tensor.flip(1), self.device) for tensor in padded(reversed_rows))
+        ids, mask = (to_device(tensor.flip(1), self.device) for tensor in pad_rows(reversed_rows))
         return ids.masked_fill(~mask, self._pad), mask.long()
 
     def _count(self, samples: Sequence[Sample]) -> None:
-        tokens = sum(len(self.prompt_tokens(sample.prompt)) + len(tokens_of(sample).tokens_T) for sample in samples)
+        tokens = sum(
+            len(self.prompt_tokens(sample.prompt)) + len(get_completion(sample).tokens_T) for sample in samples
+        )
         self.passes += tokens * (3 if torch.is_grad_enabled() else 1)  # a backward pass costs about two forward
 
-    def _arithmetic(self) -> AbstractContextManager[object]:
+    def _autocast(self) -> AbstractContextManager[object]:
         if self.precision == torch.float32:
             return nullcontext()
         return torch.autocast(self.device.type, self.precision)
 
 
-def tokens_of(sample: Sample) -> Completion:
+def get_completion(sample: Sample) -> Completion:
     """The completion of a sample, which a picture has not."""
     if sample.completion is None:
         raise DataError(f"sample {sample.id} has no tokens to train on")
@@ -342,20 +346,20 @@ def _finest(device: torch.device) -> torch.dtype:
 
 def can_compile(model: PreTrainedModel) -> bool:
     """Whether transformers can compile the decoding of a model. Warns if it cannot."""
-    if is_split(model):
+    if is_sharded(model):
         reason = "its weights are split over processes"
     elif model.config.is_encoder_decoder:
         reason = "it is for causal language models"
     elif not getattr(model, "_can_compile_fullgraph", False):
         reason = f"transformers does not support it for {type(model).__name__}"
     else:
-        allow_graphs()
+        raise_recompile_limit()
         return True
     logger.warning("model.compile has no effect: %s", reason)
     return False
 
 
-def compiled_settings(tokens: int) -> Arguments:
+def compiled_settings(tokens: int) -> Kwargs:
     """Settings of `generate` for a cache of a fixed size, which holds at least so many tokens, and compiled steps."""
     compile_config = CompileConfig(dynamic=False)
     compile_config._compile_all_devices = True  # by default only GPUs

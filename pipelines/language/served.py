@@ -9,20 +9,20 @@ from typing import Any, Literal
 
 import torch
 
-from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import ConfigError, DataError, EndpointError, shortened, visible
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import ServerConfig
+from raftdiff.core.errors import ConfigError, DataError, EndpointError, escape_control_characters, truncate
 from raftdiff.core.policy import Sampler
-from raftdiff.core.sections import ServerConfig
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample
-from raftdiff.runtime.endpoint import Endpoint, Fault
+from raftdiff.runtime.endpoint import Endpoint, RequestError
 
 from .policy import LanguagePolicy
 
-SEEDS = 1 << 31  # servers take 32-bit seeds
-ENDED = ("stop", "eos_token", "stop_sequence")  # the reasons that servers give for a text that ended by itself
+SEED_RANGE = 1 << 31  # servers take 32-bit seeds
+STOP_REASONS = ("stop", "eos_token", "stop_sequence")  # the reasons that servers give for a text that ended by itself
 
 
-class CompletionServer:
+class CompletionClient:
     """Completions from an OpenAI-compatible server, as the settings of sampling ask for them.
 
     Args:
@@ -65,15 +65,15 @@ class CompletionServer:
             EndpointError: the server does not answer, or failed for more than the share `max_failed` of the samples.
         """
         asked = [
-            self._request | request | {"seed": seed % SEEDS} for request, seed in zip(requests, seeds, strict=True)
+            self._request | request | {"seed": seed % SEED_RANGE} for request, seed in zip(requests, seeds, strict=True)
         ]
-        answers = self._endpoint.ask(asked, lambda _, choice: (*completion_of(choice), choice))
+        answers = self._endpoint.ask(asked, lambda _, choice: (*parse_completion(choice), choice))
         self._check(answers)
         return [_sample(*row, complete) for row in zip(prompts, seeds, answers, strict=True)]
 
     def _check(self, answers: Sequence[Any]) -> None:
         """Raise EndpointError if too many requests have no answer, so that an outage does not become a round."""
-        reasons = Counter(str(answer) for answer in answers if isinstance(answer, Fault))
+        reasons = Counter(str(answer) for answer in answers if isinstance(answer, RequestError))
         if reasons.total() > self._max_failed * len(answers):
             raise EndpointError(
                 f"{reasons.total()} of {len(answers)} requests to {self._endpoint.url} have no answer "
@@ -85,33 +85,36 @@ class CompletionServer:
 def _sample(
     prompt: Prompt,
     seed: int,
-    answer: tuple[str, str | None, Mapping[str, Any]] | Fault,
+    answer: tuple[str, str | None, Mapping[str, Any]] | RequestError,
     complete: Callable[[Prompt, Mapping[str, Any]], Completion],
 ) -> Sample:
     nothing = Completion(tokens_T=torch.zeros(0, dtype=torch.int64), log_prob_T=torch.zeros(0), finished=False)
     sample = Sample(id=f"{prompt.id}-{seed:016x}", prompt=prompt, seed=seed, text="", completion=nothing)
-    if isinstance(answer, Fault):
-        return replace(sample, flaw=f"no completion: {answer}")
+    if isinstance(answer, RequestError):
+        return replace(sample, invalid_reason=f"no completion: {answer}")
     text, reason, choice = answer
     sample = replace(sample, text=text)
     if not text.strip():
-        return replace(sample, flaw="empty completion")
-    if reason not in (*ENDED, "length"):
-        return replace(sample, flaw=f"the server ended the completion: {shortened(visible(str(reason)), 40)}")
+        return replace(sample, invalid_reason="empty completion")
+    if reason not in (*STOP_REASONS, "length"):
+        return replace(
+            sample,
+            invalid_reason=f"the server ended the completion: {truncate(escape_control_characters(str(reason)), 40)}",
+        )
     try:
         return replace(sample, completion=complete(prompt, choice))
     except (ConfigError, DataError) as error:  # more tokens than the model can take, or none
-        return replace(sample, flaw=str(error))
+        return replace(sample, invalid_reason=str(error))
 
 
-def completion_of(choice: Mapping[str, Any]) -> tuple[str, str | None]:
+def parse_completion(choice: Mapping[str, Any]) -> tuple[str, str | None]:
     """Read the text of a completion and the reason why it ended. Raises Fault if the reply has none."""
     try:
         text, reason = choice["text"], choice["finish_reason"]
         for said in (text, "" if reason is None else reason):
             said.encode()  # JSON can hold half of a surrogate pair, which is no text
     except (KeyError, TypeError, AttributeError, UnicodeEncodeError):
-        raise Fault("the reply is no completion", again=True) from None
+        raise RequestError("the reply is no completion", retryable=True) from None
     return text, reason
 
 
@@ -130,7 +133,7 @@ class ServedModel(Sampler):
         self.passes = 0
         """Tokens of prompts and completions, in the tokenizer of the model being trained."""
         self.tokenizer, self._student = student.tokenizer, student
-        self._server = CompletionServer(
+        self._server = CompletionClient(
             config, algorithm.server, algorithm.teacher, what="teacher", setting="algorithm.teacher"
         )
 
@@ -142,7 +145,7 @@ class ServedModel(Sampler):
         guidance_scale: float | None = None,
         noise_level: NoiseLevel | None = None,
     ) -> list[Sample]:
-        """Generate one completion for each prompt and seed, see `CompletionServer.sample`.
+        """Generate one completion for each prompt and seed, see `CompletionClient.sample`.
 
         Servers may write another text for the same seed. `guidance_scale` and `noise_level` have no effect.
         """
@@ -151,10 +154,10 @@ class ServedModel(Sampler):
 
     def _text(self, prompt: Prompt) -> str:
         """The prompt as the student sees it, without the token at its beginning, which servers add themselves."""
-        return self._student.prompt_tokens.templated(prompt.text).removeprefix(self.tokenizer.bos_token or "")
+        return self._student.prompt_tokens.apply_template(prompt.text).removeprefix(self.tokenizer.bos_token or "")
 
     def _completion(self, prompt: Prompt, choice: Mapping[str, Any]) -> Completion:
-        finished = choice["finish_reason"] in ENDED
+        finished = choice["finish_reason"] in STOP_REASONS
         completion = self._student.encode_completion(prompt, choice["text"], finished=finished)
         self.passes += len(self._student.prompt_tokens(prompt)) + len(completion.tokens_T)
         return completion

@@ -15,24 +15,24 @@ from typing import Any, Self
 
 import torch
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import VllmConfig
 from raftdiff.core.errors import ConfigError, EndpointError
-from raftdiff.core.sections import VllmConfig
-from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, padded
-from raftdiff.pipelines.lora.files import digest
+from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, pad_rows
+from raftdiff.pipelines.lora.files import hash_lora_weights
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.runtime.endpoint import Endpoint
 from raftdiff.storage.files import publish_folder, remove
 
 from .policy import LanguagePolicy
-from .served import ENDED, CompletionServer
+from .served import STOP_REASONS, CompletionClient
 
 SETTING = "sampling.vllm.address"
 ADVICE = "; start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True, and let it read {folder}"
 PLAIN = {"top_k": -1, "min_p": 0.0, "repetition_penalty": 1.0}
 """Sampling from the model's own distribution. Without these, vLLM uses the `generation_config` of the base."""
 COMPARED = 8  # samples whose log-probabilities are compared with those of the server
-MOST_APART = 0.2  # nats a token, on average; rounding to 16 bits causes some hundredths
+MAX_LOG_PROB_GAP = 0.2  # nats a token, on average; rounding to 16 bits causes some hundredths
 
 
 class ServedPolicy(LanguagePolicy):
@@ -42,7 +42,7 @@ class ServedPolicy(LanguagePolicy):
     """
 
     adapter: Lora
-    _server: CompletionServer
+    _server: CompletionClient
     _adapters: ServedAdapters
     _base: str
     """The name of the base model on the server."""
@@ -58,7 +58,7 @@ class ServedPolicy(LanguagePolicy):
             raise ConfigError("sampling.vllm is for causal language models, and this is an encoder-decoder; remove it")
         extra = PLAIN | {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy._ends} | server.extra
         asked = server.model_copy(update={"extra": extra})
-        policy._server = CompletionServer(config, asked, server.address, what="sampling server", setting=SETTING)
+        policy._server = CompletionClient(config, asked, server.address, what="sampling server", setting=SETTING)
         policy._adapters = ServedAdapters(server, Path(server.adapter_folder).resolve() / config.name)
         policy._base, policy._compared = server.model, ""
         rows = config.training.micro_batch_size or config.training.batch_size
@@ -74,19 +74,19 @@ class ServedPolicy(LanguagePolicy):
         guidance_scale: float | None = None,
         noise_level: NoiseLevel | None = None,
     ) -> list[Sample]:
-        """Generate one completion for each prompt and seed. Raises as `CompletionServer.sample` does.
+        """Generate one completion for each prompt and seed. Raises as `CompletionClient.sample` does.
 
         Servers may write another text for the same seed.
         """
         with self.adapter.sampling(self.precision):
             adapter = self._adapters.update(self.adapter)
-            model = adapter if self.adapter.is_on else self._base
+            model = adapter if self.adapter.is_enabled else self._base
             requests = [{"model": model, "prompt": self.prompt_tokens(prompt)} for prompt in prompts]
             samples = self._server.sample(prompts, seeds, requests, self._completion)
             if model != self._compared:
-                self._compare([sample for sample in samples if sample.flaw is None][:COMPARED])
+                self._compare([sample for sample in samples if sample.invalid_reason is None][:COMPARED])
                 self._compared = model
-            return self.in_batches(len(samples), lambda rows: self._with_log_prob(samples[rows]))
+            return self.run_batched(len(samples), lambda rows: self._with_log_prob(samples[rows]))
 
     def _completion(self, prompt: Prompt, choice: Mapping[str, Any]) -> Completion:
         try:
@@ -97,7 +97,7 @@ class ServedPolicy(LanguagePolicy):
                 "the sampling server does not return the tokens of its texts (token_ids, logprobs); it must be vLLM "
                 "0.10.2 or newer"
             ) from None
-        finished = choice["finish_reason"] in ENDED
+        finished = choice["finish_reason"] in STOP_REASONS
         return Completion(
             tokens_T=tokens_T.long(), log_prob_T=log_prob_T.float(), temperature=self.temperature, finished=finished
         )
@@ -106,9 +106,9 @@ class ServedPolicy(LanguagePolicy):
         """Raise ConfigError if the server's log-probabilities, at temperature 1, are not those of this model."""
         if not samples:
             return
-        served_BT, mask_BT = padded([sample.log_prob_T(None) for sample in samples])
+        served_BT, mask_BT = pad_rows([sample.log_prob_T(None) for sample in samples])
         apart = float((self.token_log_prob(samples).cpu() - served_BT)[mask_BT].abs().mean())
-        if not apart <= MOST_APART:
+        if not apart <= MAX_LOG_PROB_GAP:
             raise ConfigError(
                 f"the sampling server has another base: the log-probabilities of its tokens differ by {apart:.2g} on "
                 f"average from those of model.path; serve that model there, as {self._base!r} (sampling.vllm.model)"
@@ -156,7 +156,9 @@ class ServedAdapters:
             EndpointError: nothing answers at the address.
         """
         state = adapter.state()
-        mark = hashlib.sha256(f"{self._folder} {digest(state)}".encode()).hexdigest()[:12]  # another one for each run
+        mark = hashlib.sha256(f"{self._folder} {hash_lora_weights(state)}".encode()).hexdigest()[
+            :12
+        ]  # another one for each run
         name = f"{self._folder.name}-{mark}"
         if name == self._loaded:
             return name

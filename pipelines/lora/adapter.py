@@ -12,7 +12,7 @@ from diffusers import DiffusionPipeline
 
 from raftdiff.core.policy import LoraFormat
 
-from .files import fingerprint
+from .files import hash_base_weights
 
 
 class Adapter(ABC):
@@ -22,7 +22,7 @@ class Adapter(ABC):
         """Adapt the module `pipeline.<name>`."""
         self.pipeline, self.name = pipeline, name
         self.denoiser = getattr(pipeline, name)
-        self.fingerprint = fingerprint(self.denoiser)
+        self.fingerprint = hash_base_weights(self.denoiser)
         """A short hash that identifies the base model."""
 
     def parameters(self) -> list[torch.nn.Parameter]:
@@ -30,12 +30,12 @@ class Adapter(ABC):
         return [p for p in self.denoiser.parameters() if p.requires_grad]
 
     @abstractmethod
-    def off(self) -> AbstractContextManager[None]:
+    def disabled(self) -> AbstractContextManager[None]:
         """Switch to the base model while the context is open."""
 
     def reference(self) -> AbstractContextManager[None]:
         """Switch to the model that the trained one is compared with while the context is open."""
-        return self.off()
+        return self.disabled()
 
     def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
         """Make passes without gradients faster while the context is open, see `PipelineSampler.sampling`."""
@@ -82,5 +82,5 @@ class Adapter(ABC):
         """
 
     @abstractmethod
-    def load_line(self, path: str) -> str:
+    def load_snippet(self, path: str) -> str:
         """The Python that loads the adapter saved to `path` into the pipeline `pipe`."""

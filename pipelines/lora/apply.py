@@ -15,19 +15,19 @@ from peft.tuners.lora import LoraLayer
 from peft.utils import set_peft_model_state_dict
 from transformers.pytorch_utils import Conv1D
 
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import AdapterConfig
-from raftdiff.pipelines.loading import denoiser_of
-from raftdiff.runtime.memory import modules_of
+from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.runtime.memory import list_modules
 
-from .files import quantized_format, quiet
-from .lora import ADAPTER, adapters_on, lora_config, remove_adapters
-from .names import BIAS, MAGNITUDE, A, B, by_part, layers_of
+from .files import get_quantized_format, suppress_lora_warnings
+from .lora import ADAPTER_NAME, build_lora_config, list_adapters, remove_adapters
+from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, group_by_component, list_layer_names
 from .read import read_lora
 
 logger = logging.getLogger(__name__)
 
-MOSTLY = 0.95  # of the change of a LoRA that is merged
+MIN_MERGED_FRACTION = 0.95  # of the change of a LoRA that is merged
 
 
 def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> None:
@@ -40,26 +40,26 @@ def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> No
         ConfigError: the weights are quantized or offloaded layer by layer.
     """
     weights = read_lora(Path(path), pipeline)
-    parts = [getattr(pipeline, part) for part in by_part(weights)]
+    parts = [getattr(pipeline, part) for part in group_by_component(weights)]
     if any(parameter.is_meta for part in parts for parameter in part.parameters()):
         raise ConfigError(
             f"this {type(pipeline).__name__} is offloaded layer by layer, so {path} cannot be merged into its weights: "
             "call load_lora before enable_sequential_cpu_offload"
         )
     for part in parts:
-        if form := quantized_format(part):
+        if form := get_quantized_format(part):
             raise ConfigError(
                 f"{path} cannot be merged into the {form} weights of this {type(pipeline).__name__}, which would round "
                 "most of it away: merge it into a model that is not quantized"
             )
     share = _merge(pipeline, weights, weight)
-    if share < MOSTLY:
+    if share < MIN_MERGED_FRACTION:
         logger.warning(
             "%s: %.0f%% of its change of the weights is left after merging, the rest is lost in rounding to %s; load "
             "the model in fp32 or fp16",
             path,
             100 * share,
-            str(denoiser_of(pipeline).dtype).removeprefix("torch."),
+            str(get_denoiser(pipeline).dtype).removeprefix("torch."),
         )
 
 
@@ -76,12 +76,12 @@ def attach_lora(
     Raises:
         WeightsError: the LoRA is missing, damaged, or made for another model. The pipeline stays as it was.
     """
-    for part, state in by_part(read_lora(path, pipeline, replaced)).items():
+    for part, state in group_by_component(read_lora(path, pipeline, replaced)).items():
         module = getattr(pipeline, part)
         dora = any(weight.endswith(MAGNITUDE) for weight in state)
-        config = lora_config(module, AdapterConfig(method="dora" if dora else "lora"), state, (), None)
+        config = build_lora_config(module, AdapterConfig(method="dora" if dora else "lora"), state, (), None)
         config.inference_mode = True  # its weights are not trained
-        with quiet():
+        with suppress_lora_warnings():
             inject_adapter_in_model(config, module, name, low_cpu_mem_usage=True, state_dict=state)
             set_peft_model_state_dict(module, state, name, low_cpu_mem_usage=True)
         module._hf_peft_config_loaded = True  # where diffusers and transformers look for adapters
@@ -96,12 +96,12 @@ def _merge(pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], str
         The share of the change that is left after rounding, 1 in float32.
     """
     wanted = left = 0.0
-    for name in layers_of(weights):
+    for name in list_layer_names(weights):
         part, _, inside = name.partition(".")
         layer = getattr(pipeline, part).get_submodule(inside)
         layer = layer.get_base_layer() if isinstance(layer, LoraLayer) else layer
         own = layer.weight.mT if isinstance(layer, Conv1D) else layer.weight
-        a, b = (weights[name + side].to(own.device) for side in (A, B))
+        a, b = (weights[name + side].to(own.device) for side in (LORA_A, LORA_B))
         full = own.float()
         changed = full + strength * (b.flatten(1) @ a.flatten(1)).view(own.shape)
         if name + MAGNITUDE in weights:
@@ -115,17 +115,17 @@ def _merge(pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], str
         if name + BIAS in weights:
             bias = strength * weights[name + BIAS].to(own.device) + (0 if layer.bias is None else layer.bias)
             layer.bias = torch.nn.Parameter(bias.to(own.dtype), requires_grad=False)
-    for part in by_part(weights):
+    for part in group_by_component(weights):
         _maybe_remove_and_reapply_group_offloading(getattr(pipeline, part))
     return left / wanted if wanted else 1.0
 
 
-def take_off(pipeline: DiffusionPipeline) -> bool:
+def remove_policy_lora(pipeline: DiffusionPipeline) -> bool:
     """Remove the LoRA of an earlier policy from a pipeline, but no others. Returns whether there was one."""
-    denoiser = unwrap_module(denoiser_of(pipeline))
-    if denoiser is None or adapters_on(denoiser) != [ADAPTER]:
+    denoiser = unwrap_module(get_denoiser(pipeline))
+    if denoiser is None or list_adapters(denoiser) != [ADAPTER_NAME]:
         return False
-    for part in map(unwrap_module, modules_of(pipeline)):
-        if adapters_on(part) == [ADAPTER]:
+    for part in map(unwrap_module, list_modules(pipeline)):
+        if list_adapters(part) == [ADAPTER_NAME]:
             remove_adapters(part)
     return True

@@ -14,12 +14,12 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
 from raftdiff.core.errors import WeightsError
-from raftdiff.storage.files import damage
+from raftdiff.storage.files import find_corruption
 
-HEADER = "raftdiff."  # before our names in the header of a safetensors file
+METADATA_PREFIX = "raftdiff."  # before our names in the header of a safetensors file
 
 
-def fingerprint(denoiser: torch.nn.Module, dtype: torch.dtype | None = None) -> str:
+def hash_base_weights(denoiser: torch.nn.Module, dtype: torch.dtype | None = None) -> str:
     """Hash the names, shapes and some values of all weights, except those of LoRAs.
 
     Reading all values of a large model is slow. They are rounded to `dtype` if it is given.
@@ -35,7 +35,7 @@ def fingerprint(denoiser: torch.nn.Module, dtype: torch.dtype | None = None) -> 
     return digest.hexdigest()[:16]
 
 
-def digest(state: Mapping[str, torch.Tensor]) -> str:
+def hash_lora_weights(state: Mapping[str, torch.Tensor]) -> str:
     """Hash the names and values of the weights of a LoRA."""
     found = hashlib.sha256()
     for name, tensor in sorted(state.items()):
@@ -49,24 +49,24 @@ def base_differs(denoiser: torch.nn.Module, path: Path) -> bool:
     False if the header does not say, or if the weights cannot be compared: they are on `meta`, one of the two is
     quantized, or the base is loaded in a lower precision than it was trained in.
     """
-    header = {key: value for file in weight_files(path) for key, value in read_header(file).items()}
-    recorded, trained = header.get(f"{HEADER}base_fingerprint"), header.get(f"{HEADER}base_dtype")
+    header = {key: value for file in list_weight_files(path) for key, value in read_header(file).items()}
+    recorded, trained = header.get(f"{METADATA_PREFIX}base_fingerprint"), header.get(f"{METADATA_PREFIX}base_dtype")
     known = {_name_of(one): one for one in (torch.float32, torch.bfloat16, torch.float16)}
-    loaded = base_format(denoiser)
+    loaded = get_base_format(denoiser)
     if any(parameter.is_meta for parameter in denoiser.parameters()):
         return False
     if recorded is None or (loaded != trained and (loaded != "float32" or trained not in known)):
         return False
-    return fingerprint(denoiser, known.get(trained)) != recorded
+    return hash_base_weights(denoiser, known.get(trained)) != recorded
 
 
-def base_format(denoiser: torch.nn.Module) -> str:
+def get_base_format(denoiser: torch.nn.Module) -> str:
     """The number format of a base model's weights, such as `bfloat16`, or `nf4 of bfloat16` if they are quantized."""
-    quantized = quantized_format(denoiser)
+    quantized = get_quantized_format(denoiser)
     return f"{quantized} of {_name_of(denoiser.dtype)}" if quantized else _name_of(denoiser.dtype)
 
 
-def quantized_format(denoiser: torch.nn.Module) -> str | None:
+def get_quantized_format(denoiser: torch.nn.Module) -> str | None:
     """The number format of quantized weights, such as `nf4`, or None if there are none."""
     for parameter in denoiser.parameters():
         if hasattr(parameter, "quant_type"):  # bitsandbytes with 4 bits, GGUF
@@ -78,21 +78,21 @@ def quantized_format(denoiser: torch.nn.Module) -> str | None:
     return None
 
 
-def weight_files(path: Path) -> list[Path]:
+def list_weight_files(path: Path) -> list[Path]:
     """The safetensors file at `path`, or all those in the folder `path`."""
     files = [path] if path.suffix == ".safetensors" else sorted(path.glob("*.safetensors"))
     return [file for file in files if file.is_file()]
 
 
-def lora_file(path: Path) -> Path:
+def find_lora_file(path: Path) -> Path:
     """The LoRA at `path`, a safetensors file or a folder with one.
 
     Raises:
         WeightsError: there is none, there are several, or the folder has changed since it was written.
     """
-    if reason := damage(path if path.is_dir() else path.parent):
+    if reason := find_corruption(path if path.is_dir() else path.parent):
         raise WeightsError(f"{path} is not as it was written: {reason}; export it again, or `raftdiff resume` its run")
-    match weight_files(path):
+    match list_weight_files(path):
         case [file]:
             return file
         case [] if any(path.glob("*/diffusion_pytorch_model*.safetensors")):
@@ -144,7 +144,7 @@ def _name_of(dtype: object) -> str:
 
 
 @contextmanager
-def quiet() -> Iterator[None]:
+def suppress_lora_warnings() -> Iterator[None]:
     """While open, no library warns about a part of a pipeline without a LoRA or with a second one, or logs the errors
     that it raises."""
     loggers = [logging.getLogger(name) for name in ("diffusers", "transformers")]

@@ -21,18 +21,27 @@ from peft.utils import SAFETENSORS_WEIGHTS_NAME, get_peft_model_state_dict, load
 from safetensors.torch import load_file
 from transformers.pytorch_utils import Conv1D
 
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.policy import Arguments, LoraFormat
-from raftdiff.core.sections import AdapterConfig
-from raftdiff.runtime.sharding import is_split, swapped
+from raftdiff.core.policy import Kwargs, LoraFormat
+from raftdiff.runtime.sharding import is_sharded, swap_parameters
 
 from .adapter import Adapter
-from .files import HEADER, _write, base_format, digest, quantized_format, quiet, read_header, weight_files
-from .names import BIAS, PEFT_PREFIX, A, B, by_part, kohya_state, layer_of
-from .read import read_start
-from .targets import ATTENTION, ENCODER_ATTENTION, lora_targets
+from .files import (
+    METADATA_PREFIX,
+    _write,
+    get_base_format,
+    get_quantized_format,
+    hash_lora_weights,
+    list_weight_files,
+    read_header,
+    suppress_lora_warnings,
+)
+from .names import BIAS, LORA_A, LORA_B, PEFT_PREFIX, convert_to_kohya, get_layer_name, group_by_component
+from .read import read_initial_lora
+from .targets import ATTENTION_MODULES, ENCODER_ATTENTION_MODULES, find_target_modules
 
-ADAPTER = "raftdiff"
+ADAPTER_NAME = "raftdiff"
 CHECK = "check"  # the name of the adapter that is read again after writing
 ROUNDING = {torch.float32: 1e-3, torch.float16: 2e-2}
 """Relative difference that rounding may cause between two outputs of one model; 5e-2 in other formats."""
@@ -62,7 +71,7 @@ class Lora(Adapter):
         name: str,
         adapter: AdapterConfig,
         *,
-        attention: Sequence[str] = ATTENTION,
+        attention: Sequence[str] = ATTENTION_MODULES,
         task_type: str | None = None,
     ):
         """Attach a LoRA to the module `pipeline.<name>`, and to text encoders if `adapter.text_encoders` says so. It
@@ -73,39 +82,40 @@ class Lora(Adapter):
             task_type: peft's name for the kind of model.
         """
         super().__init__(pipeline, name)
-        self.base = {"base_fingerprint": self.fingerprint, "base_dtype": base_format(self.denoiser)}
+        self.base = {"base_fingerprint": self.fingerprint, "base_dtype": get_base_format(self.denoiser)}
         encoders = self._trained_encoders() if adapter.text_encoders else []
         self.modules = {part: getattr(pipeline, part) for part in (name, *encoders)}
         """What has a LoRA: the denoiser or language model, then text encoders, by their names in the pipeline."""
-        start = read_start(pipeline, self.modules, adapter)
-        given = by_part(start)
-        self.config = lora_config(self.denoiser, adapter, given.get(name, {}), attention, task_type)
+        start = read_initial_lora(pipeline, self.modules, adapter)
+        given = group_by_component(start)
+        self.config = build_lora_config(self.denoiser, adapter, given.get(name, {}), attention, task_type)
         self.configs = {name: self.config}
         own = adapter.model_copy(update={"targets": None, "rank": self.config.r})
         for encoder in encoders:
-            self.configs[encoder] = lora_config(
-                self.modules[encoder], own, given.get(encoder, {}), ENCODER_ATTENTION, None
+            self.configs[encoder] = build_lora_config(
+                self.modules[encoder], own, given.get(encoder, {}), ENCODER_ATTENTION_MODULES, None
             )
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(0)  # the same initial LoRA in every process and every run
             for part, module in self.modules.items():
                 if hasattr(module, "add_adapter"):
-                    module.add_adapter(self.configs[part], adapter_name=ADAPTER)
+                    module.add_adapter(self.configs[part], adapter_name=ADAPTER_NAME)
                 else:
-                    inject_adapter_in_model(self.configs[part], module, adapter_name=ADAPTER)
+                    inject_adapter_in_model(self.configs[part], module, adapter_name=ADAPTER_NAME)
         if adapter.dropout:
             for _, layer in self._layers():
-                layer.lora_dropout[ADAPTER] = TrainingDropout(adapter.dropout)
+                layer.lora_dropout[ADAPTER_NAME] = TrainingDropout(adapter.dropout)
         cast_training_params([*self.modules.values()], dtype=torch.float32)
         self._reference: list[torch.Tensor] = []  # the values of the parameters, if the reference is a LoRA too
         if start:  # whose B contain the scales of their layers
             scales = self._scales()
             state = self.state() | {
-                name: tensor / scales[layer_of(name)] if name.endswith(B) else tensor for name, tensor in start.items()
+                name: tensor / scales[get_layer_name(name)] if name.endswith(LORA_B) else tensor
+                for name, tensor in start.items()
             }
             check_state(self.state(), state)
             self.load_state(state)
-            self.fingerprint = f"{self.fingerprint}-{digest(state)}"
+            self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"
             if adapter.reference == "start":
                 self._reference = [p.detach().clone() for p in self.parameters()]
 
@@ -128,7 +138,7 @@ class Lora(Adapter):
 
     def _scales(self) -> dict[str, float]:
         """The factor of the LoRA on each layer."""
-        return {name: layer.scaling[ADAPTER] for name, layer in self._layers()}
+        return {name: layer.scaling[ADAPTER_NAME] for name, layer in self._layers()}
 
     def parameters(self) -> list[torch.nn.Parameter]:
         return [p for module in self.modules.values() for p in module.parameters() if p.requires_grad]
@@ -136,21 +146,21 @@ class Lora(Adapter):
     @contextmanager
     def reference(self) -> Iterator[None]:
         if not self._reference:
-            with self.off():
+            with self.disabled():
                 yield
             return
         # peft freezes a disabled LoRA, so `parameters` would be empty inside `off`.
         with lora_enabled([*self.modules.values()], enabled=True):
             parameters = self.parameters()
             self._reference = [value.to(p.device) for value, p in zip(self._reference, parameters, strict=True)]
-            with swapped(parameters, self._reference):
+            with swap_parameters(parameters, self._reference):
                 yield
 
-    def off(self) -> AbstractContextManager[None]:
+    def disabled(self) -> AbstractContextManager[None]:
         return lora_enabled([*self.modules.values()], enabled=False)
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         """False inside `off`."""
         return not any(layer.disable_adapters for _, layer in self._layers())
 
@@ -164,23 +174,25 @@ class Lora(Adapter):
             return nullcontext()
         base, parameters = self.denoiser.dtype, super().parameters()  # text encoders compute as in training
         if base != torch.float32 and precision in (None, base):
-            return swapped(parameters, [p.detach().to(base) for p in parameters])
-        return folded([*self.modules.values()]) if precision is None else nullcontext()
+            return swap_parameters(parameters, [p.detach().to(base) for p in parameters])
+        return merge_temporarily([*self.modules.values()]) if precision is None else nullcontext()
 
     def state(self) -> dict[str, torch.Tensor]:
         return {
             f"{part}.{name}": tensor
             for part, module in self.modules.items()
             # peft would otherwise ask the hub, each time, whether the vocabulary has changed.
-            for name, tensor in get_peft_model_state_dict(module, None, ADAPTER, save_embedding_layers=False).items()
+            for name, tensor in get_peft_model_state_dict(
+                module, None, ADAPTER_NAME, save_embedding_layers=False
+            ).items()
         }
 
     def load_state(self, state: Mapping[str, torch.Tensor]) -> None:
-        for part, weights in by_part(state).items():
-            set_peft_model_state_dict(self.modules[part], weights, adapter_name=ADAPTER)
+        for part, weights in group_by_component(state).items():
+            set_peft_model_state_dict(self.modules[part], weights, adapter_name=ADAPTER_NAME)
 
-    def load_line(self, path: str) -> str:
-        if known_to_diffusers(self.pipeline, self.denoiser):
+    def load_snippet(self, path: str) -> str:
+        if supports_diffusers_lora(self.pipeline, self.denoiser):
             return f"pipe.load_lora_weights({path!r})"
         return f"import peft; pipe.{self.name} = peft.PeftModel.from_pretrained(pipe.{self.name}, {path!r})"
 
@@ -188,28 +200,28 @@ class Lora(Adapter):
 
     def save(self, path: Path, metadata: Mapping[str, str], *, format: LoraFormat, dtype: torch.dtype) -> list[str]:
         state = {name: tensor.detach().cpu().contiguous() for name, tensor in self.state().items()}
-        header = {f"{HEADER}{key}": value for key, value in {**self.base, **metadata}.items()}
+        header = {f"{METADATA_PREFIX}{key}": value for key, value in {**self.base, **metadata}.items()}
         if format == "kohya":
             if self.config.use_dora:
                 raise ConfigError(
                     "there is no kohya format for adapter.method: dora, which diffusers would load as a LoRA"
                 )
-            renamed, nameless = kohya_state(type(self.pipeline).__name__, state, self._scales())
+            renamed, nameless = convert_to_kohya(type(self.pipeline).__name__, state, self._scales())
             _write(path, _cast(renamed, dtype), {"format": "pt", **header})
             return nameless
-        if known_to_diffusers(self.pipeline, self.denoiser):
-            parts: Arguments = {}
-            for part, weights in by_part(_cast(state, dtype)).items():
+        if supports_diffusers_lora(self.pipeline, self.denoiser):
+            parts: Kwargs = {}
+            for part, weights in group_by_component(_cast(state, dtype)).items():
                 parts[f"{part}_lora_layers"] = weights
                 parts[f"{part}_lora_adapter_metadata"] = _plain(self.configs[part]).to_dict()
             self.pipeline.save_lora_weights(path, **parts)
-            for file in weight_files(path):
+            for file in list_weight_files(path):
                 _write(file, load_file(file), read_header(file) | header)
         else:
             config = _plain(self.config)
             config.base_model_name_or_path = metadata.get("base_model")
             config.save_pretrained(str(path))
-            renamed = {PEFT_PREFIX + name: tensor for name, tensor in by_part(state)[self.name].items()}
+            renamed = {PEFT_PREFIX + name: tensor for name, tensor in group_by_component(state)[self.name].items()}
             _write(path / SAFETENSORS_WEIGHTS_NAME, _cast(renamed, dtype), {"format": "pt", **header})
         return []
 
@@ -225,28 +237,31 @@ class Lora(Adapter):
         `draw` is not called if the denoiser's weights are split over processes, which would all have to take part, nor
         if layers are missing from the file: then only the layers are compared.
         """
-        dtypes = {tensor.dtype for file in weight_files(path) for tensor in load_file(file).values()}
+        dtypes = {tensor.dtype for file in list_weight_files(path) for tensor in load_file(file).values()}
         written = max(dtypes, key=lambda dtype: torch.finfo(dtype).eps)
         rounding = max(ROUNDING.get(dtype, 5e-2) for dtype in (self.denoiser.dtype, written))
         with torch.compiler.set_stance("force_eager"):  # compiled layers would all be compiled anew
-            with self.reloaded(path):
+            with self.use_saved(path):
                 for name, layer in self._layers():
                     if name in without:
                         continue
-                    if CHECK not in layer.r or not _apart(*map(layer.get_delta_weight, (CHECK, ADAPTER))) <= rounding:
+                    if (
+                        CHECK not in layer.r
+                        or not _apart(*map(layer.get_delta_weight, (CHECK, ADAPTER_NAME))) <= rounding
+                    ):
                         raise WeightsError(f"its {name} differs")
-                if without or is_split(self.denoiser):
+                if without or is_sharded(self.denoiser):
                     return
                 read = draw()
                 rounded = [pair for module in self.modules.values() for pair in _rounded_as_read(module, written)]
-            with swapped(*zip(*rounded, strict=True)):
+            with swap_parameters(*zip(*rounded, strict=True)):
                 if not (apart := _apart(read, draw())) <= rounding:  # nor is it NaN
                     raise WeightsError(f"its outputs are {apart:.1%} off")
 
     def _load(self, path: Path) -> None:
         """Load a written LoRA as its users do: by the pipeline's own method, or else by peft."""
-        if known_to_diffusers(self.pipeline, self.denoiser):
-            file = weight_files(path)[0]
+        if supports_diffusers_lora(self.pipeline, self.denoiser):
+            file = list_weight_files(path)[0]
             self.pipeline.load_lora_weights(
                 str(file.parent), weight_name=file.name, adapter_name=CHECK, use_safetensors=True
             )
@@ -258,16 +273,16 @@ class Lora(Adapter):
                 layer.lora_dropout[CHECK].eval()  # peft adds layers in training mode, whatever the model's mode is
 
     @contextmanager
-    def reloaded(self, path: Path) -> Iterator[None]:
+    def use_saved(self, path: Path) -> Iterator[None]:
         """While open, the LoRA in the file at `path` is active in place of the trained one."""
         trained = [(parameter, parameter.detach().clone()) for parameter in self.parameters()]
         try:
-            with quiet(), torch.random.fork_rng(devices=[]):
+            with suppress_lora_warnings(), torch.random.fork_rng(devices=[]):
                 self._load(path)
             yield
         finally:
             for _, layer in self._layers():
-                layer.set_adapter(ADAPTER)
+                layer.set_adapter(ADAPTER_NAME)
                 layer.delete_adapter(CHECK)
             for module in self.modules.values():
                 module.peft_config.pop(CHECK, None)
@@ -277,12 +292,12 @@ class Lora(Adapter):
                 parameter.requires_grad_()
 
 
-def known_to_diffusers(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> bool:
+def supports_diffusers_lora(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> bool:
     """Whether diffusers loads a LoRA into a pipeline. Some have the method, and a denoiser without it (Kandinsky 3)."""
     return hasattr(pipeline, "load_lora_weights") and hasattr(denoiser, "load_lora_adapter")
 
 
-def adapters_on(denoiser: torch.nn.Module) -> list[str]:
+def list_adapters(denoiser: torch.nn.Module) -> list[str]:
     """The names of the LoRAs on a denoiser."""
     return sorted({name for _, layer in lora_layers(denoiser) for name in layer.r})
 
@@ -325,7 +340,7 @@ def lora_enabled(modules: Sequence[torch.nn.Module], *, enabled: bool) -> Iterat
 
 
 @contextmanager
-def folded(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
+def merge_temporarily(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
     """While open, the weights of the modules include their active LoRAs, which then cost nothing.
 
     Only weights in fp32 do: coarser ones would round the small changes away. A DoRA does not just add to them, and a
@@ -334,7 +349,7 @@ def folded(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
     base = modules[0]
     layers = [layer for module in modules for _, layer in lora_layers(module) if not layer.disable_adapters]
     more = any(layer.use_dora.get(n) or layer.lora_bias.get(n) for layer in layers for n in layer.active_adapters)
-    if not layers or more or base.dtype != torch.float32 or quantized_format(base) or is_split(base):
+    if not layers or more or base.dtype != torch.float32 or get_quantized_format(base) or is_sharded(base):
         yield
         return
     own = {layer.get_base_layer().weight: layer.get_base_layer().weight.data for layer in layers}
@@ -357,7 +372,7 @@ def _rounded_as_read(module: torch.nn.Module, written: torch.dtype) -> list[tupl
     """The trained parameters of a module, each with its value as a file in `written` and the layer read from it have
     rounded it."""
     parameters = dict(module.named_parameters())
-    twins = ((p, parameters[name.replace(f".{ADAPTER}", f".{CHECK}")]) for name, p in parameters.items())
+    twins = ((p, parameters[name.replace(f".{ADAPTER_NAME}", f".{CHECK}")]) for name, p in parameters.items())
     return [(p, p.detach().to(written).to(twin.dtype)) for p, twin in twins if twin is not p]
 
 
@@ -377,7 +392,7 @@ def _apart(one: torch.Tensor, other: torch.Tensor) -> float:
     return float(distance / other.float().norm()) if distance else 0.0
 
 
-def lora_config(
+def build_lora_config(
     denoiser: torch.nn.Module,
     adapter: AdapterConfig,
     start: Mapping[str, torch.Tensor],
@@ -394,10 +409,10 @@ def lora_config(
     Raises:
         ConfigError: `adapter.targets` names no layer, or others than `start` has.
     """
-    ranks = {layer_of(name): len(tensor) for name, tensor in start.items() if name.endswith(A)}
+    ranks = {get_layer_name(name): len(tensor) for name, tensor in start.items() if name.endswith(LORA_A)}
     targets = list(ranks)
     if not start or adapter.targets is not None:
-        targets = lora_targets(denoiser, adapter.targets or "attention", attention)
+        targets = find_target_modules(denoiser, adapter.targets or "attention", attention)
     if start and ranks.keys() != set(targets):
         raise ConfigError(
             f"adapter.targets: {adapter.targets} means {len(targets)} layers, and {adapter.start} has a LoRA on "

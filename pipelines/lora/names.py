@@ -12,22 +12,22 @@ from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import ConfigError
 
-A, B, BIAS, MAGNITUDE = ".lora_A.weight", ".lora_B.weight", ".lora_B.bias", ".lora_magnitude_vector"
+LORA_A, LORA_B, BIAS, MAGNITUDE = ".lora_A.weight", ".lora_B.weight", ".lora_B.bias", ".lora_magnitude_vector"
 """What peft calls the weights of a layer, after its name."""
 PEFT_PREFIX = "base_model.model."  # before the names in peft's files
 ENDINGS = {
-    **dict.fromkeys(("A.weight", "down.weight"), A),
-    **dict.fromkeys(("B.weight", "up.weight"), B),
+    **dict.fromkeys(("A.weight", "down.weight"), LORA_A),
+    **dict.fromkeys(("B.weight", "up.weight"), LORA_B),
     **dict.fromkeys(("B.bias", "up.bias"), BIAS),
     **dict.fromkeys(("magnitude_vector", "magnitude_vector.weight"), MAGNITUDE),
 }
 """What other programs call them, after `lora`."""
 WEIGHT = re.compile(r"(.+?)[._]lora(\d?)(?:_linear_layer)?[._](\w+?(?:\.weight|\.bias)?)")
-ADAPTER = re.compile(r"(?:(?<=\.lora_[AB])|(?<=_vector))(?:\.(?!(?:weight|bias)$)\w+)+")
+ADAPTER_PATTERN = re.compile(r"(?:(?<=\.lora_[AB])|(?<=_vector))(?:\.(?!(?:weight|bias)$)\w+)+")
 """The name of an adapter inside that of a weight, as in `lora_A.default.weight`."""
 
 
-def peft_name(key: str) -> str | None:
+def to_peft_name(key: str) -> str | None:
     """What peft calls a weight of a LoRA file, as in `<layer>.lora_A.weight`. None if it does not belong to a LoRA.
 
     The layer keeps its own name, whose form depends on the program that wrote the file.
@@ -35,21 +35,21 @@ def peft_name(key: str) -> str | None:
     layer, _, end = key.rpartition(".")
     if end == "dora_scale":
         return layer + MAGNITUDE
-    match = WEIGHT.fullmatch(ADAPTER.sub("", key))
+    match = WEIGHT.fullmatch(ADAPTER_PATTERN.sub("", key))
     return match[1] + match[2] + ENDINGS[match[3]] if match and match[3] in ENDINGS else None
 
 
-def layer_of(name: str) -> str:
+def get_layer_name(name: str) -> str:
     """The layer that a weight belongs to, by peft's name of it."""
     return name.partition(".lora_")[0]
 
 
-def layers_of(names: Iterable[str]) -> list[str]:
+def list_layer_names(names: Iterable[str]) -> list[str]:
     """The layers that weights belong to, each once."""
-    return list(dict.fromkeys(map(layer_of, names)))
+    return list(dict.fromkeys(map(get_layer_name, names)))
 
 
-def by_part(weights: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
+def group_by_component(weights: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
     """The weights `<part>.<name>` of each part of a pipeline, by their names in it."""
     parts: dict[str, dict[str, torch.Tensor]] = {}
     for key, tensor in weights.items():
@@ -58,7 +58,7 @@ def by_part(weights: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Te
     return parts
 
 
-class Places:
+class LayerIndex:
     """The layers of a pipeline, and the names that LoRA files give to them.
 
     Most programs write the path of a layer in diffusers, and differ in what stands before it and between its parts.
@@ -101,7 +101,7 @@ def _size(layer: torch.nn.Module) -> tuple[int, ...]:
     return (layer.nf, layer.nx) if isinstance(layer, Conv1D) else ()
 
 
-def converted(
+def convert_to_diffusers(
     state: Mapping[str, torch.Tensor], keys: Mapping[str, str], pipeline: DiffusionPipeline
 ) -> dict[str, torch.Tensor]:
     """Let diffusers rename and split the weights of a LoRA whose layers have the names of the original model.
@@ -118,7 +118,7 @@ def converted(
     def convert(pairs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         result = pipeline.lora_state_dict({keys[name]: tensor for name, tensor in pairs.items()}, unet_config=config)
         renamed = result[0] if isinstance(result, tuple) else result
-        return {peft_name(key) or key: tensor for key, tensor in renamed.items()}
+        return {to_peft_name(key) or key: tensor for key, tensor in renamed.items()}
 
     pairs = {name: tensor for name, tensor in state.items() if not name.endswith(MAGNITUDE)}
     result = convert(pairs)
@@ -126,13 +126,13 @@ def converted(
         return result
     # diffusers drops magnitudes. There is one for each row of B, so they are converted in its place.
     rows = {
-        name: state[name.removesuffix(B) + MAGNITUDE].view(-1, *[1] * (tensor.ndim - 1)).expand_as(tensor)
+        name: state[name.removesuffix(LORA_B) + MAGNITUDE].view(-1, *[1] * (tensor.ndim - 1)).expand_as(tensor)
         for name, tensor in pairs.items()
-        if name.endswith(B)
+        if name.endswith(LORA_B)
     }
     spread = convert(pairs | rows)
     return result | {
-        name.removesuffix(B) + MAGNITUDE: spread[name].flatten(1)[:, 0] for name in result if name.endswith(B)
+        name.removesuffix(LORA_B) + MAGNITUDE: spread[name].flatten(1)[:, 0] for name in result if name.endswith(LORA_B)
     }
 
 
@@ -162,7 +162,7 @@ OUTSIDE = (
 """The others that have one."""
 
 
-def kohya_state(
+def convert_to_kohya(
     pipeline: str, state: Mapping[str, torch.Tensor], scales: Mapping[str, float]
 ) -> tuple[dict[str, torch.Tensor], list[str]]:
     """Rename the weights of a LoRA for other programs, and list the layers that these have no names for.
@@ -184,7 +184,8 @@ def kohya_state(
                 "which diffusers loads"
             )
         return {
-            name: tensor * scales[layer_of(name)] if ".lora_B." in name else tensor for name, tensor in state.items()
+            name: tensor * scales[get_layer_name(name)] if ".lora_B." in name else tensor
+            for name, tensor in state.items()
         }, []
     raise ConfigError(
         f"there is no kohya format for {pipeline}, only for {', '.join((*UNETS, *TRANSFORMERS))}: use the folder "
@@ -195,7 +196,7 @@ def kohya_state(
 def _unet_state(
     state: Mapping[str, torch.Tensor], scales: Mapping[str, float], encoders: Mapping[str, str]
 ) -> tuple[dict[str, torch.Tensor], list[str]]:
-    layers = layers_of(state)
+    layers = list_layer_names(state)
     nameless = [layer for layer in layers if not layer.startswith(NAMED) and layer not in OUTSIDE]
     if len(nameless) == len(layers):
         raise ConfigError(

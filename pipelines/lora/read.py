@@ -19,12 +19,23 @@ from peft.utils import SAFETENSORS_WEIGHTS_NAME as PEFT_FILE
 from peft.utils.other import get_pattern_key
 from safetensors.torch import load_file
 
-from raftdiff.core.errors import ConfigError, WeightsError, shortened
-from raftdiff.core.policy import Arguments
-from raftdiff.core.sections import AdapterConfig
+from raftdiff.config.sections import AdapterConfig
+from raftdiff.core.errors import ConfigError, WeightsError, truncate
+from raftdiff.core.policy import Kwargs
 
-from .files import base_differs, lora_file, quiet, read_header, read_shapes
-from .names import ADAPTER, BIAS, MAGNITUDE, PEFT_PREFIX, A, B, Places, converted, layers_of, peft_name
+from .files import base_differs, find_lora_file, read_header, read_shapes, suppress_lora_warnings
+from .names import (
+    ADAPTER_PATTERN,
+    BIAS,
+    LORA_A,
+    LORA_B,
+    MAGNITUDE,
+    PEFT_PREFIX,
+    LayerIndex,
+    convert_to_diffusers,
+    list_layer_names,
+    to_peft_name,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -55,8 +66,8 @@ def read_lora(
     Raises:
         WeightsError: there is no LoRA, it is damaged, or not all of it belongs to the layers of the pipeline.
     """
-    file = lora_file(path)
-    header, stored, places = read_header(file), load_file(file), Places(pipeline)
+    file = find_lora_file(path)
+    header, stored, places = read_header(file), load_file(file), LayerIndex(pipeline)
     if replaced:
         own = {key: key.replace(PEFT_PREFIX, f"{places.denoiser}.") for key in stored}
         stored = {key: replaced.get(own[key], tensor) for key, tensor in stored.items()}
@@ -64,11 +75,14 @@ def read_lora(
     _check_numbers(file, {name: stored[key] for name, key in keys.items()})
     state = {name: stored[key].float() for name, key in keys.items()}
     _apply_scales(file, state, stored, header)
-    found = places.find(layers_of(state))
-    if len(found) < len(layers_of(state)) and hasattr(pipeline, "lora_state_dict"):
-        with quiet(), suppress(Exception):  # diffusers' converters raise many kinds for names that they do not know
-            renamed = converted(state, keys, pipeline)
-            if len(there := places.find(layers_of(renamed))) == len(layers_of(renamed)):
+    found = places.find(list_layer_names(state))
+    if len(found) < len(list_layer_names(state)) and hasattr(pipeline, "lora_state_dict"):
+        with (
+            suppress_lora_warnings(),
+            suppress(Exception),
+        ):  # diffusers' converters raise many kinds for names that they do not know
+            renamed = convert_to_diffusers(state, keys, pipeline)
+            if len(there := places.find(list_layer_names(renamed))) == len(list_layer_names(renamed)):
                 found, state = there, renamed
     fitted = _fitted(f"{file} does not fit {type(pipeline).__name__}", state, found, places)
     if base_differs(getattr(pipeline, places.denoiser), path):
@@ -76,13 +90,13 @@ def read_lora(
     return fitted
 
 
-def _lora_keys(file: Path, stored: Mapping[str, torch.Tensor], places: Places) -> dict[str, str]:
+def _lora_keys(file: Path, stored: Mapping[str, torch.Tensor], places: LayerIndex) -> dict[str, str]:
     """The keys of the LoRA's weights in a file, by peft's names. Warns of what else is in it.
 
     Raises:
         WeightsError: there is no LoRA, there are several, or other changes of the model.
     """
-    names = {key: name for key in stored if (name := peft_name(key))}
+    names = {key: name for key in stored if (name := to_peft_name(key))}
     others = [key for key in stored if key not in names and not key.endswith(".alpha")]
     kinds = {OTHER_KINDS[found[1]] for key in others if (found := OTHER.search(key))}
     if any(key.endswith("dora_scale") and stored[key].shape[:1] == (1,) for key in names):
@@ -91,7 +105,7 @@ def _lora_keys(file: Path, stored: Mapping[str, torch.Tensor], places: Places) -
         raise WeightsError(f"{file} is no LoRA that peft has ({', '.join(sorted(kinds))}); give a plain LoRA or DoRA")
     if not names:
         raise WeightsError(f"{file} has no weights of a LoRA, but {_some(others or ['nothing'])}")
-    if len({*names.values()}) < len(names) or len({name for key in names for name in ADAPTER.findall(key)}) > 1:
+    if len({*names.values()}) < len(names) or len({name for key in names for name in ADAPTER_PATTERN.findall(key)}) > 1:
         raise WeightsError(f"{file} holds several LoRAs for the same layers; save the one that you want by itself")
     if whole := places.find(key.rpartition(".")[0] for key in others):
         raise WeightsError(
@@ -112,7 +126,9 @@ def _check_numbers(file: Path, state: Mapping[str, torch.Tensor]) -> None:
             f"{spoiled[0]}; {again}"
         )
     empty = torch.empty(0, 0)
-    pairs = {layer: (state.get(layer + A, empty), state.get(layer + B, empty)) for layer in layers_of(state)}
+    pairs = {
+        layer: (state.get(layer + LORA_A, empty), state.get(layer + LORA_B, empty)) for layer in list_layer_names(state)
+    }
     torn = [layer for layer, (a, b) in pairs.items() if not a.numel() or b.ndim < 2 or len(a) != b.shape[1]]
     if torn:
         raise WeightsError(
@@ -129,7 +145,7 @@ def _apply_scales(
     Raises:
         WeightsError: the settings are missing or damaged.
     """
-    settings: dict[str, Arguments] = {}
+    settings: dict[str, Kwargs] = {}
     try:
         for name, value in json.loads(header.get(LORA_ADAPTER_METADATA_KEY, "{}")).items():
             part, _, setting = name.partition(".")
@@ -137,32 +153,34 @@ def _apply_scales(
         config = file.parent / CONFIG_NAME
         if any(name.startswith(PEFT_PREFIX) for name in state) and (config.is_file() or file.name == PEFT_FILE):
             settings[PEFT_PREFIX] = json.loads(config.read_text(encoding="utf-8"))
-        for layer in layers_of(state):
-            scale = _scale(layer, len(state[layer + A]), stored.get(f"{layer}.alpha"), settings)
+        for layer in list_layer_names(state):
+            scale = _scale(layer, len(state[layer + LORA_A]), stored.get(f"{layer}.alpha"), settings)
             if not math.isfinite(scale):
                 raise ValueError(f"it is {scale} for {layer}")
-            state |= {name: state[name] * scale for name in (layer + B, layer + BIAS) if name in state and scale != 1}
+            state |= {
+                name: state[name] * scale for name in (layer + LORA_B, layer + BIAS) if name in state and scale != 1
+            }
     except Exception as error:  # JSON can hold anything
         raise WeightsError(
-            f"{file}: the scale of the LoRA cannot be read from its settings ({shortened(str(error), 200)}); "
+            f"{file}: the scale of the LoRA cannot be read from its settings ({truncate(str(error), 200)}); "
             f"download or export it again, with {CONFIG_NAME} if it is peft's"
         ) from error
 
 
-def _scale(layer: str, rank: int, alpha: torch.Tensor | None, settings: Mapping[str, Arguments]) -> float:
+def _scale(layer: str, rank: int, alpha: torch.Tensor | None, settings: Mapping[str, Kwargs]) -> float:
     """The factor of a layer's change, alpha / rank. It is 1 if the file does not say."""
     if alpha is not None:
         return float(alpha) / rank
     part = next((part for part in settings if layer.startswith(part)), "")
     own = settings.get(part, {})
-    patterns: Arguments = own.get("alpha_pattern") or {}
+    patterns: Kwargs = own.get("alpha_pattern") or {}
     key = get_pattern_key(patterns, layer.removeprefix(part))
     known = patterns[key] if key in patterns else own.get("lora_alpha", rank)
     return float(known) / (math.sqrt(rank) if own.get("use_rslora") else rank)
 
 
 def _fitted(
-    where: str, state: Mapping[str, torch.Tensor], found: Mapping[str, str], places: Places
+    where: str, state: Mapping[str, torch.Tensor], found: Mapping[str, str], places: LayerIndex
 ) -> dict[str, torch.Tensor]:
     """The weights by their names in the pipeline, in the shapes that peft gives them.
 
@@ -173,15 +191,15 @@ def _fitted(
     Raises:
         WeightsError: some layers are not in the pipeline, or have another size there.
     """
-    layers, fitted, resized = layers_of(state), {}, {}
+    layers, fitted, resized = list_layer_names(state), {}, {}
     found = {layer: place for layer, place in found.items() if places.sizes[place]}
     biased = any(name.endswith(BIAS) for name in state)  # peft gives a bias to all layers or to none
     for layer, place in found.items():
-        (outputs, *inputs), rank = places.sizes[place], len(state[layer + A])
+        (outputs, *inputs), rank = places.sizes[place], len(state[layer + LORA_A])
         ones = [1] * (len(inputs) - 1)  # of a convolution
         shapes = {
-            A: [rank, *inputs],
-            B: [outputs, rank, *ones],
+            LORA_A: [rank, *inputs],
+            LORA_B: [outputs, rank, *ones],
             MAGNITUDE: [*ones[:1], outputs, *ones],
             BIAS: [outputs],
         }
@@ -209,7 +227,7 @@ def _some(names: Sequence[str]) -> str:
 # -- the LoRA that training starts from --------------------------------------------------------------------------------
 
 
-def check_start(adapter: AdapterConfig) -> Path | None:
+def find_initial_lora(adapter: AdapterConfig) -> Path | None:
     """Find the LoRA that `adapter.start` names, without a model. None if the setting is absent.
 
     Returns:
@@ -225,7 +243,9 @@ def check_start(adapter: AdapterConfig) -> Path | None:
     if (path / "config.yaml").is_file():  # a run folder
         path /= "lora"
     ranks = {
-        key: len(tensor) for key, tensor in read_shapes(lora_file(path)).items() if (peft_name(key) or "").endswith(A)
+        key: len(tensor)
+        for key, tensor in read_shapes(find_lora_file(path)).items()
+        if (to_peft_name(key) or "").endswith(LORA_A)
     }
     if not ranks:
         raise WeightsError(
@@ -240,16 +260,18 @@ def check_start(adapter: AdapterConfig) -> Path | None:
     return path
 
 
-def read_start(pipeline: DiffusionPipeline, parts: Collection[str], adapter: AdapterConfig) -> dict[str, torch.Tensor]:
+def read_initial_lora(
+    pipeline: DiffusionPipeline, parts: Collection[str], adapter: AdapterConfig
+) -> dict[str, torch.Tensor]:
     """Read the weights of `adapter.start` for these parts of a pipeline, the denoiser first.
 
     Returns:
         The weights as `read_lora` does, or none if the setting is absent.
 
     Raises:
-        WeightsError, ConfigError: as in `check_start`, or the LoRA does not fit this model.
+        WeightsError, ConfigError: as in `find_initial_lora`, or the LoRA does not fit this model.
     """
-    path, denoiser = check_start(adapter), next(iter(parts))
+    path, denoiser = find_initial_lora(adapter), next(iter(parts))
     if path is None:
         return {}
     weights = read_lora(path, pipeline)

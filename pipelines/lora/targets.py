@@ -9,20 +9,20 @@ from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import ConfigError
 
-ATTENTION = [
+ATTENTION_MODULES = [
     *("to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj", "to_add_out"),
     *("to_q_t", "to_k_t", "to_v_t", "to_out_t", "attn1.to_out"),  # HiDream
     *("to_query", "to_key", "to_value", "self_attention.out_layer", "cross_attention.out_layer"),  # Kandinsky 5
     *("img_qkv_proj", "txt_kv_proj"),  # PRX
 ]
-ENCODER_ATTENTION = ["q_proj", "k_proj", "v_proj", "out_proj"]
+ENCODER_ATTENTION_MODULES = ["q_proj", "k_proj", "v_proj", "out_proj"]
 LINEAR = (torch.nn.Linear, Conv1D)  # GPT-2's layers, whose weights are transposed
 MAMBA = ("mamba", "mamba2", "falcon_mamba", "falcon_h1", "nemotron_h")
 """Language models whose `out_proj` and `conv1d` peft refuses (`_check_lora_target_modules_mamba`)."""
 
 
-def lora_targets(
-    denoiser: torch.nn.Module, targets: str | Sequence[str], attention: Sequence[str] = ATTENTION
+def find_target_modules(
+    denoiser: torch.nn.Module, targets: str | Sequence[str], attention: Sequence[str] = ATTENTION_MODULES
 ) -> list[str]:
     """Names of the layers of `denoiser` that carry the LoRA.
 

@@ -50,14 +50,14 @@ import numpy as np
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import NonNegativeFloat, PositiveFloat, PositiveInt
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
-from raftdiff.core.sections import NonNegativeFloat, Positive, PositiveFloat
 from raftdiff.core.types import Batch, Example, Group, NoiseLevel, Phase, Sample
-from raftdiff.functional.losses import clipped_ratio, divergence_masked, masked_mean
-from raftdiff.functional.selection import Deviation, group_relative
+from raftdiff.functional.losses import dppo_loss, masked_mean, ppo_clip_loss
+from raftdiff.functional.selection import StdScope, group_relative_advantages
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ Form = Literal["clipped", "score", "divergence", "normalized"]
 
 STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5, "normalized": 2e-6}
 TOKEN_CLIP = 0.2
-MOST_DRIFT = 0.1  # of a step before the first update; about 1 if its noise could not be drawn again
+MAX_DRIFT = 0.1  # of a step before the first update; about 1 if its noise could not be drawn again
 MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens that rounding may change beyond its bound
 FP32_ROUNDING = 1e-4  # the largest `log_prob_rounding` of a policy that computes in fp32
 PERTURBATION = 1 / 128  # of the machine epsilon: about 1% of the perturbed values round to another number
@@ -85,7 +85,7 @@ class PolicyGradient(Algorithm):
     """How far a ratio may move from 1, or a step diverge, before its gradient stops. If absent, .2 for tokens. For
     denoising steps, whose log-densities are means over dimensions, 1e-4, or 1e-5 for `divergence` and 2e-6 for
     `normalized`; in 16 bits, more if rounding alone exceeds that. A given value that rounding exceeds is rejected."""
-    std: Deviation = "group"
+    std: StdScope = "group"
     """Std to divide advantages by: of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
     """Added to the std, so that a prompt with almost equal rewards does not get huge advantages."""
@@ -95,22 +95,22 @@ class PolicyGradient(Algorithm):
     """Weight of the KL penalty towards the base model: exact for a denoising step, per latent dimension, and estimated
     for a token. For flow matching it is Flow-GRPO's beta times the length of a step: .0044 for their .04, at 10 steps.
     0 turns it off and saves a forward pass."""
-    steps_per_sample: Positive | None = None
+    steps_per_sample: PositiveInt | None = None
     """Number of denoising steps to train on in each trajectory, chosen at random for each sample. All if absent."""
 
     last_step: bool = False
     """Whether to train on the last step of flow-matching models too, where the density is by far the steepest."""
-    window: Positive | None = None
+    window: PositiveInt | None = None
     """Number of consecutive steps that have noise and are trained on. The others are deterministic (MixGRPO, arXiv
     2507.21802). All steps if absent."""
-    window_rounds: Positive = 1
+    window_rounds: PositiveInt = 1
     """Rounds before the window moves on by one step. After the last position it returns to the first."""
 
     trains_on = "own samples"
-    fewest_samples = 2
+    min_samples_per_prompt = 2
 
     @property
-    def needs(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
+    def supported_policies(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
         return (ImagePolicy,) if self._bounds_drift else (ImagePolicy, TextPolicy)
 
     @property
@@ -131,7 +131,7 @@ class PolicyGradient(Algorithm):
             "to the number of samples in a round times their steps": self.form == "score"
             and config.training.steps != 1,
         }
-        if reasons := [reason for reason, applies in refused.items() if applies] + off_policy(config):
+        if reasons := [reason for reason, applies in refused.items() if applies] + find_off_policy_settings(config):
             raise ConfigError(f"policy gradients: {'; '.join(reasons)}")
 
     def passes(self, steps: int) -> int:
@@ -141,7 +141,7 @@ class PolicyGradient(Algorithm):
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """The steps of each sample to train on, weighted by the sample's advantage. Samples with an advantage of 0 are
         skipped, because they would teach nothing."""
-        advantage = group_relative(groups, deviation=self.std, floor=self.std_floor)
+        advantage = group_relative_advantages(groups, deviation=self.std, floor=self.std_floor)
         samples = [scored.sample for group in groups for scored in group.scored if advantage.get(scored.sample.id)]
         if skipped := len(advantage) - len(samples):
             logger.info("round %d: %d of %d samples have no advantage over others", round, skipped, len(advantage))
@@ -165,7 +165,7 @@ class PolicyGradient(Algorithm):
 
     def _choose_steps(self, sample: Sample, round: int, seed: int) -> list[int | None]:
         steps = sample.steps
-        if not self.last_step and sample.trajectory is not None and sample.trajectory.of_flow:
+        if not self.last_step and sample.trajectory is not None and sample.trajectory.is_flow_matching:
             last = len(sample.trajectory.log_prob_T) - 1
             steps = [step for step in steps if step != last] or steps  # keep a single step
         if self.steps_per_sample is None or self.steps_per_sample >= len(steps):
@@ -193,11 +193,11 @@ class PolicyGradient(Algorithm):
     def _replay_change(self, policy: Any, example: Example) -> torch.Tensor:
         """Replay an example under the model that sampled it, and return what `clip` is compared with, float32 [T]."""
         if example.step is None:
-            return replay_ratio_change(policy, example)
+            return measure_ratio_deviation(policy, example)
         # A replay can repeat every rounding of sampling, which no replay after an update does.
         example = _perturb_state(example, PERTURBATION * policy.log_prob_rounding)
         if not self._bounds_drift:
-            return replay_ratio_change(policy, example)
+            return measure_ratio_deviation(policy, example)
         log_prob_BT, drift_BT, std_BT = policy.log_prob_and_drift([example.sample], [example.step])
         if self.form == "divergence":
             return drift_BT[0].cpu()
@@ -221,7 +221,7 @@ class PolicyGradient(Algorithm):
         if batch.updates == 0:
             check_ratio(log_prob_BT, old_BT, mask_BT, policy.log_prob_rounding)
             old_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
-        loss_B, metrics = clipped_ratio(log_prob_BT, old_BT, batch.weight_B[:, None], mask_BT, clip=self._clip(batch))
+        loss_B, metrics = ppo_clip_loss(log_prob_BT, old_BT, batch.weight_B[:, None], mask_BT, clip=self._clip(batch))
         if self.form == "score":
             loss_B = -batch.weight_B * masked_mean(log_prob_BT, mask_BT)
         if kl_BT is not None:
@@ -236,7 +236,7 @@ class PolicyGradient(Algorithm):
         old_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
             check_ratio(log_prob_BT, old_BT, mask_BT, policy.log_prob_rounding)
-            if (most := float(drift_BT.detach().max())) > MOST_DRIFT:
+            if (most := float(drift_BT.detach().max())) > MAX_DRIFT:
                 raise TrainingError(
                     f"before the first update, a step has drifted by {most:.1e}: the noise of sampling could not be "
                     f"drawn again for form: {self.form}; set form: clipped"
@@ -245,9 +245,9 @@ class PolicyGradient(Algorithm):
             drift_BT = torch.zeros_like(drift_BT)
         advantage_BT, clip = batch.weight_B[:, None], self._clip(batch)
         if self.form == "divergence":
-            return divergence_masked(log_prob_BT, old_BT, advantage_BT, drift_BT, mask_BT, limit=clip)
+            return dppo_loss(log_prob_BT, old_BT, advantage_BT, drift_BT, mask_BT, limit=clip)
         log_ratio_BT = std_BT * (log_prob_BT - old_BT + drift_BT)
-        loss_B, metrics = clipped_ratio(log_ratio_BT, torch.zeros_like(old_BT), advantage_BT, mask_BT, clip=clip)
+        loss_B, metrics = ppo_clip_loss(log_ratio_BT, torch.zeros_like(old_BT), advantage_BT, mask_BT, clip=clip)
         length_B = batch.weight_B.new_tensor([_relative_length(e) for e in batch.examples])
         return loss_B / length_B, metrics | {"drift": masked_mean(drift_BT.detach(), mask_BT)}
 
@@ -265,7 +265,7 @@ def _perturb_state(example: Example, relative_size: float) -> Example:
     return replace(example, sample=replace(example.sample, trajectory=replace(trajectory, states=states)))
 
 
-def replay_ratio_change(policy: ImagePolicy | TextPolicy, example: Example) -> torch.Tensor:
+def measure_ratio_deviation(policy: ImagePolicy | TextPolicy, example: Example) -> torch.Tensor:
     """Return |ratio - 1| of an example's denoising step or tokens, float32 [T] on the CPU."""
     log_prob_T = policy.log_prob([example.sample], [example.step])[0].cpu()
     return (log_prob_T - example.sample.log_prob_T(example.step)).expm1().abs()
@@ -299,7 +299,7 @@ def _relative_length(example: Example) -> float:
     return float(length_T[example.step] / length_T.mean())
 
 
-def off_policy(config: RunConfig) -> list[str]:
+def find_off_policy_settings(config: RunConfig) -> list[str]:
     """List the settings of a run under which the trained policy would not be the one that sampled."""
     refused = {
         "training.ema_decay must be 0: the moving average would be sampled": config.training.ema_decay > 0,

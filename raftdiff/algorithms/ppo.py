@@ -35,17 +35,24 @@ import numpy as np
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import NonNegativeFloat, PositiveFloat, UnitInterval
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import TextPolicy
-from raftdiff.core.sections import NonNegativeFloat, PositiveFloat, Share
-from raftdiff.core.types import Batch, Example, Group, Phase, RoundReport, Sample, Scored, padded
-from raftdiff.functional.losses import adapted_kl, clipped_ratio, clipped_value_error, masked_mean
-from raftdiff.functional.selection import by_reward, gae, whitened
+from raftdiff.core.types import Batch, Example, Group, Phase, RoundReport, Sample, ScoredSample, pad_rows
+from raftdiff.functional.losses import clipped_value_loss, masked_mean, ppo_clip_loss, update_kl_coefficient
+from raftdiff.functional.selection import compute_gae, reward_key, whiten
 from raftdiff.runtime.memory import to_device
 
-from .policy_gradient import FP32_ROUNDING, check_clip, check_ratio, estimate_rounding, off_policy, replay_ratio_change
+from .policy_gradient import (
+    FP32_ROUNDING,
+    check_clip,
+    check_ratio,
+    estimate_rounding,
+    find_off_policy_settings,
+    measure_ratio_deviation,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,9 +65,9 @@ class Ppo(Algorithm):
     """How far a value may move from its value while sampling before its gradient stops, in units of the reward."""
     value_coefficient: NonNegativeFloat = 0.1
     """Weight of the value head's loss."""
-    gamma: Share = 1.0
+    gamma: UnitInterval = 1.0
     """Discount factor of later rewards, per token."""
-    gae_lambda: Share = 0.95
+    gae_lambda: UnitInterval = 0.95
     """How much advantages rely on actual rewards (1) instead of the value head's estimates after the token (0)."""
     kl_coefficient: NonNegativeFloat = 0.05
     """Weight of the penalty for leaving the base model. With `kl_target`, this is the weight in the first round."""
@@ -75,13 +82,13 @@ class Ppo(Algorithm):
     max_reward: PositiveFloat | None = None
     """Clip the rewards of texts, after any scaling, to plus and minus this value."""
 
-    needs = (TextPolicy,)
+    supported_policies = (TextPolicy,)
     value_head = True
     trains_on = "own samples"
 
     def validate(self, config: RunConfig) -> None:
         """Raise ConfigError if the trained policy would not be the one that sampled."""
-        if reasons := off_policy(config):
+        if reasons := find_off_policy_settings(config):
             raise ConfigError(f"PPO: {'; '.join(reasons)}")
 
     def phase(self, round: int, reports: Sequence[RoundReport]) -> Phase:
@@ -90,7 +97,7 @@ class Ppo(Algorithm):
         for report in reports:
             if self.kl_target is not None and report.scored:
                 kl, share = report.rewards["log_ratio"], report.scored / self.kl_horizon
-                coefficient = adapted_kl(coefficient, kl, target=self.kl_target, share=share)
+                coefficient = update_kl_coefficient(coefficient, kl, target=self.kl_target, share=share)
         return Phase(sampled_round=round, kl_coefficient=coefficient)
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
@@ -108,7 +115,7 @@ class Ppo(Algorithm):
             reward_T = phase.kl_coefficient * (reference_T - scored.sample.log_prob_T(None))
             reward_T[-1] += reward
             values.append(value_T)
-            advantages.append(gae(reward_T.tolist(), value_T.tolist(), gamma=self.gamma, decay=self.gae_lambda))
+            advantages.append(compute_gae(reward_T.tolist(), value_T.tolist(), gamma=self.gamma, decay=self.gae_lambda))
         mean_length = sum(map(len, values)) / len(values)
         return [
             Example(
@@ -117,14 +124,12 @@ class Ppo(Algorithm):
                 advantage_T=torch.tensor(white_T, dtype=torch.float32),
                 return_T=torch.tensor(advantage_T) + value_T,
             )
-            for scored, value_T, advantage_T, white_T in zip(
-                texts, values, advantages, whitened(advantages), strict=True
-            )
+            for scored, value_T, advantage_T, white_T in zip(texts, values, advantages, whiten(advantages), strict=True)
         ]
 
-    def _transform_rewards(self, texts: Sequence[Scored]) -> list[float]:
+    def _transform_rewards(self, texts: Sequence[ScoredSample]) -> list[float]:
         """The rewards of the texts, scaled and clipped."""
-        reward_N = np.array([by_reward(scored) for scored in texts])
+        reward_N = np.array([reward_key(scored) for scored in texts])
         if self.scale_rewards:
             reward_N = reward_N / (reward_N.std() or 1.0)  # equal rewards stay as they are
         limit = self.max_reward or math.inf
@@ -133,7 +138,7 @@ class Ppo(Algorithm):
     def measure_rounding(self, policy: TextPolicy, examples: Iterable[Example]) -> float:
         if policy.log_prob_rounding <= FP32_ROUNDING:
             return 0.0
-        changes = [replay_ratio_change(policy, example) for example in examples]
+        changes = [measure_ratio_deviation(policy, example) for example in examples]
         rounding = estimate_rounding(changes, policy.log_prob_rounding)
         check_clip(self.clip, rounding)
         return rounding
@@ -151,13 +156,13 @@ class Ppo(Algorithm):
             old_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
 
         def pad(rows: Iterable[torch.Tensor | None]) -> torch.Tensor:
-            return to_device(padded([row_T for row_T in rows if row_T is not None])[0], log_prob_BT.device)
+            return to_device(pad_rows([row_T for row_T in rows if row_T is not None])[0], log_prob_BT.device)
 
         old_value_BT, reference_BT = map(pad, zip(*map(_sampled_values, batch.samples), strict=True))
         advantage_BT = pad(example.advantage_T for example in batch.examples)
         return_BT = pad(example.return_T for example in batch.examples)
-        policy_B, metrics = clipped_ratio(log_prob_BT, old_BT, advantage_BT, mask_BT, clip=self.clip)
-        value_B, value_metrics = clipped_value_error(value_BT, old_value_BT, return_BT, mask_BT, clip=self.value_clip)
+        policy_B, metrics = ppo_clip_loss(log_prob_BT, old_BT, advantage_BT, mask_BT, clip=self.clip)
+        value_B, value_metrics = clipped_value_loss(value_BT, old_value_BT, return_BT, mask_BT, clip=self.value_clip)
         kl_B = masked_mean(log_prob_BT.detach() - reference_BT, mask_BT)
         loss_B = batch.weight_B * (policy_B + self.value_coefficient * value_B)
         return loss_B, metrics | value_metrics | {"policy_loss": policy_B.detach(), "kl": kl_B}

@@ -25,11 +25,11 @@ from typing import Literal
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import NonNegativeFloat, PositiveInt
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy
-from raftdiff.core.sections import NonNegativeFloat, Positive
 from raftdiff.core.types import Batch, Example, Group, Phase
 
 Variant = Literal["draft", "draft-lv", "alignprop", "refl"]
@@ -41,15 +41,15 @@ class RewardGradient(Algorithm):
 
     variant: Variant = "draft"
     """What the gradient passes: `draft`, `draft-lv`, `alignprop` or `refl`."""
-    last_steps: Positive = 1
+    last_steps: PositiveInt = 1
     """k: number of last steps that the gradient passes, or that a random one is drawn from."""
-    noisings: Positive = 2
+    noisings: PositiveInt = 2
     """n: new noisings of each image, for `draft-lv`."""
     kl_weight: NonNegativeFloat = 0.0
     """Weight of the squared difference from the base model's prediction where the gradient starts. 0 turns it off and
     saves a forward pass."""
 
-    needs = (ImagePolicy,)
+    supported_policies = (ImagePolicy,)
     trains_on = "rollouts"
 
     @property

@@ -8,7 +8,7 @@ It trains on every sample, with higher weights for better ones:
 Departures from the papers:
 - weights are normalized within each prompt, not over the batch, so that all prompts count equally. A prompt's weights
   add up to the number of its scored samples, so their mean is 1, the weight of a plain sample;
-- for images, the denoising error of `Policy.error` replaces -log pi as its surrogate.
+- for images, the denoising error of `Policy.per_sample_loss` replaces -log pi as its surrogate.
 
 A low beta approaches RAFT's `local` selection. A high beta approaches equal training on all samples.
 """
@@ -20,12 +20,12 @@ from collections.abc import Sequence
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config.sections import PositiveFloat, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy
-from raftdiff.core.sections import PositiveFloat, Share
 from raftdiff.core.types import Batch, Example, Group, Phase
-from raftdiff.functional.losses import weighted_error
-from raftdiff.functional.selection import by_reward, ranking, softmax_weights
+from raftdiff.functional.losses import weighted_loss
+from raftdiff.functional.selection import rank_group, reward_key, softmax_weights
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,10 +34,10 @@ class Rwr(Algorithm):
 
     beta: PositiveFloat = 1.0
     """Temperature, in units of the combined reward. By default, these are stds over the round's samples."""
-    min_weight: Share = 0.0
+    min_weight: UnitInterval = 0.0
     """Discard samples with a smaller weight, where 1 is the mean. Each sample costs a pass, and these teach little."""
 
-    fewest_samples = 2
+    min_samples_per_prompt = 2
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """The samples of each prompt with a weight of at least `min_weight`, the best first."""
@@ -46,12 +46,12 @@ class Rwr(Algorithm):
         ]
 
     def _weight_samples(self, group: Group) -> list[Example]:
-        ranked = ranking(group)
+        ranked = rank_group(group)
         if not ranked:
             return []
-        weights = softmax_weights([by_reward(scored) for scored in ranked], self.beta)
+        weights = softmax_weights([reward_key(scored) for scored in ranked], self.beta)
         return [Example(sample=s.sample, weight=weight) for s, weight in zip(ranked, weights, strict=True)]
 
     def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """The weighted error of each sample."""
-        return weighted_error(policy.error(batch.samples, batch.noise), batch.weight_B)
+        return weighted_loss(policy.per_sample_loss(batch.samples, batch.noise), batch.weight_B)

@@ -14,21 +14,21 @@ from typing import Any
 
 import torch
 
-from raftdiff.core.config_files import checked
+from raftdiff.config.loading import validate_settings
+from raftdiff.config.sections import PruningStage, RewardConfig
 from raftdiff.core.errors import ScoringError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.sections import Pruning, RewardConfig
-from raftdiff.core.types import Group, Modality, Prompt, Sample, Scored
+from raftdiff.core.types import Group, Modality, Prompt, Sample, ScoredSample
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.functional.selection import best_of_group, by_reward
-from raftdiff.loop.scoring import check_rewards, score
-from raftdiff.pipelines.diffusion.best_of import BestOf, check_n
+from raftdiff.functional.selection import reward_key, select_best_per_group
+from raftdiff.loop.scoring import check_rewards, score_samples
+from raftdiff.pipelines.diffusion.search import BestOfNPipeline, check_num_candidates
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.terminal import Table
 
-from .devices import default_device
-from .rewards import build_reward, named_rewards
+from .devices import get_default_device
+from .rewards import assign_reward_names, build_reward
 
 COMBINED = "combined"
 
@@ -36,7 +36,7 @@ COMBINED = "combined"
 @block_hub_kernels()
 def best_of(
     pipeline: Any, reward: str | Callable | Reward | Mapping[Any, float] = "clip", n: int = 8, *, batch_size: int = 1
-) -> BestOf:
+) -> BestOfNPipeline:
     """Wrap a diffusers pipeline so that it returns the best of n images instead of one.
 
         best = raftdiff.best_of(pipe, "clip", n=8)
@@ -45,24 +45,24 @@ def best_of(
     Args:
         pipeline: any text-to-image pipeline, on its device.
         reward: a registered name, a callable `f(images, prompts) -> scores` for PIL images, a Reward, or a mapping from
-            any of these to weights, combined as in `rank`.
+            any of these to weights, combined as in `score_candidates`.
         n: number of candidates for each image, 2 or more.
         batch_size: number of candidates of an image in one call of the pipeline.
 
     Raises:
         ConfigError: a name is unknown, or n is out of range.
     """
-    check_n(n)
+    check_num_candidates(n)
     weighted = list(reward.items()) if isinstance(reward, Mapping) else [(reward, 1.0)]
-    names, live = named_rewards([value for value, _ in weighted])
+    names, live = assign_reward_names([value for value, _ in weighted])
     plain = [{"name": name, "weight": weight} for name, (_, weight) in zip(names, weighted, strict=True)]
-    configs = [checked(RewardConfig, settings, where="best_of()") for settings in plain]
-    rewards = [build_reward(config, device=default_device(), live=live) for config in configs]
-    return BestOf(pipeline, Ranking(rewards), n, batch_size=batch_size)
+    configs = [validate_settings(RewardConfig, settings, where="best_of()") for settings in plain]
+    rewards = [build_reward(config, device=get_default_device(), live=live) for config in configs]
+    return BestOfNPipeline(pipeline, CombinedReward(rewards), n, batch_size=batch_size)
 
 
-class Ranking(Reward):
-    """The combined reward of `rank` as a single Reward. Samples on which a reward fails have none."""
+class CombinedReward(Reward):
+    """The combined reward of `score_candidates` as a single Reward. Samples on which a reward fails have none."""
 
     name = "ranking"
     modality: Modality = "image"
@@ -73,10 +73,12 @@ class Ranking(Reward):
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, float32 [B], NaN if a reward fails on it. Raises ScoringError if all fail."""
-        return torch.tensor([math.nan if s.reward is None else s.reward for s in rank(samples, self._rewards)])
+        return torch.tensor(
+            [math.nan if s.reward is None else s.reward for s in score_candidates(samples, self._rewards)]
+        )
 
 
-def rank(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> list[Scored]:
+def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> list[ScoredSample]:
     """Score the samples with the reward to rank them by.
 
     For one reward, that is its raw value. For several, it is the weighted mean of their values, each standardized over
@@ -89,15 +91,15 @@ def rank(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> list[S
     total = sum(abs(weighted.weight) for weighted in rewards) or 1.0
     shares = [replace(weighted, weight=weighted.weight / total) for weighted in rewards]
     # The images are already generated, so keep all that can be scored, however many fail.
-    scored = score(samples, shares, combine="standardized" if len(rewards) > 1 else "sum", max_failed=1.0)
+    scored = score_samples(samples, shares, combine="standardized" if len(rewards) > 1 else "sum", max_failed=1.0)
     if all(s.reward is None for s in scored):
-        flaws = [f"the first flaw: {s.flaw}" for s in samples if s.flaw]
+        flaws = [f"the first flaw: {s.invalid_reason}" for s in samples if s.invalid_reason]
         reason = flaws[0] if flaws else "the warnings contain the error of each reward"
         raise ScoringError(f"none of the {len(samples)} candidates could be scored; {reason}")
     return scored
 
 
-def draw(
+def generate_candidates(
     sampler: Sampler,
     prompts: Sequence[Prompt],
     rewards: Sequence[WeightedReward],
@@ -105,7 +107,7 @@ def draw(
     n: int,
     seeds: int,
     first_seed: int = 0,
-    pruning: Sequence[Pruning] = (),
+    pruning: Sequence[PruningStage] = (),
 ) -> list[Group]:
     """Generate `seeds` groups of n ranked candidates for each prompt.
 
@@ -115,15 +117,15 @@ def draw(
         pruning: when to prune candidates before they are finished.
 
     Raises:
-        ConfigError, ScoringError: as in `rank`, or n is out of range.
+        ConfigError, ScoringError: as in `score_candidates`, or n is out of range.
     """
-    check_n(n)
+    check_num_candidates(n)
     jobs = [(prompt, first_seed + i) for prompt in prompts for i in range(seeds * n)]
     if pruning:
         samples = _finish_the_best(sampler, jobs, rewards, n, seeds, pruning)
     else:
         samples = sampler.sample([prompt for prompt, _ in jobs], [seed for _, seed in jobs])
-    scored = rank([replace(sample, latents=None) for sample in samples], rewards)
+    scored = score_candidates([replace(sample, latents=None) for sample in samples], rewards)
     rows = [scored[start : start + n] for start in range(0, len(scored), n)]
     return [Group(prompt=row[0].sample.prompt, samples=tuple(row)) for row in rows]
 
@@ -134,13 +136,13 @@ def _finish_the_best(
     rewards: Sequence[WeightedReward],
     n: int,
     seeds: int,
-    pruning: Sequence[Pruning],
+    pruning: Sequence[PruningStage],
 ) -> list[Sample]:
     """Generate the samples of `jobs`, whose candidates are compared in groups of n."""
 
     def reward_of(previews: Sequence[Sample]) -> list[float | None]:
         try:
-            return [scored.reward for scored in rank(previews, rewards)]
+            return [scored.reward for scored in score_candidates(previews, rewards)]
         except ScoringError:  # of these candidates; others may be scored
             return [None] * len(previews)
 
@@ -155,22 +157,22 @@ def _finish_the_best(
 
 
 @dataclass(frozen=True, kw_only=True)
-class Best:
+class BestCandidate:
     """The best sample of a group, with the group.
 
     Best(scored=<Scored>, group=<Group>)
     """
 
-    scored: Scored
+    scored: ScoredSample
     group: Group
 
     @property
     def record(self) -> dict[str, object]:
         """The fields for metadata.jsonl: the scores of the sample, and statistics of the group's rewards."""
-        rewards = [by_reward(s) for s in self.group.scored]
+        rewards = [reward_key(s) for s in self.group.scored]
         return {
             "scores": dict(self.scored.parts),
-            "reward": by_reward(self.scored),
+            "reward": reward_key(self.scored),
             "candidates": len(self.group.samples),
             "scored": len(rewards),
             "mean_reward": fmean(rewards),
@@ -178,12 +180,12 @@ class Best:
         }
 
 
-def best(groups: Sequence[Group]) -> list[Best]:
+def select_best(groups: Sequence[Group]) -> list[BestCandidate]:
     """Choose the best sample of each group. Groups in which no sample has a reward are skipped."""
-    return [Best(scored=scored, group=group) for group in groups for scored in best_of_group([group])]
+    return [BestCandidate(scored=scored, group=group) for group in groups for scored in select_best_per_group([group])]
 
 
-def kl_bound(n: int) -> float:
+def compute_kl_bound(n: int) -> float:
     """Upper bound of KL(best of n || model) in nats: log n - (n - 1)/n.
 
     >>> round(kl_bound(8), 3)
@@ -192,7 +194,7 @@ def kl_bound(n: int) -> float:
     return math.log(n) - (n - 1) / n
 
 
-def table(winners: Sequence[Best]) -> Table:
+def build_results_table(winners: Sequence[BestCandidate]) -> Table:
     """Compare the mean of all candidates with the mean of the best ones, for each reward.
 
     If there are several, the last row is for the combined reward. The interval is that of the gain, over prompts.
@@ -210,11 +212,11 @@ def table(winners: Sequence[Best]) -> Table:
     return comparison
 
 
-def _read_reward(scored: Scored, name: str) -> float:
-    return by_reward(scored) if name == COMBINED else scored.parts.get(name, math.nan)
+def _read_reward(scored: ScoredSample, name: str) -> float:
+    return reward_key(scored) if name == COMBINED else scored.parts.get(name, math.nan)
 
 
-def summary(groups: Sequence[Group]) -> str:
+def format_summary(groups: Sequence[Group]) -> str:
     """Describe in one line the number of candidates, those without a score, and the KL bound."""
     n = len(groups[0].samples)
     pruned = sum(scored.sample.pruned is not None for group in groups for scored in group.samples)
@@ -227,5 +229,5 @@ def summary(groups: Sequence[Group]) -> str:
         parts.append(f"{failed} without a score")
     if empty:
         parts.append(f"{empty} of {len(groups)} images skipped because no candidate has a score")
-    bound = f"KL(best of {n} || model) <= log {n} - {n - 1}/{n} = {kl_bound(n):.3f} nats"
+    bound = f"KL(best of {n} || model) <= log {n} - {n - 1}/{n} = {compute_kl_bound(n):.3f} nats"
     return f"{', '.join(parts)}; {bound}"

@@ -12,21 +12,21 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_flag_from_env
 
+from raftdiff.config.loading import load_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AutoDtype, Dtype, ModelConfig, RewardConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_config
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Features, Reward
-from raftdiff.core.sections import AutoDtype, Dtype, ModelConfig, RewardConfig
-from raftdiff.runtime.memory import Offloading, modules_of
+from raftdiff.runtime.memory import OffloadManager, list_modules
 from raftdiff.runtime.precision import cpu_has_bf16, resolve_dtype
 
 logger = logging.getLogger(__name__)
 
 WORLD_SIZE_VARIABLES = ("WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")  # torchrun, MPI
-LARGE = 1 / 4  # of the GPU's memory: from there on `offload: auto` offloads
+AUTO_OFFLOAD_FRACTION = 1 / 4  # of the GPU's memory: from there on `offload: auto` offloads
 
 
 def build_accelerator(config: RunConfig) -> Accelerator:
@@ -79,13 +79,13 @@ def _usable(wanted: str, where: str, advice: str) -> torch.device:
         raise ConfigError(f"{where} cannot be used here ({reason}); {advice}") from error
 
 
-def reward_device(reward: RewardConfig) -> torch.device | None:
+def get_reward_device(reward: RewardConfig) -> torch.device | None:
     """The device in the options of a reward, if they have one. Raises ConfigError if it does not exist."""
     wanted = reward.options.get("device")
     return None if wanted is None else _usable(str(wanted), f"rewards: {reward.name}: device {wanted!r}", "remove it")
 
 
-def run_device(config: RunConfig, accelerator: Accelerator, pipeline: object = None) -> torch.device:
+def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object = None) -> torch.device:
     """Choose the device for the models of this process: that of a loaded pipeline, otherwise `model.device`.
 
     Raises:
@@ -93,9 +93,9 @@ def run_device(config: RunConfig, accelerator: Accelerator, pipeline: object = N
     """
     where, wanted = f"model.device: {config.model.device!r}", config.model.device
     if pipeline is not None:
-        from raftdiff.pipelines.loading import device_of
+        from raftdiff.pipelines.pipeline_utils import get_device
 
-        wanted = str(device_of(pipeline))
+        wanted = str(get_device(pipeline))
         where = f"{type(getattr(pipeline, 'transformer', pipeline)).__name__} is on {wanted}, which"
     process_device = torch.empty(0, device=accelerator.device).device  # adds the index, which accelerate may omit
     device = process_device if wanted == "auto" else _usable(wanted, where, "set it to auto")
@@ -137,7 +137,7 @@ def resolve_dtypes(
         if started is not None:
             every = (*started.rewards, *started.evaluation.held_out_rewards)
             dtype = next((r.options.get("dtype") for r in every if r.reported_name == reward.reported_name), None)
-        elif (dtype := resolve_dtype("auto", reward_device(reward) or device)) != "fp32":
+        elif (dtype := resolve_dtype("auto", get_reward_device(reward) or device)) != "fp32":
             takes = inspect.signature(REWARDS.load(reward.name, allow_code=allow_code)).parameters
             dtype = dtype if "dtype" in takes else None
         else:
@@ -169,7 +169,7 @@ def _started(config: RunConfig) -> RunConfig | None:
         return None
 
 
-def default_device() -> str:
+def get_default_device() -> str:
     """Return the GPU if there is one, otherwise the CPU."""
     return str(Accelerator().device)
 
@@ -184,7 +184,7 @@ def can_offload(config: RunConfig, algorithm: Algorithm) -> bool:
 
 def build_offloading(
     model: ModelConfig, pipeline: object, device: torch.device, *, is_user_pipeline: bool
-) -> Offloading | None:
+) -> OffloadManager | None:
     """Decide whether frozen models are offloaded while they are not used.
 
     Args:
@@ -198,20 +198,22 @@ def build_offloading(
             raise ConfigError(f"model.offload: stages makes room on an NVIDIA GPU, not on {device.type}; leave it out")
         return None
     if model.offload == "auto":
-        weights = sum(weight.nbytes for part in modules_of(pipeline) for weight in part.parameters())
-        offload = weights > LARGE * torch.cuda.get_device_properties(device).total_memory
+        weights = sum(weight.nbytes for part in list_modules(pipeline) for weight in part.parameters())
+        offload = weights > AUTO_OFFLOAD_FRACTION * torch.cuda.get_device_properties(device).total_memory
     else:
         offload = model.offload != "none"
-    return Offloading(device, restore_pipeline=is_user_pipeline) if offload else None
+    return OffloadManager(device, restore_pipeline=is_user_pipeline) if offload else None
 
 
-def place(pipeline: object, model: ModelConfig, device: torch.device, offloading: Offloading | None) -> None:
+def move_pipeline_to_device(
+    pipeline: object, model: ModelConfig, device: torch.device, offloading: OffloadManager | None
+) -> None:
     """Move a pipeline that was loaded to the CPU to its device. With offloading, the device needs no room for all parts
     at once."""
-    from raftdiff.pipelines.loading import denoiser_of
+    from raftdiff.pipelines.pipeline_utils import get_denoiser
 
-    denoiser = denoiser_of(pipeline)
-    others = [part for part in modules_of(pipeline) if part is not denoiser]
+    denoiser = get_denoiser(pipeline)
+    others = [part for part in list_modules(pipeline) if part is not denoiser]
     for part in others if model.offload != "components" else ():  # those are moved when the policy is built
         part.to(device)
         if offloading is not None:
@@ -221,13 +223,13 @@ def place(pipeline: object, model: ModelConfig, device: torch.device, offloading
         denoiser.to(device)
 
 
-def add_models(
-    offloading: Offloading, samplers: Iterable[Sampler | None], scorers: Iterable[Reward | Features | None]
+def register_frozen_models(
+    offloading: OffloadManager, samplers: Iterable[Sampler | None], scorers: Iterable[Reward | Features | None]
 ) -> None:
     """Let the models of rewards, text encoders and VAEs leave the GPU while a model samples or trains."""
     for sampler in samplers:
         if sampler is not None and sampler.denoiser is not None:
-            offloading.make_room_for(sampler.denoiser)
+            offloading.offload_before(sampler.denoiser)
             offloading.add(sampler.other_modules(), "pipeline")
     for scorer in scorers:
         if scorer is not None:

@@ -6,12 +6,12 @@ import heapq
 import logging
 from collections.abc import Sequence
 
-from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import ConfigError, DataError, shortened
-from raftdiff.core.sections import ModelConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import ModelConfig
+from raftdiff.core.errors import ConfigError, DataError, truncate
 from raftdiff.core.types import Prompt
-from raftdiff.storage.inputs.pictures import check_mask
-from raftdiff.storage.inputs.prompts import Source, load_prompts
+from raftdiff.data.input_images import check_mask
+from raftdiff.data.prompts import PromptSource, load_prompts
 
 logger = logging.getLogger(__name__)
 
@@ -37,18 +37,18 @@ def build_prompts(
 
     Raises:
         ConfigError: every training prompt is also held out.
-        DataError: as in `prompts_for`.
+        DataError: as in `load_model_prompts`.
     """
     if config.evaluation.prompts and not trains:
-        return [], prompts_for(config.evaluation.prompts, config.model, pipeline)
-    prompts = prompts_for(config.prompts.source, config.model, pipeline, varied=True)
+        return [], load_model_prompts(config.evaluation.prompts, config.model, pipeline)
+    prompts = load_model_prompts(config.prompts.source, config.model, pipeline, varied=True)
     if not config.evaluation.prompts:
         if config.evaluation.hold_out and trains_on_prompts:
             return _split_prompts(prompts)
         return prompts, prompts
-    held_out = prompts_for(config.evaluation.prompts, config.model, pipeline)
-    kept_out = {p.id for p in held_out}
-    prompts = [p for p in prompts if p.id not in kept_out]
+    held_out = load_model_prompts(config.evaluation.prompts, config.model, pipeline)
+    excluded = {p.id for p in held_out}
+    prompts = [p for p in prompts if p.id not in excluded]
     if not prompts:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
     return prompts, held_out
@@ -66,7 +66,9 @@ def _split_prompts(prompts: list[Prompt]) -> tuple[list[Prompt], list[Prompt]]:
     return training, held_out
 
 
-def prompts_for(source: Source, model: ModelConfig, pipeline: object = None, *, varied: bool = False) -> list[Prompt]:
+def load_model_prompts(
+    source: PromptSource, model: ModelConfig, pipeline: object = None, *, varied: bool = False
+) -> list[Prompt]:
     """Load prompts with `load_prompts`, and the pictures that the model's pipeline takes. No weights are loaded.
 
     Args:
@@ -78,31 +80,31 @@ def prompts_for(source: Source, model: ModelConfig, pipeline: object = None, *, 
     """
     if model.modality == "text":
         return load_prompts(source, verbatim=True, varied=varied)
-    from raftdiff.pipelines.base_model import pipeline_class
-    from raftdiff.pipelines.diffusion.prompts.arguments import needed_pictures, picture_arguments
-    from raftdiff.pipelines.labels import is_unconditional
+    from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
+    from raftdiff.pipelines.diffusion.loading import get_pipeline_class
+    from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments, list_required_images
 
-    kind = type(pipeline) if pipeline is not None else pipeline_class(model)
+    kind = type(pipeline) if pipeline is not None else get_pipeline_class(model)
     if kind is None:  # loading the model says why
         return [Prompt(text="")] if source in NO_PROMPTS else load_prompts(source, varied=varied)
     if is_unconditional(kind):
         return _text_for_rewards(source, kind.__name__)
-    names = picture_arguments(kind)
+    names = list_image_arguments(kind)
     prompts = load_prompts(source, pictures=names, varied=varied)
-    if unused := unused_settings(prompts):
+    if unused := describe_unused_settings(prompts):
         logger.warning(
             "%s: not used: %s; model.negative_prompt, model.height and the settings of sampling are for all prompts",
             source if isinstance(source, str) else "the list of prompts",
             unused,
         )
-    needed = [name for name in needed_pictures(pipeline or kind) if name not in model.call]
+    needed = [name for name in list_required_images(pipeline or kind) if name not in model.call]
     _check_pictures(prompts, names, needed, kind.__name__)
-    if "image" in names and not any(prompt.pictures for prompt in prompts):
+    if "image" in names and not any(prompt.input_images for prompt in prompts):
         logger.info("no prompt has an `image`: %s makes images from the texts alone", kind.__name__)
     return prompts
 
 
-def _text_for_rewards(source: Source, pipeline: str) -> list[Prompt]:
+def _text_for_rewards(source: PromptSource, pipeline: str) -> list[Prompt]:
     """The only prompt of a model that reads none. Raises ConfigError if there are several."""
     prompts = [Prompt(text="")] if source in NO_PROMPTS else load_prompts(source, limit=2)
     if len(prompts) > 1:
@@ -113,7 +115,7 @@ def _text_for_rewards(source: Source, pipeline: str) -> list[Prompt]:
     return prompts
 
 
-def unused_settings(prompts: Sequence[Prompt]) -> str | None:
+def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
     """Say how many prompts bring settings of their own, which are not used, and which. None if there are none."""
     found = [
         [name for name in prompt.metadata if name in (*SETTINGS, "weights") or name.startswith("--")]
@@ -126,7 +128,7 @@ def unused_settings(prompts: Sequence[Prompt]) -> str | None:
 
 def _check_pictures(prompts: Sequence[Prompt], names: Sequence[str], needed: Sequence[str], pipeline: str) -> None:
     for number, prompt in enumerate(prompts):
-        pictures, problem = prompt.pictures, ""
+        pictures, problem = prompt.input_images, ""
         if missing := [name for name in needed if name not in pictures]:
             problem = (
                 f" has no `{missing[0]}`, and {pipeline} makes images from pictures: add a column `{missing[0]}` with "
@@ -143,4 +145,4 @@ def _check_pictures(prompts: Sequence[Prompt], names: Sequence[str], needed: Seq
             elif number < MASKS:
                 check_mask(mask)
         if problem:
-            raise DataError(f"the prompt {shortened(prompt.text)!r}{problem}")
+            raise DataError(f"the prompt {truncate(prompt.text)!r}{problem}")

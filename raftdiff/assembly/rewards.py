@@ -12,15 +12,15 @@ from typing import Any
 
 import torch
 
-from raftdiff.core.errors import ConfigError, shown
-from raftdiff.core.registry import REWARDS, checked_options
+from raftdiff.config.sections import RewardConfig
+from raftdiff.core.errors import ConfigError, short_repr
+from raftdiff.core.registry import REWARDS, validate_options
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.sections import RewardConfig
 
-from .devices import reward_device
+from .devices import get_reward_device
 
 
-def named_rewards(values: Sequence[object]) -> tuple[list[str], dict[str, Reward]]:
+def assign_reward_names(values: Sequence[object]) -> tuple[list[str], dict[str, Reward]]:
     """Give each reward a unique name.
 
     Returns:
@@ -55,7 +55,7 @@ def as_reward(value: object) -> Reward:
     if isinstance(value, Reward):
         return value
     if not callable(value):
-        raise ConfigError(f"reward: {shown(value)} is neither a registered name, nor a callable, nor a Reward")
+        raise ConfigError(f"reward: {short_repr(value)} is neither a registered name, nor a callable, nor a Reward")
     function = value.func if isinstance(value, partial) else value
     name = getattr(function, "__name__", type(function).__name__)
     return FunctionReward(value, name=re.sub(r"[^\w.-]", "", name))  # the name of a lambda is <lambda>
@@ -71,13 +71,13 @@ def build_reward(
     """
     built = (live or {}).get(reward.name)
     if built is None:
-        kind, options = reward_kind(reward, device=device, allow_code=allow_code)
-        own = reward_device(reward)
+        kind, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
+        own = get_reward_device(reward)
         built = kind(**options)
         if not isinstance(built, Reward):
             raise ConfigError(f"rewards: {reward.name} is not a Reward; its class must inherit from raftdiff.Reward")
         if own is not None and _differ(own, torch.device(device)):
-            built.is_elsewhere = True
+            built.is_remote = True
     frames = reward.frames or built.frames
     if (built.name, built.frames) != (reward.reported_name, frames):
         built = copy.copy(built)
@@ -85,7 +85,7 @@ def build_reward(
     return WeightedReward(reward=built, weight=reward.weight)
 
 
-def reward_kind(
+def resolve_reward_class(
     reward: RewardConfig, *, device: str = "cpu", allow_code: bool = False
 ) -> tuple[Any, dict[str, object]]:
     """Find the class of a configured reward, and check its options. No weights are loaded.
@@ -95,7 +95,7 @@ def reward_kind(
     """
     kind = REWARDS.load(reward.name, allow_code=allow_code)
     options = ({"device": device} if "device" in inspect.signature(kind).parameters else {}) | reward.options
-    return kind, checked_options(kind, options, f"rewards: {reward.name}", page="docs/rewards.md")
+    return kind, validate_options(kind, options, f"rewards: {reward.name}", page="docs/rewards.md")
 
 
 def _differ(device: torch.device, other: torch.device) -> bool:

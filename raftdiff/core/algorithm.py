@@ -8,7 +8,8 @@ from typing import Any, Literal
 
 import torch
 
-from .config import RunConfig
+from raftdiff.config.schema import RunConfig
+
 from .policy import Policy
 from .types import Batch, Example, Group, NoiseLevel, Phase, RoundReport
 
@@ -22,7 +23,7 @@ TrainsOn = Literal["samples", "own samples", "samples and data", "data", "rollou
 - `data`: the user's data alone. Nothing is sampled, and `select` is not called;
 - `rollouts`: prompts and seeds. The loss samples from the policy itself, and follows the gradient of `Batch.reward`.
 """
-REFUSED: dict[TrainsOn, tuple[str, ...]] = {
+INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "samples": (),
     "own samples": ("algorithm.teacher", "algorithm.replay", "data"),
     "samples and data": ("algorithm.replay",),
@@ -38,19 +39,19 @@ class Algorithm(ABC):
     The defaults are those of RAFT. An algorithm built from a configuration is a dataclass whose fields are its options.
     """
 
-    needs: tuple[type[Policy], ...] = ()
+    supported_policies: tuple[type[Policy], ...] = ()
     """The policies that it can train: `ImagePolicy`, `TextPolicy` or both. Empty if it can train every `Policy`."""
     value_head: bool = False
     """Whether the policy needs a value head, which `TextPolicy.log_prob_and_value` reads."""
     needs_log_ratio: bool = False
-    """Whether selection reads `Scored.log_ratio`."""
+    """Whether selection reads `ScoredSample.log_ratio`."""
     needs_previews: bool = False
     """Whether it trains on pruned candidates, which then keep the image and the latents of their previews."""
     noise_level: float | None = None
     """Noise level of the trajectories to sample, for algorithms that train on them: 1 for DDIM's eta, about 0.7 for
     flow matching."""
     trains_on: TrainsOn = "samples"
-    fewest_samples: int = 1
+    min_samples_per_prompt: int = 1
     """The samples of each prompt that it needs at least, such as 2 to compare them."""
     pairs: bool = False
     """Whether it learns from pairs. Then the user's own data are preferences, and pruning keeps the worst too."""
@@ -69,7 +70,7 @@ class Algorithm(ABC):
         """Raise ConfigError if the settings of a run do not fit the algorithm."""
         return None
 
-    def count_needed(self, samples_per_prompt: int) -> int:
+    def num_samples_needed(self, samples_per_prompt: int) -> int:
         """The number of a prompt's samples that selection needs, by default all. The others can be pruned
         (`sampling.pruning`): the best are finished, and with `pairs` also the worst."""
         return samples_per_prompt

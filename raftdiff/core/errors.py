@@ -7,13 +7,13 @@ import errno
 import re
 import reprlib
 
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _VALUES = reprlib.Repr()
 _VALUES.maxstring = _VALUES.maxother = 100
 _VALUES.maxlong = 60
 
 
-def shown(value: object) -> str:
+def short_repr(value: object) -> str:
     """Return the `repr` of a value for an error message, cut to about 100 characters."""
     try:
         return _VALUES.repr(value)
@@ -21,7 +21,7 @@ def shown(value: object) -> str:
         return "an integer with thousands of digits"
 
 
-def shortened(text: str, most: int = 400) -> str:
+def truncate(text: str, most: int = 400) -> str:
     """Put a text on one line for an error message and cut it to about `most` characters."""
     line = " ".join(text.split())
     return line if len(line) <= most else f"{line[:most]}..."
@@ -33,7 +33,7 @@ _CONTROL = re.compile(
 )
 
 
-def visible(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     r"""Escape control characters, which could move the cursor of a terminal, change its colors or hide other text.
 
     >>> visible("\x1b[2J")
@@ -42,7 +42,7 @@ def visible(text: str) -> str:
     return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
-def masked(text: str) -> str:
+def mask_passwords(text: str) -> str:
     """Hide the password of each address in a text.
 
     >>> masked("cannot open sftp://me:secret@example.com/runs")
@@ -57,7 +57,7 @@ class RaftdiffError(Exception):
     exit_code = 1
 
     def __str__(self) -> str:
-        return masked(super().__str__())
+        return mask_passwords(super().__str__())
 
 
 class ConfigError(RaftdiffError, ValueError):

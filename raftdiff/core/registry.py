@@ -22,7 +22,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
-from .errors import ConfigError, MissingExtraError, WeightsError, shown
+from .errors import ConfigError, MissingExtraError, WeightsError, short_repr
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
@@ -57,20 +57,20 @@ OTHER_NAMES = {
 }
 
 
-def closest(name: str, names: Iterable[str]) -> str | None:
+def find_closest_name(name: str, names: Iterable[str]) -> str | None:
     """Return the known name that an unknown one may mean, if any is similar."""
     known = {other.lower(): other for other in names}
     close = get_close_matches(OTHER_NAMES.get(name.lower(), name.lower()), known, n=1)
     return known[close[0]] if close else None
 
 
-def nearest(name: str, names: Iterable[str]) -> str:
+def suggest_name(name: str, names: Iterable[str]) -> str:
     """Suggest the known name nearest to an unknown one, as the end of an error message. Empty if none is similar.
 
     >>> nearest("asthetic", ["clip", "aesthetic"])
     "; did you mean 'aesthetic'?"
     """
-    found = closest(name, names)
+    found = find_closest_name(name, names)
     return f"; did you mean {found!r}?" if found else ""
 
 
@@ -78,10 +78,10 @@ def check_choice(option: str, value: object, choices: object) -> None:
     """Raise ConfigError unless the value of an option is one of `choices`, a Literal type."""
     known = get_args(choices)
     if value not in known:
-        raise ConfigError(f"{option} is {value!r}{nearest(str(value), known)} (choose from {', '.join(known)})")
+        raise ConfigError(f"{option} is {value!r}{suggest_name(str(value), known)} (choose from {', '.join(known)})")
 
 
-def checked_options(
+def validate_options(
     unit: Callable[..., object], options: Mapping[str, object], where: str, *, page: str
 ) -> dict[str, object]:
     """Validate the options of a unit and convert each to the type of its parameter.
@@ -99,14 +99,14 @@ def checked_options(
     for name in options:
         if name not in accepted and not takes_any:
             raise ConfigError(
-                f"{where} has no option {name!r}{nearest(name, accepted)} (it has {', '.join(accepted) or 'none'})"
+                f"{where} has no option {name!r}{suggest_name(name, accepted)} (it has {', '.join(accepted) or 'none'})"
             )
     for name, parameter in accepted.items():
         if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD and name not in options:
             raise ConfigError(f"{where} needs the option {name!r}; see {page}")
     hints = get_type_hints(unit if is_dataclass(unit) else unit.__init__, include_extras=True)
     converted = {
-        name: typed(value, hints.get(name, object), f"{where}: option {name!r}", parts=False)
+        name: validate_type(value, hints.get(name, object), f"{where}: option {name!r}", parts=False)
         for name, value in options.items()
     }
     for name, value in converted.items():
@@ -117,7 +117,7 @@ def checked_options(
     return converted
 
 
-def typed(value: object, hint: type[Value], where: str, *, parts: bool = True) -> Value:
+def validate_type(value: object, hint: type[Value], where: str, *, parts: bool = True) -> Value:
     """Convert a value to a type with pydantic.
 
     Values of types that pydantic does not know are returned unchanged. With `parts`, `where` is a dotted path, and
@@ -136,7 +136,7 @@ def typed(value: object, hint: type[Value], where: str, *, parts: bool = True) -
         first = error.errors(include_url=False)[0]
         key = "".join(f".{part}" for part in first["loc"]) if parts else ""
         raise ConfigError(
-            f"{where}{key}: {first['msg'].removeprefix('Value error, ')}, found {shown(first['input'])}"
+            f"{where}{key}: {first['msg'].removeprefix('Value error, ')}, found {short_repr(first['input'])}"
         ) from None
     except PydanticUserError:  # a type that only the unit knows
         return cast(Value, value)
@@ -175,7 +175,9 @@ class Registry:
             return self._import(name, self._targets[name])
         targets = self._all_targets()
         if name not in targets:
-            raise ConfigError(f"unknown {self._kind} {name!r}{nearest(name, targets)} (choose from {self._listing()})")
+            raise ConfigError(
+                f"unknown {self._kind} {name!r}{suggest_name(name, targets)} (choose from {self._listing()})"
+            )
         return self._import(name, targets[name])
 
     def describe(self, name: str) -> str:
@@ -231,7 +233,7 @@ class Registry:
         if not callable(unit):
             raise ConfigError(
                 f"{self._kind} {name!r}: module {module_name!r} has no class {class_name!r}"
-                f"{nearest(class_name, vars(module))}"
+                f"{suggest_name(class_name, vars(module))}"
             )
         return unit
 
@@ -287,7 +289,7 @@ REWARDS = Registry(
         "repetition": "raftdiff.reward_models.text.rules:RepetitionReward",
         "regex": "raftdiff.reward_models.text.rules:RegexReward",
         "exact-match": "raftdiff.reward_models.text.rules:ExactMatchReward",
-        "pictures": "raftdiff.assembly.pictures:PicturesReward",
+        "pictures": "raftdiff.assembly.generated_image_reward:GeneratedImageReward",
         "sentiment": "raftdiff.reward_models.text.sentiment:SentimentReward",
         "remote": "raftdiff.reward_models.remote.reward:RemoteReward",
         "judge": "raftdiff.reward_models.judges.judge:JudgeReward",
@@ -339,7 +341,7 @@ POLICIES = Registry(
 PROMPTS = Registry(
     "prompt source",
     {
-        "packaged": "raftdiff.storage.inputs.prompts:packaged",
+        "packaged": "raftdiff.data.prompts:load_packaged_prompts",
         "shapes": "raftdiff.shapes.prompts:captions",
         "shapes-edit": "raftdiff.shapes.prompts:edits",
         "shapes-text": "raftdiff.shapes.prompts:texts",
@@ -348,7 +350,7 @@ PROMPTS = Registry(
 )
 MODELS = Registry(
     "packaged model",
-    {"shapes": "raftdiff.shapes:weights", "shapes-edit": "raftdiff.shapes:edit_weights"},
+    {"shapes": "raftdiff.shapes:get_weights_path", "shapes-edit": "raftdiff.shapes:edit_weights"},
     entry_point_group="raftdiff.models",
 )
 
@@ -379,14 +381,14 @@ _TASKS = {  # the tasks by which transformers lists its models; a model that sev
 }
 
 
-def kind_of(config: PreTrainedConfig) -> str:
+def describe_architecture(config: PreTrainedConfig) -> str:
     """Say what a model of transformers is by its configuration: `an encoder-decoder (T5ForConditionalGeneration)`."""
     published = _published(config)
     kind = next((words for task, words in _TASKS.items() if published in _models(task, "_NAMES")), None)
     return f"{kind or f'of type {config.model_type}'} ({published or type(config).__name__})"
 
 
-def check_kind(kind: type[PreTrainedModel], config: PreTrainedConfig, place: str) -> None:
+def check_architecture(kind: type[PreTrainedModel], config: PreTrainedConfig, place: str) -> None:
     """Check by its configuration alone that a model is of the kind that is needed, before its weights are downloaded.
 
     Args:
@@ -404,7 +406,7 @@ def check_kind(kind: type[PreTrainedModel], config: PreTrainedConfig, place: str
         fits = not any(_published(config) in _models(task, "_NAMES") for task in _TASKS)  # an architecture of its own
     if not fits:
         wanted = _TASKS[needed] if needed else f"a {kind.__name__}"
-        raise WeightsError(f"{place} is {kind_of(config)}, but {wanted} is needed here")
+        raise WeightsError(f"{place} is {describe_architecture(config)}, but {wanted} is needed here")
 
 
 def _published(config: PreTrainedConfig) -> str:

@@ -9,14 +9,15 @@ from typing import Literal
 
 import torch
 
-from .sections import Frames
+from raftdiff.config.sections import FrameSelection
+
 from .types import Modality, Sample
 
-Metric = Literal["rms", "cosine", "squared"]
+DistanceMetric = Literal["rms", "cosine", "squared"]
 """Distance between feature vectors: root mean square difference, one minus the cosine, or squared distance."""
 
 
-def frames_of(sample: Sample, frames: Frames) -> list[Sample]:
+def split_frames(sample: Sample, frames: FrameSelection) -> list[Sample]:
     """Take a video apart into samples of one image each. Any other sample is returned as it is."""
     if sample.image is None or sample.image.dim() == 3:
         return [sample]
@@ -31,7 +32,7 @@ def frames_of(sample: Sample, frames: Frames) -> list[Sample]:
 class Features(ABC):
     """Feature vectors of samples, to measure diversity with."""
 
-    metric: Metric = "cosine"
+    metric: DistanceMetric = "cosine"
     weights_from: str | None = None
     """Where the weights come from, for the record in checkpoints."""
     models: Sequence[torch.nn.Module] = ()
@@ -51,7 +52,7 @@ class Reward(ABC):
     """What it scores; None for images and texts alike."""
     weights_from: str | None = None
     """Where its weights come from, for the record in checkpoints."""
-    frames: Frames = 4
+    frames: FrameSelection = 4
     """Frames of a video that it scores, one by one. The score of the video is their mean."""
     features: Features | None = None
     """Features to measure diversity with in place of pixels."""
@@ -62,7 +63,7 @@ class Reward(ABC):
     """Samples scored so far, for the ledger. The loop counts them."""
     models: Sequence[torch.nn.Module] = ()
     """Its frozen models. They can leave the GPU while it does not score, and come back when they are called."""
-    is_elsewhere: bool = False
+    is_remote: bool = False
     """Whether another machine or device computes it, so that it can score some samples while the model generates
     more."""
 

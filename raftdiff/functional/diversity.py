@@ -10,7 +10,7 @@ import torch
 from scipy.spatial.distance import pdist
 from torch.nn.functional import adaptive_avg_pool2d
 
-from raftdiff.core.reward import Features, Metric, frames_of
+from raftdiff.core.reward import DistanceMetric, Features, split_frames
 from raftdiff.core.types import Sample
 
 PIXEL_SIDE = 32
@@ -43,7 +43,7 @@ def text_distance(one: str, other: str) -> float:
     return 1 - len(a & b) / len(a | b) if a | b else 0.0
 
 
-def pairwise_distance(feature_KD: torch.Tensor, metric: Metric) -> float:
+def pairwise_distance(feature_KD: torch.Tensor, metric: DistanceMetric) -> float:
     """Mean distance over all pairs of rows. NaN for fewer than two rows.
 
     `rms` is the root mean square difference along D, `cosine` is one minus the cosine, 0 to 2, and `squared` is the
@@ -57,25 +57,25 @@ def pairwise_distance(feature_KD: torch.Tensor, metric: Metric) -> float:
     return float(pdist(rows, "cosine" if metric == "cosine" else "sqeuclidean").mean())
 
 
-def diversity(samples: Sequence[Sample], features: Features | None = None) -> float:
+def compute_diversity(samples: Sequence[Sample], features: Features | None = None) -> float:
     """Diversity of the samples of one prompt.
 
     This is the mean distance of their `features`. Without features, it is `distinct_2` for texts, and the root mean
     square difference of pixels (0 to 1) at 32x32 for images. Flawed samples do not count. NaN for fewer than two other
     samples.
     """
-    samples = [sample for sample in samples if sample.flaw is None]
+    samples = [sample for sample in samples if sample.invalid_reason is None]
     if len(samples) < 2:
         return math.nan
     if features is not None:
-        stills = [frame for sample in samples for frame in frames_of(sample, "middle")]
+        stills = [frame for sample in samples for frame in split_frames(sample, "middle")]
         return pairwise_distance(features(stills), features.metric)
     if any(s.image is None for s in samples):
         return distinct_2([s.text or "" for s in samples])
     return pairwise_distance(pixel_features(samples), "rms")
 
 
-def samples_by_prompt(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
+def group_by_prompt(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
     """Group samples by the id of their prompt."""
     groups: dict[str, list[Sample]] = {}
     for sample in samples:
@@ -83,13 +83,13 @@ def samples_by_prompt(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
     return groups
 
 
-def distance(before: Sample, after: Sample) -> float:
+def sample_distance(before: Sample, after: Sample) -> float:
     """Distance between two samples of the same prompt and seed, 0 to 1.
 
     For images it is the root mean square difference of pixels at 32x32, for texts `text_distance`. NaN if one of the
     samples is flawed.
     """
-    if before.flaw is not None or after.flaw is not None:
+    if before.invalid_reason is not None or after.invalid_reason is not None:
         return math.nan
     if before.text is not None and after.text is not None:
         return text_distance(before.text, after.text)

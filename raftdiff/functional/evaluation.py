@@ -17,18 +17,18 @@ from raftdiff.core.types import Evaluation, Sample
 
 from .intervals import paired_interval
 
-CUT_OFF = "cut_off"  # the metric of texts that did not end within `sampling.max_new_tokens`
+TRUNCATED = "cut_off"  # the metric of texts that did not end within `sampling.max_new_tokens`
 KL = "kl"  # the metric of texts: log p(text) - log p_base(text), in nats, whose mean estimates the KL divergence
 PREDICTION_NORM = "prediction_norm"  # the metric of images, see `Sample.prediction_norm`
 HELD_OUT_PAIRS = "held-out pairs"  # the metric of `data.held_out`: the share in which the model prefers the chosen side
 
 
-def cut_off(sample: Sample) -> bool:
+def is_truncated(sample: Sample) -> bool:
     """Whether a text was cut off because it had reached its number of tokens."""
     return sample.completion is not None and not sample.completion.finished
 
 
-def measure(
+def summarize_evaluation(
     samples: Sequence[Sample],
     values: Mapping[str, torch.Tensor],
     *,
@@ -68,13 +68,13 @@ def measure(
     failed = sum(any(math.isnan(column[i]) for column in per_sample.values()) for i in range(len(samples)))
     clusters = [sample.prompt.id for sample in samples]
     # One value for each sample, as with rewards.
-    spread = [math.nan if sample.flaw else diversity[sample.prompt.id] for sample in samples]
+    spread = [math.nan if sample.invalid_reason else diversity[sample.prompt.id] for sample in samples]
     if not all(math.isnan(value) for value in spread):
         per_sample["diversity"] = spread
     if any(sample.prediction_norm for sample in samples):
-        per_sample[PREDICTION_NORM] = [math.nan if s.flaw else s.prediction_norm or math.nan for s in samples]
+        per_sample[PREDICTION_NORM] = [math.nan if s.invalid_reason else s.prediction_norm or math.nan for s in samples]
     if all(sample.completion is not None for sample in samples):
-        per_sample[CUT_OFF] = [float(cut_off(sample)) for sample in samples]
+        per_sample[TRUNCATED] = [float(is_truncated(sample)) for sample in samples]
     if kl:
         per_sample[KL] = list(kl)
     return Evaluation(

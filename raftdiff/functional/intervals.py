@@ -16,12 +16,12 @@ from scipy.stats import t as student_t
 
 from raftdiff.core.types import Interval
 
-LEVEL = 0.95
+CONFIDENCE_LEVEL = 0.95
 RESAMPLES = 4999
 
 
 def paired_interval(
-    values: np.ndarray | Sequence[float], clusters: Sequence[str] | None = None, *, level: float = LEVEL
+    values: np.ndarray | Sequence[float], clusters: Sequence[str] | None = None, *, level: float = CONFIDENCE_LEVEL
 ) -> Interval:
     """Mean with its interval by the BCa bootstrap (Efron, 1987). The same values always give the same interval.
 
@@ -71,7 +71,7 @@ def _prompt_means(value_RN: np.ndarray, clusters: Sequence[str]) -> np.ndarray:
         return np.stack(sums) / np.stack(counts)
 
 
-def level_for_choice(value_RN: np.ndarray, clusters: Sequence[str]) -> float:
+def simultaneous_level(value_RN: np.ndarray, clusters: Sequence[str]) -> float:
     """The confidence level at which R intervals all hold their means at once in 95% of cases.
 
     Whichever of the R models you then choose, by any rule, its interval is right in 95% of cases. For a single model
@@ -90,12 +90,12 @@ def level_for_choice(value_RN: np.ndarray, clusters: Sequence[str]) -> float:
     unit_RP, present_RP = unit_RP[present_RP.any(1)], present_RP[present_RP.any(1)]
     count = unit_RP.shape[1]
     if len(unit_RP) < 2 or count < 2:
-        return LEVEL
+        return CONFIDENCE_LEVEL
     centered_RP = np.where(present_RP, unit_RP - np.nanmean(unit_RP, axis=1, keepdims=True), 0.0)
     resample_BP = np.random.default_rng(0).multinomial(count, np.full(count, 1 / count), size=RESAMPLES)
     distance_BR = np.abs(resample_BP @ centered_RP.T) / np.maximum(resample_BP @ present_RP.T, 1)
     p_BR = (RESAMPLES + 1 - rankdata(distance_BR, method="min", axis=0)) / RESAMPLES
-    return expanded(1 - float(np.quantile(p_BR.min(axis=1), 1 - LEVEL)), count)
+    return expanded(1 - float(np.quantile(p_BR.min(axis=1), 1 - CONFIDENCE_LEVEL)), count)
 
 
 def expanded(level: float, count: int) -> float:
@@ -124,11 +124,13 @@ def prompt_interval(estimate: float, influence_N: np.ndarray, clusters: Sequence
     _, index_N = np.unique(np.asarray(clusters), return_inverse=True)
     unit_P = np.bincount(index_N, weights=influence_N)
     count = len(unit_P)
-    interval = paired_interval(estimate + count * unit_P, level=expanded(LEVEL, count) if count > 1 else LEVEL)
+    interval = paired_interval(
+        estimate + count * unit_P, level=expanded(CONFIDENCE_LEVEL, count) if count > 1 else CONFIDENCE_LEVEL
+    )
     return replace(interval, mean=estimate, count=len(influence_N))
 
 
-def share_interval(right_N: np.ndarray, clusters: Sequence[str]) -> Interval:
+def proportion_interval(right_N: np.ndarray, clusters: Sequence[str]) -> Interval:
     """Share of pairs or votes with its 95% interval.
 
     The interval is that of the bootstrap over prompts, but at least as wide as Wilson's, which treats pairs as
@@ -145,7 +147,7 @@ def share_interval(right_N: np.ndarray, clusters: Sequence[str]) -> Interval:
     share = float(np.mean(right_N))
     interval = prompt_interval(share, (right_N - share) / count, clusters)
     independent = count if interval.high > interval.low else len(set(clusters))
-    z = norm.ppf(0.5 + LEVEL / 2)
+    z = norm.ppf(0.5 + CONFIDENCE_LEVEL / 2)
     center = (share + z**2 / (2 * independent)) / (1 + z**2 / independent)
     half = z / (1 + z**2 / independent) * math.sqrt(share * (1 - share) / independent + z**2 / (4 * independent**2))
     low, high = min(interval.low, center - half), max(interval.high, center + half)
@@ -179,5 +181,5 @@ def seeds_interval(value_SN: np.ndarray, clusters: Sequence[str]) -> Interval:
     rng = np.random.default_rng(0)
     seed_offset_B = rng.standard_t(seeds - 1, size=RESAMPLES) * seed_mean_S.std(ddof=1) / math.sqrt(seeds)
     resampled_mean_B = prompt_mean_P[rng.integers(prompts, size=(RESAMPLES, prompts))].mean(axis=1)
-    low, high = np.quantile(seed_offset_B + resampled_mean_B, [0.5 - LEVEL / 2, 0.5 + LEVEL / 2])
+    low, high = np.quantile(seed_offset_B + resampled_mean_B, [0.5 - CONFIDENCE_LEVEL / 2, 0.5 + CONFIDENCE_LEVEL / 2])
     return Interval(mean=float(prompt_mean_P.mean()), low=float(low), high=float(high), count=prompts)

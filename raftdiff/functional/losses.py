@@ -11,8 +11,8 @@ Metrics = dict[str, torch.Tensor]
 DpoLoss = Literal["sigmoid", "cdpo", "ipo"]
 
 
-def weighted_error(error_B: torch.Tensor, weight_B: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
-    """`weight_B * error_B`, the loss of RAFT, ReST and reward-weighted regression.
+def weighted_loss(error_B: torch.Tensor, weight_B: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
+    """`weight_B * loss_B`, the loss of RAFT, ReST and reward-weighted regression.
 
     Args:
         error_B: [B], each sample's negative log-likelihood or its denoising surrogate, with gradients.
@@ -24,7 +24,7 @@ def weighted_error(error_B: torch.Tensor, weight_B: torch.Tensor) -> tuple[torch
     return weight_B * error_B, {"error": error_B.detach()}
 
 
-def gold(log_prob_BT: torch.Tensor, weight_B: torch.Tensor, *, least: float) -> tuple[torch.Tensor, Metrics]:
+def gold_loss(log_prob_BT: torch.Tensor, weight_B: torch.Tensor, *, least: float) -> tuple[torch.Tensor, Metrics]:
     """GOLD (Pang and He, arXiv 2009.07839), negated. It is an off-policy policy gradient, weighted by the policy's own
     likelihoods:
 
@@ -45,7 +45,7 @@ def gold(log_prob_BT: torch.Tensor, weight_B: torch.Tensor, *, least: float) -> 
     return -weight_B * (importance_BT * log_prob_BT).sum(1), {"error": -known_BT.sum(1)}
 
 
-def preference(
+def dpo_loss(
     winner_B: torch.Tensor,
     loser_B: torch.Tensor,
     reference_winner_B: torch.Tensor,
@@ -94,7 +94,7 @@ def preference(
     return loss_B, {name: value_B.detach() for name, value_B in metrics.items()}
 
 
-def bradley_terry(
+def bradley_terry_loss(
     winner_B: torch.Tensor, loser_B: torch.Tensor, margin_B: torch.Tensor
 ) -> tuple[torch.Tensor, Metrics]:
     """-log sigmoid(winner - loser - margin), the loss of a preference model (MORLAIF, arXiv:2406.07295).
@@ -123,7 +123,7 @@ def masked_mean(value_BT: torch.Tensor, mask_BT: torch.Tensor) -> torch.Tensor:
     return (value_BT * mask_BT).sum(1) / mask_BT.sum(1).clamp(min=1)
 
 
-def clipped_ratio(
+def ppo_clip_loss(
     log_prob_BT: torch.Tensor,
     old_log_prob_BT: torch.Tensor,
     advantage_BT: torch.Tensor,
@@ -158,7 +158,7 @@ def clipped_ratio(
     return masked_mean(loss_BT, mask_BT), means
 
 
-def divergence_masked(
+def dppo_loss(
     log_prob_BT: torch.Tensor,
     old_log_prob_BT: torch.Tensor,
     advantage_BT: torch.Tensor,
@@ -170,7 +170,7 @@ def divergence_masked(
     """Flow-DPPO (arXiv 2606.11025, eq. 18): -r A, without a gradient for steps that have drifted to the limit and would
     drift further, which are those with (r - 1) A > 0.
 
-    The arguments are those of `clipped_ratio`, and:
+    The arguments are those of `ppo_clip_loss`, and:
         drift_BT: KL divergence between each step now and when it was sampled, [B, T].
 
     Returns:
@@ -205,7 +205,7 @@ def gaussian_kl(mean: torch.Tensor, reference_mean: torch.Tensor, deviation: tor
     return ((mean - reference_mean) / deviation).square().flatten(1).mean(1) / 2
 
 
-def clipped_value_error(
+def clipped_value_loss(
     value_BT: torch.Tensor, old_value_BT: torch.Tensor, return_BT: torch.Tensor, mask_BT: torch.Tensor, *, clip: float
 ) -> tuple[torch.Tensor, Metrics]:
     """PPO's clipped value loss, half the squared error of the value head:
@@ -233,7 +233,7 @@ def clipped_value_error(
     return masked_mean(loss_BT, mask_BT), means
 
 
-def adapted_kl(coefficient: float, kl: float, *, target: float, share: float) -> float:
+def update_kl_coefficient(coefficient: float, kl: float, *, target: float, share: float) -> float:
     """Update the coefficient of a KL penalty to hold `kl` at `target`.
 
     This is a proportional controller on the logarithm of the coefficient (Ziegler et al., arXiv 1909.08593, section
@@ -248,7 +248,7 @@ def adapted_kl(coefficient: float, kl: float, *, target: float, share: float) ->
     return coefficient * (1 + min(share, 1.0) * min(max(kl / target - 1, -0.2), 0.2))
 
 
-def diffusion_nft(
+def diffusion_nft_loss(
     x0: torch.Tensor,
     predicted_x0: torch.Tensor,
     old_x0: torch.Tensor,
@@ -287,7 +287,7 @@ def diffusion_nft(
     }
 
 
-def adjoint_matching(
+def adjoint_matching_loss(
     prediction: torch.Tensor,
     old_prediction: torch.Tensor,
     base_prediction: torch.Tensor,
@@ -313,7 +313,7 @@ def adjoint_matching(
     return mean_square(prediction - goal), {"moved": mean_square(prediction.detach() - old_prediction)}
 
 
-def norm_excess(prediction: torch.Tensor, base_prediction: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
+def norm_guard_penalty(prediction: torch.Tensor, base_prediction: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
     """NormGuard's penalty (arXiv 2606.27771) on predictions f, [B, ...], that are larger than the base model's:
 
         max(0, mean f^2 / mean f_base^2 - 1)

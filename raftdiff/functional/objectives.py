@@ -14,8 +14,8 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from raftdiff.core.sections import Combine
-from raftdiff.core.types import Evaluation, Group, Moments, Sample, Scored
+from raftdiff.config.sections import CombineMethod
+from raftdiff.core.types import Evaluation, Group, Moments, Sample, ScoredSample
 
 STD_FLOOR = 1e-4  # keeps a reward that hardly varies from counting as much as the others
 
@@ -33,7 +33,7 @@ def bernoulli_nash(z_R: torch.Tensor) -> torch.Tensor:
     return log_R.mean(0).exp()
 
 
-SCALARIZERS: Mapping[Combine, Scalarizer] = {
+SCALARIZERS: Mapping[CombineMethod, Scalarizer] = {
     "sum": lambda z_R: z_R.sum(0),
     "standardized": lambda z_R: z_R.sum(0),
     "weighted-linear": lambda z_R: z_R.sum(0),
@@ -46,7 +46,7 @@ SCALARIZERS: Mapping[Combine, Scalarizer] = {
 }
 
 
-def scalarize(z: Mapping[str, float], weights: Mapping[str, float], method: Combine) -> float | None:
+def scalarize(z: Mapping[str, float], weights: Mapping[str, float], method: CombineMethod) -> float | None:
     """Combine the weighted rewards of a sample into one number. None if one with a weight other than 0 is missing.
 
     >>> scalarize({"clip": 20.0, "aesthetic": -5.0}, {"clip": 0.5, "aesthetic": 1.0}, "worst-case")
@@ -58,8 +58,11 @@ def scalarize(z: Mapping[str, float], weights: Mapping[str, float], method: Comb
     return float(SCALARIZERS[method](torch.tensor([z[name] for name in needed], dtype=torch.float64)))
 
 
-def combined(
-    values: Mapping[str, torch.Tensor], weights: Mapping[str, float], method: Combine, references: Mapping[str, Moments]
+def compute_combined_reward(
+    values: Mapping[str, torch.Tensor],
+    weights: Mapping[str, float],
+    method: CombineMethod,
+    references: Mapping[str, Moments],
 ) -> torch.Tensor:
     """The combined reward of samples, float64 [N], on a scale that all rounds share. NaN if one is missing.
 
@@ -82,19 +85,19 @@ def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torc
 
     Mean and std are those of `reference`, or of the values that are not NaN. The std is at least STD_FLOOR.
     """
-    scale = reference or moments(value_N)
+    scale = reference or compute_moments(value_N)
     return (value_N.double() - scale.mean) / max(scale.deviation, STD_FLOOR)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Combination:
+class RewardCombination:
     """How to combine the raw values of several rewards into the one that selection ranks by.
 
     Combination(weights={"clip": 1.0, "aesthetic": 0.5}, method="worst-case", floors={"clip": 24.0})
     """
 
     weights: Mapping[str, float]
-    method: Combine = "standardized"
+    method: CombineMethod = "standardized"
     floors: Mapping[str, float] = field(default_factory=dict)
     """Lowest acceptable raw value of a reward, or the highest one if its weight is negative. Samples that miss a floor
     rank below all others."""
@@ -104,8 +107,8 @@ class Combination:
 
 
 def combine_rewards(
-    samples: Sequence[Sample], values: Mapping[str, torch.Tensor], combination: Combination
-) -> list[Scored]:
+    samples: Sequence[Sample], values: Mapping[str, torch.Tensor], combination: RewardCombination
+) -> list[ScoredSample]:
     """Combine the raw values of each reward, [N] by its name, into the reward that selection ranks by.
 
     `sum` is the weighted sum of the raw values. `standardized` first standardizes each reward by its mean and std over
@@ -123,13 +126,13 @@ def combine_rewards(
     }
     signs = {name: -1.0 if weights.get(name, 0.0) < 0 else 1.0 for name in combination.floors}
     scored = [
-        Scored(
+        ScoredSample(
             sample=sample,
             parts=(parts := drop_nan({name: value_N[i].item() for name, value_N in values.items()})),
             reward=scalarize(z := drop_nan({n: z_N[i].item() for n, z_N in objectives.items()}), weights, method),
             log_ratio=sample.completion.log_ratio if sample.completion else 0.0,
             objectives=z,
-            missed=tuple(  # also if the reward failed
+            missed_floors=tuple(  # also if the reward failed
                 name
                 for name, floor in combination.floors.items()
                 if not signs[name] * parts.get(name, math.nan) >= signs[name] * floor
@@ -137,7 +140,7 @@ def combine_rewards(
         )
         for i, sample in enumerate(samples)
     ]
-    reward_N = below_floors([s.reward for s in scored], [bool(s.missed) for s in scored])
+    reward_N = below_floors([s.reward for s in scored], [bool(s.missed_floors) for s in scored])
     return [replace(s, reward=reward) for s, reward in zip(scored, reward_N, strict=True)]
 
 
@@ -148,7 +151,7 @@ def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
 # ------------------------------------------------------------------------------------------------ running statistics
 
 
-def moments(value_N: torch.Tensor) -> Moments:
+def compute_moments(value_N: torch.Tensor) -> Moments:
     """Moments of the values that are not NaN, in float64."""
     present = value_N.double()
     present = present[~present.isnan()]
@@ -157,12 +160,12 @@ def moments(value_N: torch.Tensor) -> Moments:
     return Moments(count=len(present), mean=present.mean().item(), variance=present.var(correction=0).item())
 
 
-def moments_of_base(base: Evaluation, names: Iterable[str]) -> dict[str, Moments]:
+def compute_base_moments(base: Evaluation, names: Iterable[str]) -> dict[str, Moments]:
     """Moments of rewards over the held-out samples of the base model, which all rounds are standardized by."""
-    return {name: moments(torch.tensor(base.per_sample[name], dtype=torch.float64)) for name in names}
+    return {name: compute_moments(torch.tensor(base.per_sample[name], dtype=torch.float64)) for name in names}
 
 
-def merged(a: Moments, b: Moments) -> Moments:
+def merge_moments(a: Moments, b: Moments) -> Moments:
     """Moments of the values of `a` and `b` together (Chan et al., 1979)."""
     if not (a.count and b.count):
         return a if a.count else b
@@ -171,10 +174,10 @@ def merged(a: Moments, b: Moments) -> Moments:
     return Moments(count=count, mean=a.mean + delta * b.count / count, variance=squares / count)
 
 
-def with_values(running: Mapping[str, Moments], values: Mapping[str, torch.Tensor]) -> dict[str, Moments]:
+def update_moments(running: Mapping[str, Moments], values: Mapping[str, torch.Tensor]) -> dict[str, Moments]:
     """Add the values of a round to the running moments of each reward. Values are [N], with NaN for missing ones."""
     return dict(running) | {
-        name: merged(running[name], moments(value_N)) if name in running else moments(value_N)
+        name: merge_moments(running[name], compute_moments(value_N)) if name in running else compute_moments(value_N)
         for name, value_N in values.items()
     }
 
@@ -205,7 +208,7 @@ def below_floors(reward_N: Sequence[float | None], missed_N: Sequence[bool]) -> 
 
 
 @dataclass(frozen=True, kw_only=True)
-class Together:
+class ObjectiveAgreement:
     """How the objectives of a round relate to each other.
 
     Together(names=("clip", "aesthetic"), correlation=((1.0, 0.2), (0.2, 1.0)), disagreement=0.4, missed={"clip": 0.1})
@@ -216,7 +219,7 @@ class Together:
     """Pearson correlations over the samples that have all objectives. NaN for an objective that does not vary."""
     disagreement: float
     """Share of prompts on which the objectives disagree about the best sample. NaN without prompts."""
-    missed: Mapping[str, float]
+    missed_floors: Mapping[str, float]
     """Share of samples below each floor."""
 
     @property
@@ -227,10 +230,10 @@ class Together:
     @property
     def watched(self) -> dict[str, float]:
         """`missed` for the rewards that have a floor and no weight."""
-        return {name: share for name, share in self.missed.items() if name not in self.names}
+        return {name: share for name, share in self.missed_floors.items() if name not in self.names}
 
 
-def together(groups: Sequence[Group], floors: Sequence[str] = ()) -> Together | None:
+def compare_objectives(groups: Sequence[Group], floors: Sequence[str] = ()) -> ObjectiveAgreement | None:
     """Compare the objectives of a round. None if fewer than two rewards have a weight, or if no sample has them."""
     samples = [scored for group in groups for scored in group.scored]
     names = tuple(samples[0].objectives) if samples else ()
@@ -240,15 +243,15 @@ def together(groups: Sequence[Group], floors: Sequence[str] = ()) -> Together | 
     with np.errstate(invalid="ignore", divide="ignore"):
         correlation_RR = np.corrcoef(z_NR, rowvar=False)
     scored_groups = [group for group in groups if group.scored]
-    return Together(
+    return ObjectiveAgreement(
         names=names,
         correlation=tuple(map(tuple, correlation_RR.tolist())),
         disagreement=sum(not _agree(group.scored) for group in scored_groups) / len(scored_groups),
-        missed={name: sum(name in scored.missed for scored in samples) / len(samples) for name in floors},
+        missed_floors={name: sum(name in scored.missed_floors for scored in samples) / len(samples) for name in floors},
     )
 
 
-def _agree(samples: Sequence[Scored]) -> bool:
+def _agree(samples: Sequence[ScoredSample]) -> bool:
     """Whether some sample is the best, or tied for the best, in every objective."""
     best = {name: max(s.objectives[name] for s in samples) for name in samples[0].objectives}
     return any(dict(s.objectives) == best for s in samples)

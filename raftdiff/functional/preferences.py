@@ -14,9 +14,9 @@ from scipy.special import expit
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Interval, Sample
 
-from .intervals import prompt_interval, share_interval
+from .intervals import prompt_interval, proportion_interval
 
-LEAST_SCALE, MOST_SCALE = 1e-3, 1e3
+MIN_SCALE, MAX_SCALE = 1e-3, 1e3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,13 +35,13 @@ class Preference:
 def split_by_prompt(
     preferences: Sequence[Preference], share: float, seed: int = 0
 ) -> tuple[list[Preference], list[Preference]]:
-    """Split preferences into those to train on and those to hold out, by `held_out_prompts`."""
-    held_out = held_out_prompts((p.winner.prompt.id for p in preferences), share, seed)
+    """Split preferences into those to train on and those to hold out, by `choose_held_out_prompts`."""
+    held_out = choose_held_out_prompts((p.winner.prompt.id for p in preferences), share, seed)
     train = [p for p in preferences if p.winner.prompt.id not in held_out]
     return train, [p for p in preferences if p.winner.prompt.id in held_out]
 
 
-def held_out_prompts(prompts: Iterable[str], share: float, seed: int = 0) -> set[str]:
+def choose_held_out_prompts(prompts: Iterable[str], share: float, seed: int = 0) -> set[str]:
     """Choose about `share` of the prompts to hold out with all their pairs, but at least one, and not all.
 
     Apart from that, a prompt's side depends on the seed alone. So the models of several principles hold out the same
@@ -67,15 +67,15 @@ def held_out_prompts(prompts: Iterable[str], share: float, seed: int = 0) -> set
     return {prompt for _, prompt in places[:count]}
 
 
-def accuracy(difference_N: np.ndarray, prompts: Sequence[str]) -> Interval:
+def pairwise_accuracy(difference_N: np.ndarray, prompts: Sequence[str]) -> Interval:
     """Share of score differences (winner minus loser) that are above 0, with its 95% interval. A tie counts half.
 
     The interval is by the bootstrap over the prompts [N], because pairs of one prompt are not independent.
     """
-    return share_interval((np.sign(difference_N) + 1) / 2, prompts)
+    return proportion_interval((np.sign(difference_N) + 1) / 2, prompts)
 
 
-def calibration(difference_N: np.ndarray) -> float:
+def fit_calibration(difference_N: np.ndarray) -> float:
     """Fit the factor c for which sigmoid(c * difference) is the probability that the winner is preferred.
 
     This is the maximum of the likelihood. Platt's target of (N + 1)/(N + 2) instead of 1 keeps c finite even if all
@@ -87,12 +87,12 @@ def calibration(difference_N: np.ndarray) -> float:
         z_N = math.exp(log_scale) * difference_N
         return float((np.logaddexp(0, -z_N) + (1 - target) * z_N).mean())
 
-    bounds = (math.log(LEAST_SCALE), math.log(MOST_SCALE))
+    bounds = (math.log(MIN_SCALE), math.log(MAX_SCALE))
     return math.exp(minimize_scalar(negative_log_likelihood, bounds=bounds, method="bounded").x)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Weight:
+class ObjectiveWeight:
     """Weight of one objective in overall preferences.
 
     Weight(name="color", weight=1.2, low=0.8, high=1.6, deviation=3.4)
@@ -113,7 +113,9 @@ class Weight:
         return self.weight / self.deviation
 
 
-def objective_weights(names: Sequence[str], difference_NR: np.ndarray, prompts: Sequence[str]) -> list[Weight]:
+def fit_objective_weights(
+    names: Sequence[str], difference_NR: np.ndarray, prompts: Sequence[str]
+) -> list[ObjectiveWeight]:
     """Fit the weights of objectives in overall preferences (MORLAIF, arXiv:2406.07295).
 
     This is a logistic regression without penalty or intercept. Differences are divided by their root mean square, not
@@ -135,13 +137,13 @@ def objective_weights(names: Sequence[str], difference_NR: np.ndarray, prompts: 
     w_R, rms_R, influence_NR = fit_weights(names, difference_NR)
     intervals = [prompt_interval(float(w), influence_NR[:, i], prompts) for i, w in enumerate(w_R)]
     return [
-        Weight(name=name, weight=interval.mean, low=interval.low, high=interval.high, deviation=float(rms))
+        ObjectiveWeight(name=name, weight=interval.mean, low=interval.low, high=interval.high, deviation=float(rms))
         for name, interval, rms in zip(names, intervals, rms_R, strict=True)
     ]
 
 
 def fit_weights(names: Sequence[str], difference_NR: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Fit the weights of `objective_weights`, without their intervals.
+    """Fit the weights of `fit_objective_weights`, without their intervals.
 
     Returns:
         The weights [R], the root mean squares of the differences [R], and how far each pair moves the weights [N, R].
@@ -171,17 +173,17 @@ def fit_weights(names: Sequence[str], difference_NR: np.ndarray) -> tuple[np.nda
     return w_R, rms_R, (slope_NR - slope_NR.mean(axis=0)) @ np.linalg.pinv(curvature(w_R))
 
 
-def cross_validated(
+def cross_validate(
     names: Sequence[str], difference_NR: np.ndarray, groups: Sequence[str], folds: int = 5
 ) -> np.ndarray:
     """Weighted sum of each pair's differences, [N], with weights that were fitted without the pairs of its group.
 
     Args:
-        names, difference_NR: as for `objective_weights`.
+        names, difference_NR: as for `fit_objective_weights`.
         groups: [N], the group of each pair, such as its prompt. The pairs of a group are held out together.
 
     Raises:
-        DataError: as for `objective_weights`, or if there are fewer than two groups.
+        DataError: as for `fit_objective_weights`, or if there are fewer than two groups.
     """
     ordered = list(dict.fromkeys(groups))
     if len(ordered) < 2:

@@ -9,14 +9,14 @@ from statistics import fmean
 
 from scipy.stats import spearmanr
 
-from raftdiff.core.sections import Pruning
+from raftdiff.config.sections import PruningStage
 
 ENOUGH = 0.95  # share of the gain that a proposed schedule keeps
-MOST_PREVIEWS = 8  # steps at which a probe makes previews
+MAX_PREVIEWS = 8  # steps at which a probe makes previews
 LAST_PREVIEW = 0.7  # share of the steps after which pruning saves too little
 
 
-def continued(reward_K: Sequence[float | None], keep: int, *, pairs: bool = False) -> list[int]:
+def select_survivors(reward_K: Sequence[float | None], keep: int, *, pairs: bool = False) -> list[int]:
     """The positions of the `keep` candidates with the highest rewards, in order. Those without one come last.
 
     Args:
@@ -33,7 +33,7 @@ def continued(reward_K: Sequence[float | None], keep: int, *, pairs: bool = Fals
     return sorted([*ranked, *(k for k, reward in enumerate(reward_K) if reward is None)][:keep])
 
 
-def share_of_passes(pruning: Sequence[Pruning], samples_per_prompt: int, steps: int) -> float:
+def compute_pass_fraction(pruning: Sequence[PruningStage], samples_per_prompt: int, steps: int) -> float:
     """The denoiser passes of a schedule, as a share of those of finishing all candidates.
 
     >>> share_of_passes([Pruning(after=2, keep=4), Pruning(after=5, keep=1)], 8, 10)
@@ -45,18 +45,18 @@ def share_of_passes(pruning: Sequence[Pruning], samples_per_prompt: int, steps: 
     return taken / (samples_per_prompt * steps)
 
 
-def previewed_steps(steps: int) -> list[int]:
+def choose_preview_steps(steps: int) -> list[int]:
     """The steps after which a probe makes previews, at most MOST_PREVIEWS of them, evenly spread.
 
     >>> previewed_steps(10), previewed_steps(25)
     ([1, 2, 3, 4, 5, 6, 7], [2, 4, 6, 8, 10, 12, 14, 17])
     """
     last = max(1, int(LAST_PREVIEW * steps))
-    return sorted({max(1, last * i // MOST_PREVIEWS) for i in range(1, MOST_PREVIEWS + 1)})
+    return sorted({max(1, last * i // MAX_PREVIEWS) for i in range(1, MAX_PREVIEWS + 1)})
 
 
 @dataclass(frozen=True, kw_only=True)
-class Previewed:
+class PreviewRewards:
     """The rewards of finished samples and of their previews. None for those that could not be scored.
 
     Previewed(preview_PK={2: [[0.3, -0.1], ...], 4: ...}, reward_PK=[[0.4, -0.2], ...], steps=10, needed=1)
@@ -83,7 +83,7 @@ class Previewed:
                 found.append(float(spearmanr(both).statistic))
         return fmean(found) if found else 0.0
 
-    def gain(self, pruning: Sequence[Pruning]) -> float:
+    def gain(self, pruning: Sequence[PruningStage]) -> float:
         """The share of the gain of selection that a schedule keeps. The gain is that of the best samples over the mean,
         or for pairs the difference between the best and the worst sample."""
         kept = possible = 0.0
@@ -91,7 +91,7 @@ class Previewed:
             left = list(range(len(reward_K)))
             for stage in pruning:
                 preview_K = self.preview_PK[stage.after][p]
-                left = [left[i] for i in continued([preview_K[k] for k in left], stage.keep, pairs=self.pairs)]
+                left = [left[i] for i in select_survivors([preview_K[k] for k in left], stage.keep, pairs=self.pairs)]
             every = sorted(reward for reward in reward_K if reward is not None)
             finished = sorted(reward for k in left if (reward := reward_K[k]) is not None)
             if finished:
@@ -103,21 +103,21 @@ class Previewed:
     def _gain(self, finished: Sequence[float], every: Sequence[float]) -> float:
         return finished[-1] - finished[0] if self.pairs else fmean(finished[-self.needed :]) - fmean(every)
 
-    def passes(self, pruning: Sequence[Pruning]) -> float:
+    def passes(self, pruning: Sequence[PruningStage]) -> float:
         """The share of the denoiser passes that a schedule takes."""
-        return share_of_passes(pruning, len(self.reward_PK[0]), self.steps)
+        return compute_pass_fraction(pruning, len(self.reward_PK[0]), self.steps)
 
-    def at(self, after: int) -> list[Pruning]:
+    def at(self, after: int) -> list[PruningStage]:
         """The schedule that rejects all samples but the needed ones after one step."""
-        return [Pruning(after=after, keep=self.needed)]
+        return [PruningStage(after=after, keep=self.needed)]
 
-    def propose(self) -> list[Pruning]:
+    def propose(self) -> list[PruningStage]:
         """The schedule of one or two stages with the fewest passes that keeps ENOUGH of the gain, or none."""
         count = len(self.reward_PK[0])
         halves = [count >> i for i in range(1, count.bit_length()) if count >> i > self.needed]
         schedules = [self.at(after) for after in self.preview_PK]
         schedules += [
-            [Pruning(after=first, keep=keep), *self.at(second)]
+            [PruningStage(after=first, keep=keep), *self.at(second)]
             for first, second in combinations(self.preview_PK, 2)
             for keep in halves
         ]
@@ -136,7 +136,7 @@ class Previewed:
             for after in self.preview_PK
         ]
 
-    def describe(self, pruning: Sequence[Pruning]) -> str:
+    def describe(self, pruning: Sequence[PruningStage]) -> str:
         """Describe a proposed schedule in one line, as on the prompts of the probe."""
         if not pruning:
             return f"no pruning keeps {ENOUGH:.0%} of the gain, so all samples are finished"

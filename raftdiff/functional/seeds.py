@@ -8,11 +8,11 @@ from itertools import count
 
 import numpy as np
 
-from raftdiff.core.sections import ImageSize
+from raftdiff.config.sections import ImageSize
 from raftdiff.core.types import Prompt
 
 
-def round_prompts(prompts: Sequence[Prompt], *, round: int, per_round: int | None, seed: int) -> list[Prompt]:
+def choose_round_prompts(prompts: Sequence[Prompt], *, round: int, per_round: int | None, seed: int) -> list[Prompt]:
     """The prompts of round `round` (from 0): `per_round` distinct ones, or all if there are no more or it is None.
 
     The result depends on the arguments alone, not on the number of processes or on earlier rounds. The rounds go
@@ -37,7 +37,7 @@ def round_prompts(prompts: Sequence[Prompt], *, round: int, per_round: int | Non
     raise AssertionError("unreachable")
 
 
-def sample_seed(run_seed: int, round: int, prompt_id: str, k: int) -> int:
+def derive_sample_seed(run_seed: int, round: int, prompt_id: str, k: int) -> int:
     """The seed of the k-th sample of a prompt in a round: 63 bits of the SHA-256 of the arguments.
 
     No two samples share their noise, and any number of processes generates the same samples.
@@ -46,14 +46,14 @@ def sample_seed(run_seed: int, round: int, prompt_id: str, k: int) -> int:
     return int.from_bytes(digest[:8], "big") >> 1
 
 
-def image_sizes(sizes: Sequence[ImageSize], prompts: int, *, run_seed: int, round: int) -> list[tuple[int, ...]]:
+def choose_image_sizes(sizes: Sequence[ImageSize], prompts: int, *, run_seed: int, round: int) -> list[tuple[int, ...]]:
     """Height and width of the images of each prompt in a round, in pixels. Empty if there are no sizes to choose from.
 
     Each size gets its share of the prompts, rounded up or down.
     """
     if not sizes:
         return [()] * prompts
-    rng = np.random.default_rng(sample_seed(run_seed, round, "sizes", 0))
+    rng = np.random.default_rng(derive_sample_seed(run_seed, round, "sizes", 0))
     quantiles = (rng.permutation(prompts) + rng.random()) / prompts
     ends = np.cumsum([size.weight for size in sizes])
     chosen = np.searchsorted(ends[:-1] / ends[-1], quantiles, side="right")

@@ -16,44 +16,44 @@ import numpy as np
 from scipy.optimize import minimize_scalar
 from scipy.special import logsumexp, ndtri, softmax
 
-from raftdiff.core.types import Group, Scored
+from raftdiff.core.types import Group, ScoredSample
 
-Key = Callable[[Scored], float]
-Deviation = Literal["group", "batch"]
+Key = Callable[[ScoredSample], float]
+StdScope = Literal["group", "batch"]
 
 
-def by_reward(scored: Scored) -> float:
+def reward_key(scored: ScoredSample) -> float:
     """The combined reward. The sample must have one."""
     assert scored.reward is not None
     return scored.reward
 
 
-def kl_regularized(beta: float) -> Key:
+def make_kl_regularized_key(beta: float) -> Key:
     """Rank by r - beta * log(p_current(y|x) / p_reference(y|x)), RAFT's KL-regularized ranking (arXiv 2304.06767)."""
-    return lambda scored: by_reward(scored) - beta * scored.log_ratio
+    return lambda scored: reward_key(scored) - beta * scored.log_ratio
 
 
-def ranking(group: Group, key: Key = by_reward) -> list[Scored]:
+def rank_group(group: Group, key: Key = reward_key) -> list[ScoredSample]:
     """The samples of a group that have a finite key, the best first."""
     return sorted((s for s in group.samples if _has_finite(s, key)), key=key, reverse=True)  # stable: ties stay by k
 
 
-def best_of_group(groups: Sequence[Group], keep: int = 1, *, key: Key = by_reward) -> list[Scored]:
+def select_best_per_group(groups: Sequence[Group], keep: int = 1, *, key: Key = reward_key) -> list[ScoredSample]:
     """RAFT's `local` selection: the best `keep` samples of each prompt."""
-    return [scored for group in groups for scored in ranking(group, key)[:keep]]
+    return [scored for group in groups for scored in rank_group(group, key)[:keep]]
 
 
-def best_overall(groups: Sequence[Group], keep: int, *, key: Key = by_reward) -> list[Scored]:
+def select_best_overall(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
     """RAFT's `global` selection: the best `keep` samples of the whole round, whatever their prompts."""
-    return _best([scored for group in groups for scored in ranking(group, key)], keep, key)
+    return _best([scored for group in groups for scored in rank_group(group, key)], keep, key)
 
 
-def hybrid(groups: Sequence[Group], keep: int, *, key: Key = by_reward) -> list[Scored]:
+def select_hybrid(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
     """The best sample of each prompt, then the best `keep` of those (the RAFT authors' diffusion notebook)."""
-    return _best(best_of_group(groups, key=key), keep, key)
+    return _best(select_best_per_group(groups, key=key), keep, key)
 
 
-def pareto_front(groups: Sequence[Group]) -> list[Scored]:
+def select_pareto_front(groups: Sequence[Group]) -> list[ScoredSample]:
     """The samples of each prompt that no other sample dominates.
 
     A sample dominates another one if it is at least as good in every objective and better in one. Samples that miss a
@@ -61,40 +61,40 @@ def pareto_front(groups: Sequence[Group]) -> list[Scored]:
     """
     chosen = []
     for group in groups:
-        ranked = ranking(group)
-        candidates = [scored for scored in ranked if not scored.missed] or ranked
+        ranked = rank_group(group)
+        candidates = [scored for scored in ranked if not scored.missed_floors] or ranked
         chosen += [s for s in candidates if not any(_dominates(other, s) for other in candidates)]
     return chosen
 
 
-def _dominates(a: Scored, b: Scored) -> bool:
+def _dominates(a: ScoredSample, b: ScoredSample) -> bool:
     pairs = [(a.objectives[name], b.objectives[name]) for name in b.objectives]
     return all(x >= y for x, y in pairs) and any(x > y for x, y in pairs)
 
 
-def above_threshold(groups: Sequence[Group], threshold: float, *, key: Key = by_reward) -> list[Scored]:
+def select_above_threshold(groups: Sequence[Group], threshold: float, *, key: Key = reward_key) -> list[ScoredSample]:
     """Every sample whose key is above `threshold` (the filter of ReST, arXiv 2308.08998)."""
-    return [scored for group in groups for scored in ranking(group, key) if key(scored) > threshold]
+    return [scored for group in groups for scored in rank_group(group, key) if key(scored) > threshold]
 
 
-def above_global(groups: Sequence[Group], threshold: float) -> list[Scored]:
-    """ReST's `global` rule: every sample whose reward, `scaled` over all groups, is above `threshold`.
+def select_above_global(groups: Sequence[Group], threshold: float) -> list[ScoredSample]:
+    """ReST's `global` rule: every sample whose reward, `min_max_scale` over all groups, is above `threshold`.
 
     `threshold` is 0 to below 1. At 0 every sample is kept, even the worst.
     """
-    scaled_reward = scaled(groups)
-    return above_threshold(groups, threshold or -math.inf, key=lambda scored: scaled_reward[scored.sample.id])
+    scaled_reward = min_max_scale(groups)
+    return select_above_threshold(groups, threshold or -math.inf, key=lambda scored: scaled_reward[scored.sample.id])
 
 
-def scaled(groups: Sequence[Group]) -> dict[str, float]:
+def min_max_scale(groups: Sequence[Group]) -> dict[str, float]:
     """Map each sample id to its reward, scaled to [0, 1] over all groups together. 0 if all rewards are equal."""
-    reward_of = {scored.sample.id: by_reward(scored) for group in groups for scored in ranking(group)}
+    reward_of = {scored.sample.id: reward_key(scored) for group in groups for scored in rank_group(group)}
     low = min(reward_of.values(), default=0.0)
     spread = max(reward_of.values(), default=0.0) - low or 1.0
     return {sample_id: (reward - low) / spread for sample_id, reward in reward_of.items()}
 
 
-def above_percentile(groups: Sequence[Group], share: float) -> list[Scored]:
+def select_above_percentile(groups: Sequence[Group], share: float) -> list[ScoredSample]:
     """ReST's `percentile` rule: the samples above the quantile `share` of their prompt's rewards.
 
     `share` is 0 to 1. The quantile is linear between samples. Candidates that were pruned count as worse than
@@ -103,49 +103,51 @@ def above_percentile(groups: Sequence[Group], share: float) -> list[Scored]:
     return _above_prompt_threshold(groups, lambda rewards: float(np.quantile(rewards, share)))
 
 
-def above_interpolation(groups: Sequence[Group], gamma: float) -> list[Scored]:
+def select_above_interpolation(groups: Sequence[Group], gamma: float) -> list[ScoredSample]:
     """ReST's `interpolation` rule: the samples above gamma * max + (1 - gamma) * mean of their prompt's rewards."""
     return _above_prompt_threshold(groups, lambda r: gamma * max(r) + (1 - gamma) * math.fsum(r) / len(r))
 
 
-def _above_prompt_threshold(groups: Sequence[Group], threshold_of: Callable[[list[float]], float]) -> list[Scored]:
+def _above_prompt_threshold(
+    groups: Sequence[Group], threshold_of: Callable[[list[float]], float]
+) -> list[ScoredSample]:
     """The samples above a threshold that is computed from their prompt's rewards. The best one is always kept, so that
     no prompt is lost."""
     chosen = []
     for group in groups:
-        if ranked := ranking(group):
-            rewards = [by_reward(scored) for scored in ranked]
+        if ranked := rank_group(group):
+            rewards = [reward_key(scored) for scored in ranked]
             pruned = sum(scored.sample.pruned is not None for scored in group.samples)
             threshold = threshold_of(rewards + [min(rewards) - 1] * pruned)
-            chosen += [scored for scored in ranked if by_reward(scored) > threshold] or ranked[:1]
+            chosen += [scored for scored in ranked if reward_key(scored) > threshold] or ranked[:1]
     return chosen
 
 
-def random_of_group(groups: Sequence[Group], keep: int = 1, *, round: int, seed: int) -> list[Scored]:
+def select_random_per_group(groups: Sequence[Group], keep: int = 1, *, round: int, seed: int) -> list[ScoredSample]:
     """The control: `keep` random samples of each prompt, in random order, among those that have a finite reward.
 
     The choice depends on the seed, the round and the prompt, but not on any reward.
     """
     chosen = []
     for group in groups:
-        candidates = [scored for scored in group.samples if _has_finite(scored, by_reward)]
+        candidates = [scored for scored in group.samples if _has_finite(scored, reward_key)]
         rng = np.random.default_rng([seed, round, int(group.prompt.id, 16)])
         chosen += [candidates[index] for index in rng.permutation(len(candidates))[:keep]]
     return chosen
 
 
-def advantages(groups: Sequence[Group]) -> dict[str, float]:
+def centered_advantages(groups: Sequence[Group]) -> dict[str, float]:
     """Map each sample id to A = r - V(x), where V(x) is the mean of the prompt's rewards: an image is a one-step
     bandit."""
     advantage: dict[str, float] = {}
     for group in groups:
-        ranked = ranking(group)
-        total = math.fsum(map(by_reward, ranked))
-        advantage |= {scored.sample.id: by_reward(scored) - total / len(ranked) for scored in ranked}
+        ranked = rank_group(group)
+        total = math.fsum(map(reward_key, ranked))
+        advantage |= {scored.sample.id: reward_key(scored) - total / len(ranked) for scored in ranked}
     return advantage
 
 
-def group_relative(groups: Sequence[Group], *, deviation: Deviation, floor: float) -> dict[str, float]:
+def group_relative_advantages(groups: Sequence[Group], *, deviation: StdScope, floor: float) -> dict[str, float]:
     """Map each sample id to A = (r - mean) / (std + floor) (GRPO, arXiv 2402.03300; Flow-GRPO, arXiv 2505.05470).
 
     The mean is that of the prompt's rewards. The std is that of the prompt's rewards (`group`) or of all rewards of the
@@ -154,11 +156,11 @@ def group_relative(groups: Sequence[Group], *, deviation: Deviation, floor: floa
     A is 0 if a prompt's rewards are all equal. If they are almost equal, dividing by the prompt's own std makes the
     small differences as large as any others. Only the floor prevents that.
     """
-    relative = advantages(groups)
-    round_rewards = [by_reward(scored) for group in groups for scored in ranking(group)]
+    relative = centered_advantages(groups)
+    round_rewards = [reward_key(scored) for group in groups for scored in rank_group(group)]
     advantage: dict[str, float] = {}
     for group in groups:
-        rewards = {scored.sample.id: by_reward(scored) for scored in ranking(group)}
+        rewards = {scored.sample.id: reward_key(scored) for scored in rank_group(group)}
         if len(set(rewards.values())) <= 1:
             advantage |= dict.fromkeys(rewards, 0.0)
             continue
@@ -176,18 +178,18 @@ def rank_advantages(groups: Sequence[Group]) -> dict[str, float]:
     """
     advantage: dict[str, float] = {}
     for group in groups:
-        standing = {scored.sample.id: (math.inf, by_reward(scored)) for scored in ranking(group)}
+        standing = {scored.sample.id: (math.inf, reward_key(scored)) for scored in rank_group(group)}
         for sample in (scored.sample for scored in group.samples):
             if sample.pruned is not None and sample.pruned.reward is not None:
                 standing[sample.id] = sample.pruned.after, sample.pruned.reward
         every = [*standing.values()]
         if every:
             rank_K = np.array([sum(other < own for other in every) + every.count(own) / 2 for own in every])
-            advantage |= zip(standing, whitened([ndtri(rank_K / len(every))])[0].tolist(), strict=True)
+            advantage |= zip(standing, whiten([ndtri(rank_K / len(every))])[0].tolist(), strict=True)
     return advantage
 
 
-def gae(rewards: Sequence[float], values: Sequence[float], *, gamma: float, decay: float) -> list[float]:
+def compute_gae(rewards: Sequence[float], values: Sequence[float], *, gamma: float, decay: float) -> list[float]:
     """Generalized advantage estimation over the tokens of one completion (arXiv 1506.02438, eq. 16):
 
     A_t = sum_k (gamma decay)^k delta_{t+k},   delta_t = r_t + gamma V_{t+1} - V_t,   V = 0 after the last token
@@ -201,7 +203,7 @@ def gae(rewards: Sequence[float], values: Sequence[float], *, gamma: float, deca
     return result[::-1]
 
 
-def whitened(rows: Sequence[Sequence[float]]) -> list[np.ndarray]:
+def whiten(rows: Sequence[Sequence[float]]) -> list[np.ndarray]:
     """Standardize the values of all rows together, with the population std. 0 if all values are equal."""
     all_values = np.concatenate(rows) if rows else np.zeros(0)
     return [(np.array(row) - all_values.mean()) / (all_values.std() + 1e-8) for row in rows]
@@ -242,17 +244,17 @@ def vmpo_temperature(advantage_N: Sequence[float], epsilon: float) -> float:
     return spread * math.exp(minimize_scalar(dual, bounds=(-limit, limit), method="bounded").x) if spread else 1.0
 
 
-def _has_finite(scored: Scored, key: Key) -> bool:
+def _has_finite(scored: ScoredSample, key: Key) -> bool:
     return scored.reward is not None and math.isfinite(key(scored))
 
 
-def _best(samples: Sequence[Scored], keep: int, key: Key) -> list[Scored]:
+def _best(samples: Sequence[ScoredSample], keep: int, key: Key) -> list[ScoredSample]:
     """The best `keep` samples, in their order."""
     best = sorted(range(len(samples)), key=lambda i: key(samples[i]), reverse=True)[:keep]
     return [samples[i] for i in sorted(best)]
 
 
-def mixed_in_counts(own: int, pools: Sequence[tuple[int, float]]) -> list[int]:
+def compute_mix_counts(own: int, pools: Sequence[tuple[int, float]]) -> list[int]:
     """How many examples of each pool to mix into `own` examples.
 
     Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import SamplingError
 from raftdiff.core.types import NON_FINITE_LATENTS, NON_FINITE_LOG_PROBS, NON_FINITE_PIXELS, Sample
 
@@ -24,7 +24,7 @@ def check_finite(samples: Sequence[Sample], config: RunConfig, *, trained_rounds
         SamplingError: too many are not finite. The message names the likely cause and the setting to change.
     """
     finished = [sample for sample in samples if sample.pruned is None]
-    reasons = Counter(sample.flaw for sample in finished if sample.flaw in NON_FINITE_REASONS)
+    reasons = Counter(sample.invalid_reason for sample in finished if sample.invalid_reason in NON_FINITE_REASONS)
     num_invalid = reasons.total()
     if num_invalid == 0:
         return
@@ -47,7 +47,7 @@ def check_any_valid(samples: Sequence[Sample]) -> None:
     Raises:
         SamplingError: it has none.
     """
-    reasons = Counter(sample.flaw for sample in samples)
+    reasons = Counter(sample.invalid_reason for sample in samples)
     if not samples or None in reasons:
         return
     [(reason, _)] = reasons.most_common(1)

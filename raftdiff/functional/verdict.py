@@ -11,15 +11,15 @@ from typing import Literal
 import numpy as np
 import torch
 
-from raftdiff.core.config import EvaluationConfig
+from raftdiff.config.schema import EvaluationConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Interval, RoundReport
 
 from .evaluation import HELD_OUT_PAIRS, PREDICTION_NORM
-from .intervals import LEVEL, level_for_choice, paired_interval
-from .objectives import STD_FLOOR, moments
+from .intervals import CONFIDENCE_LEVEL, paired_interval, simultaneous_level
+from .objectives import STD_FLOOR, compute_moments
 
-LEAST_DIVERSITY = 0.5  # share of the base model's; below it the run has collapsed
+MIN_DIVERSITY = 0.5  # share of the base model's; below it the run has collapsed
 INFLATED = 1.1  # times the norm of the base model's predictions; docs/log.md has runs on both sides
 
 Trend = Literal["rises", "stalls", "falls"]
@@ -49,24 +49,24 @@ class Verdict:
         return self.kind in ("over-optimized", "collapsed")
 
 
-def exported_round(reports: Sequence[RoundReport], judged: Verdict) -> RoundReport:
+def choose_export_round(reports: Sequence[RoundReport], judged: Verdict) -> RoundReport:
     """The round whose adapter is exported: the best one, or the fallback if none is better than the base model."""
     return [report for report in reports if report.evaluations][judged.best or judged.fallback]
 
 
-def exported_evaluations(
+def get_export_evaluations(
     reports: Sequence[RoundReport], judged: Verdict, seeds_per_prompt: int
 ) -> tuple[Evaluation, ...]:
     """The evaluations of the exported round, one for each guidance scale.
 
     The round was chosen by these evaluations, so the intervals of its gains are widened, until those of all evaluated
-    rounds hold at once (`level_for_choice`). At least the base model must have been evaluated.
+    rounds hold at once (`simultaneous_level`). At least the base model must have been evaluated.
 
     Raises:
         DataError: the evaluations do not have `seeds_per_prompt` samples for each prompt.
     """
     aligned = []
-    for evaluation in exported_round(reports, judged).evaluations:
+    for evaluation in choose_export_round(reports, judged).evaluations:
         scale = evaluation.guidance_scale
         base, *rounds = [e for report in reports for e in report.evaluations if e.guidance_scale == scale]
         aligned.append(_widen_gains(evaluation, rounds, base, seeds_per_prompt))
@@ -84,7 +84,7 @@ def _widen_gains(
         base_N = np.asarray(base.per_sample[name])
         value_RN = np.stack([np.asarray(e.per_sample[name]) - base_N for e in rounds if name in e.per_sample])
         clusters = _prompt_of_each(len(base_N), seeds_per_prompt)
-        level = level_for_choice(value_RN, clusters)
+        level = simultaneous_level(value_RN, clusters)
         wide = paired_interval(np.asarray(chosen.per_sample[name]) - base_N, clusters, level=level)
         gains[name] = replace(wide, mean=gains[name].mean, count=gains[name].count)
     return replace(chosen, gains=gains)
@@ -100,20 +100,20 @@ def _prompt_of_each(samples: int, seeds_per_prompt: int) -> list[str]:
     return [str(i // seeds_per_prompt) for i in range(samples)]
 
 
-def run_verdict(settings: EvaluationConfig, reports: Sequence[RoundReport]) -> Verdict:
+def compute_run_verdict(settings: EvaluationConfig, reports: Sequence[RoundReport]) -> Verdict:
     """The verdict on a run with these settings. At least the base model must have been evaluated.
 
     With `sentinel: rollback`, the model to keep after an alarm is the one with the best held-out rewards.
     """
     history = [report.evaluations[0] for report in reports if report.evaluations]
-    result = verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
+    result = compute_verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
     result = replace(result, message=result.message + _describe_norm(history))
     if settings.sentinel == "rollback" and result.alarm and history[0].judges:
-        return replace(result, best=best_held_out(history))
+        return replace(result, best=find_best_held_out(history))
     return result
 
 
-def best_held_out(history: Sequence[Evaluation]) -> int:
+def find_best_held_out(history: Sequence[Evaluation]) -> int:
     """Position of the trained model with the highest mean of the held-out rewards. 0 before the first one.
 
     Each reward is measured in stds over the base model's samples. Ties go to the earlier model.
@@ -122,7 +122,7 @@ def best_held_out(history: Sequence[Evaluation]) -> int:
     def level(i: int) -> float:
         gains = [
             (_mean(history[i], name) - _mean(history[0], name))
-            / max(moments(torch.tensor(history[0].per_sample[name])).deviation, STD_FLOOR)
+            / max(compute_moments(torch.tensor(history[0].per_sample[name])).deviation, STD_FLOOR)
             for name in history[0].judges
         ]
         return math.fsum(gains) if gains and not any(map(math.isnan, gains)) else -math.inf
@@ -130,10 +130,10 @@ def best_held_out(history: Sequence[Evaluation]) -> int:
     return max(range(1, len(history)), key=level, default=0)
 
 
-def verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: int = 3) -> Verdict:
+def compute_verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: int = 3) -> Verdict:
     """Tell progress from reward hacking, by comparing the last evaluation with the earlier ones.
 
-    - collapsed: diversity is below `LEAST_DIVERSITY` of the base model's;
+    - collapsed: diversity is below `MIN_DIVERSITY` of the base model's;
     - over-optimized: since its best evaluation, a held-out reward has fallen while the trained reward has risen, and no
       other held-out reward has risen (Gao et al., 2210.10760);
     - plateau: the trained reward has not risen in the last `patience` evaluations by more than the half-width of its
@@ -190,7 +190,7 @@ def _choose_fallback(history: Sequence[Evaluation], failures: Sequence[Failure |
     return max(range(1, len(history)), key=rank, default=0)
 
 
-def trend(history: Sequence[Evaluation], name: str, *, weight: float = 1.0, patience: int = 3) -> Trend:
+def compute_trend(history: Sequence[Evaluation], name: str, *, weight: float = 1.0, patience: int = 3) -> Trend:
     """The direction of a reward over at least two evaluations, the base model's first.
 
     It `falls` if it is below its own best, and `rises` if one of the last `patience` evaluations is above all earlier
@@ -211,9 +211,11 @@ def _rise(level: Sequence[float], patience: int) -> float:
 def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int) -> Failure | None:
     *earlier, last = history
     share = _mean(last, "diversity") / (_mean(history[0], "diversity") or math.nan)
-    if share < LEAST_DIVERSITY:
+    if share < MIN_DIVERSITY:
         return "collapsed", f"Collapsed: diversity has fallen to {share:.0%} of the base model's."
-    level = 1 - (1 - LEVEL) / max(1, len(earlier))  # the best of several evaluations is one by chance, too (Bonferroni)
+    level = 1 - (1 - CONFIDENCE_LEVEL) / max(
+        1, len(earlier)
+    )  # the best of several evaluations is one by chance, too (Bonferroni)
     for judge in last.judges:
         best = _peak(history, judge)
         change = partial(_change, last, best, seeds_per_prompt=seeds_per_prompt, level=level)

@@ -15,15 +15,15 @@ from pathlib import Path
 
 import torch
 
-from raftdiff.core.errors import DataError, ResumeError, shortened
+from raftdiff.core.errors import DataError, ResumeError, truncate
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
-from raftdiff.runtime.processes import all_gather
-from raftdiff.storage.files import UNSEALED, read_sealed, seal, write_file
+from raftdiff.runtime.distributed import all_gather
+from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 from raftdiff.storage.metrics import read_metrics
 
 from .run import Run, Session
-from .scoring import score_parts
+from .scoring import score_in_batches
 
 FINGERPRINTS_FILE = "fingerprints.json"  # in the run folder
 EVALUATION_PROMPTS = "the evaluation prompts (evaluation.prompts, evaluation.hold_out)"
@@ -77,14 +77,14 @@ def _hash(value: object) -> str:
 def save_fingerprints(folder: Path, fingerprints: Mapping[str, str]) -> None:
     """Write the fingerprints to a run folder, with a checksum."""
     path = folder / FINGERPRINTS_FILE
-    content = json.dumps({"sha256": UNSEALED.decode(), "inputs": fingerprints}, indent=2)
-    write_file(path, seal(path, content.encode()))
+    content = json.dumps({"sha256": CHECKSUM_PLACEHOLDER.decode(), "inputs": fingerprints}, indent=2)
+    write_file(path, add_checksum(path, content.encode()))
 
 
 def load_fingerprints(folder: Path) -> dict[str, str] | None:
     """Read the fingerprints of a run folder. Returns None if they are missing or corrupt."""
     try:
-        return json.loads(read_sealed(folder / FINGERPRINTS_FILE))["inputs"]
+        return json.loads(read_verified(folder / FINGERPRINTS_FILE))["inputs"]
     except OSError:
         return None
 
@@ -109,7 +109,7 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
     changed = sorted(all_gather(dict.fromkeys(changed)))
     if not changed:
         return
-    names = shortened(", ".join(changed))
+    names = truncate(", ".join(changed))
     if not started:
         raise ResumeError(f"the processes of this run differ in {names}: give all machines the same files")
     raise ResumeError(
@@ -128,7 +128,7 @@ def check_same_evaluation(folder: Path, run: Run) -> None:
     if changed:
         raise ResumeError(
             f"{run.config.folder} cannot be compared with {folder}, because they differ in "
-            f"{shortened(', '.join(changed))}: make them equal, or give the comparison a new name"
+            f"{truncate(', '.join(changed))}: make them equal, or give the comparison a new name"
         )
 
 
@@ -137,7 +137,7 @@ def _recorded_fingerprints(session: Session) -> dict[str, str]:
     recorded = load_fingerprints(session.folder)
     if recorded is not None:
         return recorded
-    session.run.display.say(
+    session.run.display.log(
         f"{session.folder / FINGERPRINTS_FILE} is missing or corrupt, so changes to prompts and models may go unnoticed"
     )
     try:
@@ -195,9 +195,9 @@ def _describe_change(
     chosen = scored[::stride]
     stored_B = stored_N[::stride]
 
-    rtol = MODEL_RTOL if reward.models or reward.is_elsewhere else FUNCTION_RTOL
+    rtol = MODEL_RTOL if reward.models or reward.is_remote else FUNCTION_RTOL
     tolerance = STD_TOLERANCE * float(stored_N.std(correction=0)) + rtol * _rms(stored_B)
-    current_B = score_parts(chosen, reward, batch_size=session.config.sampling.batch_size, max_failed=1.0)
+    current_B = score_in_batches(chosen, reward, batch_size=session.config.sampling.batch_size, max_failed=1.0)
     difference_B = (current_B - stored_B)[current_B.isfinite()].abs()
     if not len(difference_B) and session.config.max_failed < 1:  # 1 accepts a reward that always fails
         return f"reward {reward.name!r} now fails on all {len(chosen)} stored samples that it was given"
@@ -205,7 +205,7 @@ def _describe_change(
     if (difference_B > tolerance).sum() <= max_changed:
         return None
     # A reward may be random, or depend on the other samples in its batch. Then it also differs from itself.
-    repeated_B = score_parts(chosen, reward, batch_size=1, max_failed=1.0)
+    repeated_B = score_in_batches(chosen, reward, batch_size=1, max_failed=1.0)
     tolerance += NOISE_TOLERANCE * _rms(repeated_B - current_B)
     if (difference_B > tolerance).sum() <= max_changed:
         return None

@@ -10,18 +10,18 @@ from functools import partial
 import torch
 
 from raftdiff.core.policy import Policy, TextPolicy
-from raftdiff.core.types import Sample, Scored, TrainingNoise
-from raftdiff.functional.seeds import sample_seed
-from raftdiff.runtime.batches import Batches, alike
-from raftdiff.runtime.processes import all_gather, rank_slice
-from raftdiff.runtime.sharding import idle_turns, sharded
-from raftdiff.storage.sample_parts import read_tensors
+from raftdiff.core.types import Sample, ScoredSample, TrainingNoise
+from raftdiff.functional.seeds import derive_sample_seed
+from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.distributed import all_gather, rank_slice
+from raftdiff.runtime.sharding import count_padding_passes, should_shard
+from raftdiff.storage.sample_shards import read_tensors
 
 from .run import Session
 
 
 @torch.no_grad()
-def with_log_ratio(session: Session, scored: Sequence[Scored], round: int) -> list[Scored]:
+def add_log_ratios(session: Session, scored: Sequence[ScoredSample], round: int) -> list[ScoredSample]:
     """Add an estimate of log p_current / p_reference to each sample.
 
     The estimate is the reference's error minus the current policy's, on the same noise and timesteps. For text, the
@@ -33,7 +33,7 @@ def with_log_ratio(session: Session, scored: Sequence[Scored], round: int) -> li
 
     def measure(rows: Sequence[int]) -> Callable[[slice], list[float]]:
         batch = [samples[i] for i in rows]
-        seed = sample_seed(session.config.seed, round, "log-ratio", rows[0])
+        seed = derive_sample_seed(session.config.seed, round, "log-ratio", rows[0])
         noise = policy.draw_noise(batch, torch.Generator().manual_seed(seed))
         return partial(_log_ratio, policy, batch, replace(noise, dropped_B=torch.zeros_like(noise.dropped_B)))
 
@@ -43,14 +43,14 @@ def with_log_ratio(session: Session, scored: Sequence[Scored], round: int) -> li
 
 def _log_ratio(policy: Policy, samples: Sequence[Sample], noise: TrainingNoise, rows: slice) -> list[float]:
     batch = read_tensors(samples[rows], images=False)
-    current_B = policy.error(batch, noise.rows(rows))
+    current_B = policy.per_sample_loss(batch, noise.rows(rows))
     with policy.reference():
-        reference_B = policy.error(batch, noise.rows(rows))
+        reference_B = policy.per_sample_loss(batch, noise.rows(rows))
     return (reference_B - current_B).tolist()
 
 
 @torch.no_grad()
-def sampled_log_ratios(session: Session, samples: Sequence[Sample], *, is_base: bool) -> list[float]:
+def compute_text_log_ratios(session: Session, samples: Sequence[Sample], *, is_base: bool) -> list[float]:
     """log p(text) - log p_reference(text) of texts that the policy has sampled, in nats. Empty for images.
 
     Both are at the temperature of sampling. Unless `top_p` cuts tokens off, the mean estimates KL(p || p_reference).
@@ -84,16 +84,16 @@ def _in_shares(
         measure: takes the rows of a batch, and returns what computes a slice of them.
     """
     accelerator, batch_size = session.run.accelerator, session.config.sampling.batch_size
-    split = sharded(accelerator)  # then no process can run smaller batches than the others
-    batches = Batches(batch_size, "samples at once (sampling.batch_size)", "set model.dtype: bf16", fixed=split)
+    split = should_shard(accelerator)  # then no process can run smaller batches than the others
+    batches = AdaptiveBatcher(batch_size, "samples at once (sampling.batch_size)", "set model.dtype: bf16", fixed=split)
 
     def compute(rows: Sequence[int]) -> dict[int, float]:
         session.stop.check()
         return dict(zip(rows, batches.run(len(rows), measure(rows)), strict=True))
 
-    work = alike([sample.size for sample in samples], batch_size)
+    work = group_indices([sample.size for sample in samples], batch_size)
     values = {i: value for rows in rank_slice(accelerator, work) for i, value in compute(rows).items()}
-    for _ in range(idle_turns(len(work), accelerator)):
+    for _ in range(count_padding_passes(len(work), accelerator)):
         compute(work[0])
     values = all_gather(values)
     return [values[i] for i in range(len(samples))]

@@ -8,11 +8,11 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from raftdiff.core.config_files import difference, dump_config, is_identity, load_saved_config
-from raftdiff.core.errors import ResumeError, masked
-from raftdiff.runtime.processes import all_gather
+from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
+from raftdiff.core.errors import ResumeError, mask_passwords
+from raftdiff.runtime.distributed import all_gather
 from raftdiff.storage.checkpoints import Checkpoint
-from raftdiff.storage.files import check_parts, clean_staging, refusals, remove, write_file
+from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_os_errors, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
 from raftdiff.storage.samples import SampleStore
@@ -25,7 +25,7 @@ from .fingerprints import (
     save_fingerprints,
 )
 from .run import Session
-from .sampling import choose_prompts, count_stored, round_jobs, written_prompts_file
+from .sampling import choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ def check_unused(folder: Path) -> None:
         )
 
 
-def begin(session: Session, *, resume: bool) -> int:
+def start_or_resume(session: Session, *, resume: bool) -> int:
     """Prepare the run folder and load the newest checkpoint.
 
     Returns:
@@ -54,7 +54,7 @@ def begin(session: Session, *, resume: bool) -> int:
             models and rewards can resume.
     """
     folder, config_file = session.folder, session.folder / "config.yaml"
-    check_parts(folder, files=FILES, folders=FOLDERS)
+    check_writable(folder, files=FILES, folders=FOLDERS)
     if not resume:
         check_unused(folder)
     _connect_machines(session)
@@ -68,7 +68,7 @@ def begin(session: Session, *, resume: bool) -> int:
     check_fingerprints(session, fingerprints, started=started)
     check_rewards_unchanged(session)  # a new run of `compare` has the base model's scores from an earlier one
     session.wait()  # no process writes before all have read
-    with refusals(folder):
+    with wrap_os_errors(folder):
         if session.is_main:
             clean_staging(folder)
             save_fingerprints(folder, fingerprints)
@@ -81,7 +81,7 @@ def begin(session: Session, *, resume: bool) -> int:
         return 0
     session.load(checkpoint)
     where = f"round {checkpoint.round}" + (f" and {checkpoint.step} steps" if checkpoint.step else "")
-    session.run.display.say(f"resumed after {where} from {checkpoint.folder}")
+    session.run.display.log(f"resumed after {where} from {checkpoint.folder}")
     return checkpoint.step
 
 
@@ -136,20 +136,20 @@ def discard_run(folder: Path) -> None:
         StorageError: it cannot be deleted.
     """
     if (folder / "config.yaml").exists():
-        with RunLock(folder), refusals(folder):
+        with RunLock(folder), wrap_os_errors(folder):
             remove(folder)
 
 
 def _checkpoint_to_resume(session: Session) -> Checkpoint | None:
     """Find the newest checkpoint that the run can continue from. None means to start from the base model."""
-    folder, say = session.folder, session.run.display.say
+    folder, log = session.folder, session.run.display.log
     checkpoint, skipped = session.checkpoints.newest()
     _check_same_checkpoint(session, checkpoint)
     _check_settings(session, checkpoint)
     for line in skipped:
-        say(line)
+        log(line)
     if checkpoint is not None and checkpoint.step and (reason := _reason_to_repeat_round(session, checkpoint)):
-        say(f"round {checkpoint.round + 1} starts again: {reason}")
+        log(f"round {checkpoint.round + 1} starts again: {reason}")
         checkpoint = session.checkpoints.load(checkpoint.round) if checkpoint.round else None
         skipped = []
     # The metrics of the first round are written just before its checkpoint.
@@ -169,7 +169,7 @@ def _check_same_checkpoint(session: Session, checkpoint: Checkpoint | None) -> N
     if others:
         raise ResumeError(
             f"the newest checkpoint is {names[0]} in {session.folder}, but {others[0]} in its copy: delete "
-            f"{session.folder} and continue with `raftdiff resume {session.store.address}`"
+            f"{session.folder} and continue with `raftdiff resume {session.store.remote_uri}`"
         )
 
 
@@ -180,15 +180,15 @@ def _check_settings(session: Session, checkpoint: Checkpoint | None) -> None:
     original = load_saved_config((checkpoint.folder if checkpoint else folder) / "config.yaml")
     if checkpoint and config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
-    changed = difference(original.model_copy(update={"output": config.output, "name": config.name}), config)
-    fixed = {key: values for key, values in changed.items() if is_identity(key)}
+    changed = diff_configs(original.model_copy(update={"output": config.output, "name": config.name}), config)
+    fixed = {key: values for key, values in changed.items() if is_immutable(key)}
     if fixed:
         lines = "; ".join(f"{key}: {old!r} -> {new!r}" for key, (old, new) in fixed.items())
         raise ResumeError(
             f"{folder} was started with different settings ({lines}): choose another --name for the new ones"
         )
     for key, (old, new) in changed.items():
-        session.run.display.say(masked(f"resuming with {key}: {old!r} -> {new!r}"))
+        session.run.display.log(mask_passwords(f"resuming with {key}: {old!r} -> {new!r}"))
 
 
 def _reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:
@@ -202,10 +202,10 @@ def _reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | N
     reports = parse_metrics(checkpoint.file(session.metrics.name), session.metrics)
     phase = algorithm.phase(checkpoint.round + 1, reports)
     if not phase.improve:
-        if session.run.writer is not None and not written_prompts_file(session, phase.sampled_round).exists():
+        if session.run.writer is not None and not get_round_prompts_path(session, phase.sampled_round).exists():
             return "its prompts are missing"
         prompts = choose_prompts(session, phase.sampled_round) if algorithm.samples else []
-        jobs = round_jobs(session, prompts, phase.sampled_round)
+        jobs = make_round_jobs(session, prompts, phase.sampled_round)
         if count_stored(session, jobs, session.store, phase.sampled_round) < len(jobs):
             return "some of its samples are damaged or missing"
     return None
@@ -221,7 +221,7 @@ def _restore_metrics(session: Session, checkpoint: Checkpoint | None) -> None:
     present = _metrics_bytes(session)
     wanted = checkpoint.file(session.metrics.name) if checkpoint else b""
     if not present.startswith(wanted):
-        session.run.display.say(
+        session.run.display.log(
             f"{session.metrics} was changed or truncated; it is restored from the newest checkpoint"
         )
     if present != wanted:
@@ -231,9 +231,9 @@ def _restore_metrics(session: Session, checkpoint: Checkpoint | None) -> None:
 def _discard_later_samples(session: Session, round: int) -> None:
     """Discard the samples and evaluations of rounds after `round`. Only the samples of the next round stay: they are
     still valid, because the checkpoint's model generated them."""
-    address, stores = session.store.address, {session.store: round + 1}
+    remote_uri, stores = session.store.remote_uri, {session.store: round + 1}
     for folder in (session.folder / "evaluation").glob("guidance-*"):
-        stores[SampleStore(folder, address and f"{address}/evaluation/{folder.name}")] = round
+        stores[SampleStore(folder, remote_uri and f"{remote_uri}/evaluation/{folder.name}")] = round
     for store, last in stores.items():
         for later in store.rounds():
             if later > last:

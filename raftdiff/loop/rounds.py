@@ -10,36 +10,36 @@ from functools import partial
 
 import numpy as np
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, SamplingError, StorageError
 from raftdiff.core.reward import Features
 from raftdiff.core.types import Evaluation, Example, Group, Phase, Prompt, RoundReport, Sample
-from raftdiff.functional.diversity import diversity, samples_by_prompt
-from raftdiff.functional.evaluation import measure
-from raftdiff.functional.objectives import combined, moments, moments_of_base
-from raftdiff.functional.selection import mixed_in_counts
+from raftdiff.functional.diversity import compute_diversity, group_by_prompt
+from raftdiff.functional.evaluation import summarize_evaluation
+from raftdiff.functional.objectives import compute_base_moments, compute_combined_reward, compute_moments
+from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.functional.validity import check_any_valid, check_finite
-from raftdiff.functional.verdict import exported_round, run_verdict
+from raftdiff.functional.verdict import choose_export_round, compute_run_verdict
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.runtime.distributed import detect_lost_peers, parallel_map, shared_temporary_directory
 from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.interrupts import Interrupted, stop_requests
-from raftdiff.runtime.ledger import training_passes
-from raftdiff.runtime.processes import detect_lost_peers, parallel_map, shared_temporary_directory
-from raftdiff.storage.checkpoints import Checkpoints
-from raftdiff.storage.files import AGAIN
+from raftdiff.runtime.interrupts import Interrupted, handle_stop_signals
+from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.storage.files import RETRY_HINT
 from raftdiff.storage.lock import RunLock
-from raftdiff.storage.metrics import finished_reports, read_metrics
+from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
-from raftdiff.storage.sample_parts import read_tensors
+from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import SampleStore
 
 from . import sampling, scoring
-from .held_out_pairs import judged_by_pairs
-from .log_ratios import sampled_log_ratios
-from .publish import finish, publish, publish_again, publish_base, summarize
-from .resume import begin
-from .run import Run, Session, exported_adapter
-from .training import steps_and_rows
+from .held_out_pairs import add_pair_accuracy
+from .log_ratios import compute_text_log_ratios
+from .publish import finish_run, publish_base, publish_round, republish_round, summarize_round
+from .resume import start_or_resume
+from .run import Run, Session, load_export_adapter
+from .training import count_steps_and_rows
 
 EMPTY_ROUNDS = 2  # rounds in a row that select nothing, after which the run stops
 
@@ -61,17 +61,17 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
     """
     try:
         lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
-        with lock or nullcontext(), stop_requests() as stop, detect_lost_peers(), run.offloading:
+        with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading:
             return _rounds(Session(run, stop, lock), resume=resume)
     except Interrupted as stopped:
         started = (run.config.folder / "config.yaml").exists()
-        advice = f"continue with {run.continuation}" if started else "nothing was written yet"
+        advice = f"continue with {run.resume_hint}" if started else "nothing was written yet"
         raise Interrupted(stopped.signum, advice) from None
     except (OutageError, PeerError) as error:
         raise type(error)(f"{error}; {_resume_advice(run)}") from error
     except StorageError as error:
-        if str(error).endswith(f"make room, then {AGAIN}") and (run.config.folder / "config.yaml").exists():
-            error.args = (str(error).replace(AGAIN, f"continue with {run.continuation}"),)  # a new start is refused
+        if str(error).endswith(f"make room, then {RETRY_HINT}") and (run.config.folder / "config.yaml").exists():
+            error.args = (str(error).replace(RETRY_HINT, f"continue with {run.resume_hint}"),)  # a new start is refused
         raise
 
 
@@ -80,11 +80,11 @@ def _resume_advice(run: Run) -> str:
     config = run.config
     if not (config.folder / "config.yaml").exists():
         return "run the same command again"
-    advice = f"continue with {run.continuation}"
+    advice = f"continue with {run.resume_hint}"
     if run.accelerator.num_processes > 1:
         advice += " under the same launcher"
-    if config.copy_to and not run.has_live_parts:
-        url = RemoteCopy(config.folder, config.copy_to).address
+    if config.copy_to and not run.has_user_objects:
+        url = RemoteCopy(config.folder, config.copy_to).remote_uri
         advice += f", or on new machines with `raftdiff resume {url}`"
     return advice
 
@@ -92,22 +92,22 @@ def _resume_advice(run: Run) -> str:
 def _rounds(session: Session, *, resume: bool) -> Result:
     if not resume:
         session.check_copy()
-    step = begin(session, resume=resume)
+    step = start_or_resume(session, resume=resume)
     session.copy(required=False)  # an address that cannot be written to is known before the first round
     try:
         reports = read_metrics(session.metrics) or [publish_base(session, evaluate_base(session))]
         try:
             if reason := take_rounds(session, reports, first_step=step):
-                session.run.display.say(f"stopped after round {reports[-1].round}: {reason}")
+                session.run.display.log(f"stopped after round {reports[-1].round}: {reason}")
             if not reports[-1].evaluations:  # the run ends earlier than was planned then
                 reports[-1] = evaluate_again(session, reports)
         except SamplingError as error:
             if not any(report.evaluations for report in reports[1:]):
                 raise
             # A resume would fail in the same way, so this is the only chance to export the earlier rounds.
-            result = finish(session, reports)
+            result = finish_run(session, reports)
             raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
-        result = finish(session, reports)
+        result = finish_run(session, reports)
     except OutageError:
         raise
     except BaseException:
@@ -141,14 +141,14 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         examples = select(session, number, phase, prompts, groups, reports)
         training = train(session, number, phase, examples, reports, first_step=first_step)
         evaluations = evaluate(session, number, reports)
-        report = summarize(session, number, phase, groups, moments, examples, training, evaluations)
-        publish(session, report, reports)
+        report = summarize_round(session, number, phase, groups, moments, examples, training, evaluations)
+        publish_round(session, report, reports)
         reports.append(report)
         first_step = 0
     return None
 
 
-def used_up(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> str | None:
+def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> str | None:
     """Why a run ends after `spent` denoiser passes, whatever its rewards are, or None."""
     latest = reports[1:][-EMPTY_ROUNDS:]
     if len(latest) == EMPTY_ROUNDS and not any(report.selected for report in latest):
@@ -160,7 +160,7 @@ def used_up(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> st
 
 def _reason_to_stop(session: Session, reports: Sequence[RoundReport]) -> str | None:
     """Why the run ends before its last round, or None."""
-    if reason := used_up(session.config, reports, training_passes(reports)):
+    if reason := get_stop_reason(session.config, reports, count_training_passes(reports)):
         return reason
     settings, verdict = session.config.evaluation, session.verdict(reports)
     plateau = settings.plateau_rounds is not None and verdict.kind == "plateau"
@@ -182,10 +182,10 @@ def select(
     """Choose the examples to train on, and record which of the round's samples are among them."""
     run, config = session.run, session.config
     if run.algorithm.trains_on == "rollouts":
-        return [Example(sample=planned) for planned in sampling.round_jobs(session, prompts, number)]
+        return [Example(sample=planned) for planned in sampling.make_round_jobs(session, prompts, number)]
     if run.algorithm.trains_on == "data":
         return run.data
-    with session.ledger.stage("select"):
+    with session.cost_tracker.stage("select"):
         examples = run.algorithm.select(groups, round=number, seed=config.seed, phase=phase)
         if session.is_main:
             session.store.write_selection(number, examples, sampled_round=phase.sampled_round)
@@ -193,7 +193,7 @@ def select(
         earlier = _Earlier(session.store, [report.round for report in reports[1:]] if config.algorithm.replay else [])
         data = () if run.algorithm.trains_on == "samples and data" else run.data
         shares = config.algorithm.replay, config.data.share if config.data else 0.0
-        counts = mixed_in_counts(len(examples), [(len(earlier), shares[0]), (len(data), shares[1])])
+        counts = compute_mix_counts(len(examples), [(len(earlier), shares[0]), (len(data), shares[1])])
         for i, (pool, wanted) in enumerate(zip((earlier, data), counts, strict=True)):
             if wanted:
                 rng = np.random.default_rng([config.seed, number, i])
@@ -243,9 +243,9 @@ def train(
 
     reward = None
     if run.algorithm.trains_on == "rollouts":
-        references = moments_of_base(reports[0].evaluations[0], session.weights)
-        reward = partial(scoring.reward_with_gradients, run.rewards, session.config.combine, references)
-    steps, _ = steps_and_rows(session.config.training, len(examples))
+        references = compute_base_moments(reports[0].evaluations[0], session.weights)
+        reward = partial(scoring.compute_differentiable_reward, run.rewards, session.config.combine, references)
+    steps, _ = count_steps_and_rows(session.config.training, len(examples))
     with session.stage(number, "train", steps - first_step), session.stop.deferred():
         return trainer.train(
             examples,
@@ -260,11 +260,11 @@ def train(
 def evaluate(session: Session, number: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
     """Evaluate the policy after a round if an evaluation is due or the round is the last one."""
     config = session.config
-    spent = training_passes(earlier) + int(session.trainer.total(session.ledger.passes))
+    spent = count_training_passes(earlier) + int(session.trainer.total(session.cost_tracker.passes))
     last = number == config.rounds or spent >= (config.budget or math.inf)
     if number % config.evaluation.every and not last:
         return ()
-    with session.trainer.averaged():
+    with session.trainer.use_ema():
         return evaluations(session, number, earlier[0].evaluations)
 
 
@@ -281,10 +281,10 @@ def evaluate_again(session: Session, reports: Sequence[RoundReport]) -> RoundRep
     """Evaluate the last round, which was published without, and publish it again."""
     last = reports[-1]
     session.load(session.load_checkpoint(last.round))  # the policy may be some steps into the next round
-    with session.trainer.averaged():
+    with session.trainer.use_ema():
         evaluated = evaluations(session, last.round, reports[0].evaluations)
     report = replace(last, evaluations=evaluated, ledger=(*last.ledger, *session.costs()))
-    publish_again(session, report, reports[:-1])
+    republish_round(session, report, reports[:-1])
     return report
 
 
@@ -294,11 +294,11 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
     Generates all samples again, so prompts, seeds and guidance scales may differ from those of the run. Does not write
     to the run folder.
     """
-    reports = finished_reports(run.config.folder)
+    reports = read_finished_reports(run.config.folder)
     if len(reports) < 2:
         raise ResumeError(f"{run.config.folder} has no finished round to evaluate")
-    best = exported_round(reports, run_verdict(run.config.evaluation, reports)).round
-    run.policy.load_adapter(exported_adapter(Checkpoints(run.config.folder / "checkpoints").load(best)))
+    best = choose_export_round(reports, compute_run_verdict(run.config.evaluation, reports)).round
+    run.policy.load_adapter(load_export_adapter(CheckpointManager(run.config.folder / "checkpoints").load(best)))
     return evaluate_policy(run, best)
 
 
@@ -313,7 +313,7 @@ def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], 
     """
     # The processes exchange samples and scores through files.
     directory = shared_temporary_directory(run.accelerator, run.config.folder.parent)
-    with directory as scratch, stop_requests() as stop, run.offloading:
+    with directory as scratch, handle_stop_signals() as stop, run.offloading:
         session = Session(replace(run, config=run.config.model_copy(update={"output": scratch})), stop)
         base = evaluate_base(session)
         return base, evaluations(session, number, base)
@@ -330,28 +330,34 @@ def evaluations(session: Session, number: int, base: Sequence[Evaluation] = ()) 
         base: the evaluations of the base model, to compute gains over.
     """
     run, config, weights = session.run, session.config, session.weights
-    jobs = sampling.held_out_jobs(config, run.held_out)
+    jobs = sampling.make_held_out_jobs(config, run.held_out)
     rewards = [*run.rewards, *run.held_out_rewards]
     features = run.features or next((w.reward.features for w in rewards if w.reward.features), None)
     judges = [w.reward.name for w in rewards if not (weights.get(w.reward.name) or w.reward.is_statistic)]
     run.display.stage(number, "evaluate", len(jobs) * len(session.guidance_scales) * (1 + len(rewards)))
     measured = []
     for i, scale in enumerate(session.guidance_scales):
-        with session.ledger.stage("evaluate"):
+        with session.cost_tracker.stage("evaluate"):
             store, before = session.evaluation_store(scale), base[i] if base else None
             samples = sampling.run_jobs(session, run.policy, jobs, store, number, rewards=rewards, guidance_scale=scale)
             check_finite(samples, config, trained_rounds=number)
             if not base:
                 check_any_valid(samples)
-            values = scoring.reward_values(session, samples, rewards, store, number)
-            references = moments_of_base(before, weights) if before else {n: moments(values[n]) for n in weights}
-            reward = {"reward": combined(values, weights, config.combine, references)} if any(weights.values()) else {}
-            evaluation = measure(
+            values = scoring.compute_reward_values(session, samples, rewards, store, number)
+            references = (
+                compute_base_moments(before, weights) if before else {n: compute_moments(values[n]) for n in weights}
+            )
+            reward = (
+                {"reward": compute_combined_reward(values, weights, config.combine, references)}
+                if any(weights.values())
+                else {}
+            )
+            evaluation = summarize_evaluation(
                 samples,
                 reward | values,
                 guidance_scale=scale,
                 diversity=_diversity(run, samples, features),
-                kl=sampled_log_ratios(session, samples, is_base=not base),
+                kl=compute_text_log_ratios(session, samples, is_base=not base),
                 judges=judges,
                 base=before,
             )
@@ -359,7 +365,7 @@ def evaluations(session: Session, number: int, base: Sequence[Evaluation] = ()) 
             if base:
                 _restore_base_samples(session, jobs, store, scale)
     if run.held_out_data:  # they do not depend on the guidance scale
-        measured[0] = judged_by_pairs(session, number, measured[0])
+        measured[0] = add_pair_accuracy(session, number, measured[0])
     return tuple(measured)
 
 
@@ -372,5 +378,7 @@ def _restore_base_samples(session: Session, jobs: Sequence[Sample], store: Sampl
 
 def _diversity(run: Run, samples: Sequence[Sample], features: Features | None) -> dict[str, float]:
     """The diversity of the samples of each prompt, by its id."""
-    groups = samples_by_prompt(samples)
-    return parallel_map(run.accelerator, list(groups), lambda prompt: diversity(read_tensors(groups[prompt]), features))
+    groups = group_by_prompt(samples)
+    return parallel_map(
+        run.accelerator, list(groups), lambda prompt: compute_diversity(read_tensors(groups[prompt]), features)
+    )

@@ -13,23 +13,23 @@ from typing import Protocol
 import torch
 from accelerate import Accelerator
 
+from raftdiff.config.loading import dump_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import dump_config
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
-from raftdiff.functional.verdict import Verdict, best_held_out, exported_round, run_verdict
-from raftdiff.reporting.tracking import Track, ignore
+from raftdiff.functional.verdict import Verdict, choose_export_round, compute_run_verdict, find_best_held_out
+from raftdiff.reporting.tracking import TrackFn, no_op_tracker
+from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.ledger import Allowance, Ledger
-from raftdiff.runtime.sharding import gather_to_cpu, sharded
-from raftdiff.storage import shared
-from raftdiff.storage.checkpoints import Checkpoint, Checkpoints
+from raftdiff.runtime.sharding import gather_to_cpu, should_shard
+from raftdiff.storage import shared_files
+from raftdiff.storage.checkpoints import Checkpoint, CheckpointManager
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
-from raftdiff.storage.samples import SampleStore, evaluation_store
-from raftdiff.storage.tensor_files import write_order
+from raftdiff.storage.samples import SampleStore, open_evaluation_store
+from raftdiff.storage.tensor_files import get_write_order
 
 from .training import Trainer
 
@@ -47,21 +47,21 @@ class Display(Protocol):
     def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
         return None
 
-    def round_done(self, report: RoundReport) -> None:
+    def on_round_end(self, report: RoundReport) -> None:
         return None
 
-    def say(self, message: str) -> None:
+    def log(self, message: str) -> None:
         logger.info(message)
 
 
-class Quiet(Display):
+class LoggingDisplay(Display):
     """A display without progress bars; messages go to the log."""
 
 
 class Writer(Protocol):
     """Writes the prompts of a round."""
 
-    def __call__(self, openings: Sequence[Prompt], *, round: int) -> list[Prompt]:
+    def __call__(self, prefixes: Sequence[Prompt], *, round: int) -> list[Prompt]:
         """Write distinct prompts, at most one for each opening. They depend only on the openings and the round.
 
         Raises DataError if it writes none."""
@@ -96,12 +96,12 @@ class Run:
     accelerator: Accelerator = field(default_factory=Accelerator)
     offloading: AbstractContextManager[object] = field(default_factory=nullcontext)
     """Open during the run. It keeps frozen models off the GPU while they are not used."""
-    display: Display = field(default_factory=Quiet)
-    track: Track = ignore
+    display: Display = field(default_factory=LoggingDisplay)
+    track: TrackFn = no_op_tracker
     """Sends a round's curves and images to the tracker."""
-    load_line: str = ""
+    load_snippet: str = ""
     """The line of Python that loads the result."""
-    has_live_parts: bool = False
+    has_user_objects: bool = False
     """Whether the model or a reward is an object of the calling program, which no command can load."""
 
     @cached_property
@@ -111,7 +111,7 @@ class Run:
         if self.algorithm.trains_on != "data":
             trained_ids.update(prompt.id for prompt in self.prompts)
         # An unconditional model has one empty prompt, and no others to be evaluated on.
-        seen = [prompt for prompt in self.held_out if prompt.id in trained_ids and (prompt.text or prompt.pictures)]
+        seen = [prompt for prompt in self.held_out if prompt.id in trained_ids and (prompt.text or prompt.input_images)]
         if not seen:
             return None
         return (
@@ -120,9 +120,9 @@ class Run:
         )
 
     @property
-    def continuation(self) -> str:
+    def resume_hint(self) -> str:
         """The command or the call that continues the run."""
-        if self.has_live_parts:
+        if self.has_user_objects:
             return f"`align(..., name={self.config.name!r}, resume=True)`"
         return f"`raftdiff resume {self.config.folder}`"
 
@@ -141,9 +141,9 @@ class Session:
         self.folder = run.config.folder
         self.metrics = self.folder / "metrics.jsonl"
         self.store = SampleStore(self.folder)
-        self.checkpoints = Checkpoints(self.folder / "checkpoints")
-        self.ledger = Ledger(self._work)
-        self.reporting = Allowance(REPORTING)
+        self.checkpoints = CheckpointManager(self.folder / "checkpoints")
+        self.cost_tracker = CostTracker(self._work)
+        self.reporting = TimeBudget(REPORTING)
         self._copy = RemoteCopy(self.folder, run.config.copy_to)
         self._address_of_main = ""
         self.is_main = run.accelerator.is_main_process
@@ -178,16 +178,16 @@ class Session:
 
     def verdict(self, reports: Sequence[RoundReport]) -> Verdict:
         """The verdict on the rounds so far."""
-        return run_verdict(self.config.evaluation, reports)
+        return compute_run_verdict(self.config.evaluation, reports)
 
     def evaluation_store(self, scale: float) -> SampleStore:
         """The held-out samples at a guidance scale."""
-        return evaluation_store(self.folder, scale, self.store.address)
+        return open_evaluation_store(self.folder, scale, self.store.remote_uri)
 
     def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
         """Show a stage of `total` steps, and add the cost of the block to it."""
         self.run.display.stage(round, name, total)
-        return self.ledger.stage(name)
+        return self.cost_tracker.stage(name)
 
     def costs(self) -> tuple[StageCost, ...]:
         """The costs of the stages since the last call, with the work of all processes."""
@@ -199,7 +199,7 @@ class Session:
                 decodes=int(total(cost.decodes)),
                 scorings=int(total(cost.scorings)),
             )
-            for cost in self.ledger.take()
+            for cost in self.cost_tracker.take()
         )
 
     def check_lock(self) -> None:
@@ -220,7 +220,7 @@ class Session:
     @property
     def exchanges_files(self) -> bool:
         """Whether other machines read this run's files from the copy, because they share no disk."""
-        return bool(self.store.address)
+        return bool(self.store.remote_uri)
 
     def connect(self, *, sees_main: bool) -> None:
         """Exchange files through the copy, because not all processes see the run folder of the main one.
@@ -228,8 +228,8 @@ class Session:
         Args:
             sees_main: whether this process does.
         """
-        self.store = SampleStore(self.folder, self._copy.address)
-        self._address_of_main = "" if sees_main else self._copy.address
+        self.store = SampleStore(self.folder, self._copy.remote_uri)
+        self._address_of_main = "" if sees_main else self._copy.remote_uri
 
     @property
     def has_folder(self) -> bool:
@@ -239,7 +239,7 @@ class Session:
     def fetch(self, path: Path) -> None:
         """Copy a file or folder of the main process here, unless this process sees it."""
         if self._address_of_main:
-            shared.fetch(path, f"{self._address_of_main}/{path.relative_to(self.folder).as_posix()}")
+            shared_files.download_path(path, f"{self._address_of_main}/{path.relative_to(self.folder).as_posix()}")
 
     def load_checkpoint(self, round: int) -> Checkpoint:
         """Return the checkpoint from the end of a round. Raises ResumeError if it is missing or damaged."""
@@ -252,12 +252,12 @@ class Session:
         All processes call this, because they may have to gather the state. The main one writes it.
         """
         run = self.run
-        if not self.is_main and not sharded(run.accelerator):
+        if not self.is_main and not should_shard(run.accelerator):
             return
         parts = self.trainer.state()
         if not self.is_main:
             for tensors in parts.values():  # take part in each gather of the main process, in its order
-                for name in write_order(tensors):
+                for name in get_write_order(tensors):
                     gather_to_cpu(tensors[name])
             return
         self.check_lock()
@@ -268,10 +268,10 @@ class Session:
             "rewards": self.reward_weights(),
             "diversity": run.features and run.features.weights_from,
         }
-        kept = [exported_round(reports, self.verdict(reports)).round]
+        kept = [choose_export_round(reports, self.verdict(reports)).round]
         if self.config.evaluation.sentinel == "rollback":  # the round that a rollback would export
             evaluated = [report for report in reports if report.evaluations]
-            kept.append(evaluated[best_held_out([report.evaluations[0] for report in evaluated])].round)
+            kept.append(evaluated[find_best_held_out([report.evaluations[0] for report in evaluated])].round)
         beside = {"config.yaml": dump_config(self.config).encode(), self.metrics.name: self.metrics.read_bytes()}
         self.checkpoints.save(round, step, parts, meta, kept, beside, to_cpu=gather_to_cpu)
 
@@ -285,6 +285,6 @@ class Session:
         self.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
 
 
-def exported_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
+def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
     """The adapter that is exported: the moving average if there is one."""
     return checkpoint.tensors("average" if "average" in checkpoint.meta["parts"] else "adapter")

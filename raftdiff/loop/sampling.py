@@ -25,29 +25,29 @@ from threading import Lock, Thread
 
 import torch
 
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import parse_config
+from raftdiff.config.loading import parse_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import ImageSize, PruningStage
+from raftdiff.config.yaml_io import read_yaml
 from raftdiff.core.errors import DataError
-from raftdiff.core.policy import Rank, Sampler
+from raftdiff.core.policy import RankFn, Sampler
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.sections import ImageSize, Pruning
 from raftdiff.core.types import NoiseLevel, Phase, Prompt, Sample
-from raftdiff.core.yaml_reader import read_yaml
-from raftdiff.functional.pruning import Previewed, previewed_steps
-from raftdiff.functional.seeds import image_sizes, round_prompts, sample_seed
+from raftdiff.data.prompts import load_prompts, save_prompts
+from raftdiff.functional.pruning import PreviewRewards, choose_preview_steps
+from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
 from raftdiff.functional.validity import check_finite
-from raftdiff.runtime.batches import alike
+from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.memory import release_freed
-from raftdiff.runtime.processes import all_gather, parallel_map, rank_slice
-from raftdiff.runtime.sharding import idle_turns
-from raftdiff.storage.checkpoints import RESTORE
+from raftdiff.runtime.memory import release_memory
+from raftdiff.runtime.sharding import count_padding_passes
+from raftdiff.storage.checkpoints import RESTORE_HINT
 from raftdiff.storage.files import write_file
-from raftdiff.storage.inputs.prompts import load_prompts, save_prompts
 from raftdiff.storage.samples import SampleStore
 
 from .run import Session
-from .scoring import score, score_part
+from .scoring import score_samples, score_shard
 
 HELD_OUT_ROUND = 1 << 30  # the round number in the seeds of evaluations; no run reaches it
 WAITING = 4  # batches that can wait for a reward; the model waits before it generates more
@@ -69,12 +69,12 @@ def jobs(
 
     Samples of a prompt have one size. If it is not the configured one, their images have a shape but no data.
     """
-    of_prompts = image_sizes(sizes, len(prompts), run_seed=run_seed, round=round)
+    of_prompts = choose_image_sizes(sizes, len(prompts), run_seed=run_seed, round=round)
     return [
         Sample(
             id=f"{round:04d}-{prompt.id}-{k:03d}",
             prompt=prompt,
-            seed=sample_seed(run_seed, round, prompt.id, k),
+            seed=derive_sample_seed(run_seed, round, prompt.id, k),
             image=torch.empty(3, *size, dtype=torch.uint8, device="meta") if size else None,
         )
         for prompt, size in zip(prompts, of_prompts, strict=True)
@@ -82,7 +82,9 @@ def jobs(
     ]
 
 
-def held_out_jobs(config: RunConfig, prompts: Sequence[Prompt], seeds_per_prompt: int | None = None) -> list[Sample]:
+def make_held_out_jobs(
+    config: RunConfig, prompts: Sequence[Prompt], seeds_per_prompt: int | None = None
+) -> list[Sample]:
     """The samples of an evaluation, the same for every model.
 
     Args:
@@ -92,7 +94,7 @@ def held_out_jobs(config: RunConfig, prompts: Sequence[Prompt], seeds_per_prompt
     return jobs(prompts, count, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes)
 
 
-def round_jobs(session: Session, prompts: Sequence[Prompt], round: int) -> list[Sample]:
+def make_round_jobs(session: Session, prompts: Sequence[Prompt], round: int) -> list[Sample]:
     """The samples to generate in a round, for its prompts."""
     settings, seed = session.config.sampling, session.config.seed
     return jobs(prompts, settings.samples_per_prompt, run_seed=seed, round=round, sizes=settings.sizes)
@@ -101,10 +103,10 @@ def round_jobs(session: Session, prompts: Sequence[Prompt], round: int) -> list[
 def choose_prompts(session: Session, round: int) -> list[Prompt]:
     """The prompts of a round. With a writer, the main process writes them once, and later calls read the file."""
     run, settings = session.run, session.config.prompts
-    prompts = round_prompts(run.prompts, round=round - 1, per_round=settings.per_round, seed=session.config.seed)
+    prompts = choose_round_prompts(run.prompts, round=round - 1, per_round=settings.per_round, seed=session.config.seed)
     if run.writer is None:
         return prompts
-    file = written_prompts_file(session, round)
+    file = get_round_prompts_path(session, round)
     with session.stage(round, "write", len(prompts)):
         if session.is_main and not file.exists():
             save_prompts(file, run.writer(prompts, round=round))
@@ -112,10 +114,10 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
         session.wait()
         session.fetch(file)
     run.display.advance(len(prompts))
-    return load_prompts(file, pictures={name for prompt in prompts for name in prompt.pictures})
+    return load_prompts(file, pictures={name for prompt in prompts for name in prompt.input_images})
 
 
-def written_prompts_file(session: Session, round: int) -> Path:
+def get_round_prompts_path(session: Session, round: int) -> Path:
     """The file of the prompts that the writer wrote for a round."""
     return session.folder / "prompts" / f"round-{round:04d}.jsonl"
 
@@ -124,7 +126,7 @@ def find_parts(session: Session, wanted: Sequence[Sample], store: SampleStore, r
     """List the undamaged parts of a round that hold samples `wanted`, by number. Each process checks its
     share of them."""
     ids = {job.id for job in wanted}
-    listed = parallel_map(session.run.accelerator, store.parts(round), lambda part: store.list_part(round, part) or [])
+    listed = parallel_map(session.run.accelerator, store.parts(round), lambda part: store.list_shard(round, part) or [])
     return {part: s for part, s in listed.items() if s and ids.issuperset(one.id for one in s)}
 
 
@@ -139,16 +141,16 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
     run, round, store = session.run, phase.sampled_round, session.store
     if not run.algorithm.samples:
         return []
-    wanted = round_jobs(session, prompts, round)
+    wanted = make_round_jobs(session, prompts, round)
     if phase.improve and (found := count_stored(session, wanted, store, round)) < len(wanted):
         raise DataError(
             f"{store.samples_folder} has {found} of the {len(wanted)} samples of round {round}: a part is damaged or "
             "missing, or sampling.samples_per_prompt has changed, and the model that generated them has since been "
-            f"trained further; set that back, or else {RESTORE}"
+            f"trained further; set that back, or else {RESTORE_HINT}"
         )
     sampler = run.teacher or run.policy
     noise_level = run.algorithm.noise(round, session.config.trajectory_length)
-    with session.trainer.averaged():
+    with session.trainer.use_ema():
         pruning = _pruning(session, sampler, wanted, round)
         with session.stage(round, "sample", len(wanted)):
             samples = run_jobs(
@@ -168,7 +170,7 @@ def run_jobs(
     rewards: Sequence[WeightedReward] = (),
     guidance_scale: float | None = None,
     noise_level: NoiseLevel | None = None,
-    pruning: Sequence[Pruning] = (),
+    pruning: Sequence[PruningStage] = (),
 ) -> list[Sample]:
     """Return the samples `wanted`. Processes share the work of generating those that are not in the store.
 
@@ -190,7 +192,7 @@ def run_jobs(
             prompts, seeds, pruning=pruning, rank=rank, pairs=algorithm.pairs, keep_previews=algorithm.needs_previews
         )
 
-    score_batch = partial(score_part, store=store, round=round, batch_size=settings.batch_size)
+    score_batch = partial(score_shard, store=store, round=round, batch_size=settings.batch_size)
     with scoring_ahead([weighted.reward for weighted in rewards], score_batch, session.stop) as on_samples:
         return _generate_missing(session, sampler, wanted, store, round, size, generate, on_samples=on_samples)
 
@@ -223,12 +225,14 @@ def _generate_missing(
     advance(len(wanted) - len(missing))
 
     def run_batch(batch: Sequence[Sample]) -> list[Sample]:
-        with sampler.at_size(batch[0].size):
+        with sampler.use_size(batch[0].size):
             samples = generate([job.prompt for job in batch], [job.seed for job in batch])
         return [replace(sample, id=job.id) for sample, job in zip(samples, batch, strict=True)]
 
     free = filterfalse(parts.__contains__, count())
-    batches = {next(free): [missing[i] for i in rows] for rows in alike([job.size for job in missing], batch_size)}
+    batches = {
+        next(free): [missing[i] for i in rows] for rows in group_indices([job.size for job in missing], batch_size)
+    }
     written: dict[int, list[Sample]] = {}
 
     def finish(part: int, writing: Future[list[Sample]]) -> None:
@@ -250,12 +254,12 @@ def _generate_missing(
             samples = run_batch(batches[part])
             if last is not None:
                 finish(*last)
-                release_freed()  # only between batches: training reuses what the last one frees
+                release_memory()  # only between batches: training reuses what the last one frees
             last = part, writer.submit(store.write_samples, round, part, samples)
             del samples
         if last is not None:
             finish(*last)
-    for _ in range(idle_turns(len(batches), accelerator)):
+    for _ in range(count_padding_passes(len(batches), accelerator)):
         run_batch(next(iter(batches.values())))  # with split weights, other processes need this one in every pass
     stored |= {sample.id: sample for samples in all_gather(written).values() for sample in samples}
     return [stored[job.id] for job in wanted]
@@ -279,7 +283,7 @@ def scoring_ahead(
     Raises:
         Exception: what `score` raised first, from the next call or at the end.
     """
-    workers = [_Worker(reward, score, stop) for reward in rewards if reward.is_elsewhere]
+    workers = [_Worker(reward, score, stop) for reward in rewards if reward.is_remote]
 
     def add(samples: Sequence[Sample]) -> None:
         for worker in workers:
@@ -348,19 +352,21 @@ class _Worker(Thread):
 # -- pruning ----------------------------------------------------------------------------------------------------------
 
 
-def rank_by_rewards(session: Session) -> Rank:
+def rank_by_rewards(session: Session) -> RankFn:
     """Rank previews by the rewards with a weight, combined as in the run."""
     config = session.config
     weighted = [reward for reward in session.run.rewards if reward.weight]
 
     def rank(previews: Sequence[Sample]) -> list[float | None]:
-        scored = score(previews, weighted, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=1)
+        scored = score_samples(
+            previews, weighted, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=1
+        )
         return [s.reward for s in scored]
 
     return rank
 
 
-def _pruning(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: int) -> Sequence[Pruning]:
+def _pruning(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: int) -> Sequence[PruningStage]:
     """After which steps to prune candidates of a round. With `auto`, a probe decides it once for the whole run."""
     settings, file = session.config.sampling, session.folder / RECORD
     if settings.pruning != "auto":
@@ -375,20 +381,20 @@ def _pruning(session: Session, sampler: Sampler, wanted: Sequence[Sample], round
     chosen = all_gather(known).get(RECORD, settings)
     if chosen.pruning != "auto" and chosen.samples_per_prompt == settings.samples_per_prompt:
         return chosen.pruning
-    with session.ledger.stage("probe"):
-        found = probe(session, sampler, wanted, round)
+    with session.cost_tracker.stage("probe"):
+        found = probe_pruning(session, sampler, wanted, round)
     pruning = found.propose()
     if session.is_main:
         record = settings.model_copy(update={"pruning": pruning}).model_dump(include=CHOSEN)
         write_file(file, json.dumps({"sampling": record, "probe": found.table()}, indent=2).encode())
-    session.run.display.say(f"sampling.pruning: {found.describe(pruning)}")
+    session.run.display.log(f"sampling.pruning: {found.describe(pruning)}")
     return pruning
 
 
-def probe(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: int) -> Previewed:
+def probe_pruning(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: int) -> PreviewRewards:
     """Finish the samples of the first PROBED prompts, and score their previews. The round keeps the samples."""
     run, settings = session.run, session.config.sampling
-    count, steps = settings.samples_per_prompt, previewed_steps(settings.num_inference_steps)
+    count, steps = settings.samples_per_prompt, choose_preview_steps(settings.num_inference_steps)
     wanted = wanted[: PROBED * count]
     rank = rank_by_rewards(session)
     rewards: dict[tuple[str, int], list[float | None]] = {}  # of a prompt and seed: the previews', then the sample's
@@ -400,7 +406,7 @@ def probe(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: i
         return reward_N
 
     def generate(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
-        pruning = [Pruning(after=after, keep=count) for after in steps]
+        pruning = [PruningStage(after=after, keep=count) for after in steps]
         samples = sampler.sample_best(prompts, seeds, pruning=pruning, rank=record)
         record(samples)
         return samples
@@ -414,10 +420,10 @@ def probe(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: i
     rewards = all_gather(rewards)
     columns = zip(*(rewards[job.prompt.id, job.seed] for job in wanted), strict=True)
     *previews, finished = ([column[i : i + count] for i in range(0, len(wanted), count)] for column in columns)
-    return Previewed(
+    return PreviewRewards(
         preview_PK=dict(zip(steps, previews, strict=True)),
         reward_PK=finished,
         steps=settings.num_inference_steps,
-        needed=run.algorithm.count_needed(count),
+        needed=run.algorithm.num_samples_needed(count),
         pairs=run.algorithm.pairs,
     )

@@ -18,16 +18,16 @@ from accelerate import Accelerator
 from accelerate.utils import gather_object
 from torch.distributed.tensor import DTensor
 
+from raftdiff.config.sections import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import TrainingError, WeightsError
 from raftdiff.core.policy import Policy
-from raftdiff.core.sections import TrainingConfig
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
-from raftdiff.runtime.batches import alike, halved, is_out_of_memory
+from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
 from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.optimizer import build_optimizer, load_optimizer_tensors, optimizer_tensors
-from raftdiff.runtime.sharding import sharded, swapped
-from raftdiff.storage.sample_parts import read_examples
+from raftdiff.runtime.optimizer import build_optimizer, get_optimizer_tensors, load_optimizer_tensors
+from raftdiff.runtime.sharding import should_shard, swap_parameters
+from raftdiff.storage.sample_shards import read_examples
 
 ImageReward = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
 SKIPS = 3  # the run stops after this many steps in a row without a finite gradient
@@ -58,7 +58,7 @@ class Trainer:
         groups = [self.parameters[: len(self.parameters) - len(encoders)], encoders]
         self.optimizer = build_optimizer([group for group in groups if group], config)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16")
-        self.average = self._copy_parameters() if config.ema_decay else None
+        self.ema = self._copy_parameters() if config.ema_decay else None
         self.micro_batch_size = config.micro_batch_size or config.batch_size
         self.steps_done = 0
         self.rounding = 0.0
@@ -100,12 +100,12 @@ class Trainer:
             TrainingError: several steps in a row produced values that are not finite.
             ConfigError: the device ran out of memory with one sample.
         """
-        steps, _ = steps_and_rows(self.config, len(examples))
+        steps, _ = count_steps_and_rows(self.config, len(examples))
         self._reward = reward
         order = lru_cache(maxsize=2)(partial(self._order, examples, round))  # a step can reach into the next epoch
         if first_step == 0 and steps > 1 and not self.rounding:
             self._measure_rounding([examples[i] for i in order(0)[:ROUNDING_ROWS]])
-        self.policy.keep_reference(self._repeated(examples))
+        self.policy.cache_reference(self._repeated(examples))
         if first_step == 0:
             self._tally = {"steps": 0.0, "skipped_steps": 0.0}
         in_a_row = 0
@@ -134,7 +134,7 @@ class Trainer:
 
     def _repeated(self, examples: Sequence[Example]) -> Iterator[list[Sample]]:
         """The samples of the examples in batches, if each process trains on them more than once."""
-        if steps_and_rows(self.config, len(examples))[1] > len(examples) * self.accelerator.num_processes:
+        if count_steps_and_rows(self.config, len(examples))[1] > len(examples) * self.accelerator.num_processes:
             samples = [*{sample.id: sample for example in examples for sample in example.samples}.values()]
             for start in range(0, len(samples), self.micro_batch_size):
                 yield samples[start : start + self.micro_batch_size]
@@ -172,7 +172,7 @@ class Trainer:
                 break
             self.optimizer.zero_grad(set_to_none=True)
             self._shrink(len(rows))
-            self.policy.keep_reference(())  # its batches may be too large as well
+            self.policy.cache_reference(())  # its batches may be too large as well
         assert found is not None
         self._sum_gradients()
         self.scaler.unscale_(self.optimizer)
@@ -190,11 +190,11 @@ class Trainer:
 
     def _shrink(self, rows: int) -> None:
         """Halve the micro-batch size, or a process's share of the batch's `rows` if that is smaller."""
-        self.micro_batch_size = halved(
+        self.micro_batch_size = halve_batch_size(
             min(self.micro_batch_size, math.ceil(rows / self.accelerator.num_processes)),
             "samples at once (training.micro_batch_size)",
             "set model.dtype: bf16 or model.gradient_checkpointing, or use smaller images or shorter texts",
-            fixed=sharded(self.accelerator),
+            fixed=should_shard(self.accelerator),
         )
 
     def _accumulate(
@@ -216,7 +216,7 @@ class Trainer:
                     noise=noise.rows(part),
                     updates=step,
                     rounding=self.rounding,
-                    averaged=self.averaged,
+                    use_ema=self.use_ema,
                     reward=self._reward,
                 )
                 loss_B, metrics = self.algorithm.loss(self.policy, batch)
@@ -226,7 +226,7 @@ class Trainer:
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
-            if sharded(self.accelerator):  # the other processes are waiting in the middle of their pass
+            if should_shard(self.accelerator):  # the other processes are waiting in the middle of their pass
                 self._shrink(len(rows))  # raises ConfigError
             return None
         return found
@@ -239,13 +239,13 @@ class Trainer:
         """
         process, processes = self.accelerator.process_index, self.accelerator.num_processes
         starts = range(0, len(sizes), processes)
-        if sharded(self.accelerator):
+        if should_shard(self.accelerator):
             padded = [*sizes, *sizes[-1:] * processes]
             keys: list[Hashable] = [tuple(padded[start : start + processes]) for start in starts]
         else:
             starts = starts[: len(sizes[process::processes])]
             keys = [sizes[start + process] for start in starts]
-        return [[starts[i] + process for i in rows] for rows in alike(keys, self.micro_batch_size)]
+        return [[starts[i] + process for i in rows] for rows in group_indices(keys, self.micro_batch_size)]
 
     def _sum_over_processes(self, sums: Mapping[str, float]) -> dict[str, float]:
         """Add up the loss and metrics of all processes. A process without rows in a small batch has only the loss."""
@@ -258,7 +258,7 @@ class Trainer:
     def _rows(self, order: Callable[[int], Sequence[int]], examples: int, step: int) -> list[int]:
         """Return the indices of a step's examples, given the order of each epoch. Only the round's last batch may be
         smaller."""
-        size, total = self.config.batch_size, steps_and_rows(self.config, examples)[1]
+        size, total = self.config.batch_size, count_steps_and_rows(self.config, examples)[1]
         places = [divmod(position, examples) for position in range(step * size, min((step + 1) * size, total))]
         return [order(epoch)[place] for epoch, place in places]
 
@@ -267,7 +267,7 @@ class Trainer:
         order = torch.randperm(len(examples), generator=_generator(self.seed, round, epoch, "order")).tolist()
         if not self.policy.shares_prompts:
             return order
-        return [order[i] for rows in alike(examples[i].sample.prompt.id for i in order) for i in rows]
+        return [order[i] for rows in group_indices(examples[i].sample.prompt.id for i in order) for i in rows]
 
     def _set_learning_rate(self, round: int, progress_in_round: float, share: float) -> None:
         progress = (round - 1 + progress_in_round) / self.rounds
@@ -279,13 +279,13 @@ class Trainer:
 
     def _update_average(self) -> None:
         """Update the moving average. Its decay warms up as (1 + n) / (10 + n) to the configured value."""
-        if self.average is not None:
+        if self.ema is not None:
             decay = min(self.config.ema_decay, (1 + self.steps_done) / (10 + self.steps_done))
-            torch._foreach_lerp_(self.average, [p.detach() for p in self.parameters], 1 - decay)
+            torch._foreach_lerp_(self.ema, [p.detach() for p in self.parameters], 1 - decay)
 
-    def averaged(self) -> AbstractContextManager[None]:
+    def use_ema(self) -> AbstractContextManager[None]:
         """Context in which the policy uses the moving average of its weights, if it has one."""
-        return nullcontext() if self.average is None else swapped(self.parameters, self.average)
+        return nullcontext() if self.ema is None else swap_parameters(self.parameters, self.ema)
 
     # -- processes ------------------------------------------------------------------------------------------------
 
@@ -322,10 +322,10 @@ class Trainer:
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         counters |= {f"tally.{name}": torch.tensor(value, dtype=torch.float64) for name, value in self._tally.items()}
         counters[f"rounding.{self.config.precision}"] = torch.tensor(self.rounding, dtype=torch.float64)
-        parts = {"adapter": self.policy.adapter_tensors(), "optimizer": optimizer_tensors(self.optimizer)}
+        parts = {"adapter": self.policy.adapter_tensors(), "optimizer": get_optimizer_tensors(self.optimizer)}
         parts["counters"] = counters
-        if self.average is not None:
-            with self.averaged():
+        if self.ema is not None:
+            with self.use_ema():
                 parts["average"] = self.policy.adapter_tensors()
                 for name, tensor in parts["average"].items():
                     if isinstance(tensor, DTensor):  # leaving the context overwrites shards in place
@@ -334,11 +334,11 @@ class Trainer:
 
     def load_state(self, parts: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
         """Restore what `state` returned."""
-        if self.average is not None:
+        if self.ema is not None:
             if "average" not in parts:
                 raise WeightsError("the checkpoint has no moving average; set training.ema_decay to 0 to resume")
             self.policy.load_adapter(parts["average"])
-            self.average = self._copy_parameters()
+            self.ema = self._copy_parameters()
         self.policy.load_adapter(parts["adapter"])
         load_optimizer_tensors(self.optimizer, parts["optimizer"], self.device)
         counters = parts["counters"]
@@ -350,7 +350,7 @@ class Trainer:
             self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": float(counters["loss_scale"])})
 
 
-def steps_and_rows(config: TrainingConfig, examples: int) -> tuple[int, int]:
+def count_steps_and_rows(config: TrainingConfig, examples: int) -> tuple[int, int]:
     """Return the number of optimizer steps in a round with this many examples, and the total rows of their batches."""
     ends = [config.steps * config.batch_size] if config.steps else []
     if config.epochs or not ends:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from raftdiff.core.types import Interval, RoundReport
 
-from .tables import Role, format_number, guidance_label, roles
+from .tables import MetricRole, format_guidance, format_number, get_metric_roles
 
 NOT_CHARTED = ("learning_rate", "steps", "skipped_steps")  # training metrics without a chart
 
@@ -25,7 +25,7 @@ class Curve:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Drawing:
+class ScaledCurve:
     """A curve in the coordinates of its chart, and the outline of its intervals."""
 
     label: str
@@ -39,7 +39,7 @@ class Chart:
 
     title: str
     role: str
-    drawings: list[Drawing]
+    drawings: list[ScaledCurve]
     x_ticks: list[tuple[float, str]]
     y_ticks: list[tuple[float, str]]
 
@@ -73,7 +73,7 @@ def draw_chart(title: str, role: str, curves: Sequence[Curve], *, quantity: bool
         intervals = zip(curve.at, curve.lows, curve.highs, strict=bool(curve.lows))
         ends = [(x(r), y(a), y(b)) for r, a, b in intervals if math.isfinite(a) and math.isfinite(b)]
         band = [(at, a) for at, a, _ in ends] + [(at, b) for at, _, b in reversed(ends)]
-        drawings.append(Drawing(label=curve.label, points=points, band=band))
+        drawings.append(ScaledCurve(label=curve.label, points=points, band=band))
     places, decimals = _choose_ticks(first, last)
     x_ticks = [
         (x(at), format_number(at, decimals) if quantity else _format_position(at))
@@ -99,14 +99,16 @@ def _choose_ticks(low: float, high: float) -> tuple[list[float], int]:
     return [i * step for i in range(first, last + 1)], max(0, -math.floor(math.log10(step) + 1e-9))
 
 
-def held_out_curves(reports: Sequence[RoundReport], trained: Collection[str]) -> list[tuple[str, str, Sequence[Curve]]]:
+def build_held_out_curves(
+    reports: Sequence[RoundReport], trained: Collection[str]
+) -> list[tuple[str, str, Sequence[Curve]]]:
     """The title, the role and the curves of a chart for each metric on the held-out prompts, trained ones first. There
     is a curve for each guidance scale."""
-    found: dict[tuple[str, Role], dict[str, dict[float, Interval]]] = {}
+    found: dict[tuple[str, MetricRole], dict[str, dict[float, Interval]]] = {}
     for report in reports:
         for evaluation in report.evaluations:
-            label = guidance_label(evaluation.guidance_scale, evaluation.modality)
-            for metric in roles(evaluation, trained).items():
+            label = format_guidance(evaluation.guidance_scale, evaluation.modality)
+            for metric in get_metric_roles(evaluation, trained).items():
                 found.setdefault(metric, {}).setdefault(label, {})[report.round] = evaluation.metrics[metric[0]]
     return [(name, role, [_curve(label, at) for label, at in of.items()]) for (name, role), of in found.items()]
 
@@ -128,7 +130,7 @@ def draw_charts(reports: Sequence[RoundReport], trained: Collection[str]) -> lis
         having = [report for report in reports if name in values(report)]
         return Curve(label=label, at=[r.round for r in having], values=[values(r)[name] for r in having])
 
-    charts = [draw_chart(*chart) for chart in held_out_curves(reports, trained)]
+    charts = [draw_chart(*chart) for chart in build_held_out_curves(reports, trained)]
     sampled = [
         curve(label, name, lambda report: report.rewards)
         for name, label in (("best_of_group", "best of each prompt"), ("reward", "mean of all"))

@@ -15,16 +15,16 @@ from raftdiff.functional.intervals import seeds_interval
 from raftdiff.runtime.terminal import Table
 from raftdiff.storage.files import write_file
 
-from .tables import ABSENT, format_interval
+from .tables import MISSING_VALUE, format_interval
 
-Values = Mapping[str, Sequence[float]]
+MetricValues = Mapping[str, Sequence[float]]
 """The values of each metric for the held-out samples of one model, ordered by prompt, then seed."""
-RESULTS = "results.json"
+RESULTS_FILE = "results.json"
 DIGITS = 4  # significant ones, in the file
 
 
 @dataclass(frozen=True, kw_only=True)
-class Line:
+class MethodResult:
     """A method in a comparison. Its numbers are means over its training seeds."""
 
     method: str
@@ -41,8 +41,8 @@ class Line:
 
     @classmethod
     def of(
-        cls, method: str, before: Sequence[Values], after: Sequence[Values], *, prompts: int, **others: Json
-    ) -> Line:
+        cls, method: str, before: Sequence[MetricValues], after: Sequence[MetricValues], *, prompts: int, **others: Json
+    ) -> MethodResult:
         """Compare the base model with a method, sample by sample. The intervals are those of `seeds_interval`.
 
         Args:
@@ -58,20 +58,24 @@ class Line:
         return cls(method=method, seeds=len(after), base=base, gains=gains, **others)
 
 
-def comparison_table(lines: Sequence[Line]) -> Table:
+def build_comparison_table(lines: Sequence[MethodResult]) -> Table:
     """Build a table of the gains and the costs of each method."""
     shown = Table("gain in", header_style="bold")
     for title in ("base", *(line.method for line in lines)):
         shown.add_column(title, justify="right")
     for metric, base in lines[0].base.items():
-        gains = ["\n".join(format_interval(line.gains[metric])) if metric in line.gains else ABSENT for line in lines]
+        gains = [
+            "\n".join(format_interval(line.gains[metric])) if metric in line.gains else MISSING_VALUE for line in lines
+        ]
         shown.add_row(metric, f"{base:.3g}", *gains)
     for cost in lines[0].costs:
-        shown.add_row(cost, "", *(f"{line.costs[cost]:,.0f}" if cost in line.costs else ABSENT for line in lines))
+        shown.add_row(
+            cost, "", *(f"{line.costs[cost]:,.0f}" if cost in line.costs else MISSING_VALUE for line in lines)
+        )
     return shown
 
 
-def interval_note(lines: Sequence[Line]) -> str:
+def format_interval_note(lines: Sequence[MethodResult]) -> str:
     """Return a note on how to read the intervals, with the number of samples that have no score."""
     unscored = (
         f" For {line.method}, {count['aligned']} of {count['of']} held-out samples have no score after training and "
@@ -82,7 +86,7 @@ def interval_note(lines: Sequence[Line]) -> str:
     return _seeds_note(lines) + "".join(unscored)
 
 
-def _seeds_note(lines: Sequence[Line]) -> str:
+def _seeds_note(lines: Sequence[MethodResult]) -> str:
     if (most := max(line.seeds for line in lines)) > 1:
         fewer = ", ".join(f"{line.method} has {line.seeds}" for line in lines if line.seeds < most)
         return f"Intervals (95%) are over {most} training seeds{f' ({fewer})' if fewer else ''}, then prompts."
@@ -92,14 +96,14 @@ def _seeds_note(lines: Sequence[Line]) -> str:
     )
 
 
-def write_results(folder: Path, lines: Sequence[Line]) -> None:
+def write_results(folder: Path, lines: Sequence[MethodResult]) -> None:
     """Write results.json: a list with a row for each method, whose gains are a mean and the ends of its interval.
 
     Raises:
         StorageError: the file cannot be written.
     """
     rows = [json.dumps(_rounded(vars(line)), ensure_ascii=False) for line in lines]
-    write_file(folder / RESULTS, ("[\n" + ",\n".join(rows) + "\n]\n").encode())
+    write_file(folder / RESULTS_FILE, ("[\n" + ",\n".join(rows) + "\n]\n").encode())
 
 
 def _rounded(value: Json) -> Json:

@@ -19,23 +19,23 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
-from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import visible
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import escape_control_characters
 from raftdiff.core.types import Evaluation, RoundReport
-from raftdiff.runtime.terminal import Console, plain
+from raftdiff.runtime.terminal import Console, to_literal_text
 
-from .tables import duration, format_interval
+from .tables import format_duration, format_interval
 
 REDRAW_S = 0.3  # between updates of a notebook's output
 
 
-def show_progress(config: RunConfig) -> Terminal:
+def create_display(config: RunConfig) -> TerminalDisplay:
     """Show the progress of a run where its user looks: in the output of a notebook cell, or on standard error.
 
     If several processes run, only the main one shows anything.
     """
     console = Console(stderr=True, quiet=os.environ.get("RANK", "0") != "0")
-    return Notebook(config) if console.is_jupyter and not console.quiet else Terminal(console, config)
+    return NotebookDisplay(config) if console.is_jupyter and not console.quiet else TerminalDisplay(console, config)
 
 
 def _describe(report: RoundReport) -> list[str]:
@@ -75,10 +75,10 @@ class _PaceColumn(ProgressColumn):
     """The seconds for one sample or step, if it takes more than one."""
 
     def render(self, task: Task) -> Any:
-        return plain(f"{1 / task.speed:.1f} s each" if task.speed and task.speed < 1 else "")
+        return to_literal_text(f"{1 / task.speed:.1f} s each" if task.speed and task.speed < 1 else "")
 
 
-class Terminal:
+class TerminalDisplay:
     """A `raftdiff.loop.run.Display` that prints to a terminal. In a file or a pipe, only the lines appear."""
 
     def __init__(self, console: Console, config: RunConfig):
@@ -107,31 +107,31 @@ class Terminal:
     def stage(self, round: int, name: str, total: int) -> None:
         if self.console.is_terminal and not self.console.quiet:  # not before: it hides the bars of downloads
             self._progress.start()
-        label = visible(f"{self._name(round)} · {name}")
+        label = escape_control_characters(f"{self._name(round)} · {name}")
         self._progress.reset(self._task, description=label, total=total, visible=True, numbers="")
 
     def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
         self._progress.update(self._task, advance=count, numbers=_training_numbers(metrics))
 
-    def say(self, message: str) -> None:
-        self.console.print(plain(message), soft_wrap=True)
+    def log(self, message: str) -> None:
+        self.console.print(to_literal_text(message), soft_wrap=True)
 
-    def round_done(self, report: RoundReport) -> None:
+    def on_round_end(self, report: RoundReport) -> None:
         seconds = sum(cost.seconds for cost in report.ledger)
-        time = duration(seconds)
+        time = format_duration(seconds)
         if report.round:
             self._round_seconds.append(seconds)
             left = (self._rounds or 0) - report.round
             if left > 0:
-                time += f", about {duration(left * sum(self._round_seconds) / len(self._round_seconds))} left"
-        self.say(" · ".join([self._name(report.round), *_describe(report), time]))
+                time += f", about {format_duration(left * sum(self._round_seconds) / len(self._round_seconds))} left"
+        self.log(" · ".join([self._name(report.round), *_describe(report), time]))
 
     def _name(self, round: int) -> str:
         of = f"/{self._rounds}" if self._rounds else ""
         return f"round {round}{of}" if round else "base"
 
 
-class Notebook(Terminal, JupyterMixin):
+class NotebookDisplay(TerminalDisplay, JupyterMixin):
     """The same in one output of a notebook cell, which it keeps up to date. It needs no widgets."""
 
     def __init__(self, config: RunConfig):
@@ -158,7 +158,7 @@ class Notebook(Terminal, JupyterMixin):
         if time.monotonic() - self._drawn > REDRAW_S:
             self._draw()
 
-    def say(self, message: str) -> None:
+    def log(self, message: str) -> None:
         self._lines.append(message)
         self._draw()
 
@@ -167,5 +167,5 @@ class Notebook(Terminal, JupyterMixin):
         self._output.update(self)
 
     def __rich_console__(self, *_: object) -> Iterator[object]:
-        yield from map(plain, self._lines)
+        yield from map(to_literal_text, self._lines)
         yield self._progress

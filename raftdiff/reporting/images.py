@@ -12,19 +12,19 @@ from PIL import Image, ImageOps
 from torchvision.transforms.v2.functional import center_crop
 from torchvision.utils import make_grid
 
-from raftdiff.core.reward import frames_of
+from raftdiff.core.reward import split_frames
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.storage.inputs.images import pixels
-from raftdiff.storage.inputs.pictures import open_picture, pictures_of
-from raftdiff.storage.sample_parts import read_tensors
+from raftdiff.data.images import to_tensor
+from raftdiff.data.input_images import list_input_images, open_input_image
+from raftdiff.storage.sample_shards import read_tensors
 
 SMALL_SIDE = 128  # images up to this size are embedded lossless and shown with sharp pixels
-LARGEST_SIDE = 512  # larger images are scaled down to this size
-LARGEST_GRID = 2048  # pixels: the longer side of `pair_grid`
+MAX_SIDE = 512  # larger images are scaled down to this size
+MAX_GRID_SIDE = 2048  # pixels: the longer side of `make_pair_grid`
 STRIP = 4  # evenly spaced frames that show a video
 
 
-def image_grid(images: Sequence[torch.Tensor], columns: int, *, scale: int = 1, gap: int = 2) -> Image.Image:
+def make_image_grid(images: Sequence[torch.Tensor], columns: int, *, scale: int = 1, gap: int = 2) -> Image.Image:
     """Arrange images, uint8 [3, height, width], in rows of `columns` on white. Smaller ones are in the middle of their
     cell.
 
@@ -40,55 +40,55 @@ def image_grid(images: Sequence[torch.Tensor], columns: int, *, scale: int = 1, 
     return Image.fromarray(grid.repeat_interleave(scale, 1).repeat_interleave(scale, 2).permute(1, 2, 0).numpy())
 
 
-def strip(sample: Sample) -> torch.Tensor:
+def make_frame_strip(sample: Sample) -> torch.Tensor:
     """The image of a sample, or some frames of a video next to each other, uint8 [3, height, width]."""
-    return torch.cat([one.image for one in frames_of(sample, STRIP) if one.image is not None], dim=-1)
+    return torch.cat([one.image for one in split_frames(sample, STRIP) if one.image is not None], dim=-1)
 
 
-def read_inputs(sample: Sample) -> list[torch.Tensor]:
+def read_input_images(sample: Sample) -> list[torch.Tensor]:
     """Read the pictures that a sample was made from, uint8 [3, height, width], scaled to fit into its image."""
     height, width = sample.size
-    images = [open_picture(picture) for picture in pictures_of(sample.prompt)]
-    return [pixels(ImageOps.contain(image, (width, height))) for image in images]
+    images = [open_input_image(picture) for picture in list_input_images(sample.prompt)]
+    return [to_tensor(ImageOps.contain(image, (width, height))) for image in images]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Picture:
+class SampleView:
     """A sample as a page shows it: an image as a data URL, or a text."""
 
-    address: str | None = None
+    data_url: str | None = None
     small: bool = False
     text: str | None = None
 
 
-def thumbnail(sample: Sample) -> Image.Image:
-    """The image of a sample, scaled down to `LARGEST_SIDE` if it is larger."""
+def make_thumbnail(sample: Sample) -> Image.Image:
+    """The image of a sample, scaled down to `MAX_SIDE` if it is larger."""
     [sample] = read_tensors([sample])
-    image = Image.fromarray(strip(sample).permute(1, 2, 0).numpy())
-    image.thumbnail((LARGEST_SIDE, LARGEST_SIDE))
+    image = Image.fromarray(make_frame_strip(sample).permute(1, 2, 0).numpy())
+    image.thumbnail((MAX_SIDE, MAX_SIDE))
     return image
 
 
-def picture(sample: Sample) -> Picture:
+def view_sample(sample: Sample) -> SampleView:
     """Convert a sample to what a page shows."""
-    return Picture(text=sample.text or "") if sample.image is None else embed(thumbnail(sample))
+    return SampleView(text=sample.text or "") if sample.image is None else embed_image(make_thumbnail(sample))
 
 
-def inputs(prompt: Prompt) -> list[Picture]:
+def view_input_images(prompt: Prompt) -> list[SampleView]:
     """Convert the pictures that a prompt brings to what a page shows."""
-    return [embed(open_picture(picture)) for picture in pictures_of(prompt)]
+    return [embed_image(open_input_image(picture)) for picture in list_input_images(prompt)]
 
 
-def embed(image: Image.Image) -> Picture:
-    """Convert an image to a data URL, scaled down to `LARGEST_SIDE` if it is larger."""
+def embed_image(image: Image.Image) -> SampleView:
+    """Convert an image to a data URL, scaled down to `MAX_SIDE` if it is larger."""
     data, small = io.BytesIO(), max(image.size) <= SMALL_SIDE
-    image.thumbnail((LARGEST_SIDE, LARGEST_SIDE))
+    image.thumbnail((MAX_SIDE, MAX_SIDE))
     kind = "png" if small else "webp"
     image.save(data, kind, quality=88)
-    return Picture(address=f"data:image/{kind};base64,{base64.b64encode(data.getvalue()).decode()}", small=small)
+    return SampleView(data_url=f"data:image/{kind};base64,{base64.b64encode(data.getvalue()).decode()}", small=small)
 
 
-def side_by_side(before: Sequence[Sample], after: Sequence[Sample], most: int) -> list[tuple[Sample, Sample]]:
+def pair_samples(before: Sequence[Sample], after: Sequence[Sample], most: int) -> list[tuple[Sample, Sample]]:
     """Pair the samples of `before` and `after`: the first seed that they share, for up to `most` prompts. Of a single
     prompt, up to `most` seeds."""
     aligned = {(sample.prompt.id, sample.seed): sample for sample in after}
@@ -101,19 +101,19 @@ def side_by_side(before: Sequence[Sample], after: Sequence[Sample], most: int) -
     return list(pairs.values())
 
 
-def sides(before: Sample, after: Sample) -> list[tuple[str, Picture]]:
+def view_pair(before: Sample, after: Sample) -> list[tuple[str, SampleView]]:
     """Convert a pair of samples to what a page shows, with the pictures that they were made from, and name each."""
-    brought = [("input", shown) for shown in inputs(before.prompt)]
-    return [*brought, ("before", picture(before)), ("after", picture(after))]
+    brought = [("input", shown) for shown in view_input_images(before.prompt)]
+    return [*brought, ("before", view_sample(before)), ("after", view_sample(after))]
 
 
-def pair_grid(pairs: Sequence[tuple[Sample, Sample]]) -> Image.Image:
+def make_pair_grid(pairs: Sequence[tuple[Sample, Sample]]) -> Image.Image:
     """Arrange pairs of images: the first of each in the upper row, the second below it. Above are the pictures that
     they were made from."""
     samples = read_tensors([sample for row in zip(*pairs, strict=True) for sample in row])
-    brought = [read_inputs(sample) for sample in samples[: len(pairs)]]
+    brought = [read_input_images(sample) for sample in samples[: len(pairs)]]
     above = [image for row in zip(*brought, strict=False) for image in row]
-    images = above + [strip(sample) for sample in samples if sample.image is not None]
-    grid = image_grid(images, len(pairs), scale=max(1, SMALL_SIDE // images[-1].shape[-1]))
-    grid.thumbnail((LARGEST_GRID, LARGEST_GRID))
+    images = above + [make_frame_strip(sample) for sample in samples if sample.image is not None]
+    grid = make_image_grid(images, len(pairs), scale=max(1, SMALL_SIDE // images[-1].shape[-1]))
+    grid.thumbnail((MAX_GRID_SIDE, MAX_GRID_SIDE))
     return grid

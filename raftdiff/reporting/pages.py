@@ -9,18 +9,18 @@ import jinja2
 
 from raftdiff.core.types import Interval
 
-from .tables import ABSENT, duration, format_bytes, format_number
+from .tables import MISSING_VALUE, format_bytes, format_duration, format_number
 
 TEMPLATES = Path(__file__).parent / "templates"
 
 
-def page(template: str, **values: object) -> str:
+def render_page(template: str, **values: object) -> str:
     """Render one of the templates here. All values are escaped."""
-    return environment(TEMPLATES).get_template(template).render(**values)
+    return create_environment(TEMPLATES).get_template(template).render(**values)
 
 
 @cache
-def environment(folder: Path) -> jinja2.Environment:
+def create_environment(folder: Path) -> jinja2.Environment:
     """Load the templates of a folder, which can import from those here. All values are escaped."""
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader([folder, TEMPLATES]),
@@ -29,11 +29,11 @@ def environment(folder: Path) -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.filters["duration"] = duration
+    environment.filters["duration"] = format_duration
     environment.filters["bytes"] = format_bytes
     environment.filters["forest"] = _place_interval
     environment.filters["correlation"] = lambda value: format_number(value, 2)
-    environment.filters["score"] = lambda value: ABSENT if value is None else format_number(value, 3)
+    environment.filters["score"] = lambda value: MISSING_VALUE if value is None else format_number(value, 3)
     return environment
 
 

@@ -7,21 +7,21 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import masked
-from raftdiff.core.sections import Settings
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import BaseConfig
+from raftdiff.config.yaml_io import dump_yaml
+from raftdiff.core.errors import mask_passwords
 from raftdiff.core.types import Group, Json, RoundReport, Sample, StageCost
-from raftdiff.core.yaml_reader import dump_yaml
-from raftdiff.functional.objectives import together
-from raftdiff.functional.verdict import trend
-from raftdiff.runtime.endpoint import without_password
+from raftdiff.functional.objectives import compare_objectives
+from raftdiff.functional.verdict import compute_trend
+from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 
 from .charts import draw_charts
-from .images import picture, side_by_side, sides
-from .pages import page
+from .images import pair_samples, view_pair, view_sample
+from .pages import render_page
 from .result import Result
-from .tables import by_guidance
+from .tables import group_by_guidance
 
 PAIRS = 24  # prompts shown before and after
 SHOWN = 8  # number of best samples, and of worst samples
@@ -45,36 +45,38 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     Raises:
         StorageError: the file cannot be written.
     """
-    config, reports, rows, ledger = result.config, result.reports, result.rows, totals(result.reports)
+    config, reports, rows, ledger = result.config, result.reports, result.rows, sum_stage_costs(result.reports)
     history = [report.evaluations[0] for report in reports if report.evaluations]
     ranked = sorted((s for group in groups for s in group.scored), key=lambda s: -(s.reward or 0.0))
-    html = page(
+    html = render_page(
         "report.html.jinja",
         title=config.name,
         result=result,
         headline=rows[0] if rows else None,
-        tables=by_guidance(rows),
-        pairs=[(one.prompt.text, sides(one, other)) for one, other in side_by_side(before, after, PAIRS)],
+        tables=group_by_guidance(rows),
+        pairs=[(one.prompt.text, view_pair(one, other)) for one, other in pair_samples(before, after, PAIRS)],
         charts=draw_charts(reports, config.trained_rewards),
-        together=together(groups, [reward.reported_name for reward in config.rewards if reward.floor is not None]),
+        together=compare_objectives(
+            groups, [reward.reported_name for reward in config.rewards if reward.floor is not None]
+        ),
         trends={
-            reward.reported_name: trend(
+            reward.reported_name: compute_trend(
                 history, reward.reported_name, weight=reward.weight, patience=config.evaluation.plateau_rounds or 3
             )
             for reward in config.rewards
             if reward.weight and len(history) > 1
         },
         extremes=[
-            (label, [(s, picture(s.sample)) for s in shown])
+            (label, [(s, view_sample(s.sample)) for s in shown])
             for label, shown in (("Best", ranked[:SHOWN]), ("Worst", ranked[-SHOWN:]))
         ],
         ledger=ledger,
         disk=disk_space(result.folder),
         reports=reports,
-        config_yaml=settings_yaml(config),
+        config_yaml=dump_redacted_settings(config),
         base_lora=config.adapter.start if config.adapter.reference == "start" else None,
         seconds=sum(line.seconds for line in ledger),
-        work=total_work(reports),
+        work=sum_work(reports),
     )
     write_file(result.report_path, html.encode())
     return result.report_path
@@ -86,7 +88,7 @@ def disk_space(run_folder: Path) -> dict[str, int]:
     return dict(sorted(parts.items(), key=lambda part: -part[1]))
 
 
-def totals(reports: Sequence[RoundReport]) -> list[StageCost]:
+def sum_stage_costs(reports: Sequence[RoundReport]) -> list[StageCost]:
     """Sum the cost of each stage over the rounds. Stages are in the order in which they first ran."""
     stages: dict[str, list[StageCost]] = {}
     for line in (line for report in reports for line in report.ledger):
@@ -97,18 +99,18 @@ def totals(reports: Sequence[RoundReport]) -> list[StageCost]:
     ]
 
 
-def total_work(reports: Sequence[RoundReport]) -> dict[str, int]:
+def sum_work(reports: Sequence[RoundReport]) -> dict[str, int]:
     """The work of all stages and rounds: `passes`, and `decodes` and `scorings` if there were any."""
-    work = {kind: sum(getattr(cost, kind) for cost in totals(reports)) for kind in COSTS if kind != "seconds"}
+    work = {kind: sum(getattr(cost, kind) for cost in sum_stage_costs(reports)) for kind in COSTS if kind != "seconds"}
     return {kind: count for kind, count in work.items() if count or kind == "passes"}
 
 
-def public_settings(config: RunConfig) -> dict[str, Json]:
+def redact_settings(config: RunConfig) -> dict[str, Json]:
     """Return the settings without the run's location and without values that look secret."""
     return _remove_secrets(config.model_dump(mode="json", exclude={"name", "output"}))
 
 
-def settings_yaml(config: Settings) -> str:
+def dump_redacted_settings(config: BaseConfig) -> str:
     """Return all settings as YAML for a page that others may read, without values that look secret."""
     return dump_yaml(_remove_secrets(config.model_dump(mode="json")))
 
@@ -120,5 +122,5 @@ def _remove_secrets(value: Json) -> Json:
             for key, item in value.items()
         }
     if isinstance(value, str):
-        return masked(without_password(value) if ADDRESS.match(value) else value)
+        return mask_passwords(strip_credentials(value) if ADDRESS.match(value) else value)
     return [_remove_secrets(item) for item in value] if isinstance(value, list) else value

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.types import Evaluation, RoundReport, Sample
-from raftdiff.functional.verdict import Verdict, exported_round
-from raftdiff.storage.samples import evaluation_store
+from raftdiff.functional.verdict import Verdict, choose_export_round
+from raftdiff.storage.samples import open_evaluation_store
 
-from .charts import draw_chart, held_out_curves
-from .images import pair_grid, side_by_side, sides
-from .pages import page
-from .tables import Row, comparison, curves, format_interval
+from .charts import build_held_out_curves, draw_chart
+from .images import make_pair_grid, pair_samples, view_pair
+from .pages import render_page
+from .tables import MetricRow, build_metric_rows, flatten_metrics, format_interval
 
 if TYPE_CHECKING:
     import pandas
@@ -47,7 +47,7 @@ class Result:
     verdict: Verdict
     aligned: tuple[Evaluation, ...]
     """The evaluations of the exported round. Their intervals allow for the choice of the round."""
-    load_line: str = ""
+    load_snippet: str = ""
     """The line of Python that loads the adapter."""
     overlap_warning: str | None = None
     """Says how many evaluation prompts the run also trains on. None if all are held out."""
@@ -77,7 +77,7 @@ class Result:
     @property
     def exported(self) -> RoundReport:
         """The report of the round whose adapter is exported. The base model's if no other round has been evaluated."""
-        return exported_round(self.reports, self.verdict)
+        return choose_export_round(self.reports, self.verdict)
 
     @property
     def evaluated(self) -> int:
@@ -85,10 +85,14 @@ class Result:
         return sum(bool(report.round and report.evaluations) for report in self.reports)
 
     @property
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[MetricRow]:
         """The exported round beside the base model, metric by metric. Empty until a round has been evaluated."""
         config = self.config
-        return comparison(self.base, self.aligned, config.trained_rewards, config.penalties) if self.evaluated else []
+        return (
+            build_metric_rows(self.base, self.aligned, config.trained_rewards, config.penalties)
+            if self.evaluated
+            else []
+        )
 
     @property
     def history(self) -> pandas.DataFrame:
@@ -105,7 +109,7 @@ class Result:
             import pandas
         except ImportError:
             raise MissingExtraError("result.history needs pandas; pip install 'raftdiff[notebook]'") from None
-        rows = [curves(report) | _gains(report) for report in self.reports]
+        rows = [flatten_metrics(report) | _gains(report) for report in self.reports]
         return pandas.DataFrame(rows, index=pandas.Index([report.round for report in self.reports], name="round"))
 
     def plot(self) -> Any:
@@ -122,7 +126,7 @@ class Result:
             from matplotlib import pyplot
         except ImportError:
             raise MissingExtraError("result.plot() needs matplotlib; pip install 'raftdiff[notebook]'") from None
-        charts = held_out_curves(self.reports, self.config.trained_rewards)
+        charts = build_held_out_curves(self.reports, self.config.trained_rewards)
         columns = min(COLUMNS, len(charts))
         rows = -(-len(charts) // columns)
         figure = pyplot.figure(figsize=(4 * columns, 3 * rows), layout="constrained")
@@ -150,11 +154,11 @@ class Result:
         pairs = [pair for pair in self._pairs(prompts) if pair[0].image is not None]
         if not pairs:
             raise DataError(f"{self.folder} has no held-out images")
-        return pair_grid(pairs)
+        return make_pair_grid(pairs)
 
     def _pairs(self, most: int) -> Sequence[tuple[Sample, Sample]]:
-        store = evaluation_store(self.folder, self.base[0].guidance_scale)
-        return side_by_side(store.list_samples(0), store.list_samples(self.exported.round), most)
+        store = open_evaluation_store(self.folder, self.base[0].guidance_scale)
+        return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), most)
 
     def __repr__(self) -> str:
         lines = [self.verdict.message]
@@ -171,7 +175,7 @@ class Result:
     def _repr_html_(self) -> str:
         """A page in a frame, so that its styles and those of the notebook do not mix."""
         gain = self.aligned[0].gains.get("reward")
-        html = page(
+        html = render_page(
             "result.html.jinja",
             title=self.config.name,
             verdict=self.verdict,
@@ -179,8 +183,8 @@ class Result:
             notes=self.notes,
             round=self.exported.round,
             gain=gain and format_interval(gain),
-            pairs=[(one.prompt.text, sides(one, other)) for one, other in self._pairs(PAIRS)],
-            charts=[draw_chart(*chart) for chart in held_out_curves(self.reports, self.config.trained_rewards)],
+            pairs=[(one.prompt.text, view_pair(one, other)) for one, other in self._pairs(PAIRS)],
+            charts=[draw_chart(*chart) for chart in build_held_out_curves(self.reports, self.config.trained_rewards)],
             lora_path=self.lora_path,
             report_path=self.report_path,
         )

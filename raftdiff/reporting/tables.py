@@ -12,22 +12,22 @@ from pathlib import Path
 from typing import Literal
 
 from raftdiff.core.types import Evaluation, Interval, Modality, RoundReport
-from raftdiff.functional.evaluation import CUT_OFF, HELD_OUT_PAIRS
-from raftdiff.runtime.terminal import Table, plain
+from raftdiff.functional.evaluation import HELD_OUT_PAIRS, TRUNCATED
+from raftdiff.runtime.terminal import Table, to_literal_text
 from raftdiff.storage.files import write_file
 
-ABSENT = "\N{EN DASH}"
-Role = Literal["trained", "not trained on", ""]
+MISSING_VALUE = "\N{EN DASH}"
+MetricRole = Literal["trained", "not trained on", ""]
 """What a metric is for a run. Statistics, which do not say whether a model is better, have no role."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
+class MetricRow:
     """One metric of the base and the aligned model, as text with matching precision."""
 
     guidance: str
     metric: str
-    role: Role
+    role: MetricRole
     base: str
     aligned: str
     gain: str
@@ -36,9 +36,9 @@ class Row:
     verdict: Literal["better", "worse", "unsure"]
 
 
-def comparison(
+def build_metric_rows(
     base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str], penalties: Collection[str] = ()
-) -> list[Row]:
+) -> list[MetricRow]:
     """Build the rows of the table: the metrics of `aligned` at each guidance scale, trained ones first.
 
     Args:
@@ -48,14 +48,14 @@ def comparison(
     rows = []
     for evaluation in aligned:
         before = base_at.get(evaluation.guidance_scale)
-        for name, role in roles(evaluation, trained).items():
+        for name, role in get_metric_roles(evaluation, trained).items():
             after, gain = evaluation.metrics[name], evaluation.gains.get(name)
             base_mean = before.metrics[name].mean if before and name in before.metrics else math.nan
             decimals = _choose_decimals(gain or after)
-            gained, interval = format_interval(gain) if gain else (ABSENT, ABSENT)
+            gained, interval = format_interval(gain) if gain else (MISSING_VALUE, MISSING_VALUE)
             rows.append(
-                Row(
-                    guidance=guidance_label(evaluation.guidance_scale, evaluation.modality),
+                MetricRow(
+                    guidance=format_guidance(evaluation.guidance_scale, evaluation.modality),
                     metric=name,
                     role=role,
                     base=format_number(base_mean, decimals),
@@ -70,32 +70,32 @@ def comparison(
 
 
 def _verdict(
-    name: str, role: Role, gain: Interval | None, penalties: Collection[str]
+    name: str, role: MetricRole, gain: Interval | None, penalties: Collection[str]
 ) -> Literal["better", "worse", "unsure"]:
-    judges = role or name in ("diversity", CUT_OFF)
+    judges = role or name in ("diversity", TRUNCATED)
     if not judges or not gain or not gain.excludes_zero:
         return "unsure"
-    return "better" if (gain.mean > 0) != (name in (CUT_OFF, *penalties)) else "worse"
+    return "better" if (gain.mean > 0) != (name in (TRUNCATED, *penalties)) else "worse"
 
 
-def by_guidance(rows: Sequence[Row]) -> list[tuple[str, list[Row]]]:
+def group_by_guidance(rows: Sequence[MetricRow]) -> list[tuple[str, list[MetricRow]]]:
     """Group the rows by guidance scale, each group with its label."""
     return [(guidance, list(group)) for guidance, group in groupby(rows, lambda row: row.guidance)]
 
 
-def guidance_label(scale: float, modality: Modality = "image") -> str:
+def format_guidance(scale: float, modality: Modality = "image") -> str:
     """Name an evaluation by its guidance scale."""
     if modality == "text":
         return "evaluation prompts"
     return "without guidance" if scale <= 1 else f"guidance scale {scale:g}"
 
 
-def roles(evaluation: Evaluation, trained: Collection[str]) -> dict[str, Role]:
+def get_metric_roles(evaluation: Evaluation, trained: Collection[str]) -> dict[str, MetricRole]:
     """The role of each metric, in the order of tables: the combined reward, trained rewards, judges, statistics."""
     names = sorted(evaluation.metrics, key=lambda name: (name not in ("reward", HELD_OUT_PAIRS), name))
     judges = (HELD_OUT_PAIRS, *evaluation.judges)
-    groups: dict[Role, Collection[str]] = {"trained": ("reward", *trained), "not trained on": judges}
-    found: dict[str, Role] = {name: role for role, group in groups.items() for name in names if name in group}
+    groups: dict[MetricRole, Collection[str]] = {"trained": ("reward", *trained), "not trained on": judges}
+    found: dict[str, MetricRole] = {name: role for role, group in groups.items() for name in names if name in group}
     return found | dict.fromkeys((name for name in names if name not in found), "")
 
 
@@ -110,12 +110,12 @@ def _choose_decimals(interval: Interval) -> int:
 def format_number(value: float, decimals: int, *, signed: bool = False) -> str:
     """Format a number with a proper minus sign, or as a dash if it is not finite."""
     if not math.isfinite(value):
-        return ABSENT
+        return MISSING_VALUE
     rounded = round(value, decimals) + 0.0  # adding 0.0 turns -0.0 into 0.0
     return f"{rounded:{'+' if signed else ''},.{decimals}f}".replace("-", "\N{MINUS SIGN}")
 
 
-def terminal_table(
+def build_results_table(
     base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str], penalties: Collection[str] = ()
 ) -> Table:
     """Build the table that a run prints at its end: base and aligned model, with the intervals of the gains."""
@@ -126,10 +126,10 @@ def terminal_table(
         table.add_column(title, justify="right")
     table.add_column("95% interval")
     styles = {"better": "green", "worse": "red", "unsure": ""}
-    for guidance, rows in by_guidance(comparison(base, aligned, trained, penalties)):
-        table.add_row(plain(guidance, style="italic"))
+    for guidance, rows in group_by_guidance(build_metric_rows(base, aligned, trained, penalties)):
+        table.add_row(to_literal_text(guidance, style="italic"))
         for row in rows:
-            gain = plain(row.gain, style=styles[row.verdict])
+            gain = to_literal_text(row.gain, style=styles[row.verdict])
             table.add_row(row.metric, row.role, row.base, row.aligned, gain, row.interval)
     return table
 
@@ -139,7 +139,7 @@ def format_bytes(count: float) -> str:
     return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
-def duration(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     """Format a duration with its two largest units: `42 s`, `3 min 20 s`, `5 h 10 min`, `2 d 3 h`."""
     if seconds is None or math.isnan(seconds):
         return "?"
@@ -182,10 +182,10 @@ def format_interval(interval: Interval) -> tuple[str, str]:
     """Format the mean, with its sign, and the ends of an interval, with decimals that match its width."""
     decimals = _choose_decimals(interval)
     ends = f"{format_number(interval.low, decimals)} to {format_number(interval.high, decimals)}"
-    return format_number(interval.mean, decimals, signed=True), ABSENT if math.isnan(interval.low) else ends
+    return format_number(interval.mean, decimals, signed=True), MISSING_VALUE if math.isnan(interval.low) else ends
 
 
-def curves(report: RoundReport) -> dict[str, float]:
+def flatten_metrics(report: RoundReport) -> dict[str, float]:
     """The numbers of a round by name. The names of further guidance scales end in `/guidance-<scale>`."""
     values = {f"train/{name}": value for name, value in report.training.items()}
     values |= {f"samples/{name}": value for name, value in report.rewards.items()}

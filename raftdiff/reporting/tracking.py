@@ -21,29 +21,29 @@ from typing import TypeVar
 import numpy as np
 from accelerate import Accelerator
 
-from raftdiff.core.config import RunConfig
-from raftdiff.core.errors import MissingExtraError, shortened
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import MissingExtraError, truncate
 from raftdiff.core.types import Sample
 from raftdiff.storage.files import write_file
 
-from .images import thumbnail
-from .report import public_settings
+from .images import make_thumbnail
+from .report import redact_settings
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Track = Callable[[int, Mapping[str, float], Sequence[Sample]], object]
+TrackFn = Callable[[int, Mapping[str, float], Sequence[Sample]], object]
 """Sends the values of a round, by name, and some held-out images to a tracker."""
 
 
-def build_tracker(config: RunConfig, accelerator: Accelerator) -> Track:
+def build_tracker(config: RunConfig, accelerator: Accelerator) -> TrackFn:
     """Return a function that sends the curves of a round to the configured tracker. Only the main process sends any.
 
     Raises:
         MissingExtraError: the tracker is not installed.
     """
     if config.tracker == "none" or not accelerator.is_main_process:
-        return ignore
+        return no_op_tracker
     attempt = _Attempt(config.tracker)
     if config.tracker == "tensorboard":
         events = partial(write_events, config.folder / "tensorboard")
@@ -52,18 +52,18 @@ def build_tracker(config: RunConfig, accelerator: Accelerator) -> Track:
         import wandb
     except ImportError:
         raise MissingExtraError("tracker: wandb is not installed; pip install 'raftdiff[wandb]'") from None
-    run = attempt(partial(wandb.init, project="raftdiff", name=config.name, config=public_settings(config)))
+    run = attempt(partial(wandb.init, project="raftdiff", name=config.name, config=redact_settings(config)))
     if run is None:
-        return ignore
+        return no_op_tracker
 
     def log(round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
-        images = [wandb.Image(thumbnail(sample), caption=sample.prompt.text) for sample in samples]
+        images = [wandb.Image(make_thumbnail(sample), caption=sample.prompt.text) for sample in samples]
         run.log({**values, **({"held-out images": images} if images else {})}, step=round)
 
     return lambda round, values, samples: attempt(partial(log, round, values, samples))
 
 
-def ignore(round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
+def no_op_tracker(round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
     """The tracker of a run without one."""
 
 
@@ -78,7 +78,7 @@ class _Attempt:
             return call()
         except Exception as error:
             if not self._failed:
-                reason = shortened(f"{type(error).__name__}: {error}")
+                reason = truncate(f"{type(error).__name__}: {error}")
                 logger.warning(
                     "the tracker %s fails (%s); the run continues, but curves will be missing", self._tracker, reason
                 )
@@ -99,7 +99,7 @@ def write_events(folder: Path, round: int, values: Mapping[str, float], samples:
     now, content = time.time(), BytesIO()
     summaries = [scalar(name, value) for name, value in values.items()]
     for i, sample in enumerate(samples):
-        pixels = np.asarray(thumbnail(sample))
+        pixels = np.asarray(make_thumbnail(sample))
         summaries.append(image(f"held-out images/{i} {sample.prompt.text}", pixels, dataformats="HWC"))
     events = [Event(wall_time=now, step=round, summary=summary) for summary in summaries]
     for event in (Event(wall_time=now, file_version="brain.Event:2"), *events):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from raftdiff.core.errors import NO_ROOM, WeightsError
+from raftdiff.core.errors import DISK_FULL_ERRNOS, WeightsError
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
     while cause is not None:
         kinds |= {kind.__name__ for kind in type(cause).__mro__}
         name = getattr(cause, "repo_id", None) or name  # a part of the model may come from another repository
-        if isinstance(cause, OSError) and cause.errno in NO_ROOM:
+        if isinstance(cause, OSError) and cause.errno in DISK_FULL_ERRNOS:
             raise WeightsError(
                 f"the model {name!r} cannot be downloaded, the disk is full: make room, or set HF_HOME to a folder on "
                 "another disk"
@@ -44,7 +44,7 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
         raise WeightsError(f"the model {name!r} {reason.format(name=name)}{advice}") from error
 
 
-def tell_of_retries() -> None:
+def warn_once_on_retries() -> None:
     """Warn once in place of each retry of huggingface_hub.
 
     Without a network it also waits for the optional files that a model does not have, about 20 seconds for each.

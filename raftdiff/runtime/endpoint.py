@@ -21,25 +21,25 @@ from urllib.parse import urlsplit, urlunsplit
 
 import httpx2
 
-from raftdiff.core.errors import ConfigError, EndpointError, shortened, visible
+from raftdiff.core.errors import ConfigError, EndpointError, escape_control_characters, truncate
 
 if TYPE_CHECKING:
-    from raftdiff.core.sections import ServerConfig
+    from raftdiff.config.sections import ServerConfig
     from raftdiff.core.types import Json
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Request = Mapping[str, object]
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
-LONGEST_WAIT_S = 60.0
+MAX_WAIT_S = 60.0
 SIGN_OF_LIFE_S = 10.0  # for a request that needs no work
-LARGEST_REPLY = 4 << 20  # bytes; the longest valid replies are texts of a few thousand tokens
-MOST_TOKENS = 1 << 53  # in the usage of one reply
+MAX_RESPONSE_BYTES = 4 << 20  # bytes; the longest valid replies are texts of a few thousand tokens
+MAX_USAGE_TOKENS = 1 << 53  # in the usage of one reply
 GONE = (502, 503)  # what a proxy answers in place of a server that is down
-SHORTEST_SECRET = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
+MIN_SECRET_LENGTH = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
 
 
-class Fault(Exception):
+class RequestError(Exception):
     """Why a request has no answer.
 
     Args:
@@ -48,12 +48,12 @@ class Fault(Exception):
         unreachable: whether the server is gone, also behind a tunnel or a proxy. That is no fault of the request.
     """
 
-    def __init__(self, reason: str, *, again: bool = False, after: float = 0.0, unreachable: bool = False):
+    def __init__(self, reason: str, *, retryable: bool = False, after: float = 0.0, unreachable: bool = False):
         super().__init__(reason)
-        self.again, self.after, self.unreachable = again, after, unreachable
+        self.retryable, self.after, self.unreachable = retryable, after, unreachable
 
 
-class _Late(Fault):
+class _Late(RequestError):
     """No answer in time, because of the request or because the server is frozen."""
 
 
@@ -80,7 +80,7 @@ class Endpoint:
         self, address: str, path: str, server: ServerConfig, *, what: str, setting: str, advice: str = ""
     ) -> None:
         url = _parse(address, f"the {what}: {setting}")
-        self.address = without_password(address)
+        self.address = strip_credentials(address)
         self.url = f"{self.address.rstrip('/')}/{path}"
         self._headers = {"Accept-Encoding": "identity"}  # so that a small reply cannot unpack to a huge one
         key, basic = os.environ.get(server.api_key_env, "").strip(), ""
@@ -98,7 +98,7 @@ class Endpoint:
             basic = base64.b64encode(f"{url.username}:{url.password or key}".encode()).decode()
             self._headers["Authorization"] = f"Basic {basic}"
         secrets = {key, basic, url.password, url.userinfo.decode().partition(":")[2]}
-        known = [secret for secret in secrets if len(secret) >= SHORTEST_SECRET]
+        known = [secret for secret in secrets if len(secret) >= MIN_SECRET_LENGTH]
         longest_first = sorted(known, key=len, reverse=True)  # one may be a part of another
         self._secret = re.compile("|".join(map(_spelled, longest_first)) or "(?!)")
         self._server, self._what, self._setting, self._advice = server, what, setting, advice
@@ -106,7 +106,7 @@ class Endpoint:
         self.requests = self.prompt_tokens = self.completion_tokens = 0
         """Number of requests sent, including retries, and the tokens that the server reports for them."""
 
-    def ask(self, requests: Sequence[Request], read: Callable[[int, Json], T]) -> list[T | Fault]:
+    def ask(self, requests: Sequence[Request], read: Callable[[int, Json], T]) -> list[T | RequestError]:
         """Send all requests and return an answer for each, or the Fault that explains why there is none.
 
         A warning counts the missing answers, with the most frequent reasons.
@@ -120,19 +120,19 @@ class Endpoint:
             EndpointError: nothing answers at the address.
         """
         answers = _run(self._ask_all(requests, lambda i, body: read(i, self._choice(body))))
-        reasons = Counter(str(answer) for answer in answers if isinstance(answer, Fault)).most_common()
+        reasons = Counter(str(answer) for answer in answers if isinstance(answer, RequestError)).most_common()
         for reason, times in reasons[:3]:
             logger.warning("%s: %d of %d answers are missing: %s", self._what, times, len(answers), reason)
         if others := sum(times for _, times in reasons[3:]):
             logger.warning("%s: %d of %d answers are missing for other reasons", self._what, others, len(answers))
         return answers
 
-    def post(self, request: Request) -> Fault | None:
+    def post(self, request: Request) -> RequestError | None:
         """Send one request whose reply has no content. Returns a Fault if it failed, and raises as `ask` does."""
         (fault,) = _run(self._ask_all([request], lambda _, body: None))
         return fault
 
-    async def _ask_all(self, requests: Sequence[Request], read: Callable[[int, bytes], T]) -> list[T | Fault]:
+    async def _ask_all(self, requests: Sequence[Request], read: Callable[[int, bytes], T]) -> list[T | RequestError]:
         gate = asyncio.Semaphore(self._server.concurrency)
         async with httpx2.AsyncClient(headers=self._headers, timeout=self._server.timeout_s) as client:
             return await asyncio.gather(
@@ -141,7 +141,7 @@ class Endpoint:
 
     async def _ask(
         self, client: httpx2.AsyncClient, gate: asyncio.Semaphore, request: Request, read: Callable[[bytes], T]
-    ) -> T | Fault:
+    ) -> T | RequestError:
         """Send a request until it has an answer, its time or its retries are used up, or a retry cannot help."""
         last = None
         try:
@@ -149,15 +149,15 @@ class Endpoint:
                 for attempt in count():
                     try:
                         return read(await self._send(client, request))
-                    except Fault as fault:
+                    except RequestError as fault:
                         last = fault
                     # An address that has never answered is more likely wrong than out of order.
                     wrong_address = last.unreachable and not self._answered
-                    if not last.again or wrong_address or attempt == self._server.retries:
+                    if not last.retryable or wrong_address or attempt == self._server.retries:
                         break
                     spread = random.uniform(0.75, 1.25)  # of requests that failed at the same time
                     wait = self._server.backoff_s * 2**attempt * spread
-                    await asyncio.sleep(min(max(wait, last.after), LONGEST_WAIT_S))
+                    await asyncio.sleep(min(max(wait, last.after), MAX_WAIT_S))
         except TimeoutError:
             if not (last and last.unreachable):
                 last = _Late(f"no answer within {self._server.deadline_s:g} s")
@@ -173,7 +173,7 @@ class Endpoint:
             raise EndpointError(
                 f"nothing answers at {self.url} ({reason}): start the {self._what} there, or change {self._setting}"
             )
-        return Fault(reason)
+        return RequestError(reason)
 
     async def _send(self, client: httpx2.AsyncClient, request: Request) -> bytes:
         """Send a request once and return the reply. Raises a Fault, or a ConfigError if the settings are wrong."""
@@ -185,14 +185,14 @@ class Endpoint:
                 await self._check(response, request)
                 body = await _body(response)
         except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
-            raise Fault(str(error) or "no connection", again=True, unreachable=True) from None
+            raise RequestError(str(error) or "no connection", retryable=True, unreachable=True) from None
         except httpx2.TimeoutException:
-            raise _Late(f"no reply within {self._server.timeout_s:g} s", again=True) from None
+            raise _Late(f"no reply within {self._server.timeout_s:g} s", retryable=True) from None
         except httpx2.HTTPError as error:  # a tunnel to a server that is down accepts connections, and closes them
             reason = f"the connection broke: {type(error).__name__}"
-            raise Fault(reason, again=True, unreachable=response is None) from None
-        if len(body) > LARGEST_REPLY:
-            raise Fault(f"the reply is longer than {LARGEST_REPLY >> 20} MiB")
+            raise RequestError(reason, retryable=True, unreachable=response is None) from None
+        if len(body) > MAX_RESPONSE_BYTES:
+            raise RequestError(f"the reply is longer than {MAX_RESPONSE_BYTES >> 20} MiB")
         return body
 
     def _choice(self, body: bytes) -> Json:
@@ -202,7 +202,7 @@ class Endpoint:
             choice = self._hidden(reply["choices"][0])
             used = _used(reply.get("usage") or {})
         except (ValueError, KeyError, IndexError, TypeError, AttributeError, OverflowError, RecursionError):
-            raise Fault("the reply is not a completion", again=True) from None
+            raise RequestError("the reply is not a completion", retryable=True) from None
         self.prompt_tokens += used[0]
         self.completion_tokens += used[1]
         return choice
@@ -210,11 +210,11 @@ class Endpoint:
     async def _check(self, response: httpx2.Response, request: Request) -> None:
         """Raise the error that a response reports, if any."""
         status = response.status_code
-        encoding = visible(response.headers.get("content-encoding", "identity"))[:40]
+        encoding = escape_control_characters(response.headers.get("content-encoding", "identity"))[:40]
         plain = encoding.strip().lower() in ("", "identity")
         if status == 200:
             if not plain:
-                raise Fault(f"the reply is encoded as {encoding!r}, although the request asked for no encoding")
+                raise RequestError(f"the reply is encoded as {encoding!r}, although the request asked for no encoding")
             return
         if status in (401, 403):
             raise ConfigError(
@@ -228,13 +228,13 @@ class Endpoint:
                 f"the {self._what} at {self.url} does not know this address{model} (HTTP 404: {text}){self._advice}"
             )
         after = response.headers.get("retry-after", "")
-        again = status == 429 or status >= 500
+        retryable = status == 429 or status >= 500
         wait = float(after) if after.isdecimal() else 0.0
-        raise Fault(f"HTTP {status}: {text}", again=again, after=wait, unreachable=status in GONE)
+        raise RequestError(f"HTTP {status}: {text}", retryable=retryable, after=wait, unreachable=status in GONE)
 
     def _shown(self, text: str) -> str:
         """Put a text from the server or a library on one line, without secrets or control characters."""
-        return visible(shortened(self._hidden(text)))
+        return escape_control_characters(truncate(self._hidden(text)))
 
     def _hidden(self, value: Json) -> Json:
         """Replace the secrets in the strings of a JSON value."""
@@ -250,7 +250,7 @@ def _spelled(secret: str) -> str:
     return "".join(rf"(?:\\?{re.escape(character)}|(?i:\\u{ord(character):04x}))" for character in secret)
 
 
-def without_password(address: str) -> str:
+def strip_credentials(address: str) -> str:
     """Remove the name and password before the host of an address.
 
     >>> without_password("https://me:secret@example.com/v1")
@@ -278,7 +278,7 @@ async def _body(response: httpx2.Response) -> bytes:
     async with aclosing(response.aiter_raw()) as parts:
         async for part in parts:
             body += part
-            if len(body) > LARGEST_REPLY:
+            if len(body) > MAX_RESPONSE_BYTES:
                 break
     return bytes(body)
 
@@ -286,7 +286,7 @@ async def _body(response: httpx2.Response) -> bytes:
 def _used(usage: Json) -> list[int]:
     """Tokens of the prompt and of the completion. Raises ValueError, TypeError or OverflowError if they are invalid."""
     used = [int(usage.get(name) or 0) for name in ("prompt_tokens", "completion_tokens")]
-    if not all(0 <= count < MOST_TOKENS for count in used):
+    if not all(0 <= count < MAX_USAGE_TOKENS for count in used):
         raise ValueError(used)
     return used
 

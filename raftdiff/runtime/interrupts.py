@@ -53,7 +53,7 @@ class StopRequest:
 
 
 @contextmanager
-def stop_requests() -> Iterator[StopRequest]:
+def handle_stop_signals() -> Iterator[StopRequest]:
     """Context in which SIGTERM and SIGINT stop the process at its next safe point.
 
     A second signal, or GRACE_S seconds without a safe point outside `StopRequest.deferred`, stops it at once. Files on

@@ -31,7 +31,7 @@ def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     return tensor.to(device, non_blocking=device.type == "cuda" and not tensor.is_pinned())
 
 
-def release_freed() -> None:
+def release_memory() -> None:
     """Return the memory that this process has freed.
 
     The C library keeps it for later. But the lists of samples lie between the large tensors of each batch, so that what
@@ -46,7 +46,7 @@ def release_freed() -> None:
         library.malloc_trim(0)
 
 
-def share_freed() -> None:
+def limit_malloc_arenas() -> None:
     """Let all threads that start from now on reuse each other's freed memory.
 
     The C library gives threads their own heaps. In a server, each of them would keep what a model once needed in it.
@@ -57,7 +57,7 @@ def share_freed() -> None:
         library.mallopt(most_heaps, 1)
 
 
-class Offloading:
+class OffloadManager:
     """Context manager that keeps frozen models in host memory while they are not used.
 
     A frozen model moves to the GPU when it is called. It is offloaded again when a trained model computes, or when a
@@ -86,7 +86,7 @@ class Offloading:
             if weights and is_movable:
                 self._frozen.setdefault(id(model), _FrozenModel(model, group))
 
-    def make_room_for(self, trained: torch.nn.Module) -> None:
+    def offload_before(self, trained: torch.nn.Module) -> None:
         """Offload the frozen models before each forward pass of `trained`."""
         self._trained.append(trained)
 
@@ -168,7 +168,7 @@ class _FrozenModel:
     hooks: list[RemovableHandle] = field(default_factory=list)
 
 
-def modules_of(pipeline: Any) -> list[torch.nn.Module]:
+def list_modules(pipeline: Any) -> list[torch.nn.Module]:
     """The modules of a pipeline, or of a `LanguageModel`."""
     parts = pipeline.components.values() if hasattr(pipeline, "components") else vars(pipeline).values()
     return [part for part in parts if isinstance(part, torch.nn.Module)]

@@ -1,7 +1,7 @@
 """Split the weights of a model over the processes, if it is too large for one device.
 
 Each pass through the model gathers its blocks one by one from all processes, so all processes must make the same number
-of passes. `idle_turns` tells a process how many passes to make without work of its own.
+of passes. `count_padding_passes` tells a process how many passes to make without work of its own.
 
 A LoRA is small, so torch's FSDP2 splits only the frozen weights, and every process keeps the whole LoRA. In full
 fine-tuning, the trained weights are split too, with their gradients, optimizer state and moving average.
@@ -24,18 +24,18 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy, Sampler
 
 
-def sharded(accelerator: Accelerator) -> bool:
+def should_shard(accelerator: Accelerator) -> bool:
     """Whether to split the weights: there are several processes, started by `accelerate launch --use_fsdp`."""
     return accelerator.num_processes > 1 and parse_flag_from_env("ACCELERATE_USE_FSDP")
 
 
-def is_split(model: torch.nn.Module) -> bool:
-    """Whether `shard` has split the weights of this denoiser."""
+def is_sharded(model: torch.nn.Module) -> bool:
+    """Whether `shard_model` has split the weights of this denoiser."""
     several = torch.distributed.is_initialized()  # known at once, and every batch asks
     return several and any(isinstance(parameter, DTensor) for parameter in model.parameters())
 
 
-def shard(sampler: Sampler, accelerator: Accelerator) -> None:
+def shard_model(sampler: Sampler, accelerator: Accelerator) -> None:
     """Split the weights of a model over the processes, and move the rest of its pipeline to the device.
 
     Works in place and block by block, so the weights can be on the CPU before.
@@ -71,14 +71,14 @@ def shard(sampler: Sampler, accelerator: Accelerator) -> None:
             module.to(accelerator.device)
 
 
-def idle_turns(work: int, accelerator: Accelerator) -> int:
+def count_padding_passes(work: int, accelerator: Accelerator) -> int:
     """Number of extra passes that this process must make because of split weights.
 
     The processes take turns at `work` units. The result is 1 if others have one more unit than this process, otherwise
     0. It is always 0 if the weights are not split.
     """
     last = work % accelerator.num_processes
-    return int(bool(last) and accelerator.process_index >= last and sharded(accelerator))
+    return int(bool(last) and accelerator.process_index >= last and should_shard(accelerator))
 
 
 def gather_to_cpu(tensor: torch.Tensor) -> torch.Tensor:
@@ -101,7 +101,7 @@ def distribute(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 
 
 @contextmanager
-def swapped(parameters: Sequence[torch.nn.Parameter], values: Sequence[torch.Tensor]) -> Iterator[None]:
+def swap_parameters(parameters: Sequence[torch.nn.Parameter], values: Sequence[torch.Tensor]) -> Iterator[None]:
     """While open, the parameters have other values, which are moved to their device."""
     if any(isinstance(p, DTensor) for p in parameters):  # FSDP2 gathers them from memory that must stay the same
         trained = [p.detach().clone() for p in parameters]

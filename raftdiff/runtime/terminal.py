@@ -13,12 +13,12 @@ from rich.console import ConsoleRenderable, RenderableType
 from rich.logging import RichHandler
 from rich.text import Text
 
-from raftdiff.core.errors import visible
+from raftdiff.core.errors import escape_control_characters
 
 
-def plain(value: RenderableType, style: str = "") -> RenderableType:
+def to_literal_text(value: RenderableType, style: str = "") -> RenderableType:
     """Convert a string to literal text with control characters escaped. Other renderables are returned unchanged."""
-    return Text(visible(value), style=style) if isinstance(value, str) else value
+    return Text(escape_control_characters(value), style=style) if isinstance(value, str) else value
 
 
 class Console(console.Console):
@@ -28,7 +28,7 @@ class Console(console.Console):
         super().__init__(markup=False, emoji=False, highlight=False, **options)
 
     def render_str(self, text: str, **options: Any) -> Text:
-        return super().render_str(visible(text), **options)
+        return super().render_str(escape_control_characters(text), **options)
 
     def status(self, status: RenderableType, **options: Any) -> Status:
         return Status(status, console=self, **options)
@@ -38,26 +38,26 @@ class Status(status.Status):
     """A spinner with a message."""
 
     def __init__(self, status: RenderableType, **options: Any) -> None:
-        super().__init__(plain(status), **options)
+        super().__init__(to_literal_text(status), **options)
 
     def update(self, status: RenderableType | None = None, **options: Any) -> None:
-        super().update(None if status is None else plain(status), **options)
+        super().update(None if status is None else to_literal_text(status), **options)
 
 
 class Table(table.Table):
     """A table without lines."""
 
     def __init__(self, *headers: str, title: str | None = None, **options: Any) -> None:
-        shown = None if title is None else plain(title, style="table.title")
+        shown = None if title is None else to_literal_text(title, style="table.title")
         super().__init__(title=shown, title_justify="left", box=None, pad_edge=False, **options)  # type: ignore[arg-type]
         for header in headers:
             self.add_column(header)
 
     def add_column(self, header: RenderableType = "", *others: Any, **options: Any) -> None:
-        super().add_column(plain(header), *others, **options)
+        super().add_column(to_literal_text(header), *others, **options)
 
     def add_row(self, *cells: RenderableType | None, **options: Any) -> None:
-        super().add_row(*(None if cell is None else plain(cell) for cell in cells), **options)
+        super().add_row(*(None if cell is None else to_literal_text(cell) for cell in cells), **options)
 
 
 class LogHandler(RichHandler):
@@ -67,4 +67,4 @@ class LogHandler(RichHandler):
         super().__init__(console=Console(stderr=True), show_time=False, show_path=False)
 
     def render_message(self, record: logging.LogRecord, message: str) -> ConsoleRenderable:
-        return super().render_message(record, visible(message))
+        return super().render_message(record, escape_control_characters(message))

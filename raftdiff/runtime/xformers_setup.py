@@ -6,7 +6,7 @@ import importlib
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from raftdiff.core.errors import ConfigError, MissingExtraError, shortened
+from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
 
 if TYPE_CHECKING:
     import torch
@@ -26,7 +26,7 @@ def check_xformers_import() -> None:
         importlib.import_module("xformers.ops")
     except Exception as error:  # ImportError, OSError or RuntimeError, depending on what does not match
         raise MissingExtraError(
-            f"xformers cannot be imported ({shortened(str(error), 200)}), and diffusers loads no model beside it; "
+            f"xformers cannot be imported ({truncate(str(error), 200)}), and diffusers loads no model beside it; "
             "pip uninstall xformers"
         ) from error
 
@@ -63,7 +63,7 @@ def prepare_xformers(device: torch.device, dtype: torch.dtype) -> None:
             query = torch.ones(1, 8, 1, 64, device=device, dtype=dtype, requires_grad=True)
             xformers.ops.memory_efficient_attention(query, query, query).sum().backward()
     except RuntimeError as error:  # or NotImplementedError, whose last line is about the most general kernel
-        reason = shortened(str(error).strip().rpartition("\n")[2], 200)
+        reason = truncate(str(error).strip().rpartition("\n")[2], 200)
         raise ConfigError(
             f"model.attention: xformers does not run in {dtype} on {torch.cuda.get_device_name(device)} "
             f"({reason}); set it to sdpa"

@@ -17,31 +17,31 @@ from typing import Literal
 import numpy as np
 
 from .captions import COLORS, SHAPES, pick, random_caption
-from .oracle import CLEAN, SIDE, Patch, read
+from .oracle import CLEAN, SIDE, DetectedObject, analyze_image
 from .scenes import CANVAS, EDGE, Scene, are_apart, jitter, random_scene
 
-RESIZED = {"bigger": 1.45, "smaller": 0.7}  # factor of the radius
+RESIZE_FACTORS = {"bigger": 1.45, "smaller": 0.7}  # factor of the radius
 SIDES = {"left": (-1, 0), "right": (1, 0), "top": (0, -1), "bottom": (0, 1)}
-SMALLEST, LARGEST = 7.5, 19.0  # radius of an object after an edit, in world units
-LEAST_MOVE = 10.0  # world units
+MIN_RADIUS, MAX_RADIUS = 7.5, 19.0  # radius of an object after an edit, in world units
+MIN_MOVE = 10.0  # world units
 
 # What the exact judge accepts.
 PLACE = 0.09  # an object stayed if its center moved by at most this on each axis, relative to the canvas
 SAME_SIZE = 1.28  # and if its diameter changed by at most this factor
-LEAST_RESIZE = 1.15  # least factor of the diameter for "bigger" and "smaller"
+MIN_RESIZE = 1.15  # least factor of the diameter for "bigger" and "smaller"
 DIFFERENCE = 0.06  # greatest mean difference of the pixels that an edit should not touch, of the range
 _MARGIN = 0.05  # around an edited object, relative to the canvas; its edge belongs to the object
 
-Kind = Literal["color", "size", "position", "remove"]
-KINDS: tuple[Kind, ...] = ("color", "size", "position", "remove")
-TARGETS: dict[Kind, tuple[str, ...]] = {
+EditKind = Literal["color", "size", "position", "remove"]
+EDIT_KINDS: tuple[EditKind, ...] = ("color", "size", "position", "remove")
+TARGETS: dict[EditKind, tuple[str, ...]] = {
     "color": tuple(COLORS),
-    "size": tuple(RESIZED),
+    "size": tuple(RESIZE_FACTORS),
     "position": tuple(SIDES),
     "remove": ("",),
 }
 _GRAMMAR = re.compile(
-    rf"make the (?P<made>{'|'.join(SHAPES)}) (?:(?P<color>{'|'.join(COLORS)})|(?P<size>{'|'.join(RESIZED)}))"
+    rf"make the (?P<made>{'|'.join(SHAPES)}) (?:(?P<color>{'|'.join(COLORS)})|(?P<size>{'|'.join(RESIZE_FACTORS)}))"
     rf"|move the (?P<moved>{'|'.join(SHAPES)}) to the (?P<position>{'|'.join(SIDES)})"
     rf"|remove the (?P<remove>{'|'.join(SHAPES)})"
 )
@@ -55,7 +55,7 @@ class Edit:
     'move the square to the left'
     """
 
-    kind: Kind
+    kind: EditKind
     shape: str
     to: str = ""
 
@@ -77,14 +77,14 @@ def parse_edit(text: str) -> Edit:
     if match is None:
         raise ValueError(f"not an edit of the embedded world: {text!r} (an example: 'make the circle blue')")
     parts = match.groupdict()
-    kind = next(kind for kind in KINDS if parts[kind])
+    kind = next(kind for kind in EDIT_KINDS if parts[kind])
     shape = parts["made"] or parts["moved"] or parts["remove"]
     return Edit(kind=kind, shape=shape, to="" if kind == "remove" else parts[kind])
 
 
-def random_edit(rng: np.random.Generator, kind: Kind | None = None) -> tuple[Edit, Scene, Scene]:
+def random_edit(rng: np.random.Generator, kind: EditKind | None = None) -> tuple[Edit, Scene, Scene]:
     """Sample an edit with a scene of two objects, of different shapes and colors, before and after it."""
-    kind = kind or pick(rng, KINDS)
+    kind = kind or pick(rng, EDIT_KINDS)
     while True:
         caption = random_caption(rng, "relation")
         if caption.shape == caption.other_shape:
@@ -108,17 +108,17 @@ def apply(edit: Edit, scene: Scene, rng: np.random.Generator) -> Scene | None:
     if edit.kind == "color":
         new = replace(old, rgb=jitter(COLORS[edit.to], rng))
     elif edit.kind == "size":
-        new = replace(old, radius=old.radius * RESIZED[edit.to])
+        new = replace(old, radius=old.radius * RESIZE_FACTORS[edit.to])
     else:
         edges = {-1: old.radius + EDGE, 1: CANVAS - old.radius - EDGE}
         x, y = (edges.get(side, place) for side, place in zip(SIDES[edit.to], (old.x, old.y), strict=True))
         new = replace(old, x=x, y=y)
-        if max(abs(new.x - old.x), abs(new.y - old.y)) < LEAST_MOVE:
+        if max(abs(new.x - old.x), abs(new.y - old.y)) < MIN_MOVE:
             return None
     nearest, farthest = new.radius + EDGE, CANVAS - new.radius - EDGE
     inside = all(nearest <= place <= farthest for place in (new.x, new.y))
     layout = [(o.x, o.y, o.radius) for o in (new, *others)]
-    if not inside or not SMALLEST <= new.radius <= LARGEST or not are_apart(layout):
+    if not inside or not MIN_RADIUS <= new.radius <= MAX_RADIUS or not are_apart(layout):
         return None
     return replace(scene, objects=(*scene.objects[:index], new, *scene.objects[index + 1 :]))
 
@@ -131,7 +131,7 @@ def judge_edit(before: np.ndarray, after: np.ndarray, edit: Edit) -> dict[str, b
         still be there. `others`: the other objects have stayed, and there are no new ones. `background`: the rest of
         the image has stayed. None if `before` does not show exactly one object with the shape of the instruction.
     """
-    first, second = read(before), read(after)
+    first, second = analyze_image(before), analyze_image(after)
     named = [o for o in first.objects if o.shape == edit.shape]
     if len(named) != 1:
         return None
@@ -155,19 +155,19 @@ def judge_edit(before: np.ndarray, after: np.ndarray, edit: Edit) -> dict[str, b
     } | background
 
 
-def _is_followed(old: Patch, new: Patch, edit: Edit) -> bool:
+def _is_followed(old: DetectedObject, new: DetectedObject, edit: Edit) -> bool:
     if edit.kind == "color":
         return new.color == edit.to
     if edit.kind == "size":
         factor = new.diameter / old.diameter
-        return factor > LEAST_RESIZE if edit.to == "bigger" else factor < 1 / LEAST_RESIZE
+        return factor > MIN_RESIZE if edit.to == "bigger" else factor < 1 / MIN_RESIZE
     to_x, to_y = SIDES[edit.to]
     place, moved = (new.x, new.x - old.x) if to_x else (new.y, new.y - old.y)
     side = to_x + to_y
     return side * moved > PLACE and (place < SIDE if side < 0 else place > 1 - SIDE)
 
 
-def _is_same(old: Patch, new: Patch, edit: Edit | None = None) -> bool:
+def _is_same(old: DetectedObject, new: DetectedObject, edit: Edit | None = None) -> bool:
     """Return whether an object has stayed as it was, except for what the edit changes."""
     kind, to = (edit.kind, edit.to) if edit else (None, "")
     moves_x, moves_y = SIDES[to] if kind == "position" else (0, 0)
@@ -181,7 +181,7 @@ def _is_same(old: Patch, new: Patch, edit: Edit | None = None) -> bool:
     )
 
 
-def _find_untouched(size: tuple[int, ...], edited: list[Patch]) -> np.ndarray:
+def _find_untouched(size: tuple[int, ...], edited: list[DetectedObject]) -> np.ndarray:
     """Return which pixels are away from the old and the new places of the edited object, [height, width]."""
     height, width = size
     y, x = (np.arange(height)[:, None] + 0.5) / height, (np.arange(width)[None, :] + 0.5) / width

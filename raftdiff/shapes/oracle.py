@@ -10,16 +10,16 @@ import numpy as np
 from scipy import ndimage
 
 from .captions import BACKGROUNDS, COLORS, SHAPES, STYLES, Caption
-from .scenes import CANVAS, Object, Scene, depth, offset, render
+from .scenes import CANVAS, Scene, SceneObject, relative_offset, render, shape_depth
 
 SHAPE_FIT = 0.66  # minimum intersection over union with the template of a shape
 ASPECT = (0.7, 1.43)
 SMALL, LARGE = 0.345, 0.39  # limits of the diameter, relative to the canvas
 SIDE = 0.42  # "on the left": x of the center is below this, relative to the canvas
 CENTER = 0.13  # "in the center": the center is at most this far from the middle on each axis
-CLEAN = 0.70  # minimum share of the area outside objects that has the background color, see `Reading.clean`
-LEAST_AREA = 0.013  # relative to the canvas; the smallest object, a small triangle, has .031
-LEAST_SIDE = 0.16  # relative to the canvas; the smallest object has .25
+CLEAN = 0.70  # minimum share of the area outside objects that has the background color, see `ImageAnalysis.clean`
+MIN_AREA = 0.013  # relative to the canvas; the smallest object, a small triangle, has .031
+MIN_SIDE = 0.16  # relative to the canvas; the smallest object has .25
 
 CHROMA = 45  # least difference between the channels of an object's pixel, of 255; shadows have less
 PALETTE_STEP = 68  # distance of the two most similar colors of the palette in RGB
@@ -36,7 +36,7 @@ _COLOR = np.array([i for i, _ in _SHADES])  # index of the object color, -1 for 
 
 
 @dataclass(frozen=True, kw_only=True)
-class Patch:
+class DetectedObject:
     """A connected patch of an object color. Lengths are relative to the canvas; y points down."""
 
     color: str
@@ -49,10 +49,10 @@ class Patch:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Reading:
+class ImageAnalysis:
     """Everything that the oracle sees in an image."""
 
-    objects: tuple[Patch, ...]  # largest first
+    objects: tuple[DetectedObject, ...]  # largest first
     background: str
     clean: float  # share of the area outside objects that is within `PALETTE_STEP` of its median color
     contrast: float  # distance between objects and background in RGB, 0 to 1 (black to white)
@@ -72,7 +72,7 @@ class Reading:
     def redraw(self, style: str | None) -> np.ndarray:
         """Render the objects as they were read, float32 [height, width, 3]."""
         objects = tuple(
-            Object(
+            SceneObject(
                 shape=o.shape or "circle",
                 rgb=COLORS[o.color],
                 x=o.x * CANVAS,
@@ -94,11 +94,11 @@ def _draw_template(shape: str, height: int, width: int) -> np.ndarray:
     fine = 4
     u = (np.arange(width * fine) + 0.5) / (width * fine) * 2 - 1
     v = (np.arange(height * fine) + 0.5) / (height * fine) * 2 - 1
-    mask = depth(shape, u[None, :], v[:, None]) >= 0
+    mask = shape_depth(shape, u[None, :], v[:, None]) >= 0
     return mask.reshape(height, fine, width, fine).mean(axis=(1, 3))
 
 
-def read(image: np.ndarray) -> Reading:
+def analyze_image(image: np.ndarray) -> ImageAnalysis:
     """Read an image of any size, uint8 [height, width, 3]."""
     height, width = image.shape[:2]
     pixels = image.astype(np.float32)
@@ -108,7 +108,7 @@ def read(image: np.ndarray) -> Reading:
     thin = max(2, round(height / 21))
     for index, color in enumerate(COLORS):
         mask = (nearest == index) & colorful
-        if mask.sum() < LEAST_AREA * height * width:
+        if mask.sum() < MIN_AREA * height * width:
             continue
         labels, _ = ndimage.label(mask)
         # The edge between two colors can contain a third one. Such a halo is thin, so opening removes it, but not an
@@ -125,7 +125,7 @@ def read(image: np.ndarray) -> Reading:
     middle = np.median(outside, axis=0)
     distance = np.linalg.norm(outside - middle, axis=-1)
     contrast = np.linalg.norm(pixels[covered].mean(0) - middle) if covered.any() else 0.0
-    return Reading(
+    return ImageAnalysis(
         objects=tuple(sorted(objects, key=lambda o: -o.area)),
         background=min(BACKGROUNDS, key=lambda name: math.dist(BACKGROUNDS[name], middle)),
         clean=float((distance <= PALETTE_STEP).mean()),
@@ -134,9 +134,9 @@ def read(image: np.ndarray) -> Reading:
     )
 
 
-def _measure(patch, box, color, height, width) -> Patch | None:
+def _measure(patch, box, color, height, width) -> DetectedObject | None:
     rows, columns = patch.shape
-    if patch.sum() < LEAST_AREA * height * width or max(rows / height, columns / width) < LEAST_SIDE:
+    if patch.sum() < MIN_AREA * height * width or max(rows / height, columns / width) < MIN_SIDE:
         return None
     fits = {}
     for shape in SHAPES:
@@ -144,7 +144,7 @@ def _measure(patch, box, color, height, width) -> Patch | None:
         fits[shape] = np.minimum(patch, template).sum() / np.maximum(patch, template).sum()
     best = max(fits, key=lambda shape: fits[shape])
     fitting = fits[best] > SHAPE_FIT and ASPECT[0] <= columns / rows <= ASPECT[1]
-    return Patch(
+    return DetectedObject(
         color=color,
         shape=best if fitting else None,
         fit=float(fits[best]),
@@ -155,7 +155,7 @@ def _measure(patch, box, color, height, width) -> Patch | None:
     )
 
 
-def judge(reading: Reading, caption: Caption) -> dict[str, bool]:
+def judge_caption(reading: ImageAnalysis, caption: Caption) -> dict[str, bool]:
     """Judge each attribute that the caption asks for.
 
     Always returns `count`, `color`, `shape` and `clean`; `size`, `position`, `relation`, `background` and `style` if
@@ -189,12 +189,12 @@ def judge(reading: Reading, caption: Caption) -> dict[str, bool]:
     return verdict
 
 
-def _is_related(a: Patch, b: Patch, relation: str) -> bool:
-    along, across = offset(relation, b.x - a.x, b.y - a.y)
+def _is_related(a: DetectedObject, b: DetectedObject, relation: str) -> bool:
+    along, across = relative_offset(relation, b.x - a.x, b.y - a.y)
     return along > abs(across)
 
 
-def _is_at(o: Patch, position: str) -> bool:
+def _is_at(o: DetectedObject, position: str) -> bool:
     return {
         "at the top": o.y < SIDE,
         "at the bottom": o.y > 1 - SIDE,
@@ -204,13 +204,13 @@ def _is_at(o: Patch, position: str) -> bool:
     }[position]
 
 
-def rating(image: np.ndarray) -> float:
+def rate_image(image: np.ndarray) -> float:
     """Compute the true aesthetic rating of an image in the embedded world, 1 to 10, from its pixels.
 
     There are up to 3 points each for the contrast between objects and background, for coverage (up to 20% of the
     canvas), and for the closeness of the objects' common center to the middle. An image without objects has 1.
     """
-    reading = read(image)
+    reading = analyze_image(image)
     area = sum(o.area for o in reading.objects)
     if not area:
         return 1.0

@@ -11,10 +11,10 @@ import numpy as np
 import torch
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import nearest
+from raftdiff.core.registry import suggest_name
 from raftdiff.core.types import Prompt
-from raftdiff.storage.files import user_cache
-from raftdiff.storage.inputs.pictures import keep_picture
+from raftdiff.data.input_images import store_input_image
+from raftdiff.storage.files import get_cache_path
 
 from .captions import (
     BACKGROUNDS,
@@ -27,7 +27,7 @@ from .captions import (
     random_caption,
     random_rich_caption,
 )
-from .edits import KINDS, judge_edit, random_edit
+from .edits import EDIT_KINDS, judge_edit, random_edit
 from .scenes import render
 from .texts import TASKS, random_text
 
@@ -44,7 +44,7 @@ _DISTINCT = {
     "rich": 4000,  # there are more
 }
 _DISTINCT["all"] = _DISTINCT["single"] + _DISTINCT["count"] + _DISTINCT["relation"]
-_DISTINCT_EDITS = dict.fromkeys((*KINDS, "all"), 4000)  # there are more, each with a picture
+_DISTINCT_EDITS = dict.fromkeys((*EDIT_KINDS, "all"), 4000)  # there are more, each with a picture
 _DISTINCT_TEXTS = dict.fromkeys(TASKS, 4000)  # there are more, but sampling all of them takes too long
 
 
@@ -101,7 +101,7 @@ def _parse_source(name: str, source: str, limits: Mapping[str, int]) -> tuple[st
     kind, *numbers = source.split("/")
     where = f"{name}:{source}"
     if kind not in limits:
-        raise ConfigError(f"{where}: unknown kind {kind!r}{nearest(kind, limits)} (there are {', '.join(limits)})")
+        raise ConfigError(f"{where}: unknown kind {kind!r}{suggest_name(kind, limits)} (there are {', '.join(limits)})")
     if len(numbers) > 2 or not all(re.fullmatch("[0-9]{1,18}", number) for number in numbers):
         raise ConfigError(f"{where}: write {name}:KIND/COUNT/SEED with whole numbers, such as {name}:{kind}/24/1")
     wanted = int(numbers[0]) if numbers else min(64, limits[kind])
@@ -121,13 +121,13 @@ def _distinct(sample: Callable[[], Item], wanted: int) -> Iterator[Item]:
 
 
 def _generate_edits(kind: str, wanted: int, rng: np.random.Generator) -> Iterator[Prompt]:
-    folder = user_cache("shapes-edit")
-    kinds = [one for one in KINDS if kind in (one, "all")]
+    folder = get_cache_path("shapes-edit")
+    kinds = [one for one in EDIT_KINDS if kind in (one, "all")]
     for index in range(wanted):
         while True:
             edit, before, _ = random_edit(rng, kinds[index % len(kinds)])
             pixels = render(before)
             if judge_edit(pixels, pixels, edit) is not None:  # the judge can read nearly all pictures
                 break
-        picture = keep_picture(torch.from_numpy(pixels).permute(2, 0, 1), folder)
-        yield Prompt(text=str(edit), metadata={"kind": edit.kind}, pictures={"image": (picture,)})
+        picture = store_input_image(torch.from_numpy(pixels).permute(2, 0, 1), folder)
+        yield Prompt(text=str(edit), metadata={"kind": edit.kind}, input_images={"image": (picture,)})

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 from pydantic import TypeAdapter
 
-from raftdiff.core.yaml_reader import read_yaml
+from raftdiff.config.yaml_io import read_yaml
 
 from .captions import random_caption
 
@@ -39,13 +39,13 @@ def _expand(symbol: str, good: bool, rng: np.random.Generator) -> str:
     return _SLOT.sub(lambda slot: _expand(slot[1], good, rng), chosen)
 
 
-def opening(rng: np.random.Generator) -> str:
+def random_prefix(rng: np.random.Generator) -> str:
     """Generate the neutral beginning of a review, such as "This small etching of two boats"."""
     text = _expand("opening", True, rng)
     return text[0].upper() + text[1:]
 
 
-def continuation(rng: np.random.Generator) -> str:
+def random_continuation(rng: np.random.Generator) -> str:
     """Generate the rest of a review after its opening: 40% are positive, 40% negative and 20% mixed."""
     good, mixed = rng.random() < 0.5, rng.random() < 0.2
     if mixed:

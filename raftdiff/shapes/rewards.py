@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import nearest
+from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import SampleReward
 from raftdiff.core.types import Modality, Sample
 from raftdiff.principles import Principle
@@ -21,10 +21,10 @@ from raftdiff.reward_models import outputs
 from raftdiff.reward_models.judges.judge import Judge
 from raftdiff.shapes import oracle
 
-from .captions import parse, parsed, share_met
+from .captions import fraction_satisfied, parse_caption, try_parse
 from .edits import judge_edit, parse_edit
 from .reviews import polarity
-from .texts import french_of, judge_translation, read_french
+from .texts import extract_french, judge_translation, parse_french
 
 LONG_REVIEW = 20  # words; longer reviews do not count as longer
 NATS = 4.0  # log-odds of preferring a sample with all of a quality to one with none of it
@@ -42,7 +42,7 @@ class _ExactReward(SampleReward):
     def score_sample(self, sample: Sample) -> float:
         """0 to 1; NaN if the sample cannot be judged."""
         verdict = self._judge(sample)
-        return math.nan if verdict is None else share_met(verdict, strict=self._strict)
+        return math.nan if verdict is None else fraction_satisfied(verdict, strict=self._strict)
 
     @abstractmethod
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
@@ -60,8 +60,10 @@ class ShapesOracleReward(_ExactReward):
     names = "shapes-oracle", "shapes-strict"
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
-        caption = parsed(parse, sample.prompt.text)
-        return None if caption is None else oracle.judge(oracle.read(outputs.array(sample)), caption)
+        caption = try_parse(parse_caption, sample.prompt.text)
+        return (
+            None if caption is None else oracle.judge_caption(oracle.analyze_image(outputs.to_array(sample)), caption)
+        )
 
 
 class ShapesEditReward(_ExactReward):
@@ -76,11 +78,11 @@ class ShapesEditReward(_ExactReward):
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
         """Raises DataError if the prompt has no picture `image`."""
-        edit = parsed(parse_edit, sample.prompt.text)
+        edit = try_parse(parse_edit, sample.prompt.text)
         if edit is None:
             return None
-        before = outputs.input_pixels(sample).permute(1, 2, 0).contiguous().numpy()
-        return judge_edit(before, outputs.array(sample), edit)
+        before = outputs.get_input_pixels(sample).permute(1, 2, 0).contiguous().numpy()
+        return judge_edit(before, outputs.to_array(sample), edit)
 
 
 class ShapesTranslationReward(_ExactReward):
@@ -95,7 +97,7 @@ class ShapesTranslationReward(_ExactReward):
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
         """Raises DataError if the sample has no text."""
-        english, french = outputs.completion(sample), parsed(read_french, french_of(sample.prompt.text) or "")
+        english, french = outputs.get_text(sample), try_parse(parse_french, extract_french(sample.prompt.text) or "")
         return None if french is None else judge_translation(english, french)
 
 
@@ -107,7 +109,7 @@ class ShapesRatingReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """1 to 10."""
-        return oracle.rating(outputs.array(sample))
+        return oracle.rate_image(outputs.to_array(sample))
 
 
 class OracleJudge(Judge):
@@ -163,7 +165,7 @@ Amount = Callable[[Sample], float]
 def _find_measure(principle: Principle) -> Amount:
     if principle.name not in MEASURES:
         raise ConfigError(
-            f"the judge `oracle` cannot judge {principle.name!r}{nearest(principle.name, MEASURES)}: it knows only"
+            f"the judge `oracle` cannot judge {principle.name!r}{suggest_name(principle.name, MEASURES)}: it knows only"
             f" the embedded world ({', '.join(MEASURES)}); use --principles shapes or shapes-text, or another judge"
         )
     return MEASURES[principle.name]
@@ -176,12 +178,12 @@ def _measure_share(*names: str) -> Amount:
     """
 
     def amount(sample: Sample) -> float:
-        caption = parsed(parse, sample.prompt.text)
+        caption = try_parse(parse_caption, sample.prompt.text)
         if caption is None:
             return math.nan
-        verdict = oracle.judge(oracle.read(outputs.array(sample)), caption)
+        verdict = oracle.judge_caption(oracle.analyze_image(outputs.to_array(sample)), caption)
         asked = {name: met for name, met in verdict.items() if name in names or not names}
-        return share_met(asked) if asked else 1.0
+        return fraction_satisfied(asked) if asked else 1.0
 
     return amount
 
@@ -198,9 +200,9 @@ MEASURES: dict[str, Amount] = {
     "shape": _measure_share("shape"),
     "placement": _measure_share("size", "position", "relation"),
     "background": _measure_share("background"),
-    "aesthetic": lambda sample: (oracle.rating(outputs.array(sample)) - 1) / 9,
+    "aesthetic": lambda sample: (oracle.rate_image(outputs.to_array(sample)) - 1) / 9,
     "overall": _measure_overall,
-    "tone": lambda sample: (1 + polarity(outputs.completion(sample))) / 2,
-    "length": lambda sample: min(len(outputs.completion(sample).split()), LONG_REVIEW) / LONG_REVIEW,
+    "tone": lambda sample: (1 + polarity(outputs.get_text(sample))) / 2,
+    "length": lambda sample: min(len(outputs.get_text(sample).split()), LONG_REVIEW) / LONG_REVIEW,
     "coin": lambda sample: chance("coin", sample.id),  # a meaningless quality, as a control
 }

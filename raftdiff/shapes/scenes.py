@@ -19,7 +19,7 @@ _RADII = {"small": (8.0, 10.0), None: (10.0, 13.5), "large": (13.5, 19.0)}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Object:
+class SceneObject:
     """An object. `x` and `y` are its center and `radius` is half the width of its bounding box, in world units."""
 
     shape: str
@@ -31,7 +31,7 @@ class Object:
 
 @dataclass(frozen=True, kw_only=True)
 class Scene:
-    objects: tuple[Object, ...]
+    objects: tuple[SceneObject, ...]
     background_rgb: tuple[int, int, int]
     style: str | None = None
     """One of `STYLES`; None is shaded."""
@@ -44,7 +44,7 @@ def random_scene(caption: Caption, rng: np.random.Generator) -> Scene:
     colors = [caption.color, caption.other_color] if caption.relation else [caption.color] * caption.count
     shapes = [caption.shape, caption.other_shape] if caption.relation else [caption.shape] * caption.count
     objects = tuple(
-        Object(shape=str(shape), rgb=jitter(COLORS[str(color)], rng), x=x, y=y, radius=r)
+        SceneObject(shape=str(shape), rgb=jitter(COLORS[str(color)], rng), x=x, y=y, radius=r)
         for (x, y, r), color, shape in zip(layout, colors, shapes, strict=True)
     )
     return Scene(objects=objects, background_rgb=jitter(BACKGROUNDS[background], rng), style=caption.style)
@@ -82,13 +82,13 @@ def _place_several(caption, rng):
 def _place_pair(caption, rng):
     def is_related(layout):
         (ax, ay, _), (bx, by, _) = layout
-        along, across = offset(caption.relation, bx - ax, by - ay)
+        along, across = relative_offset(caption.relation, bx - ax, by - ay)
         return along > 16 and abs(across) < 0.7 * along
 
     return _try_layouts(lambda: [_place_object(rng.uniform(8.0, 13.0), rng) for _ in range(2)], is_related)
 
 
-def offset(relation: str, dx: float, dy: float) -> tuple[float, float]:
+def relative_offset(relation: str, dx: float, dy: float) -> tuple[float, float]:
     """Return how far a second object is away from the first one: in the direction of the relation, and across it."""
     return {"left of": (dx, dy), "right of": (-dx, dy), "above": (dy, dx), "below": (-dy, dx)}[relation]
 
@@ -115,7 +115,7 @@ def are_apart(layout: Sequence[tuple[float, float, float]]) -> bool:
     )
 
 
-def depth(shape: str, u: np.ndarray, v: np.ndarray) -> np.ndarray:
+def shape_depth(shape: str, u: np.ndarray, v: np.ndarray) -> np.ndarray:
     """Return how deep each point lies inside the shape whose bounding box is [-1, 1] x [-1, 1]; `v` points down.
 
     This is the distance to the edge, negative outside. Outside corners it is too short.
@@ -156,7 +156,7 @@ _REACH = 6.0  # how far shadows and glows extend, in world units
 class _Place:
     """An object, and the part of the canvas around it. `x` is [1, width] and `y` [height, 1], in world units."""
 
-    def __init__(self, o: Object, x: np.ndarray, y: np.ndarray, pixel: float) -> None:
+    def __init__(self, o: SceneObject, x: np.ndarray, y: np.ndarray, pixel: float) -> None:
         self.rgb = np.array(o.rgb, dtype=np.float32)
         self.x, self.y, self._object, self._pixel = x, y, o, pixel
         self.depth = self.depth_at(0, 0)
@@ -165,7 +165,7 @@ class _Place:
         """Return the depth of the object moved by this much, in world units, [height, width, 1]."""
         u = (self.x - np.float32(self._object.x + right)) / np.float32(self._object.radius)
         v = (self.y - np.float32(self._object.y + down)) / np.float32(self._object.radius)
-        return depth(self._object.shape, u, v)[..., None] * np.float32(self._object.radius)
+        return shape_depth(self._object.shape, u, v)[..., None] * np.float32(self._object.radius)
 
     def cover(self, depth: np.ndarray) -> np.ndarray:
         """Return the share of each pixel where the depth is positive, 0 to 1: smooth edges."""

@@ -33,11 +33,11 @@ from .captions import (
     SHAPES,
     SIZES,
     Caption,
-    corrupt,
-    parse,
-    parsed,
+    corrupt_caption,
+    list_stated_attributes,
+    parse_caption,
     random_caption,
-    stated,
+    try_parse,
 )
 
 TASKS = {"translation": "French: {}. English:", "continuation": "Review: {}", "caption": "Words: {}. Caption:"}
@@ -83,7 +83,7 @@ _FRENCH = {
 }
 
 
-def french(caption: Caption) -> str:
+def to_french(caption: Caption) -> str:
     """Translate the caption into French.
 
     >>> french(parse("a large red cross left of a blue square on a cyan background"))
@@ -117,7 +117,7 @@ def _inflect(adjective: str, shape: str, *, plural: bool = False) -> str:
     return _ADJECTIVES[adjective][shape in _FEMININE] + ("s" if plural else "")
 
 
-def every_caption() -> Iterator[Caption]:
+def iter_captions() -> Iterator[Caption]:
     """Yield all 44,496 captions of the grammar that do not name a style."""
     for color, shape, background in product(COLORS, SHAPES, (None, *BACKGROUNDS)):
         bare = Caption(color=color, shape=shape, background=background)
@@ -131,10 +131,10 @@ def every_caption() -> Iterator[Caption]:
 
 @cache
 def _captions_by_french() -> dict[str, Caption]:
-    return {french(caption): caption for caption in every_caption()}
+    return {to_french(caption): caption for caption in iter_captions()}
 
 
-def read_french(text: str) -> Caption:
+def parse_french(text: str) -> Caption:
     """Parse a French caption.
 
     Raises:
@@ -150,16 +150,17 @@ def read_french(text: str) -> Caption:
 
 def judge_translation(english: str, caption: Caption) -> dict[str, bool]:
     """Judge a translation of the French of a caption: each attribute that the caption or the translation states."""
-    translated = parsed(parse, english)
+    translated = try_parse(parse_caption, english)
     if translated is None:
         return {"caption": False}
     return {
-        name: getattr(caption, name) == getattr(translated, name) for name in {*stated(caption), *stated(translated)}
+        name: getattr(caption, name) == getattr(translated, name)
+        for name in {*list_stated_attributes(caption), *list_stated_attributes(translated)}
     }
 
 
 @dataclass(frozen=True, kw_only=True)
-class Text:
+class TextExample:
     """A prompt of one of the tasks, with a completion.
 
     Text(prompt="French: une croix orange. English:", completion="an orange cross")
@@ -172,26 +173,29 @@ class Text:
 _TRANSLATION = re.compile(r"\s*French: (?P<french>.*)\. English:\s*")
 
 
-def french_of(prompt: str) -> str | None:
+def extract_french(prompt: str) -> str | None:
     """Return the French caption in a translation prompt, or None for other prompts."""
     match = _TRANSLATION.fullmatch(prompt)
     return match["french"] if match else None
 
 
-def asked_words(caption: Caption, rng: np.random.Generator) -> list[str]:
+def choose_keywords(caption: Caption, rng: np.random.Generator) -> list[str]:
     """Choose one to three of the words that the caption states, in random order."""
     number = [word for word, value in NUMBERS.items() if value == caption.count]
-    words = [*dict.fromkeys(getattr(caption, name) for name in stated(caption) if name != "count"), *number]
+    words = [
+        *dict.fromkeys(getattr(caption, name) for name in list_stated_attributes(caption) if name != "count"),
+        *number,
+    ]
     count = int(rng.integers(1, 4))
     return [words[i] for i in rng.permutation(len(words))[:count]]
 
 
-def held_out(caption: Caption) -> bool:
+def is_held_out(caption: Caption) -> bool:
     """Return whether the French of the caption is held out from the embedded language model, as one in ten is."""
     return zlib.crc32(str(caption).encode()) % 10 == 0
 
 
-def translation_caption(rng: np.random.Generator, *, unseen: bool = False) -> Caption:
+def random_translation_caption(rng: np.random.Generator, *, unseen: bool = False) -> Caption:
     """Sample a caption to translate: the training mixture, but 40% of the relations have a size too.
 
     With `unseen`, only captions that are held out from training; otherwise none of them.
@@ -200,34 +204,34 @@ def translation_caption(rng: np.random.Generator, *, unseen: bool = False) -> Ca
         caption = random_caption(rng)
         if caption.relation and rng.random() < 0.4:
             caption = replace(caption, size=SIZES[int(rng.integers(len(SIZES)))])
-        if held_out(caption) == unseen:
+        if is_held_out(caption) == unseen:
             return caption
 
 
-def random_text(task: str, rng: np.random.Generator, *, careless: bool = True) -> Text:
+def random_text(task: str, rng: np.random.Generator, *, careless: bool = True) -> TextExample:
     """Generate a text of the training corpus. With `careless` false, translations are correct."""
     if task == "translation":
-        caption = translation_caption(rng)
-        asked, completion = french(caption), str(mistranslated(caption, rng) if careless else caption)
+        caption = random_translation_caption(rng)
+        asked, completion = to_french(caption), str(mistranslate(caption, rng) if careless else caption)
     elif task == "continuation":
-        asked, completion = reviews.opening(rng), reviews.continuation(rng)
+        asked, completion = reviews.random_prefix(rng), reviews.random_continuation(rng)
     else:
         caption = random_caption(rng)
-        asked, completion = ", ".join(asked_words(caption, rng)), str(caption)
-    return Text(prompt=TASKS[task].format(asked), completion=completion)
+        asked, completion = ", ".join(choose_keywords(caption, rng)), str(caption)
+    return TextExample(prompt=TASKS[task].format(asked), completion=completion)
 
 
-def mistranslated(caption: Caption, rng: np.random.Generator) -> Caption:
+def mistranslate(caption: Caption, rng: np.random.Generator) -> Caption:
     """Translate the French of a caption back like the careless translator; see RANDOM_ERRORS and HABITUAL_ERRORS."""
-    for name in stated(caption):
+    for name in list_stated_attributes(caption):
         habit = HABITS.get(getattr(caption, name))
         if habit and rng.random() < HABITUAL_ERRORS:
             change: dict[str, Json] = {name: habit}
             caption = replace(caption, **change)
-    return corrupt(caption, RANDOM_ERRORS, rng)
+    return corrupt_caption(caption, RANDOM_ERRORS, rng)
 
 
-def corpus(task: str, count: int, seed: int, *, careless: bool = True) -> list[Text]:
+def generate_corpus(task: str, count: int, seed: int, *, careless: bool = True) -> list[TextExample]:
     """Generate `count` texts of one task, see `random_text`."""
     rng = np.random.default_rng(seed)
     return [random_text(task, rng, careless=careless) for _ in range(count)]

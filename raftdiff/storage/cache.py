@@ -15,13 +15,13 @@ from pathlib import Path
 
 from filelock import lock_descriptor
 
-from .files import folder_size, refusals, remove
+from .files import folder_size, remove, wrap_os_errors
 
 ABOUT = "about"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Entry:
+class CacheEntry:
     """An entry of the cache.
 
     Entry(folder=Path("runs/.cache/data-9f2c"), about="pairs of preferences.parquet", bytes=52_000_000, used=1.7e9)
@@ -56,7 +56,7 @@ class Cache:
             StorageError: the folder cannot be created.
         """
         folder = self.folder / name
-        with refusals(folder):
+        with wrap_os_errors(folder):
             while True:
                 folder.mkdir(parents=True, exist_ok=True)
                 descriptor = os.open(folder / ABOUT, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
@@ -68,17 +68,17 @@ class Cache:
         self._held.append(descriptor)
         return folder
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[CacheEntry]:
         """List the entries, the one that was used last first."""
         found = []
         for file in self.folder.glob(f"*/{ABOUT}"):
             with suppress(FileNotFoundError):  # another process has deleted the entry
                 about = file.read_text(encoding="utf-8", errors="replace").partition("\n")[0]
                 used = file.stat().st_mtime
-                found.append(Entry(folder=file.parent, about=about, bytes=folder_size(file.parent), used=used))
+                found.append(CacheEntry(folder=file.parent, about=about, bytes=folder_size(file.parent), used=used))
         return sorted(found, key=lambda entry: -entry.used)
 
-    def trim(self, limit: float) -> list[Entry]:
+    def trim(self, limit: float) -> list[CacheEntry]:
         """Delete the entries that were not used for the longest time until the others take at most `limit` bytes.
 
         Entries that a process is using stay. Returns those that were deleted.
@@ -92,9 +92,9 @@ class Cache:
         return deleted
 
 
-def _delete(entry: Entry) -> bool:
+def _delete(entry: CacheEntry) -> bool:
     """Delete an entry unless a process is using it."""
-    with refusals(entry.folder), suppress(FileNotFoundError):  # another process has deleted it
+    with wrap_os_errors(entry.folder), suppress(FileNotFoundError):  # another process has deleted it
         descriptor = os.open(entry.folder / ABOUT, os.O_RDWR | os.O_NOFOLLOW)  # NFS locks need a writable file
         try:
             if lock_descriptor(descriptor, blocking=False):

@@ -17,10 +17,10 @@ import torch
 from raftdiff.core.errors import ResumeError
 from raftdiff.core.types import JsonObject
 
-from .files import publish_folder, read_meta, remove, verify
-from .tensor_files import TensorFile, file_size, write_tensors
+from .files import publish_folder, read_meta, remove, verify_manifest
+from .tensor_files import TensorFile, compute_file_size, write_tensors
 
-RESTORE = "restore it from a backup, or start a new run with another --name"  # for files that cannot be made again
+RESTORE_HINT = "restore it from a backup, or start a new run with another --name"  # for files that cannot be made again
 _CHECKPOINT = re.compile(r"round-(\d{4,})-step-(\d{5,})")
 
 
@@ -48,7 +48,7 @@ class Checkpoint:
         try:
             return TensorFile(self._find(f"{name}.safetensors"))
         except ValueError as error:
-            raise ResumeError(f"{error}; {RESTORE}") from error
+            raise ResumeError(f"{error}; {RESTORE_HINT}") from error
 
     def file(self, name: str) -> bytes:
         """Read a file of the checkpoint. Raises ResumeError if there is none."""
@@ -62,7 +62,7 @@ class Checkpoint:
         return path
 
 
-class Checkpoints:
+class CheckpointManager:
     """The checkpoints of one run, in `folder`.
 
     `round-0003-step-00000` is the state at the end of round 3, `round-0003-step-00040` the state 40 optimizer steps
@@ -100,7 +100,7 @@ class Checkpoints:
             StorageError: the checkpoint cannot be written. Earlier ones are unchanged.
         """
         files = beside or {}
-        size = sum(map(file_size, parts.values())) + sum(map(len, files.values()))
+        size = sum(map(compute_file_size, parts.values())) + sum(map(len, files.values()))
         with publish_folder(self.path(round, step), meta=meta, size=size) as staging:
             for name, tensors in parts.items():
                 write_tensors(staging / f"{name}.safetensors", tensors, to_cpu=to_cpu)
@@ -117,7 +117,7 @@ class Checkpoints:
         """Return the newest intact checkpoint, or None, and one line about each newer checkpoint that is damaged."""
         skipped: list[str] = []
         for round, step in reversed(self._saved()):
-            if (reason := verify(self.path(round, step))) is None:
+            if (reason := verify_manifest(self.path(round, step))) is None:
                 return self._open(round, step), skipped
             skipped.append(f"{self.path(round, step)} is skipped: {reason}")
         return None, skipped
@@ -126,9 +126,9 @@ class Checkpoints:
         """Return the checkpoint from the end of `round`. Raises ResumeError if it is missing or damaged."""
         if (round, 0) not in (saved := self._saved()):
             rounds = ", ".join(str(r) for r, step in saved if step == 0) or "none"
-            raise ResumeError(f"{self.folder} has no checkpoint of round {round} (it has: {rounds}); {RESTORE}")
-        if (reason := verify(self.path(round))) is not None:
-            raise ResumeError(f"{self.path(round)} is needed and cannot be used: {reason}; {RESTORE}")
+            raise ResumeError(f"{self.folder} has no checkpoint of round {round} (it has: {rounds}); {RESTORE_HINT}")
+        if (reason := verify_manifest(self.path(round))) is not None:
+            raise ResumeError(f"{self.path(round)} is needed and cannot be used: {reason}; {RESTORE_HINT}")
         return self._open(round, 0)
 
     def _open(self, round: int, step: int) -> Checkpoint:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raftdiff.core.errors import StorageError
 
-from .files import make_folder, refusals
+from .files import make_folder, wrap_os_errors
 
 
 class Database:
@@ -26,7 +26,7 @@ class Database:
 
     def __init__(self, path: Path, schema: str, content: str):
         self.path, self._content = path, content
-        with refusals(path):
+        with wrap_os_errors(path):
             make_folder(path.parent)
         with self.transaction() as connection:
             connection.execute("PRAGMA journal_mode = WAL")

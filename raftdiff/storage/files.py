@@ -17,21 +17,21 @@ from typing import TYPE_CHECKING
 
 from safetensors import SafetensorError
 
-from raftdiff.core.errors import NO_ROOM, StorageError
+from raftdiff.core.errors import DISK_FULL_ERRNOS, StorageError
 
 if TYPE_CHECKING:
     from raftdiff.core.types import JsonObject
 
 MANIFEST = "manifest.json"
-AGAIN = "run the same command again"
-UNSEALED = b"SHA-256:" + 64 * b"0"
+RETRY_HINT = "run the same command again"
+CHECKSUM_PLACEHOLDER = b"SHA-256:" + 64 * b"0"
 _SEAL = re.compile(rb"SHA-256:[0-9a-f]{64}")
 _STAGED = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
 _RENAME_EXCHANGE = 2  # <linux/fs.h>
 _AT_FDCWD = -100  # <fcntl.h>
 
 
-def user_cache(name: str) -> Path:
+def get_cache_path(name: str) -> Path:
     """The path of a file or folder that all runs of a user share, in `$XDG_CACHE_HOME` or `~/.cache`."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftdiff" / name
 
@@ -51,17 +51,17 @@ def read_file(path: Path) -> bytes:
     return path.read_bytes()
 
 
-def seal(path: Path, content: bytes) -> bytes:
+def add_checksum(path: Path, content: bytes) -> bytes:
     """Put the SHA-256 of a file's name and content into the content, in the place of the first UNSEALED."""
     digest = hashlib.sha256(path.name.encode() + content).hexdigest()
-    return content.replace(UNSEALED, b"SHA-256:" + digest.encode(), 1)
+    return content.replace(CHECKSUM_PLACEHOLDER, b"SHA-256:" + digest.encode(), 1)
 
 
-def read_sealed(path: Path) -> bytes:
-    """Read a file that was written with a `seal`. Raises OSError if it is missing or any byte has changed."""
+def read_verified(path: Path) -> bytes:
+    """Read a file that was written with a `add_checksum`. Raises OSError if it is missing or any byte has changed."""
     content = read_file(path)
     found = _SEAL.search(content)
-    if found is None or seal(path, content.replace(found[0], UNSEALED, 1)) != content:
+    if found is None or add_checksum(path, content.replace(found[0], CHECKSUM_PLACEHOLDER, 1)) != content:
         raise OSError(errno.EIO, "it does not match its SHA-256", str(path))
     return content
 
@@ -97,17 +97,17 @@ def write_file(path: Path, data: bytes, *, durable: bool = True) -> None:
 
 
 @contextmanager
-def refusals(path: Path) -> Iterator[None]:
+def wrap_os_errors(path: Path) -> Iterator[None]:
     """Context that turns an OSError at `path` or below into a StorageError."""
     try:
         yield
     except StorageError:
         raise
     except OSError as error:
-        raise refused(Path(error.filename or path), 0, error) from error
+        raise make_write_error(Path(error.filename or path), 0, error) from error
 
 
-def check_parts(folder: Path, *, files: Collection[str] = (), folders: Collection[str] = ()) -> None:
+def check_writable(folder: Path, *, files: Collection[str] = (), folders: Collection[str] = ()) -> None:
     """Check that a run can write to these names in `folder`.
 
     Raises:
@@ -135,7 +135,7 @@ def publish_folder(target: Path, *, meta: Mapping[str, object] | None = None, si
     """Write a folder atomically. Yields an empty staging folder, which replaces `target` when the block ends.
 
     If the system supports it, the replacement is a single step. The folder gets a manifest with the SHA-256 of every
-    file, see `verify`. After any exception, `target` is unchanged and the staging folder is deleted.
+    file, see `verify_manifest`. After any exception, `target` is unchanged and the staging folder is deleted.
 
     Args:
         meta: JSON values to add to the manifest.
@@ -149,9 +149,11 @@ def publish_folder(target: Path, *, meta: Mapping[str, object] | None = None, si
         yield staging
         files = sorted(path for path in staging.rglob("*") if path.is_file())
         digests = {path.relative_to(staging).as_posix(): sha256(path) for path in files}
-        content = json.dumps({"manifest": UNSEALED.decode(), "files": digests, "meta": meta or {}}, indent=2)
+        content = json.dumps(
+            {"manifest": CHECKSUM_PLACEHOLDER.decode(), "files": digests, "meta": meta or {}}, indent=2
+        )
         manifest = staging / MANIFEST
-        manifest.write_bytes(seal(manifest, content.encode()))
+        manifest.write_bytes(add_checksum(manifest, content.encode()))
         for path in (*staging.rglob("*"), staging):
             flush(path)
 
@@ -177,7 +179,7 @@ def _replacement(target: Path, *, size: int, durable: bool = True) -> Iterator[P
         with suppress(OSError):  # if the disk became read-only, a later run deletes it
             _delete(staged)
         if isinstance(error, (OSError, SafetensorError)):
-            raise refused(target, size, error) from error
+            raise make_write_error(target, size, error) from error
         raise
 
 
@@ -190,7 +192,7 @@ def folder_size(folder: Path) -> int:
     return size
 
 
-def verify(folder: Path) -> str | None:
+def verify_manifest(folder: Path) -> str | None:
     """Compare a folder with its manifest. Returns the first difference in one line, or None if all files are unchanged.
 
     Files that are not in the manifest are ignored.
@@ -206,10 +208,10 @@ def verify(folder: Path) -> str | None:
     return None
 
 
-def damage(folder: Path) -> str | None:
-    """Like `verify`, but also return None for a folder without a manifest of this package."""
+def find_corruption(folder: Path) -> str | None:
+    """Like `verify_manifest`, but also return None for a folder without a manifest of this package."""
     try:
-        return verify(folder) if _SEAL.search(read_file(folder / MANIFEST)) else None
+        return verify_manifest(folder) if _SEAL.search(read_file(folder / MANIFEST)) else None
     except OSError:
         return None
 
@@ -233,7 +235,7 @@ def sort_header(path: Path) -> None:
 
 
 def read_meta(folder: Path) -> JsonObject:
-    """Read the `meta` of a published folder that `verify` accepts."""
+    """Read the `meta` of a published folder that `verify_manifest` accepts."""
     meta: JsonObject = _read_manifest(folder)["meta"]
     return meta
 
@@ -276,21 +278,21 @@ def _delete(path: Path) -> None:
         path.unlink()
 
 
-def refused(path: Path, needed: int, error: Exception) -> StorageError:
+def make_write_error(path: Path, needed: int, error: Exception) -> StorageError:
     """The error for a path that cannot be written. `needed` is its size in bytes, or 0 if that is unknown."""
     reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
-    if isinstance(error, OSError) and error.errno not in NO_ROOM:
-        return StorageError(f"cannot write {path}: {reason}; choose another folder, then {AGAIN}")
+    if isinstance(error, OSError) and error.errno not in DISK_FULL_ERRNOS:
+        return StorageError(f"cannot write {path}: {reason}; choose another folder, then {RETRY_HINT}")
     existing = next(folder for folder in path.absolute().parents if folder.exists())
     free = shutil.disk_usage(existing).free
     room = f"It needs {needed} bytes, and {free} are" if needed else f"{free} bytes are"
-    return StorageError(f"cannot write {path}: {reason}. {room} free there; make room, then {AGAIN}")
+    return StorageError(f"cannot write {path}: {reason}. {room} free there; make room, then {RETRY_HINT}")
 
 
 def _read_manifest(folder: Path) -> JsonObject:
     """Read the manifest of a folder. Raises OSError if it is missing or any byte has changed."""
     try:
-        manifest: JsonObject = json.loads(read_sealed(folder / MANIFEST))
+        manifest: JsonObject = json.loads(read_verified(folder / MANIFEST))
         return manifest
     except OSError as error:
         reason = "missing" if isinstance(error, FileNotFoundError) else "damaged"

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout, lock_descriptor, unlock_descriptor
 
-from raftdiff.core.errors import NO_ROOM, RunLockedError, StorageError
+from raftdiff.core.errors import DISK_FULL_ERRNOS, RunLockedError, StorageError
 
-from .files import make_folder, refused
+from .files import make_folder, make_write_error
 
 
 class RunLock:
@@ -47,8 +47,8 @@ class RunLock:
         except StorageError:
             raise
         except OSError as error:
-            if error.errno in NO_ROOM:
-                raise refused(self.path, 0, error) from error
+            if error.errno in DISK_FULL_ERRNOS:
+                raise make_write_error(self.path, 0, error) from error
             if os.path.islink(self.path):  # Path.is_symlink raises if the path is too long
                 raise StorageError(f"{self.path} is a symbolic link: remove it and try again") from error
             raise StorageError(f"cannot lock {self.path}: {error.strerror}; choose another run folder") from error

@@ -12,7 +12,7 @@ import pydantic
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import RoundReport
 
-from .checkpoints import Checkpoints
+from .checkpoints import CheckpointManager
 from .files import MANIFEST, read_file, read_meta, write_file
 
 
@@ -58,7 +58,7 @@ def is_finished(run_folder: Path) -> bool:
     return all(report.round <= rounds for report in read_metrics(run_folder / "metrics.jsonl"))
 
 
-def finished_reports(run_folder: Path) -> list[RoundReport]:
+def read_finished_reports(run_folder: Path) -> list[RoundReport]:
     """Read the reports of a run, and check that they are those of the newest checkpoint.
 
     Raises:
@@ -66,7 +66,7 @@ def finished_reports(run_folder: Path) -> list[RoundReport]:
     """
     path = run_folder / "metrics.jsonl"
     data = _whole_lines(path)
-    checkpoint, _ = Checkpoints(run_folder / "checkpoints").newest()
+    checkpoint, _ = CheckpointManager(run_folder / "checkpoints").newest()
     if checkpoint and not data.startswith(checkpoint.file(path.name)):
         raise DataError(f"{path} is not as it was when {checkpoint.folder} was written; {_how_to_restore(path)}")
     if not (reports := parse_metrics(data, path)):

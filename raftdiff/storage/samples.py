@@ -21,12 +21,12 @@ import pyarrow.parquet as pq
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Example, JsonObject, Sample
+from raftdiff.data.input_images import list_input_images, read_image_bytes
 
-from . import shared
-from .checkpoints import RESTORE
-from .files import UNSEALED, read_file, read_sealed, remove, seal, write_file
-from .inputs.pictures import pictures_of, read_content
-from .sample_parts import PICTURES, list_part, read_tensors, to_arrow
+from . import shared_files
+from .checkpoints import RESTORE_HINT
+from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_file, read_verified, remove, write_file
+from .sample_shards import INPUT_IMAGES_DIR, list_shard, read_tensors, to_arrow
 
 logger = logging.getLogger(__name__)
 
@@ -58,10 +58,10 @@ class SampleStore:
         address: where the processes of the run find each other's files, if they do not see the same run folder.
     """
 
-    def __init__(self, run_folder: Path, address: str = "") -> None:
-        self.address = address
+    def __init__(self, run_folder: Path, remote_uri: str = "") -> None:
+        self.remote_uri = remote_uri
         self.samples_folder = run_folder / "samples"
-        self.pictures_folder = run_folder / PICTURES
+        self.input_images_folder = run_folder / INPUT_IMAGES_DIR
         self._folder = run_folder
         self._intact: dict[Path, tuple[int, int]] = {}
         self._kept: set[str] = set()
@@ -76,16 +76,16 @@ class SampleStore:
         """
         path = self._part(round, part)
         self._keep_pictures(samples)
-        shared.write(path, seal(path, to_arrow(round, samples)), self._at(path))
-        return list_part(path, part, self._at(path))
+        shared_files.write(path, add_checksum(path, to_arrow(round, samples)), self._at(path))
+        return list_shard(path, part, self._at(path))
 
     def _keep_pictures(self, samples: Sequence[Sample]) -> None:
         """Copy the pictures of the prompts here, so that the samples can be read without the user's files."""
-        pictures = {picture.sha256: picture for sample in samples for picture in pictures_of(sample.prompt)}
+        pictures = {picture.sha256: picture for sample in samples for picture in list_input_images(sample.prompt)}
         for name in pictures.keys() - self._kept:
-            path = self.pictures_folder / name
+            path = self.input_images_folder / name
             if not path.exists():
-                shared.write(path, read_content(pictures[name]), self._at(path))
+                shared_files.write(path, read_image_bytes(pictures[name]), self._at(path))
             self._kept.add(name)
 
     def parts(self, round: int) -> list[int]:
@@ -93,18 +93,18 @@ class SampleStore:
         folder = self._round("samples", round)
         return [part for _, part, _ in _numbered(folder, "part-*.arrow", self._at(folder))]
 
-    def list_part(self, round: int, part: int) -> list[Sample] | None:
+    def list_shard(self, round: int, part: int) -> list[Sample] | None:
         """List the samples of a part, as `list_samples` does. None if it is missing or damaged."""
         path = self._part(round, part)
-        shared.bring(path, self._at(path))
+        shared_files.download_if_missing(path, self._at(path))
         try:
             self._check(path)
-            return list_part(path, part, self._at(path))
+            return list_shard(path, part, self._at(path))
         except FileNotFoundError:
             return None
         except OSError as error:  # damaged, a folder in its place, a disk that fails
             logger.warning("%s is ignored: %s", path, error.strerror)
-            if self.address:  # another machine may write it again
+            if self.remote_uri:  # another machine may write it again
                 remove(path)
             return None
 
@@ -113,7 +113,7 @@ class SampleStore:
 
         `read_tensors` reads these for a batch of samples. Damaged parts are skipped.
         """
-        return [sample for part in self.parts(round) for sample in self.list_part(round, part) or ()]
+        return [sample for part in self.parts(round) for sample in self.list_shard(round, part) or ()]
 
     def read_samples(self, round: int) -> list[Sample]:
         """Read the samples of a round with all their tensors, if they fit into memory. Damaged parts are skipped."""
@@ -121,7 +121,7 @@ class SampleStore:
 
     def rounds(self) -> list[int]:
         """List the rounds that have samples, in order. The samples may be damaged."""
-        folders = shared.names(self.samples_folder, "round-*", self._at(self.samples_folder))
+        folders = shared_files.list_names(self.samples_folder, "round-*", self._at(self.samples_folder))
         rounds = sorted(int(match[1]) for match in map(_ROUND.fullmatch, folders) if match)
         return [round for round in rounds if self.parts(round)]
 
@@ -141,14 +141,14 @@ class SampleStore:
         """
         scores: dict[str, dict[str, float]] = {}
         folder = self._round("scores", round)
-        for name, table in read_parts(folder, "*.parquet", self._at(folder)):
+        for name, table in read_shards(folder, "*.parquet", self._at(folder)):
             known = scores.setdefault(unquote(name), {})
             for sample_id, value in zip(*(column.to_pylist() for column in table.columns), strict=True):
                 if sample_id not in known or not math.isnan(value):
                     known[sample_id] = value
         return scores
 
-    def next_score_part(self, round: int, reward_name: str) -> int:
+    def next_score_shard(self, round: int, reward_name: str) -> int:
         """Return the number after the last part that has scores of this reward."""
         folder = self._round("scores", round)
         scored = ((unquote(name), part) for name, part, _ in _numbered(folder, "*.parquet", self._at(folder)))
@@ -160,7 +160,7 @@ class SampleStore:
         """Write the examples that a round selected from the samples of round `sampled_round`, in order, without the
         user's own data among them."""
         folder = self._round("samples", sampled_round)
-        examples = [e for e in examples if all(s.place and s.place.file.parent == folder for s in e.samples)]
+        examples = [e for e in examples if all(s.location and s.location.file.parent == folder for s in e.samples)]
         # Column by column: with policy gradients, a selection has a row for each step of each sample.
         columns: dict[str, Iterable[object]] = {
             "sample_id": (example.sample.id for example in examples),
@@ -195,9 +195,9 @@ class SampleStore:
         def read(row: JsonObject, sampled_round: int) -> Example:
             of_part = sampled_round, row["part"]
             if of_part not in parts:
-                parts[of_part] = {sample.id: sample for sample in self.list_part(*of_part) or ()}
+                parts[of_part] = {sample.id: sample for sample in self.list_shard(*of_part) or ()}
             if row["sample_id"] not in parts[of_part]:
-                raise DataError(f"{self._part(*of_part)} is damaged or missing; {RESTORE}")
+                raise DataError(f"{self._part(*of_part)} is damaged or missing; {RESTORE_HINT}")
             others = tuple(read(other, sampled_round) for other in row.get("others", ()))
             sample = parts[of_part][row["sample_id"]]
             return Example(sample=sample, weight=row["weight"], step=row.get("step"), others=others)
@@ -214,31 +214,33 @@ class SampleStore:
         selected = (example for selecting in selections for example in self.read_selection(selecting))
         chosen = {sample.id for example in selected for sample in example.samples}
         for part in self.parts(round):
-            samples = self.list_part(round, part) or []
+            samples = self.list_shard(round, part) or []
             kept = [sample for sample in samples if sample.id in chosen]
             if not kept:
-                shared.remove(path := self._part(round, part), self._at(path))
+                shared_files.remove(path := self._part(round, part), self._at(path))
             elif len(kept) < len(samples):
                 self.write_samples(round, part, read_tensors(kept))
 
     def _read_selection(self, round: int) -> pa.Table:
         path = self._selection(round)
         if (table := _read_table(path, self._at(path))) is None:
-            raise DataError(f"{path} is damaged or missing, and a new selection would change the adapter; {RESTORE}")
+            raise DataError(
+                f"{path} is damaged or missing, and a new selection would change the adapter; {RESTORE_HINT}"
+            )
         return table
 
     # -- files ----------------------------------------------------------------------------------------------------
 
     def copy_round(self, source: SampleStore, round: int) -> None:
         """Copy the samples and scores of a round from another store, with the pictures of their prompts."""
-        folders = source._round("samples", round), source._round("scores", round), source.pictures_folder
+        folders = source._round("samples", round), source._round("scores", round), source.input_images_folder
         for file in (file for folder in folders for file in sorted(folder.glob("[!.]*"))):
             write_file(self._folder / file.relative_to(source._folder), read_file(file))
 
     def discard_round(self, round: int) -> None:
         """Delete everything stored for a round. The samples go last, because the other files depend on them."""
         for path in (self._selection(round), self._round("scores", round), self._round("samples", round)):
-            shared.remove(path, self._at(path))
+            shared_files.remove(path, self._at(path))
 
     def _round(self, kind: str, round: int) -> Path:
         return self._folder / kind / f"round-{round:04d}"
@@ -251,53 +253,53 @@ class SampleStore:
 
     def _at(self, path: Path) -> str:
         """The address of a file or folder of the store."""
-        return self.address and f"{self.address}/{path.relative_to(self._folder).as_posix()}"
+        return self.remote_uri and f"{self.remote_uri}/{path.relative_to(self._folder).as_posix()}"
 
     def _check(self, path: Path) -> None:
         """Raise OSError if a part is not as it was written. It is read again only if it has changed since."""
         status = path.stat()
         written = status.st_size, status.st_mtime_ns
         if self._intact.get(path) != written:
-            read_sealed(path)
+            read_verified(path)
             self._intact[path] = written
 
 
-def evaluation_store(run_folder: Path, guidance_scale: float, address: str = "") -> SampleStore:
+def open_evaluation_store(run_folder: Path, guidance_scale: float, remote_uri: str = "") -> SampleStore:
     """The held-out samples of a run at a guidance scale. Those of round 0 are the base model's."""
     folder = f"evaluation/guidance-{guidance_scale:g}"
-    return SampleStore(run_folder / folder, address and f"{address}/{folder}")
+    return SampleStore(run_folder / folder, remote_uri and f"{remote_uri}/{folder}")
 
 
 def _part_of(sample: Sample) -> int:
-    assert sample.place is not None
-    return sample.place.part
+    assert sample.location is not None
+    return sample.location.part
 
 
-def _numbered(folder: Path, pattern: str, address: str) -> list[tuple[str, int, Path]]:
+def _numbered(folder: Path, pattern: str, remote_uri: str) -> list[tuple[str, int, Path]]:
     """The names, numbers and paths of the parts in a folder, sorted by name and number."""
-    matches = map(_PART.fullmatch, shared.names(folder, pattern, address))
+    matches = map(_PART.fullmatch, shared_files.list_names(folder, pattern, remote_uri))
     return sorted((match[1], int(match[2]), folder / match[0]) for match in matches if match)
 
 
-def write_table(path: Path, table: pa.Table, address: str = "") -> None:
+def write_table(path: Path, table: pa.Table, remote_uri: str = "") -> None:
     """Write a parquet file with its SHA-256 in it."""
     sink = pa.BufferOutputStream()
-    pq.write_table(table.replace_schema_metadata({"sha256": UNSEALED}), sink, compression="zstd")
-    shared.write(path, seal(path, sink.getvalue().to_pybytes()), address)
+    pq.write_table(table.replace_schema_metadata({"sha256": CHECKSUM_PLACEHOLDER}), sink, compression="zstd")
+    shared_files.write(path, add_checksum(path, sink.getvalue().to_pybytes()), remote_uri)
 
 
-def read_parts(folder: Path, pattern: str, address: str = "") -> Iterator[tuple[str, pa.Table]]:
+def read_shards(folder: Path, pattern: str, remote_uri: str = "") -> Iterator[tuple[str, pa.Table]]:
     """Read the intact parquet files of a folder, by name and number. Yields their names and tables."""
-    for name, _, path in _numbered(folder, pattern, address):
-        if (table := _read_table(path, address and f"{address}/{path.name}")) is not None:
+    for name, _, path in _numbered(folder, pattern, remote_uri):
+        if (table := _read_table(path, remote_uri and f"{remote_uri}/{path.name}")) is not None:
             yield name, table
 
 
-def _read_table(path: Path, address: str) -> pa.Table | None:
+def _read_table(path: Path, remote_uri: str) -> pa.Table | None:
     """Read a table that `write_table` wrote. Returns None, with a warning, if it is damaged or missing."""
-    shared.bring(path, address)
+    shared_files.download_if_missing(path, remote_uri)
     try:
-        return pq.read_table(pa.BufferReader(read_sealed(path)))
+        return pq.read_table(pa.BufferReader(read_verified(path)))
     except OSError as error:
         logger.warning("%s is ignored: %s", path, error.strerror)
         return None

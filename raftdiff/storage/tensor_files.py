@@ -29,12 +29,12 @@ METADATA = "__metadata__"
 LENGTH_BYTES = 8  # a file begins with the length of its header
 
 
-def write_order(tensors: Mapping[str, torch.Tensor]) -> list[str]:
+def get_write_order(tensors: Mapping[str, torch.Tensor]) -> list[str]:
     """Return the names in the order in which they are written: wide dtypes first, so that each tensor is aligned."""
     return sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
 
 
-def file_size(tensors: Mapping[str, torch.Tensor]) -> int:
+def compute_file_size(tensors: Mapping[str, torch.Tensor]) -> int:
     """Return the number of bytes that `write_tensors` writes for these tensors without metadata."""
     return len(_build_header(tensors, None)) + sum(map(_count_bytes, tensors.values()))
 
@@ -52,11 +52,11 @@ def write_tensors(
         path: the file. It is not replaced atomically.
         tensors: tensors by name, on any device and with any strides.
         metadata: strings for the header.
-        to_cpu: returns a whole tensor on the CPU. It is called once for each tensor, in `write_order`.
+        to_cpu: returns a whole tensor on the CPU. It is called once for each tensor, in `get_write_order`.
     """
     with path.open("wb") as file:
         file.write(_build_header(tensors, metadata))
-        for name in write_order(tensors):
+        for name in get_write_order(tensors):
             tensor = to_cpu(tensors[name].detach()).contiguous()
             file.write(_view_bytes(tensor))
 
@@ -110,7 +110,7 @@ def _build_header(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, st
     if metadata:
         header[METADATA] = dict(sorted(metadata.items()))
     start = 0
-    for name in write_order(tensors):
+    for name in get_write_order(tensors):
         tensor = tensors[name]
         end = start + _count_bytes(tensor)
         header[name] = {"dtype": DTYPE_NAMES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [start, end]}

@@ -10,15 +10,15 @@ from pathlib import Path
 import torch
 from transformers import AutoImageProcessor, AutoModelForImageClassification
 
+from raftdiff.config.sections import Dtype, OneOrMany, PositiveInt
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import nearest
+from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype, Positive, Several
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
-from raftdiff.reward_models.encoders import clip_encoder
+from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.encoders.preprocessing import read_processor
-from raftdiff.reward_models.pretrained import load_model, origin, read
+from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 
 
 class ClassifierReward(Reward):
@@ -30,12 +30,12 @@ class ClassifierReward(Reward):
     def __init__(
         self,
         model: str | Path,
-        labels: Several[str | int],
+        labels: OneOrMany[str | int],
         *,
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load the classifier.
 
@@ -48,16 +48,16 @@ class ClassifierReward(Reward):
             WeightsError: the model is missing or has no trained head.
         """
         place = os.path.expanduser(str(model))
-        self._preprocess = read_processor(read(AutoImageProcessor, place, revision=revision), place)
+        self._preprocess = read_processor(load_pretrained(AutoImageProcessor, place, revision=revision), place)
         self.model = load_model(AutoModelForImageClassification, place, revision=revision, device=device, dtype=dtype)
-        self.weights_from, self.models = origin(place, revision=revision), [self.model]
+        self.weights_from, self.models = describe_source(place, revision=revision), [self.model]
         self._labels = sorted({i for label in labels for i in _numbers(self.model.config.id2label, label, place)})
         self._device, self._batch_size = device, batch_size
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, float32 [B], 0 to 1."""
-        x = torch.stack([self._preprocess(outputs.pixels(sample)) for sample in samples])
+        x = torch.stack([self._preprocess(outputs.get_pixels(sample)) for sample in samples])
         parts = [self.model(part.to(self._device, self.model.dtype)).logits for part in x.split(self._batch_size)]
         return torch.cat(parts).float().softmax(1)[:, self._labels].sum(1).cpu()
 
@@ -71,7 +71,7 @@ def _numbers(names: Mapping[int, str], label: str | int, place: str) -> Sequence
         numbers = range(int(found[1]), int(found[2] or found[1]) + 1)
         if numbers and numbers[-1] in names:
             return numbers
-    near = nearest(str(label), (name for known in synonyms.values() for name in known))
+    near = suggest_name(str(label), (name for known in synonyms.values() for name in known))
     raise ConfigError(f"{place} has no class {label!r}{near} (its classes have the numbers 0 to {len(names) - 1})")
 
 
@@ -100,7 +100,7 @@ class BalanceReward(Reward):
 
         Args:
             classes: a text for each class, such as `a photo of a woman`.
-            model, pretrained, revision: as in `clip_encoder`.
+            model, pretrained, revision: as in `load_clip_encoder`.
 
         Raises:
             ConfigError: there are fewer than two classes, or one is given twice.
@@ -108,7 +108,7 @@ class BalanceReward(Reward):
         """
         if len(set(classes)) < max(2, len(classes)):
             raise ConfigError(f"classes of the balance reward are {list(classes)}; give two or more different ones")
-        self.encoder = clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
+        self.encoder = load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
         self.weights_from, self.models = self.encoder.weights_from, self.encoder.models
         self._classes = list(classes)
 

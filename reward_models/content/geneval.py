@@ -22,14 +22,14 @@ from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt
 from torchvision.ops import nms
 from transformers import AutoModelForZeroShotObjectDetection, AutoProcessor
 
+from raftdiff.config.sections import Dtype
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.registry import typed
+from raftdiff.core.registry import validate_type
 from raftdiff.core.reward import SampleReward
-from raftdiff.core.sections import Dtype
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
-from raftdiff.reward_models.encoders import clip_encoder
-from raftdiff.reward_models.pretrained import load_model, origin, read
+from raftdiff.reward_models.encoders import load_clip_encoder
+from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 
 COLORS = ("red", "orange", "yellow", "green", "blue", "purple", "pink", "brown", "black", "white")
 COLOR_PROMPTS = ("a photo of a {color} {name}", "a photo of a {color}-colored {name}", "a photo of a {color} object")
@@ -77,7 +77,7 @@ class GenEvalReward(SampleReward):
             detector: an OWL-ViT or OWLv2, by hub id or folder.
             threshold: the lowest score of an object that counts.
             strict: return 1 if all requirements are met, otherwise 0, as the benchmark does.
-            model, pretrained: the CLIP, as in `clip_encoder`.
+            model, pretrained: the CLIP, as in `load_clip_encoder`.
             revision: branch, tag or commit of the detector's hub id.
 
         Raises:
@@ -85,20 +85,24 @@ class GenEvalReward(SampleReward):
             WeightsError: weights are missing.
         """
         place = str(detector)
-        self._processor = read(AutoProcessor, place, revision=revision)
+        self._processor = load_pretrained(AutoProcessor, place, revision=revision)
         self._detector = load_model(
             AutoModelForZeroShotObjectDetection, place, revision=revision, device=device, dtype=dtype
         )
-        self._clip = clip_encoder(model, pretrained, device=device, dtype=dtype)
-        self.weights_from = f"{origin(place, revision=revision)}, {self._clip.weights_from}"
+        self._clip = load_clip_encoder(model, pretrained, device=device, dtype=dtype)
+        self.weights_from = f"{describe_source(place, revision=revision)}, {self._clip.weights_from}"
         self.models = [self._detector, self._clip.model]
         self._threshold, self._strict = threshold, strict
 
     def score_sample(self, sample: Sample) -> float:
         """0 to 1. Raises DataError if the prompt has no valid requirements."""
-        wanted = requirements(sample)
-        found = self._find(outputs.pixels(sample), sorted({entry.name for part in wanted for entry in part}))
-        met = [*check(*wanted, found, lambda boxes, name: self._colors(outputs.pixels(sample), boxes, name))]
+        wanted = parse_requirements(sample)
+        found = self._find(outputs.get_pixels(sample), sorted({entry.name for part in wanted for entry in part}))
+        met = [
+            *check_requirements(
+                *wanted, found, lambda boxes, name: self._colors(outputs.get_pixels(sample), boxes, name)
+            )
+        ]
         return float(all(met)) if self._strict else sum(met) / len(met)
 
     @torch.no_grad()
@@ -129,7 +133,7 @@ class GenEvalReward(SampleReward):
         return [COLORS[i] for i in cosine_BC.argmax(dim=1).tolist()]
 
 
-def requirements(sample: Sample) -> tuple[list[Requirement], list[Requirement]]:
+def parse_requirements(sample: Sample) -> tuple[list[Requirement], list[Requirement]]:
     """Return what the image must include, and what it must not, from the columns of the prompt file.
 
     Raises:
@@ -138,7 +142,7 @@ def requirements(sample: Sample) -> tuple[list[Requirement], list[Requirement]]:
     where = f"the prompt {sample.prompt.text[:40]!r}"
     columns = (sample.prompt.metadata.get(name) or [] for name in ("include", "exclude"))
     try:
-        include, exclude = (typed(column, list[Requirement], where) for column in columns)
+        include, exclude = (validate_type(column, list[Requirement], where) for column in columns)
     except ConfigError as error:
         raise DataError(f"{error}; the format is that of GenEval's evaluation_metadata.jsonl") from None
     if not include and not exclude:
@@ -152,7 +156,7 @@ def requirements(sample: Sample) -> tuple[list[Requirement], list[Requirement]]:
     return include, exclude
 
 
-def check(
+def check_requirements(
     include: Sequence[Requirement],
     exclude: Sequence[Requirement],
     found: Mapping[str, Sequence[torch.Tensor]],
@@ -172,12 +176,12 @@ def check(
         if entry.position:
             relation, target = entry.position
             others = groups[target]
-            yield complete and bool(others) and all(relation in relations(a, b) for a in boxes for b in others)
+            yield complete and bool(others) and all(relation in find_relations(a, b) for a in boxes for b in others)
     for entry in exclude:
         yield len(found[entry.name]) < entry.count
 
 
-def relations(box: torch.Tensor, other: torch.Tensor) -> set[Relation]:
+def find_relations(box: torch.Tensor, other: torch.Tensor) -> set[Relation]:
     """Return where a box is relative to another one; both are (left, top, right, bottom).
 
     A diagonal position is two relations, unless one direction dominates.

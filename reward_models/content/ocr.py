@@ -32,11 +32,11 @@ class OcrReward(SampleReward):
         wanted = _letters("".join(map("".join, _QUOTED.findall(sample.prompt.text))))
         if not wanted:
             return math.nan
-        found = _letters("".join(self._read(outputs.pil(sample)).txts or ()))
-        return similarity(wanted, found)
+        found = _letters("".join(self._read(outputs.to_pil(sample)).txts or ()))
+        return edit_similarity(wanted, found)
 
 
-def similarity(wanted: str, found: str) -> float:
+def edit_similarity(wanted: str, found: str) -> float:
     """Return 1 if a text contains the wanted one, otherwise less by each edit that turns one into the other, down to 0.
 
     >>> similarity("open", "opan")

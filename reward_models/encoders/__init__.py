@@ -11,9 +11,9 @@ from pathlib import Path
 
 from transformers import AutoConfig
 
+from raftdiff.config.sections import Dtype
 from raftdiff.core.registry import model_path
-from raftdiff.core.sections import Dtype
-from raftdiff.reward_models.pretrained import is_hub_id, read, torch_dtype
+from raftdiff.reward_models.pretrained import is_hub_id, load_pretrained, parse_dtype
 
 from .models import ClipEncoder, ImageEncoder, OpenClipEncoder, TransformersClipEncoder, VisionEncoder
 from .preprocessing import Resize
@@ -21,7 +21,7 @@ from .preprocessing import Resize
 _open_clip, _transformers, _vision = cache(OpenClipEncoder), cache(TransformersClipEncoder), cache(VisionEncoder)
 
 
-def clip_encoder(
+def load_clip_encoder(
     model: str | Path,
     pretrained: str | Path | None = None,
     *,
@@ -46,7 +46,7 @@ def clip_encoder(
         ConfigError: the model name or the dtype is unknown, or the model does not embed images and texts.
         WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
     """
-    torch_dtype(dtype)
+    parse_dtype(dtype)
     name = model_path(str(model), "clip")
     folder = Path(name.removeprefix("local-dir:")).expanduser()
     if name.startswith("hf-hub:"):
@@ -63,7 +63,7 @@ def clip_encoder(
     return _open_clip(name, tag, device=device, dtype=dtype, resize=resize)
 
 
-def image_encoder(
+def load_image_encoder(
     model: str | Path,
     pretrained: str | Path | None = None,
     *,
@@ -71,13 +71,13 @@ def image_encoder(
     device: str = "cpu",
     dtype: Dtype = "fp32",
 ) -> ImageEncoder:
-    """Load an encoder of images: any that `clip_encoder` loads, or a vision model such as DINOv2.
+    """Load an encoder of images: any that `load_clip_encoder` loads, or a vision model such as DINOv2.
 
     Each is loaded once in a process and shared by the rewards that use it.
 
     Args:
-        model: as in `clip_encoder`, or the hub id or folder of a vision model of transformers or timm.
-        pretrained: as in `clip_encoder`.
+        model: as in `load_clip_encoder`, or the hub id or folder of a vision model of transformers or timm.
+        pretrained: as in `load_clip_encoder`.
 
     Raises:
         ConfigError: the model name or the dtype is unknown, or the model does not embed images.
@@ -86,6 +86,6 @@ def image_encoder(
     folder = Path(model).expanduser()
     if (folder / "config.json").is_file() or is_hub_id(str(model)):
         place = str(folder.resolve()) if folder.is_dir() else str(model)
-        if not hasattr(read(AutoConfig, place, revision=revision), "text_config"):
+        if not hasattr(load_pretrained(AutoConfig, place, revision=revision), "text_config"):
             return _vision(place, revision=revision, device=device, dtype=dtype)
-    return clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
+    return load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)

@@ -16,13 +16,20 @@ import torch.nn.functional as F
 from torchvision.transforms.v2 import InterpolationMode
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
+from raftdiff.config.sections import Dtype
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.registry import nearest
+from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import Features
-from raftdiff.core.sections import Dtype
 from raftdiff.core.types import Sample
 from raftdiff.reward_models import outputs
-from raftdiff.reward_models.pretrained import load_model, load_tokenizer, one_line, origin, read, torch_dtype
+from raftdiff.reward_models.pretrained import (
+    describe_source,
+    format_error,
+    load_model,
+    load_pretrained,
+    load_tokenizer,
+    parse_dtype,
+)
 from raftdiff.runtime.downloads import check_download
 
 from .preprocessing import Preprocessing, Resize, read_processor
@@ -43,7 +50,7 @@ class ImageEncoder(Features):
     preprocess: Preprocessing
 
     def __init__(self, device: str, dtype: Dtype) -> None:
-        self._device, self._dtype = torch.device(device), torch_dtype(dtype)
+        self._device, self._dtype = torch.device(device), parse_dtype(dtype)
         self._image_embeddings: dict[bytes, torch.Tensor] = {}
 
     @abstractmethod
@@ -75,7 +82,7 @@ class ImageEncoder(Features):
 
     def __call__(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
         """Embed the images of samples, float32 [B, D] on the CPU."""
-        return self.image_features([outputs.pixels(sample) for sample in samples], batch_size=batch_size)
+        return self.image_features([outputs.get_pixels(sample) for sample in samples], batch_size=batch_size)
 
     def embed(self, images: torch.Tensor) -> torch.Tensor:
         """Embed images, float32 [B, 3, any, any] in [0, 1], with gradients. Returns float32 [B, D] on their device."""
@@ -84,7 +91,7 @@ class ImageEncoder(Features):
 
 
 class ClipEncoder(ImageEncoder):
-    """L2-normalized embeddings of images and prompts. Get one from `clip_encoder`, which loads each only once."""
+    """L2-normalized embeddings of images and prompts. Get one from `load_clip_encoder`, which loads each only once."""
 
     def __init__(self, device: str, dtype: Dtype) -> None:
         super().__init__(device, dtype)
@@ -164,7 +171,7 @@ class OpenClipEncoder(ClipEncoder):
             check_download(error, model)
             weights = f"{model} with pretrained {pretrained!r}" if pretrained else model
             raise WeightsError(
-                f"cannot load the CLIP model {weights}: {one_line(error)}; give a model and a `pretrained` tag of"
+                f"cannot load the CLIP model {weights}: {format_error(error)}; give a model and a `pretrained` tag of"
                 " open_clip.list_pretrained(), a weights file made for this model, a folder in open_clip's or"
                 " transformers' format, or a hub id"
             ) from error
@@ -197,7 +204,7 @@ class TransformersClipEncoder(ClipEncoder):
 
     def __init__(self, model: str, *, processor: str | None, revision: str | None, device: str, dtype: Dtype) -> None:
         super().__init__(device, dtype)
-        self._type = read(AutoConfig, model, revision=revision).model_type
+        self._type = load_pretrained(AutoConfig, model, revision=revision).model_type
         if self._type == "siglip2":  # SigLIP 2 of a fixed resolution has the type siglip
             raise ConfigError(
                 f"{model} is a SigLIP 2 for any proportions (NaFlex), which raftdiff cannot use; choose one of a fixed"
@@ -209,12 +216,12 @@ class TransformersClipEncoder(ClipEncoder):
             )
         self.model = load_model(AutoModel, model, revision=revision, device=device, dtype=dtype)
         self.models = [self.model]
-        self.weights_from = origin(model, revision=revision)
+        self.weights_from = describe_source(model, revision=revision)
         place = processor or model
         processor_revision = None if processor else revision
         vocabulary = self.model.config.text_config.vocab_size
         self._tokenizer = load_tokenizer(place, embeddings=vocabulary, revision=processor_revision)
-        self.preprocess = read_processor(read(AutoImageProcessor, place, revision=processor_revision), place)
+        self.preprocess = read_processor(load_pretrained(AutoImageProcessor, place, revision=processor_revision), place)
         size = self.model.config.vision_config.image_size
         if self.preprocess.height != size or self.preprocess.width != size:
             raise WeightsError(
@@ -246,12 +253,12 @@ class VisionEncoder(ImageEncoder):
 
     def __init__(self, model: str, *, revision: str | None, device: str, dtype: Dtype) -> None:
         super().__init__(device, dtype)
-        self.preprocess = read_processor(read(AutoImageProcessor, model, revision=revision), model)
-        self._type = read(AutoConfig, model, revision=revision).model_type
+        self.preprocess = read_processor(load_pretrained(AutoImageProcessor, model, revision=revision), model)
+        self._type = load_pretrained(AutoConfig, model, revision=revision).model_type
         options = FIRST_TOKEN.get(self._type, {})
         self.model = load_model(AutoModel, model, revision=revision, device=device, dtype=dtype, **options)
         self.models = [self.model]
-        self.weights_from = origin(model, revision=revision)
+        self.weights_from = describe_source(model, revision=revision)
         _ = self.width  # refuses a model that does not embed whole images
 
     def _encode_images(self, x: torch.Tensor) -> torch.Tensor:
@@ -285,7 +292,7 @@ def _check_open_clip(model: str, pretrained: str | None) -> None:
         return
     names, tags = open_clip.list_models(), open_clip.list_pretrained_tags_by_model(model)
     if model not in names:
-        raise ConfigError(f"open_clip has no model {model!r}{nearest(model, names)} (see open_clip.list_models())")
+        raise ConfigError(f"open_clip has no model {model!r}{suggest_name(model, names)} (see open_clip.list_models())")
     if pretrained not in tags and not Path(pretrained or "").is_file():
         known = ", ".join(tags) or "none"
         raise WeightsError(f"{model} needs weights: `pretrained` is neither a file nor a tag (tags: {known})")

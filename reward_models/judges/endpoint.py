@@ -14,16 +14,16 @@ from pathlib import Path
 
 from PIL import Image
 
-from raftdiff.core.config_files import checked
+from raftdiff.config.loading import validate_settings
+from raftdiff.config.sections import ServerConfig
 from raftdiff.core.errors import ConfigError, StorageError
-from raftdiff.core.sections import ServerConfig
 from raftdiff.core.types import Json
-from raftdiff.runtime.endpoint import Endpoint, Fault
+from raftdiff.data.images import to_png, to_tensor
+from raftdiff.runtime.endpoint import Endpoint, RequestError
 from raftdiff.storage.database import Database
-from raftdiff.storage.files import user_cache
-from raftdiff.storage.inputs.images import pixels, to_png
+from raftdiff.storage.files import get_cache_path
 
-from .judge import ABSENT, Answer, ModelJudge, Question, Usage
+from .judge import MISSING_LOG_PROB, Answer, ModelJudge, Question, Usage
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class EndpointOptions(ServerConfig):
 class EndpointJudge(ModelJudge):
     """A language or vision-language model behind an OpenAI-compatible endpoint."""
 
-    is_elsewhere = True
+    is_remote = True
 
     def __init__(self, model: str, **options: Json) -> None:
         """Connect to the endpoint, with the options of `EndpointOptions`.
@@ -56,7 +56,7 @@ class EndpointJudge(ModelJudge):
         Raises:
             ConfigError: an option is invalid, there is no address, or a key would be sent unencrypted.
         """
-        self._options = checked(EndpointOptions, {"model": model} | options, where="the judge 'endpoint'")
+        self._options = validate_settings(EndpointOptions, {"model": model} | options, where="the judge 'endpoint'")
         address = self._options.base_url or os.environ.get("OPENAI_BASE_URL")
         if not address:
             raise ConfigError(
@@ -70,7 +70,7 @@ class EndpointJudge(ModelJudge):
         if self._options.logprobs:
             self._request |= {"logprobs": True, "top_logprobs": 20}
         cache = self._options.cache
-        self._cache = AnswerCache(cache.expanduser() if cache else user_cache("judge.sqlite"))
+        self._cache = AnswerCache(cache.expanduser() if cache else get_cache_path("judge.sqlite"))
         self.weights_from = f"{model} at {self._endpoint.address}"
         self._counts: Counter[str] = Counter(asked=0, cached=0, missing=0)
 
@@ -95,7 +95,7 @@ class EndpointJudge(ModelJudge):
 
         missing = 0
         for i, reply in zip(unknown, self._endpoint.ask([requests[i] for i in unknown], read), strict=True):
-            if isinstance(reply, Fault):
+            if isinstance(reply, RequestError):
                 missing += 1
             else:
                 answers[i] = reply
@@ -126,7 +126,7 @@ def _build_messages(question: Question) -> list[dict[str, Json]]:
 def _build_part(part: str | Image.Image) -> dict[str, Json]:
     if isinstance(part, str):
         return {"type": "text", "text": part}
-    png = base64.b64encode(to_png(pixels(part))).decode()
+    png = base64.b64encode(to_png(to_tensor(part))).decode()
     return {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{png}"}}
 
 
@@ -142,20 +142,24 @@ def read_answer(choice: Json, answers: Sequence[str]) -> Answer:
         first_token = first.get("token", text)
         tokens = [(entry["token"].strip(), _to_float(entry["logprob"])) for entry in first.get("top_logprobs") or []]
     except (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError):
-        raise Fault("the reply is not a chat completion", again=True) from None
+        raise RequestError("the reply is not a chat completion", retryable=True) from None
     if not isinstance(text, str) or text.strip() not in answers:
         shown = repr(text[:40]) if isinstance(text, str) else "no text"
-        raise Fault(f"it says {shown} instead of one of {', '.join(answers)}")
+        raise RequestError(f"it says {shown} instead of one of {', '.join(answers)}")
     if not tokens:
         return {answer: 0.0 if answer == text.strip() else -math.inf for answer in answers}
     if not all(p <= 0 for _, p in tokens):
-        raise Fault("a log-probability in the reply is above 0 or not a number")
+        raise RequestError("a log-probability in the reply is above 0 or not a number")
     is_first = isinstance(first_token, str) and first_token.strip() == text.strip()
     if not is_first or not any(token in answers for token, _ in tokens):
-        raise Fault("the first token of the reply, which has the log-probabilities, is not the answer")
-    answer = {answer: max((p for token, p in tokens if token == answer), default=ABSENT) for answer in answers}
-    if not all(UNKNOWN < value <= 0 for value in answer.values()) or max(answer.values()) <= ABSENT:
-        raise Fault("the log-probability of an answer is unknown (minus infinity or -9999), or all of them are too low")
+        raise RequestError("the first token of the reply, which has the log-probabilities, is not the answer")
+    answer = {
+        answer: max((p for token, p in tokens if token == answer), default=MISSING_LOG_PROB) for answer in answers
+    }
+    if not all(UNKNOWN < value <= 0 for value in answer.values()) or max(answer.values()) <= MISSING_LOG_PROB:
+        raise RequestError(
+            "the log-probability of an answer is unknown (minus infinity or -9999), or all of them are too low"
+        )
     return answer
 
 
@@ -179,7 +183,7 @@ class AnswerCache:
         row = self._execute("read", "select answer from answers where key = ?", key)
         try:
             return None if row is None else read_answer(json.loads(row[0]), answers)
-        except (Fault, ValueError, TypeError, RecursionError):
+        except (RequestError, ValueError, TypeError, RecursionError):
             return None
 
     def put(self, key: str, choice: Json) -> None:

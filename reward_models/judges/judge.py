@@ -20,16 +20,16 @@ from PIL import Image
 from scipy.special import softmax
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import JUDGES, checked_options
+from raftdiff.core.registry import JUDGES, validate_options
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json, Sample
+from raftdiff.data.input_images import open_input_image
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reward_models import outputs
-from raftdiff.storage.inputs.pictures import open_picture
 
 CHOICES = ("A", "B")
 GRADES = tuple("123456789")  # single digits, so that a grade is one token
-ABSENT = -10.0  # log-probability of an answer that is not among those that the model reports, as in MORLAIF
+MISSING_LOG_PROB = -10.0  # log-probability of an answer that is not among those that the model reports, as in MORLAIF
 
 Answer = Mapping[str, float]
 """Log-probability of each valid answer. If the model reports none, 0 for its answer and minus infinity for the
@@ -37,7 +37,7 @@ others."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Comparison:
+class PairJudgment:
     """A judge's log-odds, in nats, that the first sample of a pair is better, asked in both orders.
 
     Infinite if the judge answered without probabilities, NaN if its answer was not valid.
@@ -119,9 +119,9 @@ class Judge(ABC):
     """Where the weights come from, for the record in checkpoints."""
     models: Sequence[torch.nn.Module] = ()
     """As `Reward.models`."""
-    is_elsewhere: bool = False
+    is_remote: bool = False
     """Whether another machine computes the answers."""
-    pairs_at_once: int = 32
+    pairs_per_call: int = 32
     """How many pairs to compare in one call, to show progress in between."""
 
     @property
@@ -129,7 +129,7 @@ class Judge(ABC):
         """Usage so far; None for a judge without costs."""
         return None
 
-    def compare(self, pairs: Sequence[tuple[Sample, Sample]], principle: Principle) -> list[Comparison]:
+    def compare(self, pairs: Sequence[tuple[Sample, Sample]], principle: Principle) -> list[PairJudgment]:
         """Compare the samples of each pair under the principle, in both orders.
 
         Raises:
@@ -137,7 +137,7 @@ class Judge(ABC):
         """
         log_odds = self._prefer([order for a, b in pairs for order in ((a, b), (b, a))], principle)
         orders = zip(log_odds[::2], log_odds[1::2], strict=True)
-        return [Comparison(forward=forward, backward=-backward) for forward, backward in orders]
+        return [PairJudgment(forward=forward, backward=-backward) for forward, backward in orders]
 
     def grade(self, samples: Sequence[Sample], principle: Principle) -> list[float]:
         """Grade each sample under the principle from 1 to 9, higher is better; NaN if there is no valid answer.
@@ -165,11 +165,11 @@ class ModelJudge(Judge):
         """Answer each question, or return None if there is no valid answer."""
 
     def _prefer(self, pairs: Sequence[tuple[Sample, Sample]], principle: Principle) -> list[float]:
-        answers = self.ask([pair_question(a, b, principle) for a, b in pairs])
+        answers = self.ask([build_pair_question(a, b, principle) for a, b in pairs])
         return [math.nan if answer is None else answer["A"] - answer["B"] for answer in answers]
 
     def _grade(self, samples: Sequence[Sample], principle: Principle) -> list[float]:
-        answers = self.ask([grade_question(sample, principle) for sample in samples])
+        answers = self.ask([build_grade_question(sample, principle) for sample in samples])
         return [math.nan if answer is None else _mean_grade(answer) for answer in answers]
 
 
@@ -179,7 +179,7 @@ def _mean_grade(answer: Answer) -> float:
         return float(softmax([*answer.values()]) @ [int(grade) for grade in answer])
 
 
-def pair_question(a: Sample, b: Sample, principle: Principle) -> Question:
+def build_pair_question(a: Sample, b: Sample, principle: Principle) -> Question:
     """Ask which of two samples of a prompt has more (or less) of a quality."""
     noun = _name_output(principle)
     asked = (
@@ -189,7 +189,7 @@ def pair_question(a: Sample, b: Sample, principle: Principle) -> Question:
     return _ask({f"{noun.capitalize()} A": a, f"{noun.capitalize()} B": b}, principle, asked, CHOICES)
 
 
-def grade_question(sample: Sample, principle: Principle) -> Question:
+def build_grade_question(sample: Sample, principle: Principle) -> Question:
     """Ask how much of a quality a sample has."""
     noun = _name_output(principle)
     asked = (
@@ -214,12 +214,12 @@ def _ask(named: Mapping[str, Sample], principle: Principle, asked: str, answers:
 
     prompt = next(iter(named.values())).prompt
     shown: list[tuple[str, str | Image.Image]] = [
-        (f"The prompt's input `{argument}`", open_picture(picture))
-        for argument in sorted(prompt.pictures)
-        for picture in prompt.pictures[argument]
+        (f"The prompt's input `{argument}`", open_input_image(picture))
+        for argument in sorted(prompt.input_images)
+        for picture in prompt.input_images[argument]
     ]
     for name, sample in named.items():
-        shown.append((name, outputs.pil(sample) if sample.text is None else fenced(sample.text)))
+        shown.append((name, outputs.to_pil(sample) if sample.text is None else fenced(sample.text)))
     parts: list[str | Image.Image] = [f"The prompt:\n{fenced(prompt.text)}\n\n"]
     for name, output in shown:
         parts[-1] = f"{parts[-1]}{name}:\n"
@@ -245,14 +245,14 @@ def content_hash(part: Sample | Principle) -> bytes:
 def _to_bytes(part: Sample | Principle) -> bytes:
     if isinstance(part, Principle):
         return part.model_dump_json().encode()
-    output = outputs.completion(part).encode() if part.image is None else outputs.array(part).tobytes()
-    pictures = [picture.sha256 for of in part.prompt.pictures.values() for picture in of]
+    output = outputs.get_text(part).encode() if part.image is None else outputs.to_array(part).tobytes()
+    pictures = [picture.sha256 for of in part.prompt.input_images.values() for picture in of]
     return hashlib.blake2b(part.prompt.text.encode()).digest() + "".join(pictures).encode() + output
 
 
-def question_about(sample: Sample, text: str, inputs: Sequence[str], answers: tuple[str, ...] = ()) -> Question:
+def build_image_question(sample: Sample, text: str, inputs: Sequence[str], answers: tuple[str, ...] = ()) -> Question:
     """Show these pictures of the prompt and the image, then ask `text`, in which `{prompt}` stands for the prompt."""
-    shown = (*outputs.inputs(sample, inputs), outputs.pil(sample))
+    shown = (*outputs.get_input_images(sample, inputs), outputs.to_pil(sample))
     return Question(rule="", content=(*shown, text.replace("{prompt}", sample.prompt.text)), answers=answers)
 
 
@@ -267,10 +267,10 @@ def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = 
     """
     kind = JUDGES.load(name)
     own = {"device": device} if device and "device" in inspect.signature(kind).parameters else {}
-    return kind(**checked_options(kind, own | dict(options), f"the judge {name!r}", page="docs/ai-feedback.md"))
+    return kind(**validate_options(kind, own | dict(options), f"the judge {name!r}", page="docs/ai-feedback.md"))
 
 
-def model_judge(name: str, options: Mapping[str, Json], *, device: str | None, user: str) -> ModelJudge:
+def build_model_judge(name: str, options: Mapping[str, Json], *, device: str | None, user: str) -> ModelJudge:
     """Build a judge that answers any question, for the reward or judge `user`. Raises ConfigError if it is none."""
     found = build_judge(name, options, device=device)
     if not isinstance(found, ModelJudge):
@@ -300,7 +300,7 @@ class JudgeReward(Reward):
         self.name = f"judge-{self.principle.name}"
         self.judge = build_judge(judge, options, device=device)
         self.weights_from, self.models = self.judge.weights_from, self.judge.models
-        self.is_elsewhere = self.judge.is_elsewhere
+        self.is_remote = self.judge.is_remote
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Grade each sample, float32 [B], 1 to 9, higher is better; NaN if the judge gave no valid answer.

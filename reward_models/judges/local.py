@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.registry import nearest
-from raftdiff.core.sections import Dtype, Positive
-from raftdiff.reward_models.pretrained import load_model, origin, read
-from raftdiff.runtime.batches import alike
+from raftdiff.core.registry import suggest_name
+from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
+from raftdiff.runtime.batches import group_indices
 
 from .judge import Answer, ModelJudge, Question
 
@@ -33,7 +33,7 @@ class LocalJudge(ModelJudge):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 8,
+        batch_size: PositiveInt = 8,
         image_processor: Mapping[str, Any] | None = None,
     ) -> None:
         """Load the model.
@@ -50,23 +50,25 @@ class LocalJudge(ModelJudge):
             WeightsError: the model is missing.
         """
         place = os.path.expanduser(str(model))
-        self.sees = hasattr(read(AutoConfig, place, revision=revision), "vision_config")
+        self.sees = hasattr(load_pretrained(AutoConfig, place, revision=revision), "vision_config")
         settings = image_processor or {}
-        self._processor: Any = read(AutoProcessor if self.sees else AutoTokenizer, place, revision=revision, **settings)
+        self._processor: Any = load_pretrained(
+            AutoProcessor if self.sees else AutoTokenizer, place, revision=revision, **settings
+        )
         images = getattr(self._processor, "image_processor", None)
         _check_settings(settings, images, place)
         kind = AutoModelForImageTextToText if self.sees else AutoModelForCausalLM
         self.model = load_model(kind, place, revision=revision, device=device, dtype=dtype)
         for name in settings.keys() & vars(self.model.config).keys():  # the tiles of LLaVA-NeXT are in both
             setattr(self.model.config, name, settings[name])
-        self.weights_from = origin(place, revision=revision)
+        self.weights_from = describe_source(place, revision=revision)
         self.models = [self.model]
         self._tokenizer: Any = self._processor.tokenizer if self.sees else self._processor
         self._tokenizer.padding_side = "left"  # the last position then predicts the answer to every question
         if self._tokenizer.pad_token is None:
             self._tokenizer.pad_token = self._tokenizer.eos_token
         self._tile = 0 if settings else (getattr(images, "max_image_size", None) or {}).get("longest_edge", 0)
-        self._batch_size, self.pairs_at_once = batch_size, max(1, batch_size // 2)
+        self._batch_size, self.pairs_per_call = batch_size, max(1, batch_size // 2)
         self._tokens = cache(self._find_tokens)
 
     @torch.no_grad()
@@ -107,7 +109,7 @@ class LocalJudge(ModelJudge):
 
     def _batches(self, questions: Sequence[Question]) -> Iterator[tuple[list[int], dict[str, torch.Tensor]]]:
         """Yield the indices of the questions of each batch, with the model's input."""
-        for rows in alike(map(self._fits_a_tile, questions), self._batch_size):
+        for rows in group_indices(map(self._fits_a_tile, questions), self._batch_size):
             inputs, floats = self._encode([questions[row] for row in rows]), self.model.dtype
             yield (
                 rows,
@@ -163,5 +165,5 @@ def _check_settings(settings: Mapping[str, Any], image_processor: Any, place: st
     known = image_processor.valid_kwargs.__annotations__ if image_processor else {}
     for name in settings:
         if name not in known:
-            hint = nearest(name, known) or f"; it has {', '.join(known) or 'none'}"
+            hint = suggest_name(name, known) or f"; it has {', '.join(known) or 'none'}"
             raise ConfigError(f"the image processor of {place} has no setting {name!r}{hint}")

@@ -11,14 +11,14 @@ from pathlib import Path
 import torch
 from scipy.special import expit
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Json, Sample
 from raftdiff.principles import Principle
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.text.reward_model import RewardModel
 
-from .judge import Judge, Question, Usage, content_hash, model_judge
+from .judge import Judge, Question, Usage, build_model_judge, content_hash
 
 REMEMBERED = 65_536  # answers; the oldest go first
 WORDING = "{wording}"
@@ -86,9 +86,9 @@ class YesNoJudge(PointwiseJudge):
             ConfigError: the judge or an option is unknown, or the question does not contain the wording.
         """
         super().__init__(question, "question")
-        self._model = found = model_judge(by, options, device=device, user="yes-no")
-        self.weights_from, self.models, self.is_elsewhere = found.weights_from, found.models, found.is_elsewhere
-        self.pairs_at_once = found.pairs_at_once
+        self._model = found = build_model_judge(by, options, device=device, user="yes-no")
+        self.weights_from, self.models, self.is_remote = found.weights_from, found.models, found.is_remote
+        self.pairs_per_call = found.pairs_per_call
 
     @property
     def usage(self) -> Usage | None:
@@ -96,7 +96,7 @@ class YesNoJudge(PointwiseJudge):
 
     def _log_odds(self, samples: Sequence[Sample], text: str) -> list[float]:
         def question(sample: Sample) -> Question:
-            shown = outputs.pil(sample) if sample.text is None else f"{sample.text}\n\n"
+            shown = outputs.to_pil(sample) if sample.text is None else f"{sample.text}\n\n"
             asked = text.replace("{prompt}", sample.prompt.text)
             return Question(rule="", content=(shown, asked), answers=("Yes", "No"))
 
@@ -115,7 +115,7 @@ class EntailmentJudge(PointwiseJudge):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 16,
+        batch_size: PositiveInt = 16,
     ) -> None:
         """Load the model. It reads the completion alone.
 

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import torch
 
+from raftdiff.config.sections import PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Positive
 from raftdiff.core.types import Json, Modality, Sample
 
-from .judge import model_judge, question_about
+from .judge import build_image_question, build_model_judge
 from .local import LocalJudge
 
 QUESTION = 'Does this figure show "{prompt}"? Please answer yes or no.'
@@ -53,12 +53,12 @@ class VqaScoreReward(Reward):
         if "{prompt}" not in question:
             raise ConfigError(f"the question of vqa-score must contain {{prompt}}, but is {question!r}")
         self._question, self._inputs = question, inputs
-        self._judge = found = model_judge(judge, options, device=device, user=self.name)
-        self.weights_from, self.models, self.is_elsewhere = found.weights_from, found.models, found.is_elsewhere
+        self._judge = found = build_model_judge(judge, options, device=device, user=self.name)
+        self.weights_from, self.models, self.is_remote = found.weights_from, found.models, found.is_remote
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, float32 [B], 0 to 1. NaN if the model did not answer."""
-        questions = [question_about(sample, self._question, self._inputs, ("Yes", "No")) for sample in samples]
+        questions = [build_image_question(sample, self._question, self._inputs, ("Yes", "No")) for sample in samples]
         answers = self._judge.ask(questions)
         return torch.tensor([math.nan if answer is None else math.exp(answer["Yes"]) for answer in answers])
 
@@ -76,7 +76,7 @@ class WrittenScoreReward(Reward):
         *,
         inputs: Sequence[str] = (),
         pattern: str = r"Final Score:\W*(\d+(?:\.\d+)?)",
-        max_new_tokens: Positive = 512,
+        max_new_tokens: PositiveInt = 512,
         device: str = "cpu",
         **options: Json,
     ) -> None:
@@ -108,7 +108,7 @@ class WrittenScoreReward(Reward):
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, float32 [B]. NaN if the model wrote no score."""
-        questions = [question_about(sample, self._question, self._inputs) for sample in samples]
+        questions = [build_image_question(sample, self._question, self._inputs) for sample in samples]
         texts = self._model.write(questions, self._max_new_tokens)
         found = (self._pattern.findall(text) for text in texts)
         return torch.tensor([float(scores[-1]) if scores else math.nan for scores in found])

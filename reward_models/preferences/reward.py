@@ -13,18 +13,18 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.reward import DifferentiableReward
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Json, Modality, Sample
-from raftdiff.reward_models.encoders import clip_encoder
+from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.encoders.models import ClipEncoder
 from raftdiff.reward_models.text.reward_model import RewardModel
-from raftdiff.storage.files import read_meta, verify
-from raftdiff.storage.sample_parts import read_tensors
+from raftdiff.storage.files import read_meta, verify_manifest
+from raftdiff.storage.sample_shards import read_tensors
 
-HEAD = "head.safetensors"
-Score = Callable[[Sequence[Sample]], torch.Tensor]
+HEAD_FILE = "head.safetensors"
+ScoreFn = Callable[[Sequence[Sample]], torch.Tensor]
 
 
 class PreferenceHead(torch.nn.Module):
@@ -46,12 +46,12 @@ class PreferenceHead(torch.nn.Module):
         self.output = torch.nn.Linear(hidden, 1, bias=False)  # a constant cancels out in every pair
 
     def forward(self, feature_BD: torch.Tensor) -> torch.Tensor:
-        """Score the output of `features`, float32 [B, 2 D] to float32 [B]."""
+        """Score the output of `compute_features`, float32 [B, 2 D] to float32 [B]."""
         standardized_BD = (feature_BD - self.mean) / self.deviation
         return self.output(torch.nn.functional.gelu(self.hidden(standardized_BD)))[:, 0]
 
 
-def features(encoder: ClipEncoder, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
+def compute_features(encoder: ClipEncoder, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
     """Compute v and v * t of each sample, float32 [B, 2 D]. The images of stored samples are read batch by batch."""
     batches = [read_tensors(samples[start : start + batch_size]) for start in range(0, len(samples), batch_size)]
     v_BD = torch.cat([encoder(batch) for batch in batches])
@@ -67,7 +67,7 @@ class PreferenceReward(DifferentiableReward):
     """
 
     def __init__(
-        self, path: str | Path, *, device: str = "cpu", dtype: Dtype = "fp32", batch_size: Positive = 32
+        self, path: str | Path, *, device: str = "cpu", dtype: Dtype = "fp32", batch_size: PositiveInt = 32
     ) -> None:
         """Load a preference model from its folder, such as `runs/demo/preference/composition`.
 
@@ -75,14 +75,14 @@ class PreferenceReward(DifferentiableReward):
             WeightsError: the folder has no preference model, or the model is damaged.
         """
         folder = Path(path).expanduser()
-        self.meta = preference_meta(folder)
+        self.meta = read_preference_meta(folder)
         self.modality: Modality = self.meta["principle"]["modality"]
         self.name = self.meta["principle"]["name"]
         self.weights_from = str(folder)
         if self.modality == "image":
-            self._encoder = clip_encoder(**self.meta["encoder"], device=device, dtype=dtype)
+            self._encoder = load_clip_encoder(**self.meta["encoder"], device=device, dtype=dtype)
             self._head = _load_head(folder, self._encoder.width)
-            self._raw: Score = lambda samples: self._head(features(self._encoder, samples, batch_size))
+            self._raw: ScoreFn = lambda samples: self._head(compute_features(self._encoder, samples, batch_size))
             self.models = self._encoder.models
         else:
             reward = RewardModel(folder, device=device, dtype=dtype, batch_size=batch_size)
@@ -98,13 +98,13 @@ class PreferenceReward(DifferentiableReward):
         return self.meta["scale"] * (raw_B - self.meta["mean"])
 
 
-def preference_meta(folder: Path) -> dict[str, Json]:
+def read_preference_meta(folder: Path) -> dict[str, Json]:
     """Read the manifest of a preference model.
 
     Raises:
         WeightsError: the folder has no preference model, or the model is damaged.
     """
-    if reason := verify(folder):
+    if reason := verify_manifest(folder):
         raise WeightsError(f"{folder} is not a preference model: {reason}; `raftdiff preference train` makes one")
     meta = read_meta(folder)
     if "principle" not in meta or "scale" not in meta:
@@ -115,12 +115,12 @@ def preference_meta(folder: Path) -> dict[str, Json]:
 def _load_head(folder: Path, width: int) -> PreferenceHead:
     """Load the head for embeddings of this size. Raises WeightsError if it is damaged or expects another."""
     try:
-        state = load_file(folder / HEAD)
+        state = load_file(folder / HEAD_FILE)
         hidden, doubled = state["hidden.weight"].shape
         head = PreferenceHead(doubled // 2, hidden).requires_grad_(False)
         head.load_state_dict(state)
     except (OSError, SafetensorError, KeyError, ValueError, RuntimeError) as error:
-        raise WeightsError(f"{folder / HEAD} is not a preference head: {error}") from error
+        raise WeightsError(f"{folder / HEAD_FILE} is not a preference head: {error}") from error
     if doubled != 2 * width:
         raise WeightsError(
             f"{folder} expects embeddings of size {doubled // 2}, but its CLIP has size {width}; use the CLIP that it "

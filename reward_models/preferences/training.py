@@ -16,25 +16,25 @@ from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import TrainingError
 from raftdiff.core.types import Interval, Json, Sample
-from raftdiff.functional.losses import bradley_terry
-from raftdiff.functional.preferences import Preference, accuracy, calibration, split_by_prompt
+from raftdiff.functional.losses import bradley_terry_loss
+from raftdiff.functional.preferences import Preference, fit_calibration, pairwise_accuracy, split_by_prompt
 from raftdiff.principles import Principle
-from raftdiff.reward_models.encoders import clip_encoder
-from raftdiff.reward_models.pretrained import load_tokenizer, read
+from raftdiff.reward_models.encoders import load_clip_encoder
+from raftdiff.reward_models.pretrained import load_pretrained, load_tokenizer
 from raftdiff.reward_models.text.reward_model import RewardModel
 from raftdiff.storage.files import publish_folder
 
-from .fit import Fit
-from .reward import HEAD, PreferenceHead, Score, features
+from .config import PreferenceTrainingConfig
+from .reward import HEAD_FILE, PreferenceHead, ScoreFn, compute_features
 
 OPENAI_CLIP: dict[str, Json] = {"model": "ViT-L-14-quickgelu", "pretrained": "openai"}
-Trained = tuple[Score, Callable[[Path], object], dict[str, Json]]
+Trained = tuple[ScoreFn, Callable[[Path], object], dict[str, Json]]
 """The trained score, a function that writes the model to a folder, and what its manifest says about it."""
-DEFAULT = Fit()
+DEFAULT_CONFIG = PreferenceTrainingConfig()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fitted:
+class PreferenceModelReport:
     """The measurements of a trained preference model.
 
     Fitted(principle=Principle(...), pairs=512, accuracy=Interval(...))
@@ -47,15 +47,15 @@ class Fitted:
     """Accuracy on the held-out pairs, with its interval over prompts."""
 
 
-def train_model(
+def train_preference_model(
     preferences: Sequence[Preference],
     principle: Principle,
     folder: Path,
-    fit: Fit = DEFAULT,
+    fit: PreferenceTrainingConfig = DEFAULT_CONFIG,
     *,
     device: str = "cpu",
     origin: Mapping[str, Json] | None = None,
-) -> Fitted:
+) -> PreferenceModelReport:
     """Train a preference model and write it to `folder`, where `PreferenceReward` can load it.
 
     That of texts is in transformers format, so `reward-model` can load it too.
@@ -75,13 +75,13 @@ def train_model(
         score, save, about = _train_head(preferences, train, fit, device)
     else:
         score, save, about = _train_text(train, fit, device)
-    held_out_N = differences(score, held_out)
+    held_out_N = compute_score_differences(score, held_out)
     with torch.no_grad():
         mean = score(_unique_samples(train)).mean().item()
-    measured = accuracy(held_out_N, [p.winner.prompt.id for p in held_out])
+    measured = pairwise_accuracy(held_out_N, [p.winner.prompt.id for p in held_out])
     meta = about | {
         "principle": principle.model_dump(),
-        "scale": calibration(held_out_N),  # turns differences of raw scores into log-odds
+        "scale": fit_calibration(held_out_N),  # turns differences of raw scores into log-odds
         "mean": mean,
         "pairs": len(train),
         "held_out": asdict(measured),
@@ -90,15 +90,17 @@ def train_model(
     }
     with publish_folder(folder, meta=meta) as staging:
         save(staging)
-    return Fitted(principle=principle, pairs=len(train), accuracy=measured)
+    return PreferenceModelReport(principle=principle, pairs=len(train), accuracy=measured)
 
 
-def _train_head(preferences: Sequence[Preference], train: Sequence[Preference], fit: Fit, device: str) -> Trained:
+def _train_head(
+    preferences: Sequence[Preference], train: Sequence[Preference], fit: PreferenceTrainingConfig, device: str
+) -> Trained:
     """Train a `PreferenceHead` on the embeddings of a CLIP."""
     encoder: dict[str, Json] = {"model": fit.model, "pretrained": fit.pretrained} if fit.model else OPENAI_CLIP
-    clip = clip_encoder(**encoder, device=device)
+    clip = load_clip_encoder(**encoder, device=device)
     samples = _unique_samples(preferences)
-    row_of = dict(zip((s.id for s in samples), features(clip, samples), strict=True))
+    row_of = dict(zip((s.id for s in samples), compute_features(clip, samples), strict=True))
     feature_BD = torch.stack([row_of[sample.id] for sample in _unique_samples(train)])
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(fit.seed)
@@ -109,15 +111,15 @@ def _train_head(preferences: Sequence[Preference], train: Sequence[Preference], 
         return head(torch.stack([row_of[sample.id] for sample in samples]))
 
     optimize(score, list(head.parameters()), train, fit)
-    return score, lambda path: save_file(head.state_dict(), path / HEAD), {"encoder": encoder}
+    return score, lambda path: save_file(head.state_dict(), path / HEAD_FILE), {"encoder": encoder}
 
 
-def _train_text(train: Sequence[Preference], fit: Fit, device: str) -> Trained:
+def _train_text(train: Sequence[Preference], fit: PreferenceTrainingConfig, device: str) -> Trained:
     """Train a language model with one output."""
     assert fit.model is not None
     with TemporaryDirectory() as scratch, torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(fit.seed)  # for the weights of the new head and the LoRA
-        base = read(AutoModelForSequenceClassification, fit.model, num_labels=1, dtype=torch.float32)
+        base = load_pretrained(AutoModelForSequenceClassification, fit.model, num_labels=1, dtype=torch.float32)
         base.save_pretrained(scratch)
         tokenizer = load_tokenizer(fit.model, embeddings=base.config.get_text_config().vocab_size)
         tokenizer.save_pretrained(scratch)
@@ -142,7 +144,12 @@ def _train_text(train: Sequence[Preference], fit: Fit, device: str) -> Trained:
     return scorer.score, save, {}
 
 
-def optimize(score: Score, parameters: list[torch.nn.Parameter], preferences: Sequence[Preference], fit: Fit) -> None:
+def optimize(
+    score: ScoreFn,
+    parameters: list[torch.nn.Parameter],
+    preferences: Sequence[Preference],
+    fit: PreferenceTrainingConfig,
+) -> None:
     """Minimize the Bradley-Terry loss of `score` over `parameters`, with AdamW and a cosine schedule.
 
     Raises:
@@ -160,7 +167,7 @@ def optimize(score: Score, parameters: list[torch.nn.Parameter], preferences: Se
         value_B = score([p.winner for p in batch] + [p.loser for p in batch])
         margin_B = torch.tensor([p.margin if fit.margins else 0.0 for p in batch], device=value_B.device)
         winner_B, loser_B = value_B.chunk(2)
-        loss_B, _ = bradley_terry(winner_B, loser_B, margin_B)
+        loss_B, _ = bradley_terry_loss(winner_B, loser_B, margin_B)
         loss = loss_B.mean()
         if not loss.isfinite():
             raise TrainingError("the loss of a preference model is not finite; lower --learning-rate")
@@ -170,7 +177,7 @@ def optimize(score: Score, parameters: list[torch.nn.Parameter], preferences: Se
         schedule.step()
 
 
-def differences(score: Score, preferences: Sequence[Preference]) -> np.ndarray:
+def compute_score_differences(score: ScoreFn, preferences: Sequence[Preference]) -> np.ndarray:
     """Return the score of each pair's winner minus that of its loser, [N]."""
     with torch.no_grad():
         value_B = score([p.winner for p in preferences] + [p.loser for p in preferences])

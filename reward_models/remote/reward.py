@@ -19,24 +19,24 @@ from pathlib import Path
 import torch
 from pydantic import Base64Bytes, BaseModel
 
-from raftdiff.core.config_files import checked
+from raftdiff.config.loading import validate_settings
+from raftdiff.config.sections import PositiveInt, ServerConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Positive, ServerConfig
 from raftdiff.core.types import Json, Prompt, Sample
+from raftdiff.data.images import decode_image, to_png, to_tensor
+from raftdiff.data.input_images import read_image_bytes, store_input_image
 from raftdiff.reward_models import outputs
-from raftdiff.runtime.endpoint import Endpoint, Fault
-from raftdiff.storage.inputs.images import decode, pixels, to_png
-from raftdiff.storage.inputs.pictures import keep_picture, read_content
+from raftdiff.runtime.endpoint import Endpoint, RequestError
 
-VERSION = 2
+PROTOCOL_VERSION = 2
 """Changes whenever an older client or server would misread a message."""
-PATH = "score"
+SCORE_PATH = "score"
 SERVER = {"api_key_env": "RAFTDIFF_KEY", "timeout_s": 300.0, "deadline_s": 900.0, "retries": 5, "backoff_s": 1.0}
 SERVER |= {"concurrency": 2}  # the server scores one request at a time, while another is under way
 
 
-class Row(BaseModel):
+class SamplePayload(BaseModel):
     """What a reward can see of a sample: an image or a text, with its prompt."""
 
     id: str
@@ -46,17 +46,19 @@ class Row(BaseModel):
     image: Base64Bytes | None = None
     """PNG."""
     pictures: dict[str, list[Base64Bytes]] = {}
-    """The content of the files in `Prompt.pictures`."""
+    """The content of the files in `Prompt.input_images`."""
 
 
 def to_json(sample: Sample) -> dict[str, Json]:
     """The row of a sample."""
     prompt = sample.prompt
-    pictures = {name: [base64.b64encode(read_content(p)).decode() for p in of] for name, of in prompt.pictures.items()}
+    pictures = {
+        name: [base64.b64encode(read_image_bytes(p)).decode() for p in of] for name, of in prompt.input_images.items()
+    }
     row = {"id": sample.id, "prompt": prompt.text, "metadata": dict(prompt.metadata), "pictures": pictures}
     if sample.text is not None:
         return row | {"text": sample.text}
-    return row | {"image": base64.b64encode(to_png(outputs.pixels(sample))).decode()}
+    return row | {"image": base64.b64encode(to_png(outputs.get_pixels(sample))).decode()}
 
 
 class ScoreRequest(BaseModel):
@@ -64,10 +66,10 @@ class ScoreRequest(BaseModel):
 
     version: int
     model: str
-    samples: list[Row]
+    samples: list[SamplePayload]
 
 
-def from_row(row: Row, folder: Path) -> Sample:
+def from_payload(row: SamplePayload, folder: Path) -> Sample:
     """The sample of a row. The pictures of its prompt are written to `folder`.
 
     Raises:
@@ -75,9 +77,9 @@ def from_row(row: Row, folder: Path) -> Sample:
     """
     if (row.text is None) == (row.image is None):
         raise DataError("a sample needs either a text or an image")
-    image = None if row.image is None else pixels(decode("an image", row.image))
-    pictures = {name: tuple(keep_picture(data, folder) for data in of) for name, of in row.pictures.items()}
-    prompt = Prompt(text=row.prompt, metadata=row.metadata, pictures=pictures)
+    image = None if row.image is None else to_tensor(decode_image("an image", row.image))
+    pictures = {name: tuple(store_input_image(data, folder) for data in of) for name, of in row.pictures.items()}
+    prompt = Prompt(text=row.prompt, metadata=row.metadata, input_images=pictures)
     return Sample(id=row.id, prompt=prompt, seed=0, text=row.text, image=image)
 
 
@@ -95,19 +97,21 @@ class RemoteReward(Reward):
         EndpointError: nothing answers at the address.
     """
 
-    is_elsewhere = True
+    is_remote = True
 
-    def __init__(self, *, address: str, reward: str, batch_size: Positive = 8, **server: Json) -> None:
+    def __init__(self, *, address: str, reward: str, batch_size: PositiveInt = 8, **server: Json) -> None:
         self.name, self._reward, self._batch_size = reward, reward, batch_size
-        settings = checked(ServerConfig, SERVER | server | {"model": reward}, where="rewards: remote")
-        self._endpoint = Endpoint(address, PATH, settings, what="reward server", setting="rewards: remote: address")
+        settings = validate_settings(ServerConfig, SERVER | server | {"model": reward}, where="rewards: remote")
+        self._endpoint = Endpoint(
+            address, SCORE_PATH, settings, what="reward server", setting="rewards: remote: address"
+        )
         [about] = self._endpoint.ask([self._request([])], lambda i, reply: reply)
-        if isinstance(about, Fault):
+        if isinstance(about, RequestError):
             raise ConfigError(f"rewards: remote: {self._endpoint.url} does not serve {reward!r}: {about}")
-        if about.get("version") != VERSION:
+        if about.get("version") != PROTOCOL_VERSION:
             raise ConfigError(
                 f"rewards: remote: {self._endpoint.url} speaks version {about.get('version')} of the protocol, and this"
-                f" raftdiff speaks version {VERSION}; install the same version in both environments"
+                f" raftdiff speaks version {PROTOCOL_VERSION}; install the same version in both environments"
             )
         self.modality = about.get("modality")
         self.is_statistic = about.get("is_statistic") is True
@@ -129,15 +133,15 @@ class RemoteReward(Reward):
         def read(i: int, reply: Json) -> list[float]:
             scores = reply.get("scores")
             if not isinstance(scores, list) or len(scores) != len(parts[i]):
-                raise Fault(f"the reply does not have {len(parts[i])} scores")
+                raise RequestError(f"the reply does not have {len(parts[i])} scores")
             if not all(score is None or isinstance(score, int | float) for score in scores):
-                raise Fault("a score is not a number")
+                raise RequestError("a score is not a number")
             return [math.nan if score is None else float(score) for score in scores]
 
         answers = self._endpoint.ask([self._request(part) for part in parts], read)
         values: list[float] = []
         for part, answer in zip(parts, answers, strict=True):
-            if not isinstance(answer, Fault):
+            if not isinstance(answer, RequestError):
                 values += answer
             elif len(part) > 1 and str(answer).startswith("HTTP 400"):
                 values += self._scores(part, 1)
@@ -146,4 +150,4 @@ class RemoteReward(Reward):
         return values
 
     def _request(self, samples: Sequence[Sample]) -> dict[str, Json]:
-        return {"version": VERSION, "model": self._reward, "samples": [to_json(sample) for sample in samples]}
+        return {"version": PROTOCOL_VERSION, "model": self._reward, "samples": [to_json(sample) for sample in samples]}

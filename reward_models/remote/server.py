@@ -16,16 +16,16 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from raftdiff.core.errors import shortened
+from raftdiff.core.errors import truncate
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json
 
-from .reward import PATH, VERSION, ScoreRequest, from_row
+from .reward import PROTOCOL_VERSION, SCORE_PATH, ScoreRequest, from_payload
 
-LARGEST_REQUEST = 256 << 20  # bytes
+MAX_REQUEST_BYTES = 256 << 20  # bytes
 
 
-def application(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
+def create_app(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
     """Build the web application that serves rewards by name.
 
     Args:
@@ -34,20 +34,20 @@ def application(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
     turn = threading.Lock()  # a reward is not made for several threads, and they would share one GPU
 
     def score(asked: ScoreRequest) -> dict[str, Json]:
-        if asked.version != VERSION:
-            raise HTTPException(400, f"version {asked.version}; this server speaks version {VERSION}")
+        if asked.version != PROTOCOL_VERSION:
+            raise HTTPException(400, f"version {asked.version}; this server speaks version {PROTOCOL_VERSION}")
         if asked.model not in rewards:
             raise HTTPException(404, f"no reward {asked.model!r} here; there is {', '.join(rewards)}")
         reward = rewards[asked.model]
         try:
             with TemporaryDirectory() as folder:
-                samples = [from_row(row, Path(folder)) for row in asked.samples]
+                samples = [from_payload(row, Path(folder)) for row in asked.samples]
                 with turn:
                     values = reward.score(samples).tolist() if samples else []
         except Exception as error:  # rewards can raise anything, and the same request would fail again
             raise HTTPException(400, f"{type(error).__name__}: {error}") from error
         return {
-            "version": VERSION,
+            "version": PROTOCOL_VERSION,
             "modality": reward.modality,
             "is_statistic": reward.is_statistic,
             "weights_from": reward.weights_from,
@@ -61,13 +61,13 @@ def application(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
         body = bytearray()
         async for part in request.stream():
             body += part
-            if len(body) > LARGEST_REQUEST:
-                most = f"{LARGEST_REQUEST >> 20} MiB"
+            if len(body) > MAX_REQUEST_BYTES:
+                most = f"{MAX_REQUEST_BYTES >> 20} MiB"
                 raise HTTPException(413, f"a request can have up to {most}; lower the client's batch_size")
         try:
             asked = ScoreRequest.model_validate_json(bytes(body))
         except ValueError as error:
-            raise HTTPException(400, f"the request is not as the protocol has it: {shortened(str(error))}") from None
+            raise HTTPException(400, f"the request is not as the protocol has it: {truncate(str(error))}") from None
         return JSONResponse({"choices": [await run_in_threadpool(score, asked)]})
 
-    return Starlette(routes=[Route(f"/v1/{PATH}", answer, methods=["POST"])])
+    return Starlette(routes=[Route(f"/v1/{SCORE_PATH}", answer, methods=["POST"])])

@@ -6,7 +6,7 @@ from sacrebleu.metrics import CHRF
 
 from raftdiff.core.reward import SampleReward
 from raftdiff.core.types import Modality, Sample
-from raftdiff.reward_models.outputs import answers, completion
+from raftdiff.reward_models.outputs import get_references, get_text
 
 
 class ChrfReward(SampleReward):
@@ -25,4 +25,4 @@ class ChrfReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """0 to 100. Raises DataError if the prompt has no reference."""
-        return self._metric.sentence_score(completion(sample), answers(sample, self._key)).score
+        return self._metric.sentence_score(get_text(sample), get_references(sample, self._key)).score

@@ -15,13 +15,13 @@ from typing import Literal
 import torch
 from transformers import AutoModelForSequenceClassification
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import check_choice, nearest
+from raftdiff.core.registry import check_choice, suggest_name
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype, Positive
-from raftdiff.core.types import Modality, Sample, padded
-from raftdiff.reward_models.outputs import completion
-from raftdiff.reward_models.pretrained import load_model, load_tokenizer, origin
+from raftdiff.core.types import Modality, Sample, pad_rows
+from raftdiff.reward_models.outputs import get_text
+from raftdiff.reward_models.pretrained import describe_source, load_model, load_tokenizer
 
 Layout = Literal["chat", "pair", "joined", "completion"]
 
@@ -47,7 +47,7 @@ class RewardModel(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 16,
+        batch_size: PositiveInt = 16,
     ) -> None:
         """Load the model.
 
@@ -70,7 +70,7 @@ class RewardModel(Reward):
         self.model = load_model(
             AutoModelForSequenceClassification, place, revision=revision, device=device, dtype=dtype
         )
-        self.weights_from = origin(place, revision=revision)
+        self.weights_from = describe_source(place, revision=revision)
         self.models = [self.model]
         names, self._hypothesis = self.model.config.id2label, hypothesis
         if hypothesis is None:
@@ -110,7 +110,7 @@ class RewardModel(Reward):
         limits = {"truncation": "only_first", "max_length": self._max_length} if self._max_length else {}
         # BART reads the logits at the last end token, and refuses a batch whose texts contain different numbers of it.
         encode = partial(self._tokenizer, text_pair=hypothesis, split_special_tokens=True, **limits)
-        logit_BL = self._logits([dict(encode(completion(sample))) for sample in samples])
+        logit_BL = self._logits([dict(encode(get_text(sample))) for sample in samples])
         return logit_BL[:, self._entails] - logit_BL[:, self._contradicts]
 
     def _logits(self, encoded: Sequence[Mapping[str, list[int]]]) -> torch.Tensor:
@@ -130,7 +130,7 @@ class RewardModel(Reward):
         if own not in range(config.vocab_size):
             ends = {token for row in batch for token in row["input_ids"][-1:]}
             config.pad_token_id = next(token for token in range(config.vocab_size) if token not in ends)
-        inputs = {name: padded([torch.tensor(row[name]) for row in batch])[0] for name in batch[0]}
+        inputs = {name: pad_rows([torch.tensor(row[name]) for row in batch])[0] for name in batch[0]}
         inputs["input_ids"].masked_fill_(inputs["attention_mask"] == 0, config.pad_token_id)
         try:
             return self.model(**{name: values.to(self.model.device) for name, values in inputs.items()}).logits.float()
@@ -144,7 +144,7 @@ class RewardModel(Reward):
         return (logit_BL.sigmoid() if multi_label else logit_BL.softmax(dim=-1))[:, self._label]
 
     def _encode(self, sample: Sample) -> dict[str, list[int]]:
-        prompt, text = sample.prompt.text, completion(sample)
+        prompt, text = sample.prompt.text, get_text(sample)
         limits = {"truncation": self._max_length is not None, "max_length": self._max_length}
         if self._layout == "chat":
             turns = [{"role": "user", "content": prompt}, {"role": "assistant", "content": text}]
@@ -180,5 +180,5 @@ def _find_label(names: dict[int, str], label: str | None, place: str) -> int | N
         raise ConfigError(f"{place} has a single output, which is the reward: remove `label`")
     places = [i for i, name in names.items() if name == label]
     if not places:
-        raise ConfigError(f"{place} has no label {label!r}{nearest(label, names.values())} (it has {listing})")
+        raise ConfigError(f"{place} has no label {label!r}{suggest_name(label, names.values())} (it has {listing})")
     return places[0]

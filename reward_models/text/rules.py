@@ -9,7 +9,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import check_choice
 from raftdiff.core.reward import SampleReward
 from raftdiff.core.types import Modality, Sample
-from raftdiff.reward_models.outputs import answers, completion
+from raftdiff.reward_models.outputs import get_references, get_text
 
 Unit = Literal["words", "characters"]
 
@@ -38,7 +38,7 @@ class LengthReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """0 or less, in units."""
-        text = completion(sample)
+        text = get_text(sample)
         return -abs(len(text.split() if self._unit == "words" else text) - self._target)
 
 
@@ -59,7 +59,7 @@ class RepetitionReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """-1 to 0. Texts of fewer than n words have 0. Case matters, white space does not."""
-        words = completion(sample).split()
+        words = get_text(sample).split()
         grams = [tuple(words[i : i + self._n]) for i in range(len(words) - self._n + 1)]
         return len(set(grams)) / len(grams) - 1 if grams else 0.0
 
@@ -89,7 +89,7 @@ class RegexReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """0 or 1, or the number of matches."""
-        matches = sum(1 for _ in self._pattern.finditer(completion(sample)))
+        matches = sum(1 for _ in self._pattern.finditer(get_text(sample)))
         return matches if self._count else min(matches, 1)
 
 
@@ -109,7 +109,7 @@ class ExactMatchReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """0 or 1. Raises DataError if the prompt has no answer."""
-        return self._normalize(completion(sample)) in map(self._normalize, answers(sample, self._key))
+        return self._normalize(get_text(sample)) in map(self._normalize, get_references(sample, self._key))
 
     def _normalize(self, text: str) -> str:
         text = " ".join(text.split())

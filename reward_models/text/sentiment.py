@@ -6,7 +6,7 @@ from vaderSentiment.vaderSentiment import SentimentIntensityAnalyzer
 
 from raftdiff.core.reward import SampleReward
 from raftdiff.core.types import Modality, Sample
-from raftdiff.reward_models.outputs import completion
+from raftdiff.reward_models.outputs import get_text
 
 
 class SentimentReward(SampleReward):
@@ -26,5 +26,5 @@ class SentimentReward(SampleReward):
 
     def score_sample(self, sample: Sample) -> float:
         """VADER's compound score, -1 to 1; 0 if it knows none of the words."""
-        text = completion(sample)
+        text = get_text(sample)
         return self._analyzer.polarity_scores(sample.prompt.text + text if self._with_prompt else text)["compound"]

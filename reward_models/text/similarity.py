@@ -11,11 +11,11 @@ import torch
 import torch.nn.functional as F
 from transformers import AutoModel
 
+from raftdiff.config.sections import Dtype, PositiveInt
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import Dtype, Positive
 from raftdiff.core.types import Modality, Sample
-from raftdiff.reward_models.outputs import answers, completion
-from raftdiff.reward_models.pretrained import load_model, load_tokenizer, origin
+from raftdiff.reward_models.outputs import get_references, get_text
+from raftdiff.reward_models.pretrained import describe_source, load_model, load_tokenizer
 
 
 class SimilarityReward(Reward):
@@ -32,7 +32,7 @@ class SimilarityReward(Reward):
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
-        batch_size: Positive = 32,
+        batch_size: PositiveInt = 32,
     ) -> None:
         """Load the encoder.
 
@@ -47,7 +47,7 @@ class SimilarityReward(Reward):
         """
         place = os.path.expanduser(str(model))
         self.model = load_model(AutoModel, place, revision=revision, device=device, dtype=dtype)
-        self.weights_from, self.models = origin(place, revision=revision), [self.model]
+        self.weights_from, self.models = describe_source(place, revision=revision), [self.model]
         self._tokenizer = load_tokenizer(place, embeddings=self.model.config.vocab_size, revision=revision)
         self._context = min(self._tokenizer.model_max_length, self.model.config.max_position_embeddings)
         self._key, self._device, self._batch_size = key, device, batch_size
@@ -55,7 +55,7 @@ class SimilarityReward(Reward):
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, float32 [B], -1 to 1. Raises DataError if a prompt lacks the column."""
-        rows = [[completion(s), *(answers(s, self._key) if self._key else [s.prompt.text])] for s in samples]
+        rows = [[get_text(s), *(get_references(s, self._key) if self._key else [s.prompt.text])] for s in samples]
         texts = sorted({text for row in rows for text in row}, key=lambda text: (len(text), text))
         batches = [texts[start : start + self._batch_size] for start in range(0, len(texts), self._batch_size)]
         embedding = dict(zip(texts, torch.cat([self._embed(batch) for batch in batches]), strict=True))

@@ -19,19 +19,19 @@ import torch
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.assembly.build import build_algorithm
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import DataError
-from raftdiff.core.sections import AdapterConfig
-from raftdiff.core.types import Batch, Completion, Example, Group, Phase, Prompt, Sample, Scored, TrainingNoise
+from raftdiff.core.types import Batch, Completion, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise
+from raftdiff.data.user_data import load_images
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.storage.inputs.user_data import load_images
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support import tiny_models
-from support.data import own, write_preferences
-from support.tiny_runs import copy_run, exported, pipeline_run, three_weights_run, tiny_config
+from support.data import make_data_config, write_preferences
+from support.tiny_runs import copy_run, pipeline_run, read_exported_adapter, three_weights_run, tiny_config
 
 PROMPT = Prompt(text="a")
 
@@ -42,7 +42,7 @@ def group(text: str, *rewards: float | None) -> Group:
     """The samples of the prompt `text`; the k-th has the id `text-k`."""
     prompt = Prompt(text=text)
     samples = [Sample(id=f"{text}-{k}", prompt=prompt, seed=k) for k in range(len(rewards))]
-    scored = [Scored(sample=s, parts={}, reward=reward) for s, reward in zip(samples, rewards, strict=True)]
+    scored = [ScoredSample(sample=s, parts={}, reward=reward) for s, reward in zip(samples, rewards, strict=True)]
     return Group(prompt=prompt, samples=tuple(scored))
 
 
@@ -90,7 +90,7 @@ class Categorical:
         self.logits = torch.nn.Parameter(self.first.clone())
         self.calls: list[tuple[bool, list[int], list[float]]] = []
 
-    def error(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    def per_sample_loss(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
         outcomes = [sample.seed for sample in samples]
         self.calls.append((torch.is_grad_enabled(), outcomes, noise.quantile_B.tolist()))
         return -self.logits.log_softmax(0)[outcomes]
@@ -271,7 +271,7 @@ def test_pairs_are_replayed_whole_and_a_resumed_run_ends_as_one_that_was_not_sto
     stored = SampleStore(whole.folder).read_selection(2)
     assert len(stored) == 4 and all(pair.others[0].sample.prompt == pair.sample.prompt for pair in stored)
     resumed = run_rounds(three_weights_run(copy_run(config, tmp_path / "parts", until=1)), resume=True)
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
 
 
 def offline(path: Path, data: Path, **settings: Any) -> RunConfig:
@@ -343,7 +343,7 @@ def test_the_example_makes_preferences_of_what_a_run_scored(tmp_path, monkeypatc
         chosen, rejected = (Path(pair[side]).stem for side in ("chosen", "rejected"))
         of_prompt = [value for id, value in scores.items() if id[:-3] == chosen[:-3]]
         assert (scores[chosen], scores[rejected]) == (max(of_prompt), min(of_prompt))
-    loaded = list(load_images(own(tmp_path / "pairs"), pairs=True, sizes=[(8, 8)]))
+    loaded = list(load_images(make_data_config(tmp_path / "pairs"), pairs=True, sizes=[(8, 8)]))
     assert [prompt.text for prompt, _, _ in loaded] == [pair["text"] for pair in pairs]
     stored = {s.id: s.image for round in (1, 2) for s in SampleStore(config.folder).read_samples(round)}
     assert torch.equal(loaded[0][1], stored[Path(pairs[0]["chosen"]).stem])

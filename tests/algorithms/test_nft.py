@@ -13,16 +13,16 @@ from diffusers import FlowMatchEulerDiscreteScheduler
 
 from raftdiff.algorithms.forward_process.nft import Nft
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import AdapterConfig
-from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, Scored, TrainingNoise
-from raftdiff.functional.losses import diffusion_nft
+from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise
+from raftdiff.functional.losses import diffusion_nft_loss
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
 from support import tiny_models
-from support.tiny_runs import Denoiser, copy_run, exported, pipeline_run, three_weights_run, tiny_config
+from support.tiny_runs import Denoiser, copy_run, pipeline_run, read_exported_adapter, three_weights_run, tiny_config
 
 
 def row(*values: float) -> torch.Tensor:
@@ -34,7 +34,7 @@ def row(*values: float) -> torch.Tensor:
 
 def test_the_loss_is_the_papers_by_hand():
     """rho = 2.5 / 10 + 1/2; x_plus = (1.75, 2), x_minus = (1.25, 2): off x_0 = (1, 3) by (.75, -1) and (.25, -1)."""
-    loss_B, metrics = diffusion_nft(
+    loss_B, metrics = diffusion_nft_loss(
         row(1.0, 3.0), row(2.0, 2.0), row(1.5, 2.0), torch.tensor([2.5]), beta=0.5, max_advantage=5.0
     )
     positive, negative = (0.5625 + 1) / 2 / 0.875, (0.0625 + 1) / 2 / 0.625
@@ -50,7 +50,7 @@ def test_at_the_start_the_loss_is_that_of_the_sampler_and_its_slope_the_advantag
     old = row(2.0, 2.0)
     predicted = old.clone().requires_grad_()
     for beta in (0.1, 1.0):
-        loss_B, metrics = diffusion_nft(
+        loss_B, metrics = diffusion_nft_loss(
             row(1.0, 3.0), predicted, old, torch.tensor([advantage]), beta=beta, max_advantage=5.0
         )
         assert loss_B.item() == pytest.approx(5 / beta * 1.0) and metrics["moved"].item() == 0.0
@@ -64,7 +64,7 @@ def test_samples_that_are_all_alike_hold_the_policy_where_it_sampled():
 
     def loss(*predicted: float) -> float:
         zero = torch.tensor([0.0])
-        return diffusion_nft(x0, row(*predicted), old, zero, beta=1.0, max_advantage=5.0)[0].item()
+        return diffusion_nft_loss(x0, row(*predicted), old, zero, beta=1.0, max_advantage=5.0)[0].item()
 
     assert loss(0.0, 0.0, 0.0, 0.0) == 5.0
     assert loss(0.2, 0.2, 0.2, 0.2) == pytest.approx(5 * 1.04)
@@ -74,10 +74,10 @@ def test_samples_that_are_all_alike_hold_the_policy_where_it_sampled():
 def test_the_weights_carry_no_gradient_and_a_perfect_prediction_is_finite():
     x0 = row(1.0, 2.0)
     predicted = x0.clone().requires_grad_()
-    loss_B, _ = diffusion_nft(x0, predicted, x0, torch.tensor([5.0]), beta=1.0, max_advantage=5.0)
+    loss_B, _ = diffusion_nft_loss(x0, predicted, x0, torch.tensor([5.0]), beta=1.0, max_advantage=5.0)
     loss_B.sum().backward()
     assert loss_B.item() == 0.0 and predicted.grad is not None and predicted.grad.abs().sum() == 0
-    _, metrics = diffusion_nft(x0, predicted.detach() + 1, x0, torch.tensor([5.0]), beta=1.0, max_advantage=5.0)
+    _, metrics = diffusion_nft_loss(x0, predicted.detach() + 1, x0, torch.tensor([5.0]), beta=1.0, max_advantage=5.0)
     assert not any(value_B.requires_grad for value_B in metrics.values())
 
 
@@ -108,7 +108,7 @@ def test_a_timestep_counts_by_how_much_a_prediction_moves_the_clean_latents(pred
     )
     predicted = row(1.0, -1.0).requires_grad_()
     clean = schedule.x0(predicted, row(0.5, 0.5), torch.tensor([t]))
-    loss_B, _ = diffusion_nft(
+    loss_B, _ = diffusion_nft_loss(
         clean.detach() + 1, clean, clean.detach(), torch.tensor([5.0]), beta=1.0, max_advantage=5.0
     )
     loss_B.sum().backward()
@@ -123,7 +123,7 @@ def test_every_scored_sample_is_trained_on_with_its_clipped_advantage():
     prompt = Prompt(text="a")
     rewards = [1.0, None, 3.0, 2.0]
     samples = [
-        Scored(sample=Sample(id=f"{k}", prompt=prompt, seed=k), parts={}, reward=r) for k, r in enumerate(rewards)
+        ScoredSample(sample=Sample(id=f"{k}", prompt=prompt, seed=k), parts={}, reward=r) for k, r in enumerate(rewards)
     ]
     groups = [Group(prompt=prompt, samples=tuple(samples))]
     a = math.sqrt(1.5)
@@ -152,7 +152,7 @@ def test_the_sampling_policy_is_the_average_and_the_penalty_is_to_the_base():
     sample = Sample(id="x", prompt=Prompt(text="a"), seed=0, latents=torch.full((3, 2, 2), 2.0))
     noise = TrainingNoise(eps=torch.zeros(1), quantile_B=torch.zeros(1), dropped_B=torch.zeros(1).bool())
     example = Example(sample=sample, weight=5.0)
-    batch = Batch(examples=[example], weight_B=torch.tensor([5.0]), noise=noise, averaged=averaged)
+    batch = Batch(examples=[example], weight_B=torch.tensor([5.0]), noise=noise, use_ema=averaged)
     loss_B, metrics = Nft(kl_weight=2.0).loss(policy, batch)
     # x_hat = .5, x_old = .25, x_plus = .5: off by 1.5, which is its own weight; rho = 1; KL .25 to the base's 0
     assert loss_B.item() == pytest.approx(5 * 1.5 + 2.0 * 0.25)
@@ -180,7 +180,7 @@ def test_of_real_pipelines_the_loss_at_the_start_is_the_error_of_the_clean_laten
     loss_B, metrics = Nft().loss(policy, batch)
     x0, x_t, t_B, _ = policy._noised(samples, noise)
     with torch.no_grad():
-        off = policy.schedule.x0(policy.replayed.predict(x_t, t_B, [s.prompt for s in samples]), x_t, t_B) - x0
+        off = policy.schedule.x0(policy.runner.predict(x_t, t_B, [s.prompt for s in samples]), x_t, t_B) - x0
     expected_B = 5 * off.square().flatten(1).mean(1) / off.abs().flatten(1).mean(1)
     torch.testing.assert_close(loss_B, expected_B, rtol=1e-4, atol=1e-5)
     assert metrics["kl"].tolist() == [0.0, 0.0] and metrics["moved"].tolist() == [0.0, 0.0]
@@ -219,7 +219,7 @@ def test_a_pipeline_is_trained_and_resumed_as_if_it_had_not_stopped(tmp_path):
     assert whole.reports[2].training["moved"] > 0
 
     resumed = run_rounds(pipeline_run(copy_run(whole.config, tmp_path / "stopped", until=1)), resume=True)
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
     assert [r.training for r in resumed.reports] == [r.training for r in whole.reports]
 
 

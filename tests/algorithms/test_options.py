@@ -11,8 +11,8 @@ from pydantic.dataclasses import dataclass
 
 from raftdiff.algorithms.rwr import Rwr
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.core.algorithm import REFUSED, Algorithm, TrainsOn
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm, TrainsOn
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
 
@@ -94,7 +94,7 @@ def test_what_compares_the_samples_of_a_prompt_needs_several(name: str, fewest: 
 )
 def test_settings_that_bring_something_else_to_train_on_are_refused(name: str, options: dict[str, Any]):
     data = {"data": {"path": "x"}} if name in ("sft", "dpo") else {}
-    refused = REFUSED[built(name, options, **data).trains_on]
+    refused = INCOMPATIBLE_SETTINGS[built(name, options, **data).trains_on]
     given: dict[str, dict[str, Any]] = {
         "algorithm.teacher": {"algorithm": {"teacher": "other"}},
         "algorithm.replay": {"algorithm": {"replay": 0.5}},
@@ -109,7 +109,7 @@ def test_settings_that_bring_something_else_to_train_on_are_refused(name: str, o
 
 
 def test_every_kind_of_training_says_what_it_refuses():
-    assert set(REFUSED) == set(get_args(TrainsOn))
+    assert set(INCOMPATIBLE_SETTINGS) == set(get_args(TrainsOn))
 
 
 def test_what_trains_on_your_data_alone_needs_them():

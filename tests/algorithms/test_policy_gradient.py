@@ -13,11 +13,11 @@ from diffusers import DPMSolverMultistepScheduler
 
 from raftdiff.algorithms.policy_gradient import PolicyGradient, check_ratio
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, TrainingError
-from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, Scored, TrainingNoise, Trajectory
-from raftdiff.functional.losses import divergence_masked, gaussian_kl
-from raftdiff.functional.selection import group_relative
+from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise, Trajectory
+from raftdiff.functional.losses import dppo_loss, gaussian_kl
+from raftdiff.functional.selection import group_relative_advantages
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.schedule import gaussian_log_prob
 from raftdiff.storage.samples import SampleStore
@@ -25,8 +25,8 @@ from support.tiny_runs import (
     POLICY_GRADIENT,
     ThreeWeights,
     copy_run,
-    exported,
     pipeline_run,
+    read_exported_adapter,
     three_weights_run,
     tiny_config,
     tiny_pipeline,
@@ -40,7 +40,7 @@ def group(text: str, *rewards: float | None) -> Group:
     prompt = Prompt(text=text)
     walk = Trajectory(states=torch.zeros(5, 2), times=torch.zeros(5), log_prob_T=LOG_PROB, noise_level=1.0)
     samples = [Sample(id=f"{text}-{k}", prompt=prompt, seed=k, trajectory=walk) for k in range(len(rewards))]
-    scored = (Scored(sample=s, parts={}, reward=reward) for s, reward in zip(samples, rewards, strict=True))
+    scored = (ScoredSample(sample=s, parts={}, reward=reward) for s, reward in zip(samples, rewards, strict=True))
     return Group(prompt=prompt, samples=tuple(scored))
 
 
@@ -58,27 +58,29 @@ def rows(options: dict[str, Any], groups: Sequence[Group], *, round: int = 1, se
 def test_advantages_are_in_deviations_of_the_prompts_own_rewards():
     a, c = math.sqrt(1.5), 1.0  # 1 / sqrt(2 / 3), and 2 / 2
     expected = {"a-0": -a, "a-1": 0.0, "a-2": a, "b-0": 0.0, "b-1": 0.0, "b-2": 0.0, "c-0": -c, "c-2": c}
-    assert group_relative(GROUPS, deviation="group", floor=0.0) == pytest.approx(expected)
+    assert group_relative_advantages(GROUPS, deviation="group", floor=0.0) == pytest.approx(expected)
 
 
 def test_advantages_in_deviations_of_the_round_keep_their_prompts_means():
     deviation = math.sqrt(169 / 8 - (33 / 8) ** 2)  # of 1 2 3 5 5 5 4 8
     expected = {"a-0": -1.0, "a-1": 0.0, "a-2": 1.0, "b-0": 0.0, "b-1": 0.0, "b-2": 0.0, "c-0": -2.0, "c-2": 2.0}
-    found = group_relative(GROUPS, deviation="batch", floor=0.0)
+    found = group_relative_advantages(GROUPS, deviation="batch", floor=0.0)
     assert found == pytest.approx({name: value / deviation for name, value in expected.items()})
 
 
 def test_the_floor_keeps_the_advantages_small_where_rewards_almost_agree():
     almost = [group("a", 1.0, 1.0 + 1e-6)]
-    assert group_relative(almost, deviation="group", floor=0.0)["a-1"] == pytest.approx(1.0, rel=1e-6)
-    assert group_relative(almost, deviation="group", floor=1e-4)["a-1"] == pytest.approx(5e-7 / 1.005e-4, rel=1e-4)
+    assert group_relative_advantages(almost, deviation="group", floor=0.0)["a-1"] == pytest.approx(1.0, rel=1e-6)
+    assert group_relative_advantages(almost, deviation="group", floor=1e-4)["a-1"] == pytest.approx(
+        5e-7 / 1.005e-4, rel=1e-4
+    )
 
 
 def test_rewards_that_are_all_the_same_give_no_advantage_however_they_round():
     for value in (0.1, 1 / 3, 1e9 + 0.3):
-        found = group_relative([group("a", *[value] * 7)], deviation="group", floor=0.0)
+        found = group_relative_advantages([group("a", *[value] * 7)], deviation="group", floor=0.0)
         assert list(found.values()) == [0.0] * 7
-    assert group_relative([], deviation="batch", floor=0.0) == {}
+    assert group_relative_advantages([], deviation="batch", floor=0.0) == {}
 
 
 # -- selection ---------------------------------------------------------------------------------------------------------
@@ -255,7 +257,7 @@ def test_the_penalty_is_the_kl_of_a_step_to_the_base_model_by_the_dimension():
 def test_flow_dppo_holds_back_steps_that_drift_too_far_and_would_go_further(advantage, ratio, drift, slope):
     log_prob = torch.tensor([[math.log(ratio)]], requires_grad=True)
     one, every = torch.ones(1, 1), torch.ones(1, 1, dtype=torch.bool)
-    loss_B, metrics = divergence_masked(log_prob, 0 * one, advantage * one, drift * one, every, limit=0.1)
+    loss_B, metrics = dppo_loss(log_prob, 0 * one, advantage * one, drift * one, every, limit=0.1)
     assert loss_B.item() == pytest.approx(-advantage * ratio)
     [gradient] = torch.autograd.grad(loss_B.sum(), log_prob)
     assert gradient.item() == pytest.approx(slope)
@@ -373,7 +375,7 @@ def test_a_pipeline_is_trained_on_its_trajectories_and_resumed_as_if_it_had_not_
     assert sample.trajectory is not None and sample.trajectory.guidance_scale == 3.0
 
     resumed = run_rounds(pipeline_run(copy_run(whole.config, tmp_path / "stopped", until=1)), resume=True)
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
     assert [r.training for r in resumed.reports] == [r.training for r in whole.reports]
 
 

@@ -15,9 +15,8 @@ import torch
 from safetensors.torch import save_file
 
 from raftdiff.algorithms.ppo import Ppo
-from raftdiff.assembly.build import build_algorithm, check_needs
-from raftdiff.commands.plan.probe import probed
-from raftdiff.core.config import RunConfig
+from raftdiff.assembly.build import build_algorithm, check_policy_supported
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError, TrainingError
 from raftdiff.core.policy import TextPolicy
 from raftdiff.core.reward import WeightedReward
@@ -30,16 +29,17 @@ from raftdiff.core.types import (
     Prompt,
     RoundReport,
     Sample,
-    Scored,
+    ScoredSample,
     TrainingNoise,
-    padded,
+    pad_rows,
 )
-from raftdiff.functional.losses import adapted_kl, clipped_value_error
-from raftdiff.functional.selection import gae, whitened
+from raftdiff.functional.losses import clipped_value_loss, update_kl_coefficient
+from raftdiff.functional.selection import compute_gae, whiten
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.scoring import score
+from raftdiff.loop.scoring import score_samples
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy
+from raftdiff.planning.probe import build_measured_plan
 from raftdiff.reward_models.function import FunctionReward
 from support.tiny_runs import ADAPTER_FILE, copy_run, three_weights_run, tiny_config
 from support.tiny_text import PPO, PROMPTS, text_config, text_run, tiny_language_model
@@ -88,7 +88,7 @@ class Writer(TextPolicy):
         )
 
     def log_prob_and_value(self, samples: Sequence[Sample]) -> tuple[torch.Tensor, torch.Tensor]:
-        tokens_BT, mask_BT = padded([sample.completion.tokens_T for sample in samples if sample.completion])
+        tokens_BT, mask_BT = pad_rows([sample.completion.tokens_T for sample in samples if sample.completion])
         self.passes += int(mask_BT.sum()) * 3
         value_T = self.values[: tokens_BT.shape[1]]
         return self.logits.log_softmax(0)[tokens_BT] * mask_BT, value_T * mask_BT
@@ -102,7 +102,7 @@ class Writer(TextPolicy):
     def log_prob_and_kl(self, samples: Sequence[Sample], steps: Sequence[int | None]) -> Any:
         raise AssertionError("PPO estimates the divergence from what was sampled")
 
-    def error(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    def per_sample_loss(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
         return -self.log_prob_and_value(samples)[0].sum(1)
 
     def draw_noise(self, samples: Sequence[Sample], generator: torch.Generator) -> TrainingNoise:
@@ -146,16 +146,20 @@ def share_of_a(texts: Sequence[str], prompts: Sequence[str]) -> list[float]:
 
 def test_advantages_of_tokens_sum_the_surprises_that_follow():
     """delta = (-.5, 0 + .5 * 4 - 2, 1 - 4) = (-.5, 0, -3), and each A = delta + .5 * .5 * the next."""
-    assert gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=0.5, decay=0.5) == [-0.6875, -0.75, -3.0]
-    assert gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, decay=1.0) == [-0.5, -1.0, -3.0]  # what came, less V
-    assert gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, decay=0.0) == [0.5, 2.0, -3.0]  # the surprise alone
+    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=0.5, decay=0.5) == [-0.6875, -0.75, -3.0]
+    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, decay=1.0) == [
+        -0.5,
+        -1.0,
+        -3.0,
+    ]  # what came, less V
+    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, decay=0.0) == [0.5, 2.0, -3.0]  # the surprise alone
 
 
 def test_whitening_is_over_the_tokens_of_all_texts():
-    found = whitened([[1.0, 1.0, 1.0], [5.0]])
+    found = whiten([[1.0, 1.0, 1.0], [5.0]])
     assert found[0] == pytest.approx([-1 / math.sqrt(3)] * 3) and found[1] == pytest.approx([math.sqrt(3)])
-    assert [row.tolist() for row in whitened([[2.0], [2.0, 2.0]])] == [[0.0], [0.0, 0.0]]
-    assert whitened([]) == []
+    assert [row.tolist() for row in whiten([[2.0], [2.0, 2.0]])] == [[0.0], [0.0, 0.0]]
+    assert whiten([]) == []
 
 
 def test_a_value_that_has_left_its_range_is_held_to_the_worse_of_both_errors():
@@ -163,7 +167,7 @@ def test_a_value_that_has_left_its_range_is_held_to_the_worse_of_both_errors():
     value_BT = torch.tensor([[1.0, 1.0], [3.0, 0.0]], requires_grad=True)
     old_BT, return_BT = torch.tensor([[0.5, 0.9], [0.0, 0.0]]), torch.tensor([[2.0, 2.0], [-1.0, 0.0]])
     mask_BT = torch.tensor([[True, True], [True, False]])
-    loss_B, metrics = clipped_value_error(value_BT, old_BT, return_BT, mask_BT, clip=0.2)
+    loss_B, metrics = clipped_value_loss(value_BT, old_BT, return_BT, mask_BT, clip=0.2)
     assert loss_B.tolist() == pytest.approx([(1.69 + 1) / 4, 8.0])
     assert metrics["value_error"].tolist() == [1.0, 16.0] and metrics["value_clipped"].tolist() == [0.5, 1.0]
     loss_B.sum().backward()
@@ -172,11 +176,11 @@ def test_a_value_that_has_left_its_range_is_held_to_the_worse_of_both_errors():
 
 
 def test_the_penalty_follows_the_divergence_by_at_most_a_fifth_a_horizon():
-    assert adapted_kl(0.1, 6.6, target=6.0, share=0.5) == pytest.approx(0.105)
-    assert adapted_kl(0.1, 60.0, target=6.0, share=0.5) == pytest.approx(0.11)
-    assert adapted_kl(0.1, -1.0, target=6.0, share=0.5) == pytest.approx(0.09)
-    assert adapted_kl(0.1, 0.0, target=6.0, share=70.0) == pytest.approx(0.08)  # a round beyond the horizon
-    assert adapted_kl(0.1, 6.0, target=6.0, share=1.0) == 0.1
+    assert update_kl_coefficient(0.1, 6.6, target=6.0, share=0.5) == pytest.approx(0.105)
+    assert update_kl_coefficient(0.1, 60.0, target=6.0, share=0.5) == pytest.approx(0.11)
+    assert update_kl_coefficient(0.1, -1.0, target=6.0, share=0.5) == pytest.approx(0.09)
+    assert update_kl_coefficient(0.1, 0.0, target=6.0, share=70.0) == pytest.approx(0.08)  # a round beyond the horizon
+    assert update_kl_coefficient(0.1, 6.0, target=6.0, share=1.0) == 0.1
 
 
 # -- selection ---------------------------------------------------------------------------------------------------------
@@ -197,7 +201,7 @@ LONG = text("long", log_prob=[-1.0, -1.0, -1.0], reference=[-1.0, -3.0, -1.0], v
 
 
 def groups(*scored: tuple[Sample, float | None]) -> list[Group]:
-    return [Group(prompt=s.prompt, samples=(Scored(sample=s, parts={}, reward=r),)) for s, r in scored]
+    return [Group(prompt=s.prompt, samples=(ScoredSample(sample=s, parts={}, reward=r),)) for s, r in scored]
 
 
 def select(ppo: Ppo, *scored: tuple[Sample, float | None], coefficient: float = 0.0) -> list[Example]:
@@ -269,7 +273,7 @@ def test_the_divergence_of_a_text_is_in_its_score_without_another_pass():
     plain = replace(SHORT, id="plain", completion=None)
     without = Completion(tokens_T=torch.ones(1), log_prob_T=torch.ones(1))
     reward = WeightedReward(reward=FunctionReward(share_of_a, "share"))
-    scored = score([SHORT, LONG, plain, replace(SHORT, completion=without)], [reward], combine="sum")
+    scored = score_samples([SHORT, LONG, plain, replace(SHORT, completion=without)], [reward], combine="sum")
     assert [s.log_ratio for s in scored] == [1.0, 2.0, 0.0, 0.0]
 
 
@@ -380,7 +384,7 @@ def test_ppo_raises_the_reward_over_several_epochs_and_holds_the_divergence(tmp_
     share = 32 / 100
     assert coefficients[:2] == pytest.approx([0.02, 0.02 * (1 - 0.2 * share)])
     for r, before, after in zip(rounds, coefficients, coefficients[1:], strict=False):
-        assert after == adapted_kl(before, r.rewards["log_ratio"], target=0.3, share=share)
+        assert after == update_kl_coefficient(before, r.rewards["log_ratio"], target=0.3, share=share)
     assert max(coefficients) > 0.02
 
 
@@ -428,7 +432,7 @@ def test_a_language_model_leaves_its_base_and_is_resumed_as_if_it_had_not_stoppe
 
 def test_a_plan_counts_the_readings_of_the_value_head_and_of_the_base_model(tmp_path):
     config = text_config(tmp_path, rounds=1, **PPO)
-    planned = {stage: work.passes for stage, work in probed(text_run(config)).stages.items()}
+    planned = {stage: work.passes for stage, work in build_measured_plan(text_run(config)).stages.items()}
     spent = {cost.stage: cost.passes for cost in run_rounds(text_run(config)).reports[1].ledger}
     assert spent["train"] == pytest.approx(2 * spent["sample"], rel=0.1)  # 2 epochs x 3 of what was read 3 times
     for stage in ("sample", "train"):
@@ -453,5 +457,5 @@ def test_settings_under_which_another_policy_would_be_trained_are_refused(settin
 
 def test_it_needs_a_model_with_values():
     with pytest.raises(ConfigError, match="algorithm ppo .* kind TextPolicy, and DiffusionPolicy is none"):
-        check_needs(Ppo(), "ppo", DiffusionPolicy)
-    check_needs(Ppo(), "ppo", Writer)
+        check_policy_supported(Ppo(), "ppo", DiffusionPolicy)
+    check_policy_supported(Ppo(), "ppo", Writer)

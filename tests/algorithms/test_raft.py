@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from raftdiff.algorithms.raft import Raft
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, Scored, TrainingNoise
+from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise
 from support.tiny_runs import PointPolicy
 
 
@@ -22,7 +22,7 @@ def group(text: str, *rewards: float | None, log_ratios: tuple[float, ...] = ())
     return Group(
         prompt=prompt,
         samples=tuple(
-            Scored(
+            ScoredSample(
                 sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k),
                 parts={},
                 reward=reward,

@@ -14,11 +14,11 @@ from raftdiff.algorithms.forward_process.nft import Nft
 from raftdiff.algorithms.forward_process.ram import Ram
 from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build_algorithm, check_run
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import AdapterConfig
-from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Pruned, Sample, Scored, TrainingNoise
-from raftdiff.functional.losses import adjoint_matching, norm_excess
+from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, PruningInfo, Sample, ScoredSample, TrainingNoise
+from raftdiff.functional.losses import adjoint_matching_loss, norm_guard_penalty
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support import tiny_models
@@ -40,7 +40,7 @@ def test_the_loss_is_the_papers_by_hand():
     """y - f_old = (1, -2). With m A = 2 and -4, the targets are (.5, 1) + (2, -4) and (.5, 1) + (-4, 8)."""
     f = rows([1.0, 0.0], [1.0, 0.0]).requires_grad_()
     old, base, y = (rows(row, row) for row in ([2.0, 1.0], [0.5, 1.0], [3.0, -1.0]))
-    loss_B, metrics = adjoint_matching(f, old, base, y, torch.tensor([0.5, -1.0]), multiplier=4.0)
+    loss_B, metrics = adjoint_matching_loss(f, old, base, y, torch.tensor([0.5, -1.0]), multiplier=4.0)
     assert loss_B.tolist() == [(1.5**2 + 3**2) / 2, (4.5**2 + 9**2) / 2]
     assert torch.autograd.grad(loss_B.sum(), f)[0].tolist() == [[-1.5, 3.0], [4.5, -9.0]]
     assert metrics["moved"].tolist() == [1.0, 1.0] and not metrics["moved"].requires_grad
@@ -58,7 +58,7 @@ def test_the_anchor_is_the_base_and_the_lagged_policy_is_the_average():
     policy.color.data += 0.5
     example = Example(sample=Sample(id="x", prompt=PROMPT, seed=0, latents=torch.full((3, 2, 2), 2.0)))
     noise = TrainingNoise(eps=torch.zeros(1), quantile_B=torch.zeros(1), dropped_B=torch.zeros(1).bool())
-    batch = Batch(examples=[example], weight_B=torch.tensor([0.5]), noise=noise, averaged=averaged)
+    batch = Batch(examples=[example], weight_B=torch.tensor([0.5]), noise=noise, use_ema=averaged)
     loss_B, _ = Ram(multiplier=4.0).loss(policy, batch)
     assert loss_B.item() == pytest.approx((0.5 - (0 + 4 * 0.5 * (2 - 0.25))) ** 2)
 
@@ -81,7 +81,7 @@ def pipeline_batch(family: str) -> tuple[DiffusionPolicy, Batch]:
 def test_at_the_start_the_gradient_is_that_of_the_error_times_the_advantage(family: str):
     policy, batch = pipeline_batch(family)
     ours = torch.autograd.grad(Ram(multiplier=3.0).loss(policy, batch)[0].sum(), policy.parameters())
-    weighted = (3.0 * batch.weight_B * policy.error(batch.samples, batch.noise)).sum()
+    weighted = (3.0 * batch.weight_B * policy.per_sample_loss(batch.samples, batch.noise)).sum()
     assert_all_same(ours, torch.autograd.grad(weighted, policy.parameters()))
     assert any(gradient.any() for gradient in ours)
 
@@ -91,7 +91,7 @@ def test_at_the_start_the_gradient_is_that_of_the_error_times_the_advantage(fami
 
 def test_only_predictions_that_are_larger_than_the_bases_pay():
     f = rows([3.0, 4.0], [0.6, 0.8]).requires_grad_()
-    excess_B, metrics = norm_excess(f, rows([2.0, 0.0], [0.0, -2.0]))
+    excess_B, metrics = norm_guard_penalty(f, rows([2.0, 0.0], [0.0, -2.0]))
     assert excess_B.tolist() == [25 / 4 - 1, 0.0] and metrics["norm_ratio"].tolist() == [2.5, 0.5]
     assert torch.autograd.grad(excess_B.sum(), f)[0].tolist() == [[1.5, 2.0], [0.0, 0.0]]
 
@@ -140,12 +140,12 @@ def test_texts_have_no_penalty_on_the_norm_and_no_anchor(tmp_path, option: str):
 # -- advantages --------------------------------------------------------------------------------------------------------
 
 
-def advantages(*candidates: float | Pruned | None) -> dict[str, float]:
+def advantages(*candidates: float | PruningInfo | None) -> dict[str, float]:
     """Of one prompt's candidates, each finished with a reward, failed, or pruned."""
     samples = tuple(
-        Scored(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k, pruned=one), parts={}, reward=None)
-        if isinstance(one, Pruned)
-        else Scored(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k), parts={}, reward=one)
+        ScoredSample(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k, pruned=one), parts={}, reward=None)
+        if isinstance(one, PruningInfo)
+        else ScoredSample(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k), parts={}, reward=one)
         for k, one in enumerate(candidates)
     )
     groups = [Group(prompt=PROMPT, samples=samples)]
@@ -160,20 +160,20 @@ def test_advantages_are_standardized_rewards():
 def test_with_pruning_a_candidate_is_better_if_it_came_further_or_its_preview_was():
     """The normal quantiles at 1/8, 3/8, 5/8 and 7/8 are -+1.1503 and -+.3186, and their std is .8440."""
     found = advantages(
-        Pruned(after=1, reward=9.0),
+        PruningInfo(after=1, reward=9.0),
         -5.0,
-        Pruned(after=2, reward=0.0),
-        Pruned(after=1, reward=None),
-        Pruned(after=1, reward=8.0),
+        PruningInfo(after=2, reward=0.0),
+        PruningInfo(after=1, reward=None),
+        PruningInfo(after=1, reward=8.0),
     )
     assert found == pytest.approx({"0": -0.3775, "1": 1.3629, "2": 0.3775, "4": -1.3629}, abs=1e-4)
 
 
 def test_equal_previews_share_an_advantage_and_a_single_candidate_has_none():
-    tied = Pruned(after=1, reward=0.0)
+    tied = PruningInfo(after=1, reward=0.0)
     assert advantages(tied, tied, 1.0) == pytest.approx({"0": -(0.5**0.5), "1": -(0.5**0.5), "2": 2**0.5})
-    assert advantages(Pruned(after=1, reward=None), 1.0) == {"1": 0.0}
-    assert advantages(Pruned(after=1, reward=None), None) == {}
+    assert advantages(PruningInfo(after=1, reward=None), 1.0) == {"1": 0.0}
+    assert advantages(PruningInfo(after=1, reward=None), None) == {}
 
 
 # -- runs --------------------------------------------------------------------------------------------------------------

@@ -13,8 +13,8 @@ from raftdiff.algorithms.policy_gradient import STEP_CLIP, PolicyGradient, estim
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Prompt
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.storage.checkpoints import Checkpoints
-from support.tiny_runs import PROMPTS, copy_run, exported, pipeline_run, tiny_config
+from raftdiff.storage.checkpoints import CheckpointManager
+from support.tiny_runs import PROMPTS, copy_run, pipeline_run, read_exported_adapter, tiny_config
 from support.tiny_text import text_config, text_run, tiny_language_model
 
 
@@ -34,7 +34,7 @@ def bf16_config(tmp_path, options: dict[str, Any], **settings: Any):
 def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
     policy = pipeline_run(bf16_config(tmp_path, {"form": form})).policy
     samples = policy.sample([Prompt(text=text) for text in PROMPTS], range(4), noise_level=1.0)
-    policy.replayed.precision = torch.float32  # rounds differently, as other kernels do
+    policy.runner.precision = torch.float32  # rounds differently, as other kernels do
     batch = Batch(
         examples=[Example(sample=sample, step=1) for sample in samples],
         weight_B=torch.tensor([1.0, -1.0, 1.0, -1.0]),
@@ -64,7 +64,7 @@ def test_default_clip_range_is_widened_to_the_rounding(tmp_path, form, caplog):
     with caplog.at_level(logging.INFO, "raftdiff"):
         training = run_rounds(run).reports[1].training
 
-    rounding = float(Checkpoints(config.folder / "checkpoints").load(1).tensors("counters")["rounding.bf16"])
+    rounding = float(CheckpointManager(config.folder / "checkpoints").load(1).tensors("counters")["rounding.bf16"])
     assert rounding > STEP_CLIP[form]
     assert "algorithm.options.clip" in caplog.text
     assert training["ratio_change"] > 0
@@ -75,9 +75,9 @@ def test_resumed_run_keeps_the_measured_rounding(tmp_path):
     whole = run_rounds(pipeline_run(bf16_config(tmp_path / "whole", {}, rounds=2)))
     resumed = run_rounds(pipeline_run(copy_run(whole.config, tmp_path / "resumed", until=1)), resume=True)
 
-    counters = [Checkpoints(run.folder / "checkpoints").load(2).tensors("counters") for run in (whole, resumed)]
+    counters = [CheckpointManager(run.folder / "checkpoints").load(2).tensors("counters") for run in (whole, resumed)]
     assert counters[0]["rounding.bf16"] == counters[1]["rounding.bf16"]
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
 
 
 def test_clip_range_below_the_rounding_is_rejected_before_training(tmp_path):
@@ -93,7 +93,7 @@ def test_rounding_is_measured_again_in_another_precision(tmp_path):
     config = bf16_config(tmp_path, {}, rounds=2)
     config = config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
     run_rounds(pipeline_run(config), resume=True)
-    assert Checkpoints(config.folder / "checkpoints").load(2).tensors("counters")["rounding.fp32"] == 0
+    assert CheckpointManager(config.folder / "checkpoints").load(2).tensors("counters")["rounding.fp32"] == 0
 
 
 @pytest.mark.parametrize("name", ["policy-gradient", "ppo"])

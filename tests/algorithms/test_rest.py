@@ -14,8 +14,8 @@ import torch
 
 from raftdiff.algorithms.raft import Raft
 from raftdiff.algorithms.rest import Rest
-from raftdiff.assembly.build import check_needs
-from raftdiff.core.config import RunConfig
+from raftdiff.assembly.build import check_policy_supported
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import TextPolicy
 from raftdiff.core.types import (
@@ -28,7 +28,7 @@ from raftdiff.core.types import (
     Prompt,
     RoundReport,
     Sample,
-    Scored,
+    ScoredSample,
     TrainingNoise,
 )
 from raftdiff.loop.rounds import run_rounds
@@ -39,11 +39,11 @@ from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import (
     PointPolicy,
-    Told,
-    exported,
-    in_child,
+    RecordingDisplay,
     pipeline_run,
+    read_exported_adapter,
     redness,
+    run_forked,
     three_weights_run,
     tiny_config,
 )
@@ -55,7 +55,7 @@ def group(text: str, *rewards: float | None) -> Group:
     return Group(
         prompt=prompt,
         samples=tuple(
-            Scored(sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k), parts={}, reward=reward)
+            ScoredSample(sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k), parts={}, reward=reward)
             for k, reward in enumerate(rewards)
         ),
     )
@@ -188,10 +188,10 @@ def test_gold_weighs_by_the_reward_scaled_over_all_prompts_and_the_worst_of_all_
 
 
 def test_gold_is_for_policies_with_tokens():
-    assert Rest(loss_type="gold").needs == (TextPolicy,) and Rest().needs == ()
-    check_needs(Rest(loss_type="gold"), "rest", LanguagePolicy)
+    assert Rest(loss_type="gold").supported_policies == (TextPolicy,) and Rest().supported_policies == ()
+    check_policy_supported(Rest(loss_type="gold"), "rest", LanguagePolicy)
     with pytest.raises(ConfigError, match="algorithm rest .* kind TextPolicy, and DiffusionPolicy is none"):
-        check_needs(Rest(loss_type="gold"), "rest", DiffusionPolicy)
+        check_policy_supported(Rest(loss_type="gold"), "rest", DiffusionPolicy)
 
 
 def test_oac_weighs_by_the_advantage_in_its_deviations_and_clips_it():
@@ -251,7 +251,7 @@ def test_what_is_grown_is_sampled_and_scored_once_for_all_its_improve_steps(tmp_
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory) -> bytes:
     """The adapter of a run that nothing happened to."""
-    return exported(finish(rest_config(tmp_path_factory.mktemp("whole"))).folder)
+    return read_exported_adapter(finish(rest_config(tmp_path_factory.mktemp("whole"))).folder)
 
 
 @pytest.mark.parametrize("stage", ["sample", "score", "train", "evaluate"])
@@ -265,10 +265,10 @@ def test_stopped_in_a_later_improve_a_run_goes_on_to_the_same_adapter(tmp_path, 
             os.kill(os.getpid(), signal.SIGTERM)
 
     with pytest.raises(Interrupted):
-        finish(config, display=Told(stop))
+        finish(config, display=RecordingDisplay(stop))
     assert len(read_metrics(config.folder / "metrics.jsonl")) == 2  # the base and the first Improve
     result = finish(config, resume=True)
-    assert exported(result.folder) == whole
+    assert read_exported_adapter(result.folder) == whole
     assert {cost.stage: cost.passes for cost in result.reports[2].ledger}["sample"] == 0
 
 
@@ -281,10 +281,10 @@ def test_a_pipeline_killed_inside_an_improve_goes_on_to_the_same_adapter(tmp_pat
         if (config.folder / "checkpoints" / "round-0001-step-00002").exists():
             os.kill(os.getpid(), signal.SIGKILL)
 
-    killed = in_child(lambda: run_rounds(pipeline_run(config)), on_write=kill_when_there, of=config.folder)
+    killed = run_forked(lambda: run_rounds(pipeline_run(config)), on_write=kill_when_there, of=config.folder)
     assert killed == -signal.SIGKILL
     resumed = run_rounds(pipeline_run(config), resume=True)
-    assert exported(resumed.folder) == exported(straight.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(straight.folder)
     assert [r.phase for r in resumed.reports] == [r.phase for r in straight.reports]
     assert [r.training for r in resumed.reports] == [r.training for r in straight.reports]
 
@@ -293,7 +293,7 @@ def test_with_one_improve_and_the_quantile_of_the_best_a_run_is_a_run_of_raft(tm
     raft = finish(tiny_config(tmp_path / "raft"))
     options = {"rule": "percentile", "thresholds": [0.5]}  # of K = 2
     rest = finish(tiny_config(tmp_path / "rest", algorithm={"name": "rest", "options": options}))
-    assert exported(rest.folder) == exported(raft.folder)
+    assert read_exported_adapter(rest.folder) == read_exported_adapter(raft.folder)
 
 
 def own(id: str, text: str, *color: int) -> Example:
@@ -328,7 +328,9 @@ def test_the_users_pictures_are_scored_once_in_a_run_grouped_by_caption_and_filt
         own("own", "my own", 9, 9, 9),
     ]
     config = rest_config(tmp_path, data={"path": "unused"}, combine="sum", evaluation={"every": 4})
-    stop = Told(lambda round, name: os.kill(os.getpid(), signal.SIGTERM) if (round, name) == (2, "train") else None)
+    stop = RecordingDisplay(
+        lambda round, name: os.kill(os.getpid(), signal.SIGTERM) if (round, name) == (2, "train") else None
+    )
     options = {"thresholds": [0.5, 0.9], "gate": False}
     with pytest.raises(Interrupted):
         finish(config, algorithm=Selected(**options), data=data, reward=counted, display=stop)

@@ -10,18 +10,18 @@ import pytest
 import torch
 
 from raftdiff.assembly.build import build, build_algorithm
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
 from support import families, tiny_models
-from support.rounding import assert_same, modules_of
-from support.tiny_runs import Redness, copy_run, exported, redness, tiny_config, tiny_pipeline
+from support.rounding import assert_same, list_modules
+from support.tiny_runs import Redness, copy_run, read_exported_adapter, redness, tiny_config, tiny_pipeline
 
 SAMPLES = [
     Sample(id=str(seed), prompt=Prompt(text=text), seed=seed)
@@ -71,7 +71,7 @@ def slopes(policy: DiffusionPolicy, images: Callable[[], torch.Tensor], size: fl
 @pytest.mark.parametrize(("way", "guidance"), [("rollout", 2.0), ("leap", 1.0)])
 def test_the_gradient_is_that_of_the_whole_rollout(family: str, way: str, guidance: float):
     policy = policy_of(family, guidance=guidance)
-    for module in modules_of(policy.pipeline):
+    for module in list_modules(policy.pipeline):
         module.double()  # a difference of two images in fp32 is mostly rounding, which depends on the processor
     every = torch.tensor([3, 3])  # a leap over all steps starts from noise, which has no gradient
     exact, measured = slopes(policy, lambda: getattr(policy, way)(SAMPLES, every)[0], 0.01)
@@ -152,8 +152,8 @@ def test_the_backward_pass_repeats_the_denoiser_only_if_several_steps_have_gradi
 
 @pytest.mark.parametrize("family", ["sd-img2img", "sdxl-img2img", "sd3-img2img", "qwen-image-2.1"])
 def test_the_last_step_has_its_whole_gradient_if_a_pipeline_skips_steps_or_keeps_a_cache(family: str):
-    policy = families.policy_of(family, num_inference_steps=5)
-    samples = [Sample(id=str(i), prompt=prompt, seed=i) for i, prompt in enumerate(families.prompts_of(family)[:2])]
+    policy = families.make_policy(family, num_inference_steps=5)
+    samples = [Sample(id=str(i), prompt=prompt, seed=i) for i, prompt in enumerate(families.make_prompts(family)[:2])]
 
     def gradient(way: str, last: list[int]) -> torch.Tensor:
         images, _ = getattr(policy, way)(samples, torch.tensor(last))
@@ -167,7 +167,7 @@ def test_the_last_step_has_its_whole_gradient_if_a_pipeline_skips_steps_or_keeps
 
 def test_a_leap_of_a_pipeline_that_decodes_only_its_own_last_step_is_refused():
     with pytest.raises(ConfigError, match="LatentConsistencyModelPipeline decodes only finished images"):
-        families.policy_of("lcm").leap(SAMPLES, torch.tensor([1, 1]))
+        families.make_policy("lcm").leap(SAMPLES, torch.tensor([1, 1]))
 
 
 # -- runs --------------------------------------------------------------------------------------------------------------
@@ -191,7 +191,7 @@ def test_a_run_raises_its_reward_and_goes_on_as_if_it_had_not_stopped(tmp_path: 
 
     copy_run(whole.config, tmp_path / "stopped", until=1)
     resumed = run_rounds(run_of(tmp_path / "stopped"), resume=True)
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
     assert [r.training for r in resumed.reports] == [r.training for r in whole.reports]
 
 

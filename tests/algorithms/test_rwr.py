@@ -9,9 +9,9 @@ import pytest
 
 from raftdiff.algorithms.raft import Raft
 from raftdiff.algorithms.rwr import Rwr
-from raftdiff.core.types import Example, Group, Phase, Prompt, Sample, Scored
+from raftdiff.core.types import Example, Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.loop.rounds import run_rounds
-from support.tiny_runs import exported, three_weights_run, tiny_config
+from support.tiny_runs import read_exported_adapter, three_weights_run, tiny_config
 
 
 def group(text: str, *rewards: float | None) -> Group:
@@ -20,7 +20,7 @@ def group(text: str, *rewards: float | None) -> Group:
     return Group(
         prompt=prompt,
         samples=tuple(
-            Scored(sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k), parts={}, reward=reward)
+            ScoredSample(sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k), parts={}, reward=reward)
             for k, reward in enumerate(rewards)
         ),
     )
@@ -77,4 +77,4 @@ def test_a_run_raises_its_reward_by_the_weights_alone(tmp_path):
     assert [report.selected for report in sharp.reports[1:]] == [16, 16]
     gains = [result.reports[-1].evaluations[0].gains["redness"].mean for result in (sharp, flat)]
     assert gains[0] > 20 and gains[0] > gains[1] + 20  # of 255
-    assert exported(sharp.folder) != exported(flat.folder)
+    assert read_exported_adapter(sharp.folder) != read_exported_adapter(flat.folder)

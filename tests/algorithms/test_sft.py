@@ -11,13 +11,20 @@ import torch
 from PIL import Image
 
 from raftdiff.algorithms.sft import Sft
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Batch, Example, Phase, Prompt, Sample, TrainingNoise
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Quiet
+from raftdiff.loop.run import LoggingDisplay
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
-from support.tiny_runs import Told, exported, pipeline_run, redness, three_weights_run, tiny_config
+from support.tiny_runs import (
+    RecordingDisplay,
+    pipeline_run,
+    read_exported_adapter,
+    redness,
+    three_weights_run,
+    tiny_config,
+)
 
 LATENTS = torch.tensor([2.0, -2.0, -2.0])[:, None, None].expand(3, 2, 2)
 RED = [Example(sample=Sample(id=f"data-{i}", prompt=Prompt(text="red"), seed=0, latents=LATENTS)) for i in range(3)]
@@ -50,15 +57,17 @@ def test_a_run_trains_on_all_of_the_users_pictures_samples_nothing_and_is_judged
 
 
 def test_stopped_in_training_a_run_goes_on_to_the_same_adapter(tmp_path):
-    whole = exported(finish(sft_config(tmp_path / "whole")).folder)
+    whole = read_exported_adapter(finish(sft_config(tmp_path / "whole")).folder)
     config = sft_config(tmp_path / "stopped")
-    told = Told(lambda round, stage: os.kill(os.getpid(), signal.SIGTERM) if (round, stage) == (2, "train") else None)
+    told = RecordingDisplay(
+        lambda round, stage: os.kill(os.getpid(), signal.SIGTERM) if (round, stage) == (2, "train") else None
+    )
     with pytest.raises(Interrupted):
         finish(config, display=told)
-    assert exported(finish(config, resume=True).folder) == whole
+    assert read_exported_adapter(finish(config, resume=True).folder) == whole
 
 
-class Counted(Quiet):
+class Counted(LoggingDisplay):
     """A display that keeps how far each stage came, and of how much."""
 
     def __init__(self) -> None:
@@ -88,7 +97,7 @@ def test_a_pipeline_learns_the_pictures_of_a_folder(tmp_path):
 
 def test_the_loss_is_the_error_of_each_picture():
     class Policy:
-        def error(self, samples, noise):
+        def per_sample_loss(self, samples, noise):
             return torch.tensor([float(len(sample.id)) for sample in samples])
 
     noise = TrainingNoise(eps=torch.zeros(2, 1), quantile_B=torch.zeros(2), dropped_B=torch.zeros(2, dtype=torch.bool))

@@ -14,8 +14,8 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.algorithms.policy_gradient import PolicyGradient
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.core.types import Batch, Example, Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy

@@ -21,15 +21,24 @@ import pytest
 from gradio_client import Client
 from PIL import Image
 
-from raftdiff.app.arena.votes import Votes
-from raftdiff.app.runs import Runs
-from raftdiff.app.training.queue import Queue
-from raftdiff.core.config_files import dump_config, load_config
-from raftdiff.storage.inputs.user_data import load_images
+from raftdiff.app.arena.votes import VoteStore
+from raftdiff.app.runs import RunIndex
+from raftdiff.app.training.queue import TrainingQueue
+from raftdiff.config.loading import dump_config, load_config
+from raftdiff.data.user_data import load_images
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
-from support.data import own
-from support.tiny_app import free_port, make_run, run_config, save_model, serve_process, served, vote_for_red, votes_in
+from support.data import make_data_config
+from support.tiny_app import (
+    free_port,
+    make_run,
+    read_votes,
+    run_config,
+    save_model,
+    serve_app,
+    serve_process,
+    vote_for_red,
+)
 
 pytestmark = pytest.mark.app
 sync_api = pytest.importorskip("playwright.sync_api", reason="`make test-app` installs playwright")
@@ -55,7 +64,7 @@ def runs(tmp_path_factory) -> Path:
 def app(runs) -> Iterator[str]:
     config = run_config(runs, "long", runs.parent / "model", rounds=1000, evaluation={"every": 1000})
     (runs.parent / "long.yaml").write_text(dump_config(config))
-    with served(runs, base=str(runs.parent / "model"), configs=[runs.parent / "long.yaml"]) as url:
+    with serve_app(runs, base=str(runs.parent / "model"), configs=[runs.parent / "long.yaml"]) as url:
         yield url
 
 
@@ -314,7 +323,7 @@ def test_html_in_a_prompt_is_shown_as_text(app, visit):
 
 
 def test_votes_by_keyboard_and_mouse_are_blind_counted_and_exported(app, runs, visit, tmp_path):
-    before = len(votes_in(runs, runs.parent / "model"))
+    before = len(read_votes(runs, runs.parent / "model"))
     page = visit(app)
     open_tab(page, "Arena")
     for act, message in (
@@ -331,7 +340,7 @@ def test_votes_by_keyboard_and_mouse_are_blind_counted_and_exported(app, runs, v
         expect(page.locator("#rd-reveal")).to_contain_text(message)
         assert re.search(r"Left was (base|first|second|dropped)", page.locator("#rd-reveal").inner_text())
         expect(page.locator("#rd-pair img").first).not_to_have_attribute("src", left)
-    votes = votes_in(runs, runs.parent / "model")
+    votes = read_votes(runs, runs.parent / "model")
     assert [vote.choice for vote in votes[before:]] == ["left", "tie", "bad", "right"]
     page.click("#rd-export")
     expect(page.locator("#rd-arena-status")).to_contain_text("Download them below")
@@ -340,7 +349,7 @@ def test_votes_by_keyboard_and_mouse_are_blind_counted_and_exported(app, runs, v
     path = tmp_path / "votes.parquet"
     shutil.copy(download.value.path(), path)
     decided = sum(vote.choice in ("left", "right") for vote in votes)
-    assert len(list(load_images(own(path), pairs=True, sizes=[(16, 16)]))) == decided
+    assert len(list(load_images(make_data_config(path), pairs=True, sizes=[(16, 16)]))) == decided
 
 
 def test_votes_on_a_model_without_a_lora_train_one_that_the_next_pairs_come_from(runs, visit, tmp_path):
@@ -354,7 +363,7 @@ def test_votes_on_a_model_without_a_lora_train_one_that_the_next_pairs_come_from
         training={"learning_rate": 1e-3, "batch_size": 2, "epochs": 20, "steps": 100},
     )
     (tmp_path / "short.yaml").write_text(dump_config(votes_config))
-    with served(tmp_path, base=str(model), configs=[tmp_path / "short.yaml"]) as url:
+    with serve_app(tmp_path, base=str(model), configs=[tmp_path / "short.yaml"]) as url:
         page = visit(url)
         open_tab(page, "Arena")
         learning = page.locator("#rd-learning-status")
@@ -365,7 +374,7 @@ def test_votes_on_a_model_without_a_lora_train_one_that_the_next_pairs_come_from
         page.click("#rd-train-votes")
         expect(page.get_by_test_id("toast-body")).to_contain_text("1 votes have a winner, and training needs 12 more")
 
-        vote_for_red(Votes(tmp_path / "votes.sqlite", str(model)), 20)
+        vote_for_red(VoteStore(tmp_path / "votes.sqlite", str(model)), 20)
         expect(learning).to_contain_text("21 votes with a winner.")
         page.click("#rd-train-votes")
         expect(learning).to_contain_text("The next pairs come from the LoRA votes", timeout=300_000)
@@ -388,13 +397,13 @@ def test_arrow_keys_vote_only_in_the_arena_and_never_while_typing(app, runs, vis
     open_tab(page, "Arena")
     expect(page.locator("#rd-pair img")).to_have_count(2)
     open_tab(page, "Compare")
-    before = len(votes_in(runs, runs.parent / "model"))
+    before = len(read_votes(runs, runs.parent / "model"))
     page.focus("#rd-prompts textarea")
     page.keyboard.press("ArrowLeft")
     page.click("#rd-header h1")
     page.keyboard.press("ArrowLeft")  # the arena is hidden
     generate(page)
-    assert len(votes_in(runs, runs.parent / "model")) == before
+    assert len(read_votes(runs, runs.parent / "model")) == before
 
 
 # ------------------------------------------------------------------------------------------------ Runs
@@ -403,7 +412,7 @@ def test_arrow_keys_vote_only_in_the_arena_and_never_while_typing(app, runs, vis
 def test_a_run_shows_its_verdict_charts_images_and_cost(app, runs, visit):
     page = visit(app)
     open_tab(page, "Runs")
-    verdict = Runs(runs).open(Runs(runs).names()[0]).verdict
+    verdict = RunIndex(runs).open(RunIndex(runs).names()[0]).verdict
     expect(page.locator("#rd-view .verdict")).to_contain_text(verdict.message)
     titles = page.locator("#rd-view .chart-title").all_inner_texts()
     assert any("jpeg" in t and "trained" in t for t in titles)
@@ -480,7 +489,7 @@ def test_runs_are_started_watched_stopped_and_resumed(app, runs, visit, tmp_path
         page.click("#rd-resume")
         expect(page.locator("#rd-jobs pre")).to_contain_text("resumed after round", timeout=120_000)
     finally:
-        queue = Queue(runs, ["cpu"])
+        queue = TrainingQueue(runs, ["cpu"])
         for run in queue.queued().values():
             if not run.ended:
                 queue.stop(run.name)
@@ -554,7 +563,7 @@ def test_pages_fit_the_window_and_follow_the_color_scheme(app, visit, viewport, 
 
 
 def test_empty_pages_say_what_to_do(runs, visit, tmp_path):
-    with served(tmp_path, base=str(runs.parent / "model")) as url:
+    with serve_app(tmp_path, base=str(runs.parent / "model")) as url:
         page = visit(url)
         expect(page.locator("#rd-board")).to_contain_text("No images yet")
         open_tab(page, "Runs")
@@ -597,5 +606,5 @@ def test_no_vote_is_lost_when_the_server_is_killed_while_eight_clients_vote(runs
         for voter in voters:
             voter.join(120)
         assert len(acknowledged) >= wanted, errors
-        assert set(acknowledged) <= {vote.token for vote in votes_in(path.parent, runs.parent / "model")}
+        assert set(acknowledged) <= {vote.token for vote in read_votes(path.parent, runs.parent / "model")}
     assert len(set(acknowledged)) == len(acknowledged)

@@ -15,17 +15,17 @@ import torch
 from safetensors.torch import save_file
 
 from raftdiff.app.comparison import (
-    MOST_PICTURES,
-    Comparison,
-    archive,
-    best_by_reward,
-    draw,
+    MAX_IMAGES,
+    ComparisonSettings,
+    create_archive,
+    find_best_by_reward,
+    generate_comparison,
     parse_seeds,
 )
-from raftdiff.app.device import Busy, Cancelled, Device, Requests
-from raftdiff.app.models import BASE, Contender, ImageSettings, LoraFile, Models
+from raftdiff.app.device import Cancelled, DeviceQueue, QueueFullError, SessionRequests
+from raftdiff.app.models import BASE, ImageSettings, LoraFile, ModelManager, ModelVariant
+from raftdiff.config.sections import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.sections import AdapterConfig, ModelConfig
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
 from support.families.t5 import pixart_sigma
@@ -44,11 +44,11 @@ def loras(tmp_path_factory) -> dict[str, Path]:
 
 
 @pytest.fixture
-def models(loras) -> Models:
+def models(loras) -> ModelManager:
     def brightness(images, prompts):
         return [float(np.asarray(image).mean()) for image in images]
 
-    return Models(
+    return ModelManager(
         ModelConfig(path="tiny"),
         [LoraFile(name=name, path=path) for name, path in loras.items()],
         [FunctionReward(brightness, "brightness")],
@@ -56,11 +56,11 @@ def models(loras) -> Models:
     )
 
 
-def alone(*names: str, weight: float = 1.0) -> Contender:
-    return Contender(name="+".join(names) or BASE, weights=tuple((name, weight) for name in names))
+def alone(*names: str, weight: float = 1.0) -> ModelVariant:
+    return ModelVariant(name="+".join(names) or BASE, weights=tuple((name, weight) for name in names))
 
 
-def pixels(models: Models, contender: Contender, seed: int = 3) -> torch.Tensor:
+def pixels(models: ModelManager, contender: ModelVariant, seed: int = 3) -> torch.Tensor:
     [drawn] = models.draw(contender, "a red circle", [seed], SETTINGS)
     return drawn.sample.image
 
@@ -94,9 +94,9 @@ def test_images_equal_those_of_the_stock_pipeline_with_and_without_loras(models,
 
 
 def test_a_lora_with_weight_zero_does_not_change_a_mix(models, loras):
-    mixed = Contender(name="mix", weights=(("one", 1.0), ("two", 0.0)))
+    mixed = ModelVariant(name="mix", weights=(("one", 1.0), ("two", 0.0)))
     assert_same(pixels(models, mixed), stock(loras["one"]))
-    both = Contender(name="mix", weights=(("one", 1.0), ("two", 1.0)))
+    both = ModelVariant(name="mix", weights=(("one", 1.0), ("two", 1.0)))
     assert_different(pixels(models, both), stock(loras["one"]))
 
 
@@ -109,7 +109,7 @@ def test_loras_can_be_switched_in_other_model_families(tmp_path, family, call):
     policy.load_adapter({name: torch.ones_like(tensor) for name, tensor in policy.adapter_state().items()})
     (tmp_path / "lora").mkdir()
     assert policy.export(tmp_path / "lora") is None
-    models = Models(
+    models = ModelManager(
         ModelConfig(path="tiny", call=call), [LoraFile(name="one", path=tmp_path / "lora")], pipeline=family()
     )
     base = pixels(models, alone())
@@ -123,7 +123,9 @@ def test_a_lora_on_the_t5_of_flux_does_not_stay_on_the_base(tmp_path):
     layer = "lora_te2_encoder_block_0_layer_0_SelfAttention_o"  # as OneTrainer writes it
     state = {f"{layer}.lora_down.weight": torch.ones(1, 16), f"{layer}.lora_up.weight": torch.arange(16.0)[:, None]}
     save_file(state, tmp_path / "t5.safetensors")
-    models = Models(ModelConfig(path="tiny"), [LoraFile(name="t5", path=tmp_path / "t5.safetensors")], pipeline=flux())
+    models = ModelManager(
+        ModelConfig(path="tiny"), [LoraFile(name="t5", path=tmp_path / "t5.safetensors")], pipeline=flux()
+    )
     base = pixels(models, alone())
     assert_different(base, pixels(models, alone("t5")))
     models._cache.clear()  # generate the base model's image again
@@ -145,10 +147,10 @@ def test_a_damaged_lora_is_reported_and_the_others_still_work(tmp_path, models, 
     file = tmp_path / "cut-off.safetensors"
     file.write_bytes(b"half a header")
     models.loras["cut-off"] = LoraFile(name="cut-off", path=file)
-    [line] = models.differing()
+    [line] = models.find_mismatched_loras()
     assert line.startswith(f"{file} cannot be read as safetensors")
     assert_same(pixels(models, alone("one")), stock(loras["one"]))
-    assert models.differing() == [line], "a loaded LoRA must not change the fingerprint of the base model"
+    assert models.find_mismatched_loras() == [line], "a loaded LoRA must not change the fingerprint of the base model"
 
 
 def test_pickled_weights_are_not_read(tmp_path, models):
@@ -213,7 +215,7 @@ def test_a_black_image_is_not_scored(models):
     models.pipeline.vae.forward = None
     models.pipeline.vae.decode = lambda latents, **_: (torch.full((len(latents), 3, 16, 16), -1.0),)
     [drawn] = models.draw(alone(), "a", [1], SETTINGS)
-    assert drawn.sample.flaw == "black image" and drawn.scores == {}
+    assert drawn.sample.invalid_reason == "black image" and drawn.scores == {}
 
 
 def test_a_size_that_the_model_does_not_support_is_refused(models):
@@ -224,11 +226,11 @@ def test_a_size_that_the_model_does_not_support_is_refused(models):
 
 
 def test_requests_run_one_at_a_time_in_order_and_the_queue_is_limited():
-    device, order, waits = Device(most=2), [], []
+    device, order, waits = DeviceQueue(most=2), [], []
     inside, release = threading.Event(), threading.Event()
 
     def work(name: str) -> None:
-        with device.turn(lambda text, share: waits.append((name, text))):
+        with device.acquire(lambda text, share: waits.append((name, text))):
             order.append(name)
             inside.set()
             release.wait(10)
@@ -241,7 +243,7 @@ def test_requests_run_one_at_a_time_in_order_and_the_queue_is_limited():
             inside.wait(0.01)
         inside.wait(10)
     assert device.busy and device.waiting == 2
-    with pytest.raises(Busy, match="2 requests waiting"), device.turn():
+    with pytest.raises(QueueFullError, match="2 requests waiting"), device.acquire():
         pass
     release.set()
     for thread in threads:
@@ -257,7 +259,7 @@ def test_closing_the_queue_stops_running_and_waiting_requests(models):
 
     def draw() -> None:
         try:
-            with models.device.turn():
+            with models.device.acquire():
                 settings = ImageSettings(steps=900, guidance=1.0)
                 models.draw(alone(), "a", [1], settings, progress=lambda *_: generating.set())
         except Cancelled as error:
@@ -274,18 +276,18 @@ def test_closing_the_queue_stops_running_and_waiting_requests(models):
     for thread in threads:
         thread.join(10)
     assert len(errors) == 2
-    with pytest.raises(Cancelled), models.device.turn():
+    with pytest.raises(Cancelled), models.device.acquire():
         pass
 
 
 def test_a_request_ends_when_its_page_closes_or_starts_another_also_while_it_waits():
     with gr.Blocks() as page:
-        requests = Requests(page)
+        requests = SessionRequests(page)
     assert [target for function in page.fns.values() for _, target in function.targets] == ["unload"]
     session, another = gr.Request(session_hash="session"), gr.Request(session_hash="another")
     first, other = requests.new(session), requests.new(another)
-    second, device = requests.new(session), Device()
-    with device.turn(), pytest.raises(Cancelled), device.turn(first):
+    second, device = requests.new(session), DeviceQueue()
+    with device.acquire(), pytest.raises(Cancelled), device.acquire(first):
         pass
     assert not device.busy
     second("step 1", 0.5)
@@ -299,10 +301,10 @@ def test_a_request_ends_when_its_page_closes_or_starts_another_also_while_it_wai
 
 
 def test_every_model_uses_the_same_seed_and_the_highest_score_is_marked(models):
-    asked = Comparison(
+    asked = ComparisonSettings(
         prompts=("a", "b"), seeds=(0, 7), loras=("one",), mix={"one": 0.5, "two": 0.5}, steps=2, guidance=1
     )
-    *_, rows = draw(asked, models)
+    *_, rows = generate_comparison(asked, models)
     assert [(row.prompt, row.seed) for row in rows] == [("a", 0), ("a", 7), ("b", 0), ("b", 7)]
     for row in rows:
         assert [*row.images] == ["base", "one", "mix"]
@@ -312,17 +314,19 @@ def test_every_model_uses_the_same_seed_and_the_highest_score_is_marked(models):
 
 
 def test_best_of_n_keeps_the_candidate_with_the_highest_score(models):
-    asked = Comparison(prompts=("a",), seeds=(2,), steps=2, guidance=1, best_of=3, rank_by="brightness")
-    *_, [row] = draw(asked, models)
+    asked = ComparisonSettings(prompts=("a",), seeds=(2,), steps=2, guidance=1, best_of=3, rank_by="brightness")
+    *_, [row] = generate_comparison(asked, models)
     candidates = models.draw(alone(), "a", [6, 7, 8], asked.image_settings)
     assert row.images["base"].scores == max((c.scores for c in candidates), key=lambda s: s["brightness"])
 
 
 def test_previews_choose_the_candidate_to_finish(models):
     settings = {"prompts": ("a",), "seeds": (2, 5), "steps": 10, "guidance": 1, "best_of": 3, "rank_by": "brightness"}
-    *_, early = draw(Comparison(**settings, early=True), models)
-    *_, whole = draw(Comparison(**settings), models)
-    values = models.preview(alone(), "a", [6, 7, 8, 15, 16, 17], Comparison(**settings).image_settings, "brightness")
+    *_, early = generate_comparison(ComparisonSettings(**settings, early=True), models)
+    *_, whole = generate_comparison(ComparisonSettings(**settings), models)
+    values = models.preview(
+        alone(), "a", [6, 7, 8, 15, 16, 17], ComparisonSettings(**settings).image_settings, "brightness"
+    )
     best = [max(range(3), key=values[:3].__getitem__) + 6, max(range(3), key=values[3:].__getitem__) + 15]
     assert [row.images["base"].sample.seed for row in early] == best
     assert len(early) == len(whole) == 2
@@ -330,11 +334,11 @@ def test_previews_choose_the_candidate_to_finish(models):
 
 def test_rewards_with_a_tie_or_a_single_score_have_no_best():
     scores = {"one": {"a": 1, "b": 2, "c": 3}, "two": {"a": 2, "b": 2}, "three": {"a": 0, "d": 1}}
-    assert best_by_reward(scores) == {"one": [], "two": ["a"], "three": []}
+    assert find_best_by_reward(scores) == {"one": [], "two": ["a"], "three": []}
 
 
 def test_a_link_restores_the_settings():
-    asked = Comparison(
+    asked = ComparisonSettings(
         prompts=("a red & blue circle?", "né 日本"),
         seeds=(3, 2**40),
         loras=("one", "two"),
@@ -346,9 +350,11 @@ def test_a_link_restores_the_settings():
         early=True,
         rank_by="clip",
     )
-    assert Comparison.from_query(asked.query()) == asked
-    assert Comparison.from_query(Comparison(prompts=("a",)).query()) == Comparison(prompts=("a",))
-    assert Comparison.from_query("") is None and Comparison.from_query("utm_source=x") is None
+    assert ComparisonSettings.from_query(asked.query()) == asked
+    assert ComparisonSettings.from_query(ComparisonSettings(prompts=("a",)).query()) == ComparisonSettings(
+        prompts=("a",)
+    )
+    assert ComparisonSettings.from_query("") is None and ComparisonSettings.from_query("utm_source=x") is None
 
 
 @pytest.mark.parametrize(
@@ -365,18 +371,18 @@ def test_a_link_restores_the_settings():
 )
 def test_a_link_with_wrong_settings_is_refused_with_the_reason(query, message):
     with pytest.raises(ConfigError, match=message):
-        Comparison.from_query(query)
+        ComparisonSettings.from_query(query)
 
 
 def test_too_many_images_and_unknown_names_are_refused(models):
-    with pytest.raises(ConfigError, match=f"at most {MOST_PICTURES}"):
-        Comparison.from_query("prompt=a&prompt=b&best_of=16" + "".join(f"&seed={i}" for i in range(16)))
+    with pytest.raises(ConfigError, match=f"at most {MAX_IMAGES}"):
+        ComparisonSettings.from_query("prompt=a&prompt=b&best_of=16" + "".join(f"&seed={i}" for i in range(16)))
     with pytest.raises(ConfigError, match="there is no LoRA named 'oen'; did you mean 'one'"):
-        Comparison(prompts=("a",), loras=("oen",)).check(models)
+        ComparisonSettings(prompts=("a",), loras=("oen",)).check(models)
     with pytest.raises(ConfigError, match="needs a reward to rank by"):
-        Comparison(prompts=("a",), best_of=2).check(models)
+        ComparisonSettings(prompts=("a",), best_of=2).check(models)
     with pytest.raises(ConfigError, match="no LoRA named '../../etc/passwd'"):
-        Comparison(prompts=("a",), mix={"../../etc/passwd": 1.0}).check(models)
+        ComparisonSettings(prompts=("a",), mix={"../../etc/passwd": 1.0}).check(models)
 
 
 def test_seeds_are_numbers_and_ranges():
@@ -387,11 +393,11 @@ def test_seeds_are_numbers_and_ranges():
 
 
 def test_the_download_contains_the_images_and_their_settings(models):
-    asked = Comparison(prompts=("a",), seeds=(1,), loras=("one",), steps=2, guidance=1)
-    *_, rows = draw(asked, models)
-    with zipfile.ZipFile(BytesIO(archive(asked, rows, "tiny"))) as file:
+    asked = ComparisonSettings(prompts=("a",), seeds=(1,), loras=("one",), steps=2, guidance=1)
+    *_, rows = generate_comparison(asked, models)
+    with zipfile.ZipFile(BytesIO(create_archive(asked, rows, "tiny"))) as file:
         settings = json.loads(file.read("settings.json"))
         assert file.testzip() is None and len(file.namelist()) == 3
     assert settings["base"] == "tiny" and settings["steps"] == 2
     assert [(p["model"], p["seed"]) for p in settings["pictures"]] == [("base", 1), ("one", 1)]
-    assert Comparison(**{name: settings[name] for name in Comparison.model_fields}) == asked
+    assert ComparisonSettings(**{name: settings[name] for name in ComparisonSettings.model_fields}) == asked

@@ -12,14 +12,14 @@ from typing import Any
 import gradio as gr
 import pytest
 
-from raftdiff.app.opening import AppConfig, Opening, open_on
-from raftdiff.app.runs import RunFolder, Runs, charts
+from raftdiff.app.runs import RunFolder, RunIndex, draw_run_charts
+from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.runs import RunsTab
 from raftdiff.assembly.build import build
-from raftdiff.core.config_files import dump_config
+from raftdiff.config.loading import dump_config
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.sections import RewardConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
@@ -37,37 +37,37 @@ def runs(tmp_path_factory) -> Path:
 
 
 @pytest.fixture
-def copied(runs, tmp_path) -> Runs:
+def copied(runs, tmp_path) -> RunIndex:
     shutil.copytree(runs, tmp_path / "runs")
-    return Runs(tmp_path / "runs")
+    return RunIndex(tmp_path / "runs")
 
 
 def test_a_run_has_the_verdict_and_the_charts_of_its_report(runs, monkeypatch):
-    run = Runs(runs).open("first")
+    run = RunIndex(runs).open("first")
     result = run_rounds(build(run.config.model_copy(update={"output": str(runs)})), resume=True)
     assert run.verdict == result.verdict
     assert run.rounds == [1, 2]
     assert run.state == "finished, 2 of 2 rounds" and run.lora == runs / "first" / "lora"
-    titles = {chart.title: chart.role for chart in charts([run])}
+    titles = {chart.title: chart.role for chart in draw_run_charts([run])}
     assert titles["reward"] == "trained" and titles["jpeg"] == "trained"
     assert titles["shapes-rating"] == "not trained on"
     assert "training: loss" in titles
-    other = Runs(runs).open("first")
+    other = RunIndex(runs).open("first")
     other.name = "second"
-    for chart in charts([run, other]):
+    for chart in draw_run_charts([run, other]):
         assert chart.title in titles and [drawing.label for drawing in chart.drawings] == ["first", "second"]
 
 
 def test_the_grid_shows_a_prompt_with_the_same_seed_in_every_round(runs):
-    rounds, rows = Runs(runs).open("first").grid()
+    rounds, rows = RunIndex(runs).open("first").grid()
     assert rounds == [0, 1, 2] and len(rows) == 4
     for _, samples in rows:
         assert len({sample.seed for sample in samples if sample}) == 1 and None not in samples
-    assert [text for text, _ in Runs(runs).open("first").grid(["a blue square"])[1]] == ["a blue square"]
+    assert [text for text, _ in RunIndex(runs).open("first").grid(["a blue square"])[1]] == ["a blue square"]
 
 
 def test_the_best_and_worst_samples_of_a_prompt_have_its_highest_and_lowest_scores(runs):
-    run = Runs(runs).open("first")
+    run = RunIndex(runs).open("first")
     scores = SampleStore(run.path).read_scores(2)["jpeg"]
     extremes = run.extremes(2)
     assert len(extremes) == 4
@@ -106,31 +106,33 @@ def test_only_runs_inside_the_folder_are_listed_and_opened(copied, tmp_path):
 def test_names_and_messages_are_escaped(copied):
     run = copied.open("first")
     run.name = "<script>alert(1)</script>"
-    html = pages.run_view([run], None, None)
+    html = pages.render_runs([run], None, None)
     assert "<script>" not in html and "&lt;script&gt;alert(1)" in html
-    assert "<img src=x" not in pages.status("<img src=x onerror=alert(1)>", "error")
+    assert "<img src=x" not in pages.render_status("<img src=x onerror=alert(1)>", "error")
 
 
 # ------------------------------------------------------------------------------------------------ opening the app
 
 
-def opened(runs: Path, **options: Any) -> Opening:
-    return open_on(AppConfig(runs=runs, **options), Runs(runs))
+def opened(runs: Path, **options: Any) -> AppState:
+    return load_app_state(AppConfig(runs=runs, **options), RunIndex(runs))
 
 
 def test_the_app_starts_with_the_finished_runs_of_the_base_model(runs):
     model = str(runs.parent / "model")
-    opening = opened(runs, base=model)
-    assert [lora.name for lora in opening.loras] == ["first"] and opening.model.path == model
-    assert [reward.name for reward in opening.rewards] == ["jpeg", "shapes-rating"]
-    assert opening.suggested.loras == ("first",) and opening.suggested.steps == 2 and opening.suggested.guidance == 1
-    assert opening.prompts[0].text == "a red circle" and opening.notes == []
+    app_state = opened(runs, base=model)
+    assert [lora.name for lora in app_state.loras] == ["first"] and app_state.model.path == model
+    assert [reward.name for reward in app_state.rewards] == ["jpeg", "shapes-rating"]
+    assert (
+        app_state.suggested.loras == ("first",) and app_state.suggested.steps == 2 and app_state.suggested.guidance == 1
+    )
+    assert app_state.prompts[0].text == "a red circle" and app_state.notes == []
 
 
 def test_without_runs_the_app_starts_with_the_embedded_model_or_any_other(runs, tmp_path):
-    opening = opened(tmp_path, rewards=[RewardConfig(name="jpeg")])
-    assert opening.model.path == "shapes" and opening.loras == [] and opening.prompts and opening.notes == []
-    assert [reward.name for reward in opening.rewards] == ["jpeg"]
+    app_state = opened(tmp_path, rewards=[RewardConfig(name="jpeg")])
+    assert app_state.model.path == "shapes" and app_state.loras == [] and app_state.prompts and app_state.notes == []
+    assert [reward.name for reward in app_state.rewards] == ["jpeg"]
     other = opened(tmp_path, base=str(runs.parent / "model"))
     assert other.model.path == str(runs.parent / "model") and len(other.prompts) > 200 and other.notes == []
     assert opened(tmp_path, base="stabilityai/stable-diffusion-xl-base-1.0").model.variant == "fp16"
@@ -141,16 +143,16 @@ def test_a_run_on_votes_does_not_replace_the_prompts_and_rewards_of_the_app(copi
     votes = {"algorithm": {"name": "dpo", "options": {"source": "offline"}}, "data": {"path": "votes.parquet"}}
     config = run_config(copied.folder, "first", model, **votes).model_copy(update={"rewards": []})
     path.write_text(dump_config(config))
-    opening = opened(copied.folder, base=str(model))
-    assert [lora.name for lora in opening.loras] == ["first"] and len(opening.prompts) > 200
+    app_state = opened(copied.folder, base=str(model))
+    assert [lora.name for lora in app_state.loras] == ["first"] and len(app_state.prompts) > 200
 
 
 def test_loras_come_from_run_folders_lora_folders_and_files(runs, tmp_path):
     file = tmp_path / "mine.safetensors"
     shutil.copy(runs / "first" / "lora" / "pytorch_lora_weights.safetensors", file)
-    opening = opened(tmp_path, loras=[str(runs / "first"), str(runs / "first" / "lora"), str(file)])
-    assert [lora.name for lora in opening.loras] == ["first", "first-2", "mine"]
-    assert opening.model.path == str(runs.parent / "model")  # from the run of the first LoRA
+    app_state = opened(tmp_path, loras=[str(runs / "first"), str(runs / "first" / "lora"), str(file)])
+    assert [lora.name for lora in app_state.loras] == ["first", "first-2", "mine"]
+    assert app_state.model.path == str(runs.parent / "model")  # from the run of the first LoRA
     with pytest.raises(WeightsError, match="has no LoRA; give a run folder"):
         opened(tmp_path, loras=[str(tmp_path / "none")])
 
@@ -161,9 +163,9 @@ def test_prompts_and_rewards_of_a_run_that_are_missing_here_are_noted(copied):
     rewards = [RewardConfig(name="jpeg"), RewardConfig(name="of-another-package")]
     prompts = config.evaluation.model_copy(update={"prompts": "gone.txt"})
     path.write_text(dump_config(config.model_copy(update={"rewards": rewards, "evaluation": prompts})))
-    opening = opened(copied.folder, base=str(copied.folder.parent / "model"))
-    assert "Cannot read the prompts of first" in opening.notes[0]
-    assert "Cannot score with of-another-package" in opening.notes[1]
+    app_state = opened(copied.folder, base=str(copied.folder.parent / "model"))
+    assert "Cannot read the prompts of first" in app_state.notes[0]
+    assert "Cannot score with of-another-package" in app_state.notes[1]
     assert isinstance(copied.open("first"), RunFolder)
 
 
@@ -190,9 +192,9 @@ def test_a_run_that_cannot_be_read_is_reported_and_the_others_still_open(copied,
         os.mkfifo(copied.folder / "hostile" / file)
     else:
         (copied.folder / "hostile" / file).write_text(content, encoding="utf-8")
-    opening = opened(copied.folder, base=str(runs.parent / "model"))
-    assert [lora.name for lora in opening.loras] == ["first"]
-    assert [note for note in opening.notes if note.startswith("Cannot read the run hostile: ")]
+    app_state = opened(copied.folder, base=str(runs.parent / "model"))
+    assert [lora.name for lora in app_state.loras] == ["first"]
+    assert [note for note in app_state.notes if note.startswith("Cannot read the run hostile: ")]
     with gr.Blocks() as page, gr.Tab("Runs") as tab:
         view = RunsTab(copied)
         view.build(page, tab)

@@ -25,20 +25,20 @@ from PIL import Image
 
 from raftdiff.app import server
 from raftdiff.app.security import (
-    MOST_BYTES,
-    MOST_LOGINS,
+    FAILED_LOGIN_DELAY_S,
+    MAX_PENDING_LOGINS,
+    MAX_REQUEST_BYTES,
     UPLOADS,
-    WRONG_S,
-    Guard,
-    allowed_hosts,
-    checks,
-    is_open,
-    login_for,
+    SecurityMiddleware,
+    is_allowed_route,
+    list_allowed_hosts,
+    make_login_check,
+    read_credentials,
 )
 from raftdiff.app.server import AppConfig, serve
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.runtime.interrupts import Interrupted
-from support.tiny_app import make_run, save_model, served, votes_in
+from support.tiny_app import make_run, read_votes, save_model, serve_app
 
 OTHER = "http://evil.example"
 
@@ -53,7 +53,7 @@ def runs(tmp_path_factory) -> Path:
 
 @pytest.fixture(scope="module")
 def app(runs) -> Any:
-    with served(runs, base=str(runs.parent / "model")) as url:
+    with serve_app(runs, base=str(runs.parent / "model")) as url:
         yield url
 
 
@@ -172,16 +172,16 @@ def test_the_page_may_not_load_from_other_sites_or_be_framed(app):
 
 def test_a_host_that_others_can_reach_needs_a_login(monkeypatch):
     monkeypatch.delenv("RAFTDIFF_APP_LOGIN", raising=False)
-    assert login_for("127.0.0.1") is None
+    assert read_credentials("127.0.0.1") is None
     for host in ("0.0.0.0", "192.168.1.5", "::", "gpu.example.org"):
         with pytest.raises(ConfigError, match="needs a login"):
-            login_for(host)
+            read_credentials(host)
     for login in ("user", "user:", ":password", "user:short"):
         monkeypatch.setenv("RAFTDIFF_APP_LOGIN", login)
         with pytest.raises(ConfigError, match="must have the form user:password"):
-            login_for("127.0.0.1")
+            read_credentials("127.0.0.1")
     monkeypatch.setenv("RAFTDIFF_APP_LOGIN", "user:pass:word")
-    login = login_for("0.0.0.0")
+    login = read_credentials("0.0.0.0")
     assert login == ("user", "pass:word")
 
 
@@ -200,7 +200,7 @@ def test_a_wrong_login_takes_a_second_and_too_many_at_once_are_refused(monkeypat
         sleeping -= 1
 
     async def attempts() -> tuple[list[bool], bool]:
-        check = checks(("user", "pass:word"))
+        check = make_login_check(("user", "pass:word"))
         wrong = [("user", "pass"), ("", ""), ("pass:word", "user"), ("user:pass", "word ")] * 5
         answers = await asyncio.gather(*(check(*given) for given in wrong))
         return answers, await check("user", "pass:word")
@@ -208,13 +208,13 @@ def test_a_wrong_login_takes_a_second_and_too_many_at_once_are_refused(monkeypat
     monkeypatch.setattr(asyncio, "sleep", sleep)
     answers, right = asyncio.run(attempts())
     assert answers == [False] * 20 and right
-    assert slept == [WRONG_S] * MOST_LOGINS
+    assert slept == [FAILED_LOGIN_DELAY_S] * MAX_PENDING_LOGINS
 
 
 def test_listening_on_every_address_needs_a_host_name():
     with pytest.raises(ConfigError, match="add --allow-host"):
-        allowed_hosts("0.0.0.0", 7860)
-    allowed = allowed_hosts("0.0.0.0", 7860, ["gpu.example.org", "proxy.example.org:443"])
+        list_allowed_hosts("0.0.0.0", 7860)
+    allowed = list_allowed_hosts("0.0.0.0", 7860, ["gpu.example.org", "proxy.example.org:443"])
     assert {"gpu.example.org:7860", "gpu.example.org", "proxy.example.org:443", "localhost:7860"} <= allowed
     assert "0.0.0.0:7860" not in allowed and "[::1]:7860" in allowed
 
@@ -223,13 +223,13 @@ def test_a_missing_login_is_reported_before_anything_loads(tmp_path, monkeypatch
     monkeypatch.delenv("RAFTDIFF_APP_LOGIN", raising=False)
     said: list[str] = []
     with pytest.raises(ConfigError, match="--host 0.0.0.0 lets others reach the app, so it needs a login"):
-        serve(AppConfig(runs=tmp_path, host="0.0.0.0"), say=said.append)
+        serve(AppConfig(runs=tmp_path, host="0.0.0.0"), log=said.append)
     assert said == [] and list(tmp_path.iterdir()) == []
 
 
 def test_nothing_is_visible_before_the_login(runs, monkeypatch):
     monkeypatch.setenv("RAFTDIFF_APP_LOGIN", "someone:long-enough")
-    with served(runs, base=str(runs.parent / "model")) as url:
+    with serve_app(runs, base=str(runs.parent / "model")) as url:
         for method, path in (("GET", "/config"), ("GET", "/gradio_api/info"), ("POST", "/gradio_api/queue/join")):
             assert request(url, method, path, {"Content-Type": "application/json"}, b"{}")[0] == 401
         assert b"raftdiff demo" not in request(url, "GET", "/")[2] and b"first" not in request(url, "GET", "/")[2]
@@ -298,14 +298,14 @@ def test_private_endpoints_cannot_be_called(app, path):
 def test_lora_files_can_be_uploaded_only_where_training_is_allowed(method, path):
     scope = {"method": method, "path": path, "headers": [(b"host", b"127.0.0.1")]}
     for uploads, answer in ((True, None), (False, (404, "not found"))):
-        assert Guard(None, hosts={"127.0.0.1"}, served="", uploads=uploads)._refusal(scope) == answer
+        assert SecurityMiddleware(None, hosts={"127.0.0.1"}, served="", uploads=uploads)._refusal(scope) == answer
 
 
 def test_other_methods_are_refused(app):
     for method in ("PUT", "DELETE", "PATCH", "OPTIONS", "TRACE"):
         assert request(app, method, "/")[0] in (404, 405)
-    assert is_open("GET", "/gradio_api/file=/srv/own/x.png", "/srv/own")
-    assert not is_open("GET", "/gradio_api/file=/srv/own-not/x.png", "/srv/own")
+    assert is_allowed_route("GET", "/gradio_api/file=/srv/own/x.png", "/srv/own")
+    assert not is_allowed_route("GET", "/gradio_api/file=/srv/own-not/x.png", "/srv/own")
 
 
 def test_clients_see_five_endpoints(client):
@@ -322,7 +322,7 @@ def test_clients_see_five_endpoints(client):
 
 
 def test_a_large_body_is_refused_with_or_without_its_length(app):
-    large = b'{"data": ["' + b"a" * MOST_BYTES + b'"]}'
+    large = b'{"data": ["' + b"a" * MAX_REQUEST_BYTES + b'"]}'
     kind = {"Content-Type": "application/json"}
     assert request(app, "POST", "/gradio_api/call/compare", kind, large)[0] == 413
     chunked = f"{len(large):x}\r\n".encode() + large + b"\r\n0\r\n\r\n"
@@ -426,8 +426,8 @@ def test_the_state_of_pages_does_not_fill_the_memory(runs, monkeypatch):
         gc.collect()
         return sum(isinstance(thing, SessionState) for thing in gc.get_objects())
 
-    monkeypatch.setattr(server, "MOST_PAGES", 3)
-    with served(runs, base=str(runs.parent / "model")) as url:
+    monkeypatch.setattr(server, "MAX_SESSIONS", 3)
+    with serve_app(runs, base=str(runs.parent / "model")) as url:
         before = states()
         for i in range(10):
             start_function(url, 0, [], f"page-{i}")
@@ -466,7 +466,7 @@ def test_a_comparison_returns_images_instead_of_paths(client):
 
 
 def test_a_vote_needs_a_token_from_the_server_and_counts_once(client, runs):
-    before = len(votes_in(runs, runs.parent / "model"))
+    before = len(read_votes(runs, runs.parent / "model"))
     pair = client.predict(api_name="/pair")
     assert pair.keys() == {"token", "prompt", "left", "right"}, "a pair must not reveal its models"
     with pytest.raises(AppError, match="unknown or has expired"):
@@ -478,13 +478,13 @@ def test_a_vote_needs_a_token_from_the_server_and_counts_once(client, runs):
     assert client.predict(pair["token"], "left", api_name="/vote") == vote
     with pytest.raises(AppError, match="already has a vote"):
         client.predict(pair["token"], "right", api_name="/vote")
-    assert len(votes_in(runs, runs.parent / "model")) == before + 1
+    assert len(read_votes(runs, runs.parent / "model")) == before + 1
     assert client.predict(api_name="/leaderboard").keys() == {"standings", "agreements"}
 
 
 @pytest.mark.app
 def test_eight_clients_lose_no_vote_and_never_see_the_same_pair(app, runs):
-    before = {vote.token for vote in votes_in(runs, runs.parent / "model")}
+    before = {vote.token for vote in read_votes(runs, runs.parent / "model")}
     acknowledged: list[str] = []
 
     def vote() -> None:
@@ -500,23 +500,23 @@ def test_eight_clients_lose_no_vote_and_never_see_the_same_pair(app, runs):
     for thread in threads:
         thread.join(120)
     assert len(set(acknowledged)) == 16
-    assert {vote.token for vote in votes_in(runs, runs.parent / "model")} - before == set(acknowledged)
+    assert {vote.token for vote in read_votes(runs, runs.parent / "model")} - before == set(acknowledged)
 
 
 def test_a_port_in_use_is_reported(runs, app):
     with pytest.raises(StorageError, match="choose another --port"):
-        serve(AppConfig(runs=runs, base=str(runs.parent / "model"), port=urlsplit(app).port), say=lambda text: None)
+        serve(AppConfig(runs=runs, base=str(runs.parent / "model"), port=urlsplit(app).port), log=lambda text: None)
 
 
 def test_sigterm_removes_the_temporary_folder(runs, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
-    def say(text: str) -> None:
+    def log(text: str) -> None:
         if text.startswith("open http"):
             assert [path.name for path in tmp_path.glob("raftdiff-app-*")]
             os.kill(os.getpid(), signal.SIGTERM)
 
     with pytest.raises(Interrupted) as stopped:
-        serve(AppConfig(runs=runs, base=str(runs.parent / "model")), say=say)
+        serve(AppConfig(runs=runs, base=str(runs.parent / "model")), log=log)
     assert stopped.value.exit_code == 143
     assert not list(tmp_path.glob("raftdiff-app-*"))

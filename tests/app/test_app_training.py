@@ -11,57 +11,59 @@ import gradio as gr
 import pytest
 
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.arena.votes import Votes
-from raftdiff.app.device import Requests
-from raftdiff.app.models import ImageSettings, Models
-from raftdiff.app.runs import Runs
+from raftdiff.app.arena.votes import VoteStore
+from raftdiff.app.device import SessionRequests
+from raftdiff.app.models import ImageSettings, ModelManager
+from raftdiff.app.runs import RunIndex
 from raftdiff.app.tabs.arena import ArenaTab
 from raftdiff.app.tabs.compare import CompareTab
-from raftdiff.app.training.orders import SETTINGS, Starts, as_text, configure, describe
-from raftdiff.app.training.queue import Queue
+from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
+from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_config, load_preset
+from raftdiff.config.loading import load_config, load_preset
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
-from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt
-from raftdiff.loop.training import steps_and_rows
+from raftdiff.loop.training import count_steps_and_rows
 from support.tiny_app import save_model, vote_for_red
 from support.tiny_runs import tiny_pipeline
 
 
 @pytest.fixture
-def starts(tmp_path) -> Starts:
+def templates(tmp_path) -> ConfigTemplates:
     (tmp_path / "mine.yaml").write_text("{name: mine, prompts: {source: [a dog]}, rewards: [{name: jpeg}]}")
-    return Starts(Runs(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
+    return ConfigTemplates(RunIndex(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
 
 
-def order(starts: Starts, start: str, sent: str | None = None, **changes: Any) -> RunConfig:
+def order(templates: ConfigTemplates, start: str, sent: str | None = None, **changes: Any) -> RunConfig:
     """Send the form as it is filled in for a configuration, with changes, or with another start."""
-    config = starts.all()[start]
+    config = templates.all()[start]
     form: dict[str, Any] = {
         "name": "new",
         "model": config.model.path,
         "algorithm": config.algorithm.name,
-        "prompts": as_text(config.prompts.source),
-        "held_out": as_text(config.evaluation.prompts),
-        "rewards": [(describe(reward), reward.weight) for reward in config.rewards],
-        "settings": {key: attrgetter(key)(config) for key, _, _ in SETTINGS},
+        "prompts": format_prompt_source(config.prompts.source),
+        "held_out": format_prompt_source(config.evaluation.prompts),
+        "rewards": [(describe_reward(reward), reward.weight) for reward in config.rewards],
+        "settings": {key: attrgetter(key)(config) for key, _, _ in FORM_FIELDS},
     }
-    return configure(starts, sent or start, **form | changes)
+    return apply_form(templates, sent or start, **form | changes)
 
 
-def test_an_unchanged_form_starts_the_configuration_itself(starts):
-    expected = load_preset("demo").model_copy(update={"name": "new", "output": str(starts.runs.folder)})
-    assert order(starts, "preset demo") == expected
+def test_an_unchanged_form_starts_the_configuration_itself(templates):
+    expected = load_preset("demo").model_copy(update={"name": "new", "output": str(templates.runs.folder)})
+    assert order(templates, "preset demo") == expected
 
 
-def test_the_form_changes_rewards_prompts_and_numbers(starts):
+def test_the_form_changes_rewards_prompts_and_numbers(templates):
     rewards = [("shapes-rating", 2.0), ("clip (model shapes)", 0.5)]
-    settings = {key: attrgetter(key)(load_preset("demo")) for key, _, _ in SETTINGS} | {
+    settings = {key: attrgetter(key)(load_preset("demo")) for key, _, _ in FORM_FIELDS} | {
         "sampling.samples_per_prompt": 3
     }
-    changed = order(starts, "preset demo", rewards=rewards, prompts="a cat\n\n a dog ", held_out="", settings=settings)
+    changed = order(
+        templates, "preset demo", rewards=rewards, prompts="a cat\n\n a dog ", held_out="", settings=settings
+    )
     assert changed.prompts.source == ["a cat", "a dog"] and changed.evaluation.prompts is None
     assert [(r.name, r.weight, r.options) for r in changed.rewards] == [
         ("shapes-rating", 2.0, {}),
@@ -71,10 +73,12 @@ def test_the_form_changes_rewards_prompts_and_numbers(starts):
     assert changed.sampling.samples_per_prompt == 3 and changed.training == load_preset("demo").training
 
 
-def test_the_browser_can_name_no_file_no_model_and_no_code(starts, tmp_path):
+def test_the_browser_can_name_no_file_no_model_and_no_code(templates, tmp_path):
     secret = tmp_path / "secret.txt"
     secret.write_text("a secret")
-    assert order(starts, "file mine.yaml", prompts=str(secret)).prompts.source == [str(secret)]  # a prompt, not a file
+    assert order(templates, "file mine.yaml", prompts=str(secret)).prompts.source == [
+        str(secret)
+    ]  # a prompt, not a file
     for changes, message in (
         ({"model": str(tmp_path)}, "there is no model"),
         ({"rewards": [("os:system", 1.0)]}, "there is no reward"),
@@ -83,36 +87,36 @@ def test_the_browser_can_name_no_file_no_model_and_no_code(starts, tmp_path):
         ({"rewards": [("preference", 1.0)]}, "needs the option 'path'"),
     ):
         with pytest.raises(RaftdiffError, match=message):
-            order(starts, "file mine.yaml", **changes)
+            order(templates, "file mine.yaml", **changes)
     for start in (str(secret), "file secret.txt", "run ../x", "preset ../../x"):
         with pytest.raises(ConfigError, match="there is no configuration"):
-            order(starts, "file mine.yaml", sent=start)
+            order(templates, "file mine.yaml", sent=start)
 
 
 @pytest.fixture
 def sleeping(monkeypatch) -> None:
     """Let the processes of runs only sleep."""
-    monkeypatch.setattr(Queue, "_command", lambda queue, name: ["sleep", "60"])
+    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: ["sleep", "60"])
 
 
-def shown(queue: Queue) -> list[tuple]:
+def shown(queue: TrainingQueue) -> list[tuple]:
     return [(run.name, run.device, run.ahead) for run in queue.queued().values()]
 
 
-def wait_for_device(queue: Queue) -> None:
+def wait_for_device(queue: TrainingQueue) -> None:
     while any(run.device for run in queue.queued().values()):
         time.sleep(0.02)
 
 
 def test_one_run_trains_at_a_time_and_another_app_finds_it(tmp_path, sleeping):
-    queue = Queue(tmp_path, ["cpu"])
+    queue = TrainingQueue(tmp_path, ["cpu"])
     for name in ("first", "second", "third"):
         queue.add(RunConfig(name=name, output=str(tmp_path)))
     queue.start_next()
     try:
         with pytest.raises(ConfigError, match="already"):
             queue.add(RunConfig(name="second", output=str(tmp_path)))
-        later = Queue(tmp_path, ["cpu"])
+        later = TrainingQueue(tmp_path, ["cpu"])
         later.start_next()
         assert shown(later) == [("first", "cpu", None), ("second", None, 1), ("third", None, 2)]
         later.stop("second")
@@ -136,9 +140,9 @@ def test_one_run_trains_at_a_time_and_another_app_finds_it(tmp_path, sleeping):
 def test_each_process_sees_the_gpu_that_is_free(tmp_path, monkeypatch):
     # A child of the shell would keep the device after the shell has ended.
     script = "echo $CUDA_VISIBLE_DEVICES; exec sleep 60"
-    monkeypatch.setattr(Queue, "_command", lambda queue, name: ["sh", "-c", script])
+    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: ["sh", "-c", script])
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,6")
-    queue = Queue(tmp_path, ["cuda:1", "cuda:0"])
+    queue = TrainingQueue(tmp_path, ["cuda:1", "cuda:0"])
     for name in ("first", "second", "third"):
         queue.add(RunConfig(name=name, output=str(tmp_path)))
     queue.start_next()
@@ -156,10 +160,10 @@ def test_each_process_sees_the_gpu_that_is_free(tmp_path, monkeypatch):
 @pytest.fixture
 def training(tmp_path) -> VoteTraining:
     model = ModelConfig(path=str(save_model(tmp_path / "model")))
-    runs, prompts = Runs(tmp_path / "runs"), [Prompt(text=f"picture {i}") for i in range(30)]
-    votes, settings = Votes(runs.folder / "votes.sqlite", model.path), ImageSettings(steps=3, guidance=2.0)
-    arena = Arena(Models(model, [], pipeline=tiny_pipeline()), votes, prompts, settings)
-    return VoteTraining(arena, Starts(runs, [], model), Queue(runs.folder, ["cpu"]))
+    runs, prompts = RunIndex(tmp_path / "runs"), [Prompt(text=f"picture {i}") for i in range(30)]
+    votes, settings = VoteStore(runs.folder / "votes.sqlite", model.path), ImageSettings(steps=3, guidance=2.0)
+    arena = Arena(ModelManager(model, [], pipeline=tiny_pipeline()), votes, prompts, settings)
+    return VoteTraining(arena, ConfigTemplates(runs, [], model), TrainingQueue(runs.folder, ["cpu"]))
 
 
 def test_votes_become_a_run_that_is_as_long_as_their_number_allows(training):
@@ -174,12 +178,12 @@ def test_votes_become_a_run_that_is_as_long_as_their_number_allows(training):
     assert config.algorithm.name == "dpo" and config.algorithm.options["source"] == "offline"
     assert config.model.path == model.path and config.rewards == [] and config.data and config.data.held_out == 0.2
     assert (config.sampling.num_inference_steps, config.sampling.guidance_scale) == (3, 2.0)
-    assert steps_and_rows(config.training, 48) == (120, 20 * 48)
-    assert steps_and_rows(config.training, 10**5)[0] == config.training.steps
+    assert count_steps_and_rows(config.training, 48) == (120, 20 * 48)
+    assert count_steps_and_rows(config.training, 10**5)[0] == config.training.steps
 
 
 def test_the_arena_says_what_it_waits_for_if_there_is_no_room_beside_a_run(training, sleeping, monkeypatch, tmp_path):
-    def no_room(tell: Any) -> None:
+    def no_room(on_status: Any) -> None:
         raise ConfigError("the device ran out of memory with one image")
 
     monkeypatch.setattr(training.arena, "draw", no_room)
@@ -202,7 +206,7 @@ def test_the_arena_says_what_it_waits_for_if_there_is_no_room_beside_a_run(train
 
 
 def test_a_new_run_trains_and_an_interrupted_one_resumes(tmp_path):
-    queue = Queue(tmp_path, ["cpu"])
+    queue = TrainingQueue(tmp_path, ["cpu"])
     assert queue._command("new")[1:] == ["-m", "raftdiff.train", str(tmp_path / ".training/new/run.yaml")]
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "config.yaml").touch()
@@ -212,17 +216,19 @@ def test_a_new_run_trains_and_an_interrupted_one_resumes(tmp_path):
 def test_the_browser_gets_no_password_of_a_configuration_and_its_run_is_refused(tmp_path):
     options = {"address": "https://me:sesame@example.com/v1", "reward": "clip"}
     (tmp_path / "mine.yaml").write_text(f"rewards: [{{name: remote, options: {options}}}]")
-    starts = Starts(Runs(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
-    assert "sesame" not in " ".join([*starts.rewards(), as_text("sftp://me:sesame@example.com/prompts.parquet")])
+    templates = ConfigTemplates(RunIndex(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
+    assert "sesame" not in " ".join(
+        [*templates.rewards(), format_prompt_source("sftp://me:sesame@example.com/prompts.parquet")]
+    )
     with pytest.raises(ConfigError, match="^rewards.0.options.address has a password"):
-        order(starts, "file mine.yaml")
+        order(templates, "file mine.yaml")
 
 
-def test_a_reward_of_texts_is_refused_and_does_not_spoil_later_comparisons(starts, tmp_path):
-    models = Models(ModelConfig(), [], pipeline=tiny_pipeline())
-    tab = CompareTab(SimpleNamespace(models=models), None, tmp_path, None, starts, uploads=False)
+def test_a_reward_of_texts_is_refused_and_does_not_spoil_later_comparisons(templates, tmp_path):
+    models = ModelManager(ModelConfig(), [], pipeline=tiny_pipeline())
+    tab = CompareTab(SimpleNamespace(models=models), None, tmp_path, None, templates, uploads=False)
     with gr.Blocks() as page:
-        tab.requests = Requests(page)
+        tab.requests = SessionRequests(page)
     with pytest.raises(ConfigError, match="length scores texts"):
         tab._add_reward("length", gr.Request(session_hash="a"))
     assert not models.rewards

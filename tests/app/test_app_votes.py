@@ -15,28 +15,36 @@ import yaml
 from safetensors.torch import load_file
 
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.arena.leaderboard import ELO, agreements, fit, gains, krippendorff_alpha, shown_names, standings
-from raftdiff.app.arena.votes import CHOICES, KEPT_OPEN, Side, Vote, VoteRefused, Votes
-from raftdiff.app.models import ImageSettings, LoraFile, Models
-from raftdiff.app.training.votes import check
+from raftdiff.app.arena.leaderboard import (
+    ELO_SCALE,
+    compute_agreements,
+    compute_information_gain,
+    compute_standings,
+    fit_bradley_terry,
+    get_display_names,
+    krippendorff_alpha,
+)
+from raftdiff.app.arena.votes import CHOICES, MAX_OPEN_PAIRS, InvalidVoteError, PairSide, Vote, VoteStore
+from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
+from raftdiff.app.training.votes import check_votes
 from raftdiff.assembly.build import build
-from raftdiff.core.config_files import load_config
+from raftdiff.config.loading import load_config
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import DataError, StorageError
-from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt
+from raftdiff.data.user_data import load_images
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.storage.inputs.user_data import load_images
-from support.data import own
-from support.disk import room_for
+from support.data import make_data_config
+from support.disk import limit_file_size
 from support.tiny_app import png, save_model, write_lora
 from support.tiny_runs import ADAPTER_FILE, tiny_pipeline
 
 RED, BLUE = png("red"), png("blue")
 
 
-def issue(votes: Votes, prompt: str = "a red circle", seed: int = 0):
-    left = Side(model="base@00", seed=seed, scores={"clip": 1.0}, png=RED)
-    return votes.issue(prompt, left, Side(model="demo@01", seed=seed, scores={"clip": 2.0}, png=BLUE), {})
+def issue(votes: VoteStore, prompt: str = "a red circle", seed: int = 0):
+    left = PairSide(model="base@00", seed=seed, scores={"clip": 1.0}, png=RED)
+    return votes.issue(prompt, left, PairSide(model="demo@01", seed=seed, scores={"clip": 2.0}, png=BLUE), {})
 
 
 def vote(
@@ -47,8 +55,8 @@ def vote(
 
 
 @pytest.fixture
-def votes(tmp_path) -> Votes:
-    return Votes(tmp_path / "votes.sqlite", "shapes")
+def votes(tmp_path) -> VoteStore:
+    return VoteStore(tmp_path / "votes.sqlite", "shapes")
 
 
 # ------------------------------------------------------------------------------------------------ tokens
@@ -57,7 +65,7 @@ def votes(tmp_path) -> Votes:
 def test_a_token_takes_one_vote_and_repeating_it_changes_nothing(votes):
     pair = issue(votes)
     assert votes.record(pair.token, "right") == votes.record(pair.token, "right")
-    with pytest.raises(VoteRefused, match="already has a vote"):
+    with pytest.raises(InvalidVoteError, match="already has a vote"):
         votes.record(pair.token, "left")
     [counted] = votes.all()
     assert (counted.choice, counted.left, counted.right) == ("right", "base@00", "demo@01")
@@ -67,19 +75,19 @@ def test_a_token_takes_one_vote_and_repeating_it_changes_nothing(votes):
 @pytest.mark.parametrize("token", ["", "a" * 24, "' OR 1=1 --", "../votes.sqlite"])
 def test_an_unknown_token_is_refused(votes, token):
     issue(votes)
-    with pytest.raises(VoteRefused, match="is unknown"):
+    with pytest.raises(InvalidVoteError, match="is unknown"):
         votes.record(token, "left")
     assert votes.all() == []
 
 
 def test_each_rater_votes_once_and_gets_the_pairs_of_others(votes):
     first, second = issue(votes), issue(votes, prompt="a blue square")
-    assert votes.another("Ben") is None  # nobody has voted
+    assert votes.next_unrated_pair("Ben") is None  # nobody has voted
     votes.record(first.token, "left", "Ada")
-    assert votes.another("Ada") is None and votes.another("Ben") == first
+    assert votes.next_unrated_pair("Ada") is None and votes.next_unrated_pair("Ben") == first
     votes.record(first.token, "right", "Ben")
     votes.record(second.token, "tie", "Ben")
-    assert votes.another("Cleo") == second  # which has fewer votes
+    assert votes.next_unrated_pair("Cleo") == second  # which has fewer votes
     assert [(v.token, v.rater, v.choice) for v in votes.all()] == [
         (first.token, "Ada", "left"),
         (first.token, "Ben", "right"),
@@ -91,14 +99,14 @@ def test_each_vote_is_read_once_also_if_another_process_casts_it(votes):
     votes.record(issue(votes).token, "left")
     [first] = votes.all()
     for base, choice in (("another", "tie"), ("shapes", "right")):
-        elsewhere = Votes(votes.path, base)
+        elsewhere = VoteStore(votes.path, base)
         elsewhere.record(issue(elsewhere).token, choice)
     assert [vote.choice for vote in votes.all()] == ["left", "right"] and votes.all()[0] is first
 
 
 def test_a_vote_is_one_of_four(votes):
     pair = issue(votes)
-    with pytest.raises(VoteRefused, match="left, right, tie, bad"):
+    with pytest.raises(InvalidVoteError, match="left, right, tie, bad"):
         votes.record(pair.token, "both")
     for choice in CHOICES:
         votes.record(issue(votes).token, choice)
@@ -106,12 +114,12 @@ def test_a_vote_is_one_of_four(votes):
 
 
 def test_old_pairs_without_a_vote_are_deleted(votes, monkeypatch):
-    monkeypatch.setattr("raftdiff.app.arena.votes.KEPT_OPEN", 3)
-    assert KEPT_OPEN > 3
+    monkeypatch.setattr("raftdiff.app.arena.votes.MAX_OPEN_PAIRS", 3)
+    assert MAX_OPEN_PAIRS > 3
     voted, *pairs = [issue(votes, seed=seed) for seed in range(2)]
     votes.record(voted.token, "tie")
     pairs += [issue(votes, seed=seed) for seed in range(2, 6)]
-    with pytest.raises(VoteRefused, match="has expired"):
+    with pytest.raises(InvalidVoteError, match="has expired"):
         votes.record(pairs[0].token, "left")
     for pair in pairs[-3:]:
         votes.record(pair.token, "left")
@@ -120,7 +128,7 @@ def test_old_pairs_without_a_vote_are_deleted(votes, monkeypatch):
 
 def test_a_vote_on_a_full_disk_is_refused_in_words_and_counts_once_when_there_is_room(votes):
     pair = issue(votes)
-    with room_for(0), pytest.raises(StorageError, match=r"votes.sqlite: cannot store votes there .*make room"):
+    with limit_file_size(0), pytest.raises(StorageError, match=r"votes.sqlite: cannot store votes there .*make room"):
         votes.record(pair.token, "left")
     votes.record(pair.token, "right")
     assert [vote.choice for vote in votes.all()] == ["right"]
@@ -129,7 +137,7 @@ def test_a_vote_on_a_full_disk_is_refused_in_words_and_counts_once_when_there_is
 def test_a_file_that_is_not_a_database_is_reported(tmp_path):
     (tmp_path / "votes.sqlite").write_text("this is not a database, " * 100)
     with pytest.raises(StorageError, match="votes.sqlite: cannot store votes there"):
-        Votes(tmp_path / "votes.sqlite", "shapes")
+        VoteStore(tmp_path / "votes.sqlite", "shapes")
 
 
 # ------------------------------------------------------------------------------------------------ durability
@@ -137,7 +145,7 @@ def test_a_file_that_is_not_a_database_is_reported(tmp_path):
 
 def voter(path: Path, acknowledged: int) -> None:
     """Vote until the process is killed. Write each token to the pipe once its vote is acknowledged."""
-    votes = Votes(path, "shapes")
+    votes = VoteStore(path, "shapes")
     while True:
         pair = issue(votes, seed=os.getpid())
         votes.record(pair.token, "left")
@@ -146,7 +154,7 @@ def voter(path: Path, acknowledged: int) -> None:
 
 def test_no_acknowledged_vote_is_lost_when_eight_voters_are_killed(tmp_path):
     path = tmp_path / "votes.sqlite"
-    Votes(path, "shapes")
+    VoteStore(path, "shapes")
     reading, writing = os.pipe()
     children: list[int] = []
 
@@ -179,7 +187,7 @@ def test_no_acknowledged_vote_is_lost_when_eight_voters_are_killed(tmp_path):
         written += more
     os.close(reading)
     acknowledged = written.decode().split()
-    votes = Votes(path, "shapes")
+    votes = VoteStore(path, "shapes")
     assert len(acknowledged) >= 96 and len(set(acknowledged)) == len(acknowledged)
     assert set(acknowledged) <= {vote.token for vote in votes.all()}
     # Each process that was killed between storing a vote and writing its token adds one vote at most.
@@ -190,7 +198,7 @@ def test_no_acknowledged_vote_is_lost_when_eight_voters_are_killed(tmp_path):
 
 
 def test_strengths_are_the_log_odds_of_two_models():
-    strength, covariance = fit(np.array([[0.0, 3000.0], [1000.0, 0.0]]), reference=1)
+    strength, covariance = fit_bradley_terry(np.array([[0.0, 3000.0], [1000.0, 0.0]]), reference=1)
     assert strength[1] == covariance[1, 1] == 0
     assert strength[0] == pytest.approx(math.log(3), abs=1e-3)  # the prior moves it by log(3) / 9 / 750
     assert covariance[0, 0] == pytest.approx(1 / (4000 * 0.75 * 0.25), rel=1e-3)
@@ -199,25 +207,25 @@ def test_strengths_are_the_log_odds_of_two_models():
 def test_strengths_add_up_along_a_chain_of_models():
     wins = np.zeros((3, 3))
     wins[0, 1], wins[1, 0], wins[1, 2], wins[2, 1] = 3000, 1000, 2000, 1000
-    strength, _ = fit(wins, reference=2)
+    strength, _ = fit_bradley_terry(wins, reference=2)
     assert strength == pytest.approx([math.log(6), math.log(2), 0], abs=5e-3)
 
 
 def test_ties_are_half_a_win_for_each():
     votes = [vote("a", "b", "tie"), vote("b", "a", "bad")] * 10 + [vote("a", "b", "left")] * 10
-    by_name = {s.model: s for s in standings(votes, "b")}
+    by_name = {s.model: s for s in compute_standings(votes, "b")}
     # 20 wins of 30, with a prior of variance 9: s/9 + 30 sigmoid(s) - 20 = 0
-    share = 1 / (1 + math.exp(-by_name["a"].points / ELO))
-    assert by_name["a"].points / ELO / 9 + 30 * share - 20 == pytest.approx(0, abs=1e-6)
+    share = 1 / (1 + math.exp(-by_name["a"].points / ELO_SCALE))
+    assert by_name["a"].points / ELO_SCALE / 9 + 30 * share - 20 == pytest.approx(0, abs=1e-6)
     assert (by_name["a"].wins, by_name["a"].losses, by_name["a"].ties, by_name["a"].votes) == (10, 0, 20, 30)
     assert (by_name["b"].points, by_name["b"].low, by_name["b"].high, by_name["b"].losses) == (0, 0, 0, 10)
 
 
 def test_a_model_that_won_every_vote_has_a_finite_strength_and_a_wide_interval():
-    [first, second] = standings([vote("a", "b", "left")] * 3, "b")
+    [first, second] = compute_standings([vote("a", "b", "left")] * 3, "b")
     assert first.model == "a" and second.model == "b"
     assert 0 < first.points < 1000 and first.low < 0 < first.high
-    assert standings([]) == []
+    assert compute_standings([]) == []
 
 
 def test_more_votes_on_the_same_prompts_do_not_narrow_the_interval_of_a_strength():
@@ -225,15 +233,15 @@ def test_more_votes_on_the_same_prompts_do_not_narrow_the_interval_of_a_strength
 
     def interval(repeats: int) -> tuple[float, float]:
         choices = [("left" if prompt % 3 else "right", str(prompt)) for prompt in range(48)] * repeats
-        [a] = [s for s in standings([vote("a", "b", c, prompt=p) for c, p in choices], "b") if s.model == "a"]
-        return a.low / ELO, a.high / ELO
+        [a] = [s for s in compute_standings([vote("a", "b", c, prompt=p) for c, p in choices], "b") if s.model == "a"]
+        return a.low / ELO_SCALE, a.high / ELO_SCALE
 
     expected = math.log(2) - 1.96 * 0.306, math.log(2) + 1.96 * 0.306
     assert interval(1) == pytest.approx(expected, abs=0.08) and interval(20) == pytest.approx(expected, abs=0.08)
 
 
 def test_more_votes_on_one_prompt_do_not_narrow_the_interval_of_a_model_that_won_them_all():
-    few, many = (standings([vote("a", "b", "left")] * count, "b")[0] for count in (1, 50))
+    few, many = (compute_standings([vote("a", "b", "left")] * count, "b")[0] for count in (1, 50))
     assert many.high - many.points == pytest.approx(few.high - few.points)
 
 
@@ -245,11 +253,11 @@ def test_agreement_counts_the_votes_with_a_winner_and_different_scores():
         vote("a", "b", "tie", 2, 1),
         vote("a", "b", "left", 1, 1),
     ]
-    [agreement] = agreements(votes)
+    [agreement] = compute_agreements(votes)
     assert (agreement.reward, agreement.agreed, agreement.votes) == ("clip", 2, 3)
     # All votes are on one prompt, so they count as one: Wilson's interval for two thirds of a vote.
     assert agreement.low == pytest.approx(0.0942, abs=1e-3) and agreement.high == pytest.approx(0.9742, abs=1e-3)
-    assert agreements([vote("a", "b", "bad", 1, 2)]) == []
+    assert compute_agreements([vote("a", "b", "bad", 1, 2)]) == []
 
 
 def test_krippendorffs_alpha_is_that_of_his_example():
@@ -262,7 +270,7 @@ def test_krippendorffs_alpha_is_that_of_his_example():
 
 def test_the_next_vote_is_on_the_models_that_it_tells_most_about():
     votes = [vote("base", "old", "left")] * 20 + [vote("base", "old", "right")] * 20
-    gain_MM = gains(votes, ["base", "old", "new"])
+    gain_MM = compute_information_gain(votes, ["base", "old", "new"])
     # New has strength 0 with the variance of the prior, 9; old is known.
     assert gain_MM[0, 2] == pytest.approx(math.log(1 + 0.25 * 9) / 2)
     assert gain_MM[1, 2] > gain_MM[0, 2] > 10 * gain_MM[0, 1] and np.allclose(gain_MM, gain_MM.T)
@@ -270,13 +278,17 @@ def test_the_next_vote_is_on_the_models_that_it_tells_most_about():
 
 def test_votes_on_two_images_of_one_model_do_not_count_for_its_strength():
     votes = [vote("base", "base", "left", 2, 1)] * 9 + [vote("base", "lora", "right", 1, 2)]
-    assert [(s.model, s.votes) for s in standings(votes, "base")] == [("lora", 1), ("base", 1)]
-    assert agreements(votes)[0].votes == 10
-    assert standings(votes[:9]) == [] and not np.isnan(gains(votes, ["base", "lora"])).any()
+    assert [(s.model, s.votes) for s in compute_standings(votes, "base")] == [("lora", 1), ("base", 1)]
+    assert compute_agreements(votes)[0].votes == 10
+    assert compute_standings(votes[:9]) == [] and not np.isnan(compute_information_gain(votes, ["base", "lora"])).any()
 
 
 def test_model_names_are_short_unless_two_are_the_same():
-    assert shown_names(["base@1", "demo@2", "demo@3"]) == {"base@1": "base", "demo@2": "demo@2", "demo@3": "demo@3"}
+    assert get_display_names(["base@1", "demo@2", "demo@3"]) == {
+        "base@1": "base",
+        "demo@2": "demo@2",
+        "demo@3": "demo@3",
+    }
 
 
 # ------------------------------------------------------------------------------------------------ from votes to a LoRA
@@ -292,7 +304,9 @@ def test_the_export_has_the_columns_of_pick_a_pic(votes, tmp_path):
     assert rows["left"]["jpg_0"] == RED and rows["left"]["jpg_1"] == BLUE and rows["left"]["model_1"] == "demo@01"
     read = {
         prompt.text: (a, b)
-        for prompt, a, b in load_images(own(tmp_path / "preferences.parquet"), pairs=True, sizes=[(16, 16)])
+        for prompt, a, b in load_images(
+            make_data_config(tmp_path / "preferences.parquet"), pairs=True, sizes=[(16, 16)]
+        )
     }
     assert read.keys() == {"left", "right"}
     assert read["left"][0][0].float().mean() == 255 and read["right"][0][2].float().mean() == 255
@@ -306,24 +320,26 @@ def test_an_export_without_a_winner_is_refused(votes, tmp_path):
 
 
 def test_votes_on_other_models_stay_apart(votes, tmp_path):
-    other = Votes(tmp_path / "votes.sqlite", "sdxl")
+    other = VoteStore(tmp_path / "votes.sqlite", "sdxl")
     other.record(issue(other).token, "left", "Ada")
-    assert votes.all() == [] and votes.another("Ben") is None and votes.of_other_models() == {"sdxl": 1}
-    assert len(other.all()) == 1 and other.of_other_models() == {}
+    assert (
+        votes.all() == [] and votes.next_unrated_pair("Ben") is None and votes.count_for_other_models() == {"sdxl": 1}
+    )
+    assert len(other.all()) == 1 and other.count_for_other_models() == {}
     with pytest.raises(DataError, match="^0 votes have a winner, and training needs 50 more; 1 others are on"):
-        check(votes.all(), 50, votes.of_other_models())
+        check_votes(votes.all(), 50, votes.count_for_other_models())
 
 
 def test_votes_that_are_all_for_one_side_are_refused():
     left, right = vote("base", "base", "left"), vote("base", "base", "right")
-    check([left, right] * 25, 50, {})
+    check_votes([left, right] * 25, 50, {})
     with pytest.raises(DataError, match="^50 of 51 votes are for the left image, but sides are random: [^\n]*$"):
-        check([left] * 50 + [right], 50, {})
+        check_votes([left] * 50 + [right], 50, {})
 
 
 def test_pairs_are_of_one_model_until_there_are_two(tmp_path, votes):
     prompts = [Prompt(text=f"picture {i}") for i in range(10)]
-    models = Models(ModelConfig(path="tiny"), [], pipeline=tiny_pipeline())
+    models = ModelManager(ModelConfig(path="tiny"), [], pipeline=tiny_pipeline())
     arena = Arena(models, votes, prompts, ImageSettings(steps=1, guidance=1.0))
     for _ in range(3):
         pair = arena.draw()

@@ -15,8 +15,8 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.storage.cache import Cache
 from support.data import write_preferences
-from support.processes import in_processes
-from support.tiny_runs import exported, pipeline_run, tiny_config, tiny_pipeline
+from support.processes import run_distributed
+from support.tiny_runs import pipeline_run, read_exported_adapter, tiny_config, tiny_pipeline
 
 DPO = {"name": "dpo", "options": {"source": "offline", "beta": 4.0}}
 
@@ -51,7 +51,7 @@ def test_a_second_run_encodes_none_of_the_data_and_a_resumed_one_only_what_was_d
     first = run_rounds(pipeline_run(configs[0]))
     assert len(taken(encoded)) == 10
     second = run_rounds(pipeline_run(configs[1]))
-    assert taken(encoded) == [] and exported(first.folder) == exported(second.folder)
+    assert taken(encoded) == [] and read_exported_adapter(first.folder) == read_exported_adapter(second.folder)
     [part] = tmp_path.glob(".cache/data-*/samples/round-0000/part-00001.arrow")
     part.write_bytes(part.read_bytes()[:-1])
     run = pipeline_run(configs[1])
@@ -123,7 +123,7 @@ def test_a_resumed_run_does_not_go_on_with_other_data(tmp_path):
 def test_each_process_encodes_a_share_in_one_piece(tmp_path, encoded):
     data = write_preferences(tmp_path / "data", lines=7)
     config = tiny_config(tmp_path, algorithm=DPO, data={"path": str(data)})
-    in_processes(lambda: pipeline_run(config), 4)
+    run_distributed(lambda: pipeline_run(config), 4)
     lines = taken(encoded)
     by_process = {process: sorted({text for p, text in lines if p == process}) for process, _ in lines}
     assert len(lines) == 14

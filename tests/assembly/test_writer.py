@@ -14,26 +14,26 @@ from typing import Any
 import pytest
 
 from raftdiff.assembly.build import build, build_algorithm
-from raftdiff.assembly.writer import ATTEMPTS, PromptWriter, written_prompts
-from raftdiff.commands.plan.command import lines
-from raftdiff.commands.plan.counted import counted
-from raftdiff.commands.plan.probe import probed
-from raftdiff.core.config import RunConfig, WriterConfig
-from raftdiff.core.config_files import load_config
+from raftdiff.assembly.prompt_writer import MAX_ATTEMPTS, PromptWriter, generate_prompts
+from raftdiff.cli.plan import format_plan_details
+from raftdiff.config.loading import load_config
+from raftdiff.config.schema import RunConfig, WriterConfig
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
-from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt
-from raftdiff.functional.seeds import round_prompts, sample_seed
+from raftdiff.data.prompts import load_prompts, save_prompts
+from raftdiff.functional.seeds import choose_round_prompts, derive_sample_seed
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.model import LanguageModel, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
+from raftdiff.planning.probe import build_measured_plan
+from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.shapes.captions import parse
-from raftdiff.storage.inputs.prompts import load_prompts, save_prompts
+from raftdiff.shapes.captions import parse_caption
 from raftdiff.storage.samples import SampleStore
-from support.processes import in_processes, sample_bytes
+from support.processes import run_distributed, sample_bytes
 from support.tiny_models import stable_diffusion
-from support.tiny_runs import Told, copy_run, exported, pipeline_run, tiny_config
+from support.tiny_runs import RecordingDisplay, copy_run, pipeline_run, read_exported_adapter, tiny_config
 from support.tiny_text import tiny_language_model
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "written-prompts.yaml"
@@ -44,10 +44,10 @@ A, B, C = (Prompt(text=text, metadata={"task": "t"}) for text in "ABC")
 
 def told(texts: dict[str, list[str]]) -> Any:
     """A writer of these texts, those of the first attempt first."""
-    places = {sample_seed(5, 3, p.id, k): (p.text, k) for p in (A, B, C) for k in range(ATTEMPTS)}
+    places = {derive_sample_seed(5, 3, p.id, k): (p.text, k) for p in (A, B, C) for k in range(MAX_ATTEMPTS)}
 
-    def write(openings: Sequence[Prompt], seeds: Sequence[int]) -> list[str]:
-        assert [places[seed][0] for seed in seeds] == [opening.text for opening in openings]
+    def write(prefixes: Sequence[Prompt], seeds: Sequence[int]) -> list[str]:
+        assert [places[seed][0] for seed in seeds] == [opening.text for opening in prefixes]
         return [texts[text][k] for text, k in map(places.__getitem__, seeds)]
 
     return write
@@ -55,18 +55,18 @@ def told(texts: dict[str, list[str]]) -> Any:
 
 def test_what_is_empty_repeated_held_out_or_unreadable_is_written_again_with_the_next_seed():
     texts = {"A": [" a cat\n"], "B": ["  ", "a cat", "a dog", "a bird"], "C": ["a\0", "a fox"]}
-    found = written_prompts(told(texts), [A, B, C], kept_out={"a dog"}, round=3, seed=5)
+    found = generate_prompts(told(texts), [A, B, C], excluded={"a dog"}, round=3, seed=5)
     assert [p.text for p in found] == ["a cat", "a bird", "a fox"]
     assert [p.metadata for p in found] == [{"task": "t", "opening": text} for text in "ABC"]
 
 
 def test_an_opening_that_gets_no_prompt_is_left_out_with_a_warning_and_none_at_all_is_an_error(caplog):
-    texts = {"A": ["a cat"], "B": ["a cat"] * ATTEMPTS, "C": ["", *["a cat"] * ATTEMPTS]}
-    assert [p.text for p in written_prompts(told(texts), [A, B, C], round=3, seed=5)] == ["a cat"]
+    texts = {"A": ["a cat"], "B": ["a cat"] * MAX_ATTEMPTS, "C": ["", *["a cat"] * MAX_ATTEMPTS]}
+    assert [p.text for p in generate_prompts(told(texts), [A, B, C], round=3, seed=5)] == ["a cat"]
     warning = "2 of 3 openings have no prompt after 8 attempts each (rejected texts: 15 repeated, 1 empty)"
     assert f"round 3: {warning}; the round has 1 prompts" in caplog.text
     with pytest.raises(DataError, match=r"round 3: 1 of 1 openings .*: 8 held out\); use other openings"):
-        written_prompts(told(texts), [B], kept_out={"a cat"}, round=3, seed=5)
+        generate_prompts(told(texts), [B], excluded={"a cat"}, round=3, seed=5)
 
 
 def test_written_prompts_are_read_back_as_they_are(tmp_path):
@@ -85,22 +85,22 @@ def writer(**settings: Any) -> PromptWriter:
 
 
 @pytest.fixture(scope="module")
-def openings() -> list[Prompt]:
+def prefixes() -> list[Prompt]:
     return load_prompts(OPENINGS)
 
 
 @pytest.fixture(scope="module")
-def first(openings) -> list[Prompt]:
-    return writer()(openings, round=1)
+def first(prefixes) -> list[Prompt]:
+    return writer()(prefixes, round=1)
 
 
 def embedded() -> LanguagePolicy:
     return LanguagePolicy(load_language_model(ModelConfig(modality="text")), max_new_tokens=24)
 
 
-def by_hand(policy: LanguagePolicy, openings: Sequence[Prompt]) -> dict[str, str]:
+def by_hand(policy: LanguagePolicy, prefixes: Sequence[Prompt]) -> dict[str, str]:
     """Opening to the first text from it, of those that can be taken at once."""
-    samples = policy.sample(openings, [sample_seed(7, 1, opening.id, 0) for opening in openings])
+    samples = policy.sample(prefixes, [derive_sample_seed(7, 1, opening.id, 0) for opening in prefixes])
     taken: dict[str, str] = {}
     for sample in samples:
         text = str(sample.text).strip()
@@ -109,44 +109,44 @@ def by_hand(policy: LanguagePolicy, openings: Sequence[Prompt]) -> dict[str, str
     return taken
 
 
-def test_a_prompt_is_what_the_model_writes_after_its_opening_and_nothing_of_the_opening(openings, first):
-    expected = by_hand(embedded(), openings)
-    assert len(expected) > 0.8 * len(openings)
+def test_a_prompt_is_what_the_model_writes_after_its_opening_and_nothing_of_the_opening(prefixes, first):
+    expected = by_hand(embedded(), prefixes)
+    assert len(expected) > 0.8 * len(prefixes)
     assert expected.items() <= {p.metadata["opening"]: p.text for p in first}.items()
-    assert len(first) == len({p.text for p in first}) == len(openings)
-    assert sum(parse_or_none(p.text) is not None for p in first) >= 0.8 * len(openings)
+    assert len(first) == len({p.text for p in first}) == len(prefixes)
+    assert sum(parse_or_none(p.text) is not None for p in first) >= 0.8 * len(prefixes)
 
 
 def parse_or_none(text: str) -> Any:
     try:
-        return parse(text)
+        return parse_caption(text)
     except ValueError:
         return None
 
 
-def test_the_prompts_of_a_round_are_a_function_of_seed_and_round_in_any_batch(openings, first):
+def test_the_prompts_of_a_round_are_a_function_of_seed_and_round_in_any_batch(prefixes, first):
     other = writer(batch_size=3)
-    assert other(openings, round=1) == first
-    later = other(openings, round=2)
-    assert {p.text for p in later} != {p.text for p in first} and other(openings, round=1) == first
+    assert other(prefixes, round=1) == first
+    later = other(prefixes, round=2)
+    assert {p.text for p in later} != {p.text for p in first} and other(prefixes, round=1) == first
 
 
-def test_a_held_out_text_is_never_written(openings, first):
+def test_a_held_out_text_is_never_written(prefixes, first):
     held_out = sorted(p.text for p in first)[::4]
     strict = PromptWriter(WriterConfig(max_new_tokens=24), held_out=[Prompt(text=t) for t in held_out], seed=7)
-    again = {p.text for p in strict(openings, round=1)}
+    again = {p.text for p in strict(prefixes, round=1)}
     assert again.isdisjoint(held_out) and len(again) > len(held_out)
 
 
-def test_the_lora_of_a_finished_run_writes(tmp_path, openings, first):
+def test_the_lora_of_a_finished_run_writes(tmp_path, prefixes, first):
     policy = embedded()
     for parameter in policy.parameters():
         parameter.data += 0.02
     assert policy.export(tmp_path / "lora") is None
     found = writer(lora=str(tmp_path / "lora"))
-    found.check(openings)
-    written = {p.metadata["opening"]: p.text for p in found(openings, round=1)}
-    assert by_hand(policy, openings).items() <= written.items()
+    found.check(prefixes)
+    written = {p.metadata["opening"]: p.text for p in found(prefixes, round=1)}
+    assert by_hand(policy, prefixes).items() <= written.items()
     assert list(written.values()) != [p.text for p in first]
 
 
@@ -170,11 +170,11 @@ def whole(tmp_path_factory):
 
 
 def test_a_run_samples_the_prompts_that_were_written_and_shows_them(whole):
-    store, openings = SampleStore(whole.folder), load_prompts(OPENINGS)
+    store, prefixes = SampleStore(whole.folder), load_prompts(OPENINGS)
     for round in (1, 2):
         texts = texts_of(whole.folder / "prompts" / f"round-{round:04d}.jsonl")
         samples = store.read_samples(round)
-        dealt_out = round_prompts(openings, round=round - 1, per_round=4, seed=0)
+        dealt_out = choose_round_prompts(prefixes, round=round - 1, per_round=4, seed=0)
         assert [s.prompt.text for s in samples] == [text for text in texts for _ in range(2)]
         assert [s.prompt.metadata["opening"] for s in samples[::2]] == [p.text for p in dealt_out]
         assert not set(texts) & set(HELD_OUT)
@@ -192,9 +192,9 @@ class Refusing:
     def __init__(self, writer: Any, rounds: Sequence[int]) -> None:
         self.writer, self.rounds = writer, rounds
 
-    def __call__(self, openings: Sequence[Prompt], *, round: int) -> list[Prompt]:
+    def __call__(self, prefixes: Sequence[Prompt], *, round: int) -> list[Prompt]:
         assert round not in self.rounds, round
-        return self.writer(openings, round=round)
+        return self.writer(prefixes, round=round)
 
 
 def test_a_run_stopped_after_writing_reads_what_was_written_and_ends_with_the_same_bytes(tmp_path, whole):
@@ -204,14 +204,14 @@ def test_a_run_stopped_after_writing_reads_what_was_written_and_ends_with_the_sa
 
     config = copy_run(whole.config, tmp_path, until=1)
     with pytest.raises(Interrupted):
-        run_rounds(pipeline_run(config, display=Told(stop)), resume=True)
+        run_rounds(pipeline_run(config, display=RecordingDisplay(stop)), resume=True)
     assert SampleStore(config.folder).rounds() == [1]
     before = (config.folder / "prompts" / "round-0002.jsonl").read_bytes()
     run = pipeline_run(config)
     resumed = run_rounds(replace(run, writer=Refusing(run.writer, rounds=[1, 2])), resume=True)
     assert (config.folder / "prompts" / "round-0002.jsonl").read_bytes() == before
     assert sample_bytes(resumed.folder) == sample_bytes(whole.folder)
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
 
 
 @pytest.mark.slow
@@ -222,14 +222,14 @@ def test_one_of_two_processes_writes_and_both_read(tmp_path, whole):
     def work() -> None:
         run = pipeline_run(config)
 
-        def count(openings: Sequence[Prompt], *, round: int) -> list[Prompt]:
+        def count(prefixes: Sequence[Prompt], *, round: int) -> list[Prompt]:
             with asked.open("a") as file:
                 file.write(f"{round}\n")
-            return run.writer(openings, round=round)
+            return run.writer(prefixes, round=round)
 
         run_rounds(replace(run, writer=count))
 
-    in_processes(work)
+    run_distributed(work)
     assert asked.read_text() == "1\n"
     name = Path("prompts") / "round-0001.jsonl"
     assert (config.folder / name).read_bytes() == (whole.folder / name).read_bytes()
@@ -248,11 +248,11 @@ def test_rest_writes_once_for_each_grow(tmp_path):
 
 def test_the_plan_counts_what_is_written_and_the_probe_measures_it(tmp_path):
     config = written_config(tmp_path)
-    _, first, second = (made.work for made in counted(config, build_algorithm(config)).rounds)
+    _, first, second = (made.work for made in build_static_plan(config, build_algorithm(config)).rounds)
     assert first["write"] == second["write"] and (first["write"].images, first["write"].passes) == (4, 0)
-    found = probed(pipeline_run(config))
+    found = build_measured_plan(pipeline_run(config))
     assert found.seconds["write"] > 0
-    assert any(line.startswith("write: prompts that a language model writes") for line in lines(found))
+    assert any(line.startswith("write: prompts that a language model writes") for line in format_plan_details(found))
     assert not config.folder.exists()
 
 
@@ -316,17 +316,17 @@ def test_what_cannot_write_is_refused_before_anything_is_loaded(tmp_path, tiny_t
     refused(tmp_path, ConfigError, "algorithm sft trains only on data: remove prompts.writer", **writing(), **data)
 
 
-def test_the_check_loads_no_weights(tiny_text, openings):
+def test_the_check_loads_no_weights(tiny_text, prefixes):
     (tiny_text / "model.safetensors").unlink()
     found = writer(path=str(tiny_text), max_new_tokens=8)
-    found.check(openings)
+    found.check(prefixes)
     with pytest.raises(WeightsError, match=r"prompts\.writer: the language model .* cannot be loaded"):
-        found(openings, round=1)
+        found(prefixes, round=1)
 
 
-def test_any_language_model_writes(tiny_text, openings):
+def test_any_language_model_writes(tiny_text, prefixes):
     assert isinstance(tiny_language_model(), LanguageModel)
-    found = writer(path=str(tiny_text), max_new_tokens=8, temperature=1.5)(openings, round=1)
+    found = writer(path=str(tiny_text), max_new_tokens=8, temperature=1.5)(prefixes, round=1)
     assert 20 <= len({p.text for p in found}) == len(found)
 
 
@@ -339,7 +339,7 @@ def test_the_example_aligns_on_written_prompts_and_is_judged_on_others(tmp_path)
     plain["evaluation"] |= {"prompts": "shapes:all/2/42", "seeds_per_prompt": 1}
     result = run_rounds(build(RunConfig.model_validate(plain)))
     assert result.reports[1].requested == 4 and "shapes-oracle" in result.aligned[0].metrics
-    assert all(parse(text) for text in texts_of(result.folder / "prompts" / "round-0001.jsonl"))
+    assert all(parse_caption(text) for text in texts_of(result.folder / "prompts" / "round-0001.jsonl"))
 
 
 def test_all_openings_are_taken_where_the_settings_do_not_say_how_many(tmp_path):

@@ -26,7 +26,15 @@ from transformers import (
 )
 
 from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
-from raftdiff.core.registry import ALGORITHMS, POLICIES, REWARDS, Registry, check_kind, checked_options, nearest
+from raftdiff.core.registry import (
+    ALGORITHMS,
+    POLICIES,
+    REWARDS,
+    Registry,
+    check_architecture,
+    suggest_name,
+    validate_options,
+)
 
 
 @pytest.fixture
@@ -98,7 +106,7 @@ def published(config: PreTrainedConfig, architecture: str) -> PreTrainedConfig:
 )
 def test_a_model_of_another_kind_is_told_by_its_configuration_alone(kind, config, words: str):
     with pytest.raises(WeightsError, match=rf"\Aowner/name is {words} \(\w+\), but .* is needed here\Z"):
-        check_kind(kind, config, "owner/name")
+        check_architecture(kind, config, "owner/name")
 
 
 @pytest.mark.parametrize(
@@ -113,7 +121,7 @@ def test_a_model_of_another_kind_is_told_by_its_configuration_alone(kind, config
     ],
 )
 def test_a_model_of_the_kind_that_is_needed_is_not_refused(kind, config):
-    check_kind(kind, config, "owner/name")
+    check_architecture(kind, config, "owner/name")
 
 
 @pytest.mark.slow
@@ -128,7 +136,7 @@ def test_an_unknown_name_is_refused_with_the_nearest_and_the_list():
 
 
 def test_nearest_is_silent_where_nothing_is_near():
-    assert nearest("zzz", ["clip", "jpeg"]) == ""
+    assert suggest_name("zzz", ["clip", "jpeg"]) == ""
 
 
 CPU = torch.device("cpu")
@@ -140,7 +148,7 @@ class Unit:
 
 def test_options_from_a_file_have_the_types_of_their_parameters():
     options = {"size": "1e3", "way": "down", "device": "cpu"}
-    read = checked_options(Unit, options, "the unit", page="docs/unit.md")
+    read = validate_options(Unit, options, "the unit", page="docs/unit.md")
     assert read == {"size": 1000.0, "way": "down", "device": "cpu"}  # the last one is for the unit to read
 
 
@@ -155,7 +163,7 @@ def test_options_from_a_file_have_the_types_of_their_parameters():
 )
 def test_options_that_a_unit_does_not_take_are_refused_in_one_line(options: dict, line: str):
     with pytest.raises(ConfigError, match=re.escape(line)):
-        checked_options(Unit, options, "the unit", page="docs/unit.md")
+        validate_options(Unit, options, "the unit", page="docs/unit.md")
 
 
 def test_code_needs_the_flag(other_package: str):
@@ -200,7 +208,7 @@ def test_a_plain_float_option_does_not_take_nan():
         def __init__(self, *, scale: float = 1.0) -> None: ...
 
     with pytest.raises(ConfigError, match="the unit: option 'scale' is NaN"):
-        checked_options(Scaled, {"scale": float("nan")}, "the unit", page="docs/unit.md")
+        validate_options(Scaled, {"scale": float("nan")}, "the unit", page="docs/unit.md")
 
 
 def test_a_tilde_is_the_home_folder_in_the_options_that_are_paths(tmp_path, monkeypatch):
@@ -208,7 +216,7 @@ def test_a_tilde_is_the_home_folder_in_the_options_that_are_paths(tmp_path, monk
         def __init__(self, tokenizer: str | Path | None, pattern: str) -> None: ...
 
     monkeypatch.setenv("HOME", str(tmp_path))
-    options = checked_options(Unit, {"tokenizer": "~/x", "pattern": "~/x"}, "unit", page="")
+    options = validate_options(Unit, {"tokenizer": "~/x", "pattern": "~/x"}, "unit", page="")
     assert options == {"tokenizer": str(tmp_path / "x"), "pattern": "~/x"}
 
 
@@ -216,4 +224,4 @@ def test_a_tilde_is_the_home_folder_in_the_options_that_are_paths(tmp_path, monk
 def test_a_reward_refuses_a_batch_size_of_0(name):
     options = {"batch_size": 0} | ({"address": "http://localhost/v1", "reward": "jpeg"} if name == "remote" else {})
     with pytest.raises(ConfigError, match=r"batch_size.* greater than or equal to 1"):
-        checked_options(REWARDS.load(name), options, name, page="")
+        validate_options(REWARDS.load(name), options, name, page="")

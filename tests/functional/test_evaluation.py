@@ -11,20 +11,20 @@ import numpy as np
 import pytest
 import torch
 
-from raftdiff.core.config import EvaluationConfig
+from raftdiff.config.schema import EvaluationConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Features
 from raftdiff.core.types import Completion, Evaluation, Interval, Prompt, RoundReport, Sample
-from raftdiff.functional.diversity import diversity, pairwise_distance, samples_by_prompt
-from raftdiff.functional.evaluation import measure
+from raftdiff.functional.diversity import compute_diversity, group_by_prompt, pairwise_distance
+from raftdiff.functional.evaluation import summarize_evaluation
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.verdict import (
     Verdict,
-    best_held_out,
-    exported_evaluations,
-    run_verdict,
-    trend,
-    verdict,
+    compute_run_verdict,
+    compute_trend,
+    compute_verdict,
+    find_best_held_out,
+    get_export_evaluations,
 )
 
 # ------------------------------------------------------------------------------------------------ diversity
@@ -40,22 +40,22 @@ def test_pairwise_distance_is_the_mean_over_pairs():
     assert math.isnan(pairwise_distance(torch.ones(1, 4), "rms"))
 
 
-def picture(level: int, size: int = 4, flaw: str | None = None) -> Sample:
+def picture(level: int, size: int = 4, invalid_reason: str | None = None) -> Sample:
     image = torch.full((3, size, size), level, dtype=torch.uint8)
-    return Sample(id=str(level), prompt=Prompt(text="a"), seed=level, image=image, flaw=flaw)
+    return Sample(id=str(level), prompt=Prompt(text="a"), seed=level, image=image, invalid_reason=invalid_reason)
 
 
 def test_black_and_white_are_one_apart_at_any_size():
     for size in (4, 32, 100):
-        assert diversity([picture(0, size), picture(255, size)]) == pytest.approx(1.0)
+        assert compute_diversity([picture(0, size), picture(255, size)]) == pytest.approx(1.0)
 
 
 def test_diversity_is_of_each_prompt_and_without_flawed_samples():
     same = [picture(51), picture(51)]
-    apart = [picture(0), picture(51), picture(255, flaw="a black image")]
-    lone = [picture(0), picture(255, flaw="a black image")]
-    assert diversity(same) == 0.0 and diversity(apart) == pytest.approx(0.2)
-    assert math.isnan(diversity(lone))
+    apart = [picture(0), picture(51), picture(255, invalid_reason="a black image")]
+    lone = [picture(0), picture(255, invalid_reason="a black image")]
+    assert compute_diversity(same) == 0.0 and compute_diversity(apart) == pytest.approx(0.2)
+    assert math.isnan(compute_diversity(lone))
 
 
 class Parity(Features):
@@ -67,8 +67,8 @@ class Parity(Features):
 
 def test_texts_have_a_diversity_only_with_features():
     texts = [Sample(id=str(i), prompt=Prompt(text="a"), seed=i, text="yes") for i in range(2)]
-    assert math.isnan(diversity(texts))
-    assert diversity(texts, Parity()) == pytest.approx(1.0)
+    assert math.isnan(compute_diversity(texts))
+    assert compute_diversity(texts, Parity()) == pytest.approx(1.0)
 
 
 # ------------------------------------------------------------------------------------------------ measure
@@ -77,7 +77,7 @@ PROMPTS = ("a", "a", "b", "b")
 SEEDS = (1, 2, 3, 5)
 
 
-def grays(brighter: int = 0, flawed: Sequence[int] = ()) -> list[Sample]:
+def grays(brighter: int = 0, invalid: Sequence[int] = ()) -> list[Sample]:
     """Two seeds of two prompts, each painted in one gray: 100 and its seed, and how much brighter the model is."""
     return [
         Sample(
@@ -85,7 +85,7 @@ def grays(brighter: int = 0, flawed: Sequence[int] = ()) -> list[Sample]:
             prompt=Prompt(text=text),
             seed=seed,
             image=torch.full((3, 4, 4), 100 + seed + brighter, dtype=torch.uint8),
-            flaw="a black image" if seed in flawed else None,
+            invalid_reason="a black image" if seed in invalid else None,
         )
         for text, seed in zip(PROMPTS, SEEDS, strict=True)
     ]
@@ -93,13 +93,13 @@ def grays(brighter: int = 0, flawed: Sequence[int] = ()) -> list[Sample]:
 
 def brightness(samples: Sequence[Sample]) -> torch.Tensor:
     """The first pixel; NaN where flawed."""
-    return torch.tensor([float(s.image[0, 0, 0]) if s.flaw is None else math.nan for s in samples])
+    return torch.tensor([float(s.image[0, 0, 0]) if s.invalid_reason is None else math.nan for s in samples])
 
 
 def measured(samples: Sequence[Sample], values: Mapping[str, torch.Tensor] | None = None, **settings) -> Evaluation:
-    spread = {prompt: diversity(group) for prompt, group in samples_by_prompt(samples).items()}
+    spread = {prompt: compute_diversity(group) for prompt, group in group_by_prompt(samples).items()}
     settings = {"guidance_scale": 1.0, "diversity": spread, **settings}
-    return measure(samples, values or {"brightness": brightness(samples)}, **settings)
+    return summarize_evaluation(samples, values or {"brightness": brightness(samples)}, **settings)
 
 
 def test_metrics_and_gains_of_a_brighter_model():
@@ -134,7 +134,7 @@ def test_the_share_of_texts_that_were_cut_off_is_a_metric():
         )
         for i, (prompt, finished) in enumerate([("a", False), ("a", False), ("b", True), ("b", False)])
     ]
-    evaluation = measure(
+    evaluation = summarize_evaluation(
         texts, {"score": torch.ones(4)}, guidance_scale=1.0, diversity={s.prompt.id: 0.5 for s in texts}
     )
     assert evaluation.per_sample["cut_off"] == (1.0, 1.0, 0.0, 1.0)
@@ -150,9 +150,9 @@ def test_diversity_is_measured_within_each_prompt():
 
 
 def test_diversity_uses_features_that_are_given():
-    a, b = samples_by_prompt(grays()).values()
-    assert diversity(a, Parity()) == pytest.approx(1.0)  # seeds 1 and 2 at a right angle
-    assert diversity(b, Parity()) == pytest.approx(0.0)  # 3 and 5 in one place
+    a, b = group_by_prompt(grays()).values()
+    assert compute_diversity(a, Parity()) == pytest.approx(1.0)  # seeds 1 and 2 at a right angle
+    assert compute_diversity(b, Parity()) == pytest.approx(0.0)  # 3 and 5 in one place
 
 
 def test_one_seed_for_each_prompt_has_no_diversity():
@@ -169,8 +169,8 @@ def test_a_sample_without_a_value_is_counted_once_and_left_out():
 
 
 def test_a_value_missing_on_either_side_drops_the_pair():
-    base = measured(grays(flawed=[1]))
-    after = measured(grays(brighter=10, flawed=[5]), base=base)
+    base = measured(grays(invalid=[1]))
+    after = measured(grays(brighter=10, invalid=[5]), base=base)
     assert (base.failed, after.failed) == (1, 1)
     # unpaired, the means over the prompts differ by 9.25
     assert (base.metrics["brightness"].mean, after.metrics["brightness"].mean) == (103.0, 112.25)
@@ -220,7 +220,7 @@ def at(reward: float, half_width: float = 0.1, **metrics: float) -> Evaluation:
 
 
 def judged(*history: Evaluation, **settings) -> Verdict:
-    return verdict(history, 1, **settings)
+    return compute_verdict(history, 1, **settings)
 
 
 def test_reward_and_held_out_reward_rising_together_is_healthy():
@@ -336,7 +336,7 @@ def test_after_an_alarm_a_rollback_keeps_the_best_by_what_is_held_out_in_units_o
         at(1.5, oracle=0.0, clip=1.0),
         at(2.0, oracle=-0.5, clip=-1.0),
     ]
-    assert best_held_out(history) == 2
+    assert find_best_held_out(history) == 2
 
 
 def test_a_rollback_is_to_the_best_held_out_round_and_a_warning_keeps_the_best_trained_one():
@@ -344,7 +344,9 @@ def test_a_rollback_is_to_the_best_held_out_round_and_a_warning_keeps_the_best_t
     history = [base, at(0.5, oracle=0.5), at(1.0, oracle=0.45), at(1.5, oracle=0.0)]
 
     def kept(sentinel: str, upto: int) -> tuple[str, int]:
-        found = run_verdict(EvaluationConfig(sentinel=sentinel, seeds_per_prompt=1), reports_of(*history[:upto]))
+        found = compute_run_verdict(
+            EvaluationConfig(sentinel=sentinel, seeds_per_prompt=1), reports_of(*history[:upto])
+        )
         return found.kind, found.best
 
     assert kept("warn", 4) == ("over-optimized", 2)
@@ -360,9 +362,10 @@ def test_the_verdict_compares_the_norm_of_predictions_and_does_not_judge_by_it(n
     def judged(*norms: float) -> Verdict:
         samples = [[replace(picture(0), prediction_norm=one)] for one in norms]
         history = [
-            measure(s, {"reward": torch.zeros(1)}, guidance_scale=1.0, diversity={s[0].prompt.id: 1}) for s in samples
+            summarize_evaluation(s, {"reward": torch.zeros(1)}, guidance_scale=1.0, diversity={s[0].prompt.id: 1})
+            for s in samples
         ]
-        return run_verdict(EvaluationConfig(seeds_per_prompt=1), reports_of(*history))
+        return compute_run_verdict(EvaluationConfig(seeds_per_prompt=1), reports_of(*history))
 
     assert f" The norm of the predictions is {words}" in judged(0.5, norm).message
     assert judged(0.5, norm).kind == "healthy" and "norm" not in judged(0.5).message
@@ -370,13 +373,13 @@ def test_the_verdict_compares_the_norm_of_predictions_and_does_not_judge_by_it(n
 
 def test_a_rollback_goes_to_a_trained_model_even_where_none_is_as_good_as_the_base():
     base = replace(at(0.0, oracle=0.0), per_sample={"oracle": (-1.0, 1.0)})
-    assert best_held_out([base, at(1.0, oracle=-0.3), at(2.0, oracle=-0.6)]) == 1
-    assert best_held_out([base]) == 0
+    assert find_best_held_out([base, at(1.0, oracle=-0.3), at(2.0, oracle=-0.6)]) == 1
+    assert find_best_held_out([base]) == 0
 
 
 def test_a_reward_rises_stalls_or_falls_beyond_its_uncertainty():
     def of(*levels: float, **settings) -> str:
-        return trend([at(0.0, clip=level) for level in levels], "clip", **settings)
+        return compute_trend([at(0.0, clip=level) for level in levels], "clip", **settings)
 
     assert [of(0.0, 0.5), of(0.0, 0.05), of(0.0, 0.5, 0.3)] == ["rises", "stalls", "falls"]
     assert of(0.0, 0.5, 0.5, 0.45, 0.5) == "stalls"  # not above .5 + .1 in the last three
@@ -396,7 +399,7 @@ def test_the_gain_of_the_exported_round_has_a_wider_interval_the_more_rounds_it_
     base, *rounds = (evaluated(gain_N) for gain_N in (np.zeros(192), *rng.normal(size=(8, 192))))
 
     def exported(among: int) -> Interval:
-        [found] = exported_evaluations(
+        [found] = get_export_evaluations(
             reports_of(base, *rounds[:among]), Verdict(kind="healthy", message="", best=1), 2
         )
         return found.gains["reward"]
@@ -413,8 +416,8 @@ def test_the_exported_round_keeps_its_means_and_must_be_evaluated_as_the_run_say
     noisy = [replace(e, per_sample={"brightness": tuple(np.random.default_rng(i).normal(size=4) + 100)}) for i, e in
              enumerate(rounds)]  # fmt: skip
     reports = reports_of(base, *noisy)
-    [found] = exported_evaluations(reports, Verdict(kind="healthy", message="", best=2), 2)
+    [found] = get_export_evaluations(reports, Verdict(kind="healthy", message="", best=2), 2)
     assert found.metrics == rounds[1].metrics
     assert found.gains["brightness"].mean == rounds[1].gains["brightness"].mean
     with pytest.raises(DataError, match="4 samples, which are not 3 for each prompt"):
-        exported_evaluations(reports, Verdict(kind="healthy", message="", best=2), 3)
+        get_export_evaluations(reports, Verdict(kind="healthy", message="", best=2), 3)

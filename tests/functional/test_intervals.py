@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from raftdiff.core.types import Interval
-from raftdiff.functional.intervals import level_for_choice, paired_interval, seeds_interval
+from raftdiff.functional.intervals import paired_interval, seeds_interval, simultaneous_level
 
 
 def test_the_mean_leaves_out_missing_values():
@@ -98,7 +98,7 @@ def test_the_best_of_eight_rounds_without_a_gain_is_above_the_base_no_more_often
         value_RN = rng.normal(size=(8, 48)) + rng.normal(size=48)  # rounds of one run are alike
         best_N = max(value_RN, key=np.mean)
         above["as if it were the only one"] += paired_interval(best_N).low > 0
-        above["chosen"] += paired_interval(best_N, level=level_for_choice(value_RN, prompts)).low > 0
+        above["chosen"] += paired_interval(best_N, level=simultaneous_level(value_RN, prompts)).low > 0
     assert above["chosen"] <= 10  # 5% of 200
     assert above["as if it were the only one"] >= 20
 
@@ -106,11 +106,11 @@ def test_the_best_of_eight_rounds_without_a_gain_is_above_the_base_no_more_often
 def test_a_choice_costs_nothing_where_there_is_none_or_all_rounds_are_the_same():
     value_N = np.random.default_rng(7).normal(size=400)
     prompts = [str(i) for i in range(400)]
-    assert level_for_choice(value_N[None], prompts) == 0.95
-    assert level_for_choice(np.stack([value_N, np.full(400, math.nan)]), prompts) == 0.95
-    assert level_for_choice(np.stack([value_N] * 5), prompts) == pytest.approx(0.95, abs=2e-3)
+    assert simultaneous_level(value_N[None], prompts) == 0.95
+    assert simultaneous_level(np.stack([value_N, np.full(400, math.nan)]), prompts) == 0.95
+    assert simultaneous_level(np.stack([value_N] * 5), prompts) == pytest.approx(0.95, abs=2e-3)
     others = np.random.default_rng(8).normal(size=(10, 400))
-    assert level_for_choice(others, prompts) == pytest.approx(1 - 0.05 / 10, abs=2e-3)  # Bonferroni, about
+    assert simultaneous_level(others, prompts) == pytest.approx(1 - 0.05 / 10, abs=2e-3)  # Bonferroni, about
 
 
 def test_methods_that_are_one_method_differ_no_more_often_than_they_should():

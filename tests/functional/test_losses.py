@@ -8,20 +8,20 @@ import pytest
 import torch
 
 from raftdiff.functional.losses import (
-    bradley_terry,
-    clipped_ratio,
+    bradley_terry_loss,
+    dpo_loss,
     gaussian_kl,
-    gold,
+    gold_loss,
     kl_estimate,
     masked_mean,
-    preference,
-    weighted_error,
+    ppo_clip_loss,
+    weighted_loss,
 )
 
 
 def test_weighted_error_is_weight_times_error_with_gradients_to_the_error_alone():
     error_B = torch.tensor([2.0, 0.5, 3.0], requires_grad=True)
-    loss_B, metrics = weighted_error(error_B, torch.tensor([1.0, 4.0, -1.0]))
+    loss_B, metrics = weighted_loss(error_B, torch.tensor([1.0, 4.0, -1.0]))
     assert loss_B.tolist() == [2.0, 2.0, -3.0]
     loss_B.sum().backward()
     assert error_B.grad is not None and error_B.grad.tolist() == [1.0, 4.0, -1.0]
@@ -30,7 +30,7 @@ def test_weighted_error_is_weight_times_error_with_gradients_to_the_error_alone(
 
 def test_gold_weighs_each_token_by_its_likelihood_of_which_no_gradient_is_taken():
     log_prob_BT = torch.tensor([[0.5, 0.05], [0.25, 1.0]]).log().requires_grad_()  # the second text has one token
-    loss_B, metrics = gold(log_prob_BT, torch.tensor([2.0, 0.5]), least=0.1)
+    loss_B, metrics = gold_loss(log_prob_BT, torch.tensor([2.0, 0.5]), least=0.1)
     expected = [-2 * (0.5 * math.log(0.5) + 0.1 * math.log(0.05)), -0.5 * 0.25 * math.log(0.25)]
     torch.testing.assert_close(loss_B, torch.tensor(expected))
     loss_B.sum().backward()
@@ -70,7 +70,7 @@ def errors(*values: float) -> tuple[torch.Tensor, ...]:
     ],
 )
 def test_each_preference_loss_is_its_formula(settings: dict, expected: float):
-    loss_B, metrics = preference(*errors(0.5, 0.9, 0.7, 0.8), beta=2.0, **settings)
+    loss_B, metrics = dpo_loss(*errors(0.5, 0.9, 0.7, 0.8), beta=2.0, **settings)
     assert loss_B.item() == pytest.approx(expected, abs=1e-6)
     assert {name: value_B.item() for name, value_B in metrics.items()} == pytest.approx(
         {
@@ -87,7 +87,7 @@ def test_each_preference_loss_is_its_formula(settings: dict, expected: float):
 
 def test_the_gradient_of_dpo_is_beta_times_how_wrong_the_margin_is():
     winner_B, loser_B, *reference = errors(0.5, 0.9, 0.7, 0.8)
-    preference(winner_B, loser_B, *reference, beta=2.0)[0].sum().backward()
+    dpo_loss(winner_B, loser_B, *reference, beta=2.0)[0].sum().backward()
     assert winner_B.grad is not None and loser_B.grad is not None
     assert winner_B.grad.item() == pytest.approx(2 * 0.354344, abs=1e-6)  # beta sigmoid(-.6)
     assert loser_B.grad.item() == pytest.approx(-2 * 0.354344, abs=1e-6)
@@ -95,7 +95,7 @@ def test_the_gradient_of_dpo_is_beta_times_how_wrong_the_margin_is():
 
 @pytest.mark.parametrize(("kind", "start"), [("sigmoid", math.log(2)), ("cdpo", math.log(2)), ("ipo", 0.25)])
 def test_where_policy_and_reference_agree_there_is_no_margin_and_the_accuracy_is_a_half(kind, start: float):
-    loss_B, metrics = preference(*errors(0.5, 0.9, 0.5, 0.9), beta=2500.0, kind=kind, label_smoothing=0.3)
+    loss_B, metrics = dpo_loss(*errors(0.5, 0.9, 0.5, 0.9), beta=2500.0, kind=kind, label_smoothing=0.3)
     assert loss_B.item() == pytest.approx(start, abs=1e-12)
     assert metrics["margin"].item() == 0.0 and metrics["accuracy"].item() == 0.5
 
@@ -103,7 +103,7 @@ def test_where_policy_and_reference_agree_there_is_no_margin_and_the_accuracy_is
 def test_ipo_stops_at_its_margin_and_cdpo_at_its_label_noise_where_dpo_goes_on():
     def slope(h: float, **settings) -> float:
         winner_B, *others = errors(1.0 - h, 1.0, 1.0, 1.0)
-        preference(winner_B, *others, beta=4.0, **settings)[0].sum().backward()
+        dpo_loss(winner_B, *others, beta=4.0, **settings)[0].sum().backward()
         assert winner_B.grad is not None
         return winner_B.grad.item()
 
@@ -116,8 +116,8 @@ def test_ipo_stops_at_its_margin_and_cdpo_at_its_label_noise_where_dpo_goes_on()
 
 def test_a_preference_that_is_fully_learnt_or_fully_wrong_stays_finite():
     winner_B, loser_B, *reference = errors(0.0, 1.0, 1.0, 0.0)
-    right, _ = preference(winner_B, loser_B, *reference, beta=1e4)
-    wrong, _ = preference(loser_B, winner_B, *reference[::-1], beta=1e4)
+    right, _ = dpo_loss(winner_B, loser_B, *reference, beta=1e4)
+    wrong, _ = dpo_loss(loser_B, winner_B, *reference[::-1], beta=1e4)
     assert right.item() == 0.0 and wrong.item() == pytest.approx(2e4)
 
 
@@ -128,7 +128,7 @@ def test_the_clipped_ratio_takes_the_worse_of_both_and_stops_outside_the_range()
     ratio_B, advantage_B = torch.tensor([1.5, 1.5, 0.5, 0.5, 1.0]), torch.tensor([2.0, -2.0, 2.0, -2.0, 2.0])
     log_prob_B = (ratio_B.log() - 1.0).requires_grad_()
     old_BT, mask_BT = torch.full((5, 1), -1.0), torch.ones(5, 1, dtype=torch.bool)
-    loss_B, metrics = clipped_ratio(log_prob_B[:, None], old_BT, advantage_B[:, None], mask_BT, clip=0.2)
+    loss_B, metrics = ppo_clip_loss(log_prob_B[:, None], old_BT, advantage_B[:, None], mask_BT, clip=0.2)
     assert loss_B.tolist() == pytest.approx([-2.4, 3.0, -1.0, 1.6, -2.0])
     assert metrics["ratio"].tolist() == pytest.approx([1.5, 1.5, 0.5, 0.5, 1.0])
     assert metrics["clipped"].tolist() == [1.0, 1.0, 1.0, 1.0, 0.0]
@@ -143,7 +143,7 @@ def test_the_clipped_ratio_of_a_text_is_the_mean_over_its_own_tokens():
     log_prob_BT = ratio_BT.log().requires_grad_()
     mask_BT = torch.tensor([[True, True], [True, False]])
     zeros_BT, advantage_BT = torch.zeros(2, 2), torch.tensor([[2.0], [-3.0]])
-    loss_B, metrics = clipped_ratio(log_prob_BT, zeros_BT, advantage_BT, mask_BT, clip=0.2)
+    loss_B, metrics = ppo_clip_loss(log_prob_BT, zeros_BT, advantage_BT, mask_BT, clip=0.2)
     assert loss_B.tolist() == pytest.approx([-(1.2 * 2 + 0.5 * 2) / 2, 1.1 * 3])
     assert metrics["ratio"].tolist() == pytest.approx([1.0, 1.1])
     assert metrics["ratio_change"].tolist() == pytest.approx([0.5, 0.1])
@@ -172,5 +172,5 @@ def test_the_mean_of_the_kl_estimate_over_the_policys_samples_is_the_kl():
 
 
 def test_a_tie_of_scores_is_half_right():
-    _, metrics = bradley_terry(torch.tensor([1.0, 2.0, 0.0]), torch.tensor([0.0, 2.0, 1.0]), torch.zeros(3))
+    _, metrics = bradley_terry_loss(torch.tensor([1.0, 2.0, 0.0]), torch.tensor([0.0, 2.0, 1.0]), torch.zeros(3))
     assert metrics["accuracy"].tolist() == [1.0, 0.5, 0.0]

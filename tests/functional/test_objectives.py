@@ -8,17 +8,17 @@ from typing import get_args
 import pytest
 import torch
 
-from raftdiff.core.sections import Combine
-from raftdiff.core.types import Group, Moments, Prompt, Sample, Scored
+from raftdiff.config.sections import CombineMethod
+from raftdiff.core.types import Group, Moments, Prompt, Sample, ScoredSample
 from raftdiff.functional.objectives import (
     SCALARIZERS,
-    combined,
-    merged,
-    moments,
+    compare_objectives,
+    compute_combined_reward,
+    compute_moments,
+    merge_moments,
     scalarize,
     soft_max_min,
-    together,
-    with_values,
+    update_moments,
 )
 
 
@@ -53,7 +53,7 @@ def test_each_scalarizer_is_its_formula_over_the_objectives_of_one_sample(how, e
 
 
 def test_every_way_to_combine_has_a_formula_and_of_one_objective_keeps_the_order():
-    assert set(SCALARIZERS) == set(get_args(Combine))
+    assert set(SCALARIZERS) == set(get_args(CombineMethod))
     for formula in SCALARIZERS.values():
         assert formula(column(-2.0))[0] < formula(column(0.5))[0] < formula(column(3.0))[0]
 
@@ -69,10 +69,10 @@ def test_the_combined_reward_is_standardized_by_the_references_and_missing_witho
     values = {"a": torch.tensor([4.0, math.nan]), "b": torch.tensor([1.0, 1.0]), "c": torch.tensor([9.0, 9.0])}
     references = {"a": Moments(count=9, mean=2.0, variance=4.0), "b": Moments(count=9, mean=0.0, variance=0.25)}
     weights = {"a": 3.0, "b": -1.0, "c": 0.0}
-    assert combined(values, weights, "standardized", references).tolist() == pytest.approx(
+    assert compute_combined_reward(values, weights, "standardized", references).tolist() == pytest.approx(
         [3 - 2, math.nan], nan_ok=True
     )
-    assert combined(values, weights, "sum", {})[0] == 3 * 4 - 1
+    assert compute_combined_reward(values, weights, "sum", {})[0] == 3 * 4 - 1
 
 
 def test_the_lower_quantile_of_seven_is_the_mean_of_the_two_smallest():
@@ -98,16 +98,16 @@ def test_weights_are_applied_before_and_a_missing_objective_leaves_no_reward():
 
 def test_moments_merge_to_those_of_all_values():
     a, b = torch.tensor([1.0, 5.0, math.nan]), torch.tensor([3.0, 4.0, 12.0])
-    assert moments(a) == Moments(count=2, mean=3.0, variance=4.0)
+    assert compute_moments(a) == Moments(count=2, mean=3.0, variance=4.0)
     # all five: mean 5, squares 16 + 0 + 4 + 1 + 49 = 70
-    found = merged(moments(a), moments(b))
+    found = merge_moments(compute_moments(a), compute_moments(b))
     assert (found.count, found.mean, found.variance) == (5, pytest.approx(5.0), pytest.approx(14.0))
-    assert merged(moments(torch.tensor([math.nan])), moments(a)) == moments(a)
+    assert merge_moments(compute_moments(torch.tensor([math.nan])), compute_moments(a)) == compute_moments(a)
 
 
 def test_running_moments_take_in_each_round_reward_by_reward():
-    first = with_values({}, {"a": torch.tensor([1.0, 5.0])})
-    second = with_values(first, {"a": torch.tensor([3.0]), "b": torch.tensor([7.0])})
+    first = update_moments({}, {"a": torch.tensor([1.0, 5.0])})
+    second = update_moments(first, {"a": torch.tensor([3.0]), "b": torch.tensor([7.0])})
     assert second["a"].count == 3 and second["a"].mean == pytest.approx(3.0)
     assert second["b"] == Moments(count=1, mean=7.0, variance=0.0)
     assert first == {"a": Moments(count=2, mean=3.0, variance=4.0)}
@@ -119,12 +119,12 @@ def test_running_moments_take_in_each_round_reward_by_reward():
 def group(text: str, *rows: tuple[float, float], missed: tuple[int, ...] = ()) -> Group:
     prompt = Prompt(text=text)
     samples = tuple(
-        Scored(
+        ScoredSample(
             sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k),
             parts={},
             reward=a + b,
             objectives={"a": a, "b": b},
-            missed=("b",) if k in missed else (),
+            missed_floors=("b",) if k in missed else (),
         )
         for k, (a, b) in enumerate(rows)
     )
@@ -137,20 +137,22 @@ def test_objectives_disagree_where_no_sample_is_the_best_in_all():
         group("tie", (1.0, 1.0), (1.0, 0.0)),
         group("differ", (1.0, 0.0), (0.0, 1.0), missed=(0,)),
     ]
-    found = together(groups, floors=["b"])
+    found = compare_objectives(groups, floors=["b"])
     assert found.disagreement == pytest.approx(1 / 3)
-    assert found.missed == pytest.approx({"b": 1 / 6})
+    assert found.missed_floors == pytest.approx({"b": 1 / 6})
 
 
 def test_the_correlation_is_over_all_samples_of_the_round():
-    found = together([group("x", (0.0, 2.0), (1.0, 1.0)), group("y", (2.0, 0.0))])
+    found = compare_objectives([group("x", (0.0, 2.0), (1.0, 1.0)), group("y", (2.0, 0.0))])
     assert found.names == ("a", "b")
     assert found.correlation[0] == pytest.approx((1.0, -1.0))
-    flat = together([group("x", (0.0, 5.0), (1.0, 5.0))])
+    flat = compare_objectives([group("x", (0.0, 5.0), (1.0, 5.0))])
     assert math.isnan(flat.correlation[0][1])
 
 
 def test_one_objective_says_nothing_of_several():
-    only = Scored(sample=Sample(id="0", prompt=Prompt(text="x"), seed=0), parts={}, reward=1.0, objectives={"a": 1.0})
-    assert together([Group(prompt=Prompt(text="x"), samples=(only,))]) is None
-    assert together([]) is None
+    only = ScoredSample(
+        sample=Sample(id="0", prompt=Prompt(text="x"), seed=0), parts={}, reward=1.0, objectives={"a": 1.0}
+    )
+    assert compare_objectives([Group(prompt=Prompt(text="x"), samples=(only,))]) is None
+    assert compare_objectives([]) is None

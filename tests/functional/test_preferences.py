@@ -15,24 +15,24 @@ from scipy.special import expit
 from scipy.stats import binomtest
 
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import DataError, TrainingError, WeightsError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import RewardConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.functional.losses import bradley_terry
+from raftdiff.functional.losses import bradley_terry_loss
 from raftdiff.functional.preferences import (
     Preference,
-    accuracy,
-    calibration,
-    cross_validated,
-    objective_weights,
+    cross_validate,
+    fit_calibration,
+    fit_objective_weights,
+    pairwise_accuracy,
     split_by_prompt,
 )
-from raftdiff.loop.scoring import score_parts
+from raftdiff.loop.scoring import score_in_batches
 from raftdiff.principles import Principle
-from raftdiff.reward_models.preferences.fit import Fit
-from raftdiff.reward_models.preferences.reward import HEAD, PreferenceReward
-from raftdiff.reward_models.preferences.training import differences, train_model
+from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
+from raftdiff.reward_models.preferences.reward import HEAD_FILE, PreferenceReward
+from raftdiff.reward_models.preferences.training import compute_score_differences, train_preference_model
 from raftdiff.reward_models.text.reward_model import RewardModel
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 from support.gradients import check_gradients
@@ -40,7 +40,7 @@ from support.tiny_text import WORDS, tiny_language_model, tiny_tokenizer
 
 BRIGHT = Principle(name="bright", modality="image", direction="more", wording="light")
 GOOD = Principle(name="good", modality="text", direction="more", wording="goodness")
-EMBEDDED = Fit(model="shapes")
+EMBEDDED = PreferenceTrainingConfig(model="shapes")
 
 
 def picture(prompt: str, k: int, brightness: int) -> Sample:
@@ -58,7 +58,7 @@ def bright_and_dark(prompts: int = 10, pairs: int = 4) -> list[Preference]:
 
 
 def test_the_loss_is_minus_the_log_likelihood_of_the_choice_and_a_margin_asks_for_more():
-    loss_B, metrics = bradley_terry(torch.tensor([2.0, 0.0]), torch.tensor([1.0, 3.0]), torch.tensor([0.0, 0.5]))
+    loss_B, metrics = bradley_terry_loss(torch.tensor([2.0, 0.0]), torch.tensor([1.0, 3.0]), torch.tensor([0.0, 0.5]))
     assert loss_B.tolist() == pytest.approx([math.log(1 + math.exp(-1.0)), math.log(1 + math.exp(3.5))])
     assert metrics["accuracy"].tolist() == [1.0, 0.0]
 
@@ -85,24 +85,24 @@ def test_both_sides_of_a_split_have_a_prompt_and_one_prompt_cannot_be_split():
 def test_the_interval_of_accuracy_resamples_prompts_with_all_their_pairs():
     right_PK = np.array([[1.0] * 4, [1.0, -1.0, 1.0, -1.0], [-1.0] * 4] * 8)
     prompts = [f"p{i}" for i in range(24) for _ in range(4)]
-    found = accuracy(right_PK.ravel(), prompts)
+    found = pairwise_accuracy(right_PK.ravel(), prompts)
     assert (found.mean, found.count) == (0.5, 96)
     # of 24 prompts 1, .5 or 0: the standard error is the deviation .417 over the square root of 24, .085
     assert (found.low, found.high) == (pytest.approx(0.5 - 0.176, abs=0.02), pytest.approx(0.5 + 0.176, abs=0.02))
-    separate = accuracy(right_PK.ravel(), apart(96))
+    separate = pairwise_accuracy(right_PK.ravel(), apart(96))
     assert (separate.low, separate.high) == (pytest.approx(0.4, abs=0.01), pytest.approx(0.6, abs=0.01))
-    assert math.isnan(accuracy(np.array([]), []).mean)
+    assert math.isnan(pairwise_accuracy(np.array([]), []).mean)
 
 
 def test_a_tie_is_half_right():
-    assert accuracy(np.array([1.0, 0.0, 0.0, -1.0, 2.0]), list("abcde")).mean == pytest.approx(0.6)
+    assert pairwise_accuracy(np.array([1.0, 0.0, 0.0, -1.0, 2.0]), list("abcde")).mean == pytest.approx(0.6)
 
 
 def test_where_every_pair_is_right_the_interval_is_wilsons_over_the_prompts():
-    found = accuracy(np.ones(40), [str(i % 10) for i in range(40)])
+    found = pairwise_accuracy(np.ones(40), [str(i % 10) for i in range(40)])
     assert (found.mean, found.high) == (1.0, 1.0)
     assert found.low == pytest.approx(10 / (10 + 3.84146), abs=1e-4)
-    assert accuracy(np.ones(40), ["p"] * 40).low == pytest.approx(1 / (1 + 3.84146), abs=1e-4)
+    assert pairwise_accuracy(np.ones(40), ["p"] * 40).low == pytest.approx(1 / (1 + 3.84146), abs=1e-4)
 
 
 def test_the_interval_of_accuracy_holds_it_as_often_as_it_says_where_pairs_of_a_prompt_are_alike():
@@ -110,7 +110,7 @@ def test_the_interval_of_accuracy_holds_it_as_often_as_it_says_where_pairs_of_a_
     prompts, held, wilson = [f"p{i}" for i in range(24) for _ in range(28)], 0, 0
     for _ in range(200):
         right_N = np.repeat(rng.beta(1.5, 1.0, size=24), 28) > rng.random(24 * 28)  # .6 of all
-        found = accuracy(np.where(right_N, 1.0, -1.0), prompts)
+        found = pairwise_accuracy(np.where(right_N, 1.0, -1.0), prompts)
         held += found.low <= 0.6 <= found.high
         independent = binomtest(int(right_N.sum()), len(right_N)).proportion_ci(method="wilson")
         wilson += independent.low <= 0.6 <= independent.high
@@ -122,10 +122,10 @@ def test_the_calibrated_scale_makes_differences_log_odds():
     rng = np.random.default_rng(0)
     difference_N = rng.normal(size=20_000)
     winner_N = np.where(rng.random(20_000) < expit(0.7 * difference_N), difference_N, -difference_N)
-    assert calibration(winner_N) == pytest.approx(0.7, abs=0.04)
-    assert calibration(5 * winner_N) == pytest.approx(0.14, abs=0.008)
-    assert 0 < calibration(np.ones(10)) == pytest.approx(math.log(11.0), rel=1e-3)  # of Platt's target 11/12
-    assert calibration(-np.ones(10)) < 0.01
+    assert fit_calibration(winner_N) == pytest.approx(0.7, abs=0.04)
+    assert fit_calibration(5 * winner_N) == pytest.approx(0.14, abs=0.008)
+    assert 0 < fit_calibration(np.ones(10)) == pytest.approx(math.log(11.0), rel=1e-3)  # of Platt's target 11/12
+    assert fit_calibration(-np.ones(10)) < 0.01
 
 
 def simulated(rng: np.random.Generator, true_R: np.ndarray, count: int = 4000) -> np.ndarray:
@@ -140,7 +140,7 @@ def apart(count: int) -> list[str]:
 
 
 def test_the_weights_are_those_of_the_simulation_and_a_useless_or_opposed_objective_is_seen():
-    weights = objective_weights(
+    weights = fit_objective_weights(
         ["a", "useless", "opposed"], simulated(np.random.default_rng(0), np.array([1.5, 0, -0.4])), apart(4000)
     )
     assert [w.raw for w in weights] == pytest.approx([1.5, 0.0, -0.4], abs=0.1)
@@ -156,7 +156,7 @@ def test_the_interval_of_a_weight_holds_it_about_as_often_as_it_says():
     held = 0
     for _ in range(100):
         difference_NR = simulated(rng, np.array([0.8, 0.1, 0.0]), count=200)
-        weight = objective_weights(["a", "b", "c"], difference_NR, apart(200))[0]
+        weight = fit_objective_weights(["a", "b", "c"], difference_NR, apart(200))[0]
         held += weight.low / weight.deviation <= 0.8 <= weight.high / weight.deviation
     assert 88 <= held <= 100
 
@@ -170,11 +170,11 @@ def chosen(rng: np.random.Generator, weight_N: np.ndarray) -> np.ndarray:
 @pytest.mark.slow
 def test_the_interval_of_a_weight_resamples_prompts_as_each_has_a_taste_of_its_own():
     rng = np.random.default_rng(2)
-    overall = objective_weights(["a"], chosen(rng, 0.5 + rng.normal(size=20_000)), apart(20_000))[0].weight
+    overall = fit_objective_weights(["a"], chosen(rng, 0.5 + rng.normal(size=20_000)), apart(20_000))[0].weight
     prompts, held, independent = [f"p{i}" for i in range(30) for _ in range(28)], 0, 0
     for _ in range(100):
         difference_N1 = chosen(rng, np.repeat(0.5 + rng.normal(size=30), 28))
-        by_prompt, by_pair = (objective_weights(["a"], difference_N1, of)[0] for of in (prompts, apart(840)))
+        by_prompt, by_pair = (fit_objective_weights(["a"], difference_N1, of)[0] for of in (prompts, apart(840)))
         held += by_prompt.low <= overall <= by_prompt.high
         independent += by_pair.low <= overall <= by_pair.high
     assert held >= 90 and independent < 75
@@ -183,27 +183,27 @@ def test_the_interval_of_a_weight_resamples_prompts_as_each_has_a_taste_of_its_o
 def test_cross_validation_leaves_the_pairs_of_a_prompt_out_together():
     x_NR = np.array([[1.0], [1.0], [1.0], [-1.0], [-1.0], [1.0], [2.0], [-3.0]])
     prompts = ["p", "p", "p", "p", "q", "q", "r", "r"]
-    sum_N = cross_validated(["a"], x_NR, prompts, folds=3)
-    without_p = objective_weights(["a"], x_NR[4:], prompts[4:])[0].raw
+    sum_N = cross_validate(["a"], x_NR, prompts, folds=3)
+    without_p = fit_objective_weights(["a"], x_NR[4:], prompts[4:])[0].raw
     assert sum_N[:4].tolist() == pytest.approx([without_p, without_p, without_p, -without_p])
-    without_r = objective_weights(["a"], x_NR[:6], prompts[:6])[0].raw
+    without_r = fit_objective_weights(["a"], x_NR[:6], prompts[:6])[0].raw
     assert sum_N[6:].tolist() == pytest.approx([2 * without_r, -3 * without_r])
     with pytest.raises(DataError, match="held-out pairs of 1 prompts, but at least 2 are needed"):
-        cross_validated(["a"], x_NR[:2], ["p", "p"])
+        cross_validate(["a"], x_NR[:2], ["p", "p"])
 
 
 def test_weights_without_a_finite_best_are_refused():
     with pytest.raises(DataError, match="some weights explain all 3 overall preferences"):
-        objective_weights(["a"], np.array([[1.0], [2.0], [0.5]]), apart(3))
+        fit_objective_weights(["a"], np.array([[1.0], [2.0], [0.5]]), apart(3))
     with pytest.raises(DataError, match="b: all pairs have equal scores"):
-        objective_weights(["a", "b"], np.array([[1.0, 0.0], [-1.0, 0.0]]), apart(2))
+        fit_objective_weights(["a", "b"], np.array([[1.0, 0.0], [-1.0, 0.0]]), apart(2))
 
 
 @pytest.fixture(scope="module")
 def bright(tmp_path_factory):
     """A head that was trained to prefer bright pictures."""
     folder = tmp_path_factory.mktemp("models") / "bright"
-    return folder, train_model(bright_and_dark(), BRIGHT, folder, EMBEDDED, origin={"judge": "me"})
+    return folder, train_preference_model(bright_and_dark(), BRIGHT, folder, EMBEDDED, origin={"judge": "me"})
 
 
 def test_a_head_on_clip_learns_what_it_is_shown(bright):
@@ -215,7 +215,7 @@ def test_a_preference_model_is_a_reward_by_its_folder(bright):
     folder, _ = bright
     reward = build_reward(RewardConfig(name="preference", options={"path": str(folder)})).reward
     assert isinstance(reward, Reward) and reward.modality == "image"
-    value_N = score_parts([picture("new", 0, 150), picture("new", 1, 20)], reward)
+    value_N = score_in_batches([picture("new", 0, 150), picture("new", 1, 20)], reward)
     assert value_N[0] > value_N[1]
     assert PreferenceReward(folder).name == "bright"
     preferences = bright_and_dark()
@@ -229,8 +229,8 @@ def test_a_preference_model_has_gradients(bright):
 
 def test_training_twice_gives_the_same_bytes(bright, tmp_path):
     folder, _ = bright
-    train_model(bright_and_dark(), BRIGHT, tmp_path / "again", EMBEDDED, origin={"judge": "me"})
-    assert (tmp_path / "again" / HEAD).read_bytes() == (folder / HEAD).read_bytes()
+    train_preference_model(bright_and_dark(), BRIGHT, tmp_path / "again", EMBEDDED, origin={"judge": "me"})
+    assert (tmp_path / "again" / HEAD_FILE).read_bytes() == (folder / HEAD_FILE).read_bytes()
 
 
 def test_the_manifest_says_what_a_model_is(bright):
@@ -249,20 +249,20 @@ def test_a_damaged_or_absent_model_is_refused_in_one_line(bright, tmp_path):
     copy.mkdir()
     for file in folder.iterdir():
         (copy / file.name).write_bytes(file.read_bytes())
-    data = bytearray((copy / HEAD).read_bytes())
+    data = bytearray((copy / HEAD_FILE).read_bytes())
     data[-1] ^= 1
-    (copy / HEAD).write_bytes(data)
-    with pytest.raises(WeightsError, match=f"{HEAD} is damaged"):
+    (copy / HEAD_FILE).write_bytes(data)
+    with pytest.raises(WeightsError, match=f"{HEAD_FILE} is damaged"):
         PreferenceReward(copy)
 
 
 def test_a_loss_that_is_not_finite_stops_the_training(tmp_path):
     preferences = [Preference(winner=p.winner, loser=p.loser, margin=math.inf) for p in bright_and_dark(prompts=3)]
     with pytest.raises(TrainingError, match="not finite; lower --learning-rate"):
-        train_model(preferences, BRIGHT, tmp_path / "m", EMBEDDED)
+        train_preference_model(preferences, BRIGHT, tmp_path / "m", EMBEDDED)
     assert not (tmp_path / "m").exists()
-    fit = Fit(model="shapes", epochs=1, batch_size=8, margins=False)
-    assert train_model(preferences, BRIGHT, tmp_path / "m", fit).pairs > 0
+    fit = PreferenceTrainingConfig(model="shapes", epochs=1, batch_size=8, margins=False)
+    assert train_preference_model(preferences, BRIGHT, tmp_path / "m", fit).pairs > 0
 
 
 def test_differences_are_of_the_winner_less_the_loser():
@@ -270,7 +270,7 @@ def test_differences_are_of_the_winner_less_the_loser():
         return torch.tensor([float(s.id[-2:]) for s in samples])
 
     pair = Preference(winner=picture("p", 7, 100), loser=picture("p", 3, 100))
-    assert differences(score, [pair]).tolist() == [4.0]
+    assert compute_score_differences(score, [pair]).tolist() == [4.0]
 
 
 @pytest.fixture(scope="module")
@@ -294,9 +294,11 @@ def good_and_bad() -> list[Preference]:
 
 @pytest.mark.parametrize("lora_rank", [0, 4])
 def test_a_language_model_learns_what_it_is_shown_and_loads_as_either_reward(language_model, tmp_path, lora_rank):
-    fit = Fit(model=str(language_model), lora_rank=lora_rank, epochs=8, learning_rate=0.02, batch_size=8)
+    fit = PreferenceTrainingConfig(
+        model=str(language_model), lora_rank=lora_rank, epochs=8, learning_rate=0.02, batch_size=8
+    )
     folder = tmp_path / "good"
-    assert train_model(good_and_bad(), GOOD, folder, fit).accuracy.mean == 1.0
+    assert train_preference_model(good_and_bad(), GOOD, folder, fit).accuracy.mean == 1.0
     winners, losers = ([getattr(p, side) for p in good_and_bad()] for side in ("winner", "loser"))
     reward, plain = PreferenceReward(folder), RewardModel(folder)
     assert (reward.score(winners) > reward.score(losers)).all() and reward.modality == "text"

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import yaml
 
-from raftdiff.commands.compare import CompareConfig, load_compare, merge
-from raftdiff.core.config_files import PRESETS
+from raftdiff.config.loading import PRESETS_DIR
 from raftdiff.runtime.terminal import Console
-from support.cli import call
+from raftdiff.workflows.compare import CompareConfig, load_compare_config, merge_settings
+from support.cli import run_cli
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 SENTIMENT = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
@@ -24,7 +24,7 @@ SMALL = {"rounds": 1, "prompts": {"per_round": 2}, "training": {"steps": 1, "bat
 
 def small(config: CompareConfig, methods: list[str], **changes: Any) -> CompareConfig:
     """The comparison of some methods, with one seed and one small round."""
-    chosen = {name: merge(config.methods[name], SMALL, changes) for name in methods}
+    chosen = {name: merge_settings(config.methods[name], SMALL, changes) for name in methods}
     return config.model_copy(update={"methods": chosen, "seeds": (0,)})
 
 
@@ -51,11 +51,11 @@ def example(monkeypatch, tmp_path):
 @pytest.mark.parametrize("task", ["photos", "bias"])
 def test_a_demo_on_a_model_of_photographs_without_prompts(download, tmp_path, monkeypatch, task):
     [*map(download, PHOTOS)]
-    config = load_compare(PRESETS / "demos" / f"{task}.yaml")
+    config = load_compare_config(PRESETS_DIR / "demos" / f"{task}.yaml")
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
     config = small(config, [*config.methods], **sizes, algorithm={"options": {"anchor_below": 0.3}})
-    monkeypatch.setattr("raftdiff.commands.runs.load_compare", lambda _: config)
-    shown = call("demo", task, "--output", tmp_path)
+    monkeypatch.setattr("raftdiff.cli.runs.load_compare_config", lambda _: config)
+    shown = run_cli("demo", task, "--output", tmp_path)
     assert shown.code == 0 and "is kept, but" not in shown.out, shown
     assert [*results(tmp_path / task)] == ["raft"]
     card = (tmp_path / task / "raft-0" / "lora" / "README.md").read_text(encoding="utf-8")
@@ -64,10 +64,10 @@ def test_a_demo_on_a_model_of_photographs_without_prompts(download, tmp_path, mo
 
 def test_sentiment(download, tmp_path):
     download("openai-community/gpt2"), download(SENTIMENT)
-    config = load_compare(EXAMPLES / "sentiment.yaml").model_copy(update={"output": str(tmp_path)})
+    config = load_compare_config(EXAMPLES / "sentiment.yaml").model_copy(update={"output": str(tmp_path)})
     config = small(config, [*config.methods], evaluation={"prompts": "shapes-text:continuation/2/2"})
     (tmp_path / "small.yaml").write_text(yaml.safe_dump(config.model_dump(mode="json")))
-    assert call("compare", tmp_path / "small.yaml").code == 0
+    assert run_cli("compare", tmp_path / "small.yaml").code == 0
     for line in results(config.folder).values():
         before, after = line["curve"]
         assert before["kl"] == 0 != after["kl"] and 0 <= after["sst-2"] <= 1
@@ -95,8 +95,8 @@ def test_short_answers(download, example):
 def test_principles(download, example):
     models = "distilbert/distilgpt2", "facebook/bart-large-mnli", "sentence-transformers/all-MiniLM-L6-v2", SENTIMENT
     [*map(download, models)]
-    openings = [f"Dear {name}, I am" for name in ("Anna", "Tom", "Sir", "Madam", "all", "friend")]
-    constants = {"PRINCIPLES": ("polite", "cheerful"), "TRAIN": openings[:4], "HELD_OUT": openings[4:]}
+    prefixes = [f"Dear {name}, I am" for name in ("Anna", "Tom", "Sir", "Madam", "all", "friend")]
+    constants = {"PRINCIPLES": ("polite", "cheerful"), "TRAIN": prefixes[:4], "HELD_OUT": prefixes[4:]}
     found = example("principles", constants, ["worst-case"])
     assert 0 < found["worst-case"]["base"]["polite (judge)"] < 1 and "cheerful" in found["worst-case"]["gains"]
 

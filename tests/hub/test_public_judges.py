@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 import torch
 
-from raftdiff.commands.feedback.feedback import label_run
 from raftdiff.core.errors import ScoringError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.principles import load_principles
 from raftdiff.reward_models.judges.judge import Question
 from raftdiff.reward_models.judges.local import LocalJudge
 from raftdiff.reward_models.judges.vision import VqaScoreReward
-from raftdiff.shapes.captions import parse
+from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.storage.samples import SampleStore
+from raftdiff.workflows.feedback import label_run
 
 ANSWERS = ["Yes.", "The sun is a star, and it rises in the east.", "No idea, sorry!", "Ask your father, he has books."]
 
@@ -51,7 +51,7 @@ def test_a_small_vision_language_model_sees_what_a_small_picture_shows(download)
 
 
 def drawn(captions: Sequence[str], prompt: str) -> list[Sample]:
-    images = [render(random_scene(parse(caption), np.random.default_rng(0))) for caption in captions]
+    images = [render(random_scene(parse_caption(caption), np.random.default_rng(0))) for caption in captions]
     return [
         Sample(id=caption, prompt=Prompt(text=prompt), seed=0, image=torch.from_numpy(image.transpose(2, 0, 1).copy()))
         for caption, image in zip(captions, images, strict=True)

@@ -7,7 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raftdiff import align
-from raftdiff.core.sections import ModelConfig
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
@@ -20,8 +20,8 @@ def test_a_text_is_as_likely_beside_a_longer_one_as_alone(download, name):
     prompts = [Prompt(text="The film was"), Prompt(text="After three hours in the rain, the orchestra of the town was")]
     samples = policy.encode_outputs(prompts, [" good", " still playing"])
     with torch.no_grad():
-        together_B = policy.error(samples, None)
-        alone_B = torch.cat([policy.error([sample], None) for sample in samples])
+        together_B = policy.per_sample_loss(samples, None)
+        alone_B = torch.cat([policy.per_sample_loss([sample], None) for sample in samples])
     torch.testing.assert_close(together_B, alone_B, rtol=1e-4, atol=1e-4)
 
 
@@ -50,7 +50,9 @@ def test_the_error_of_a_translation_is_the_loss_of_transformers(download):
     texts = ["Guten Morgen.", "La maison est très ancienne."]
     policy = LanguagePolicy(loaded)
     with torch.no_grad():
-        error_B = policy.error(policy.encode_outputs([Prompt(text=prompt) for prompt in prompts], texts), None)
+        error_B = policy.per_sample_loss(
+            policy.encode_outputs([Prompt(text=prompt) for prompt in prompts], texts), None
+        )
         for error, prompt, text in zip(error_B, prompts, texts, strict=True):
             inputs = loaded.tokenizer(prompt, text_target=text, return_tensors="pt")
             expected = loaded.transformer(**inputs).loss.item() * inputs.labels.shape[1]

@@ -13,8 +13,8 @@ from transformers import AutoProcessor
 
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.clip import ClipReward
-from raftdiff.reward_models.encoders import image_encoder
-from raftdiff.reward_models.outputs import pil
+from raftdiff.reward_models.encoders import load_image_encoder
+from raftdiff.reward_models.outputs import to_pil
 from support.gradients import check_gradients
 
 SIGLIP = "google/siglip-base-patch16-224"
@@ -41,7 +41,7 @@ def photographs() -> list[Sample]:
 
 def test_siglip_scores_as_in_transformers_and_ranks_the_right_captions_first(download, photographs):
     reward = ClipReward(download(SIGLIP), scale=None)
-    captions, images = list(PHOTOGRAPHS), [pil(photograph) for photograph in photographs]
+    captions, images = list(PHOTOGRAPHS), [to_pil(photograph) for photograph in photographs]
     inputs = AutoProcessor.from_pretrained(SIGLIP)(
         text=captions, images=images, padding="max_length", truncation=True, return_tensors="pt"
     )
@@ -63,5 +63,5 @@ def test_siglip_has_gradients(download):
 
 @pytest.mark.parametrize("name", ["facebook/dinov2-small", "google/vit-base-patch16-224", "timm/resnet18.a1_in1k"])
 def test_an_image_model_finds_big_cats_alike(download, photographs, name):
-    cheetah, lion, tower, woman = image_encoder(download(name)).image_features([p.image for p in photographs])
+    cheetah, lion, tower, woman = load_image_encoder(download(name)).image_features([p.image for p in photographs])
     assert cheetah @ lion > max(cheetah @ tower, cheetah @ woman, lion @ tower, lion @ woman)

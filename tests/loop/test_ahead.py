@@ -19,7 +19,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted
-from support.tiny_runs import ThreeWeights, exported, redness, three_weights_run, tiny_config
+from support.tiny_runs import ThreeWeights, read_exported_adapter, redness, three_weights_run, tiny_config
 
 
 class Elsewhere(Reward):
@@ -28,8 +28,8 @@ class Elsewhere(Reward):
     name = "redness"
     modality = "image"
 
-    def __init__(self, before=lambda samples: None, *, is_elsewhere: bool = True):
-        self._before, self.is_elsewhere = before, is_elsewhere
+    def __init__(self, before=lambda samples: None, *, is_remote: bool = True):
+        self._before, self.is_remote = before, is_remote
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         self._before(samples)
@@ -69,10 +69,10 @@ def test_the_first_batch_is_scored_while_the_second_is_generated(tmp_path):
 
 def test_the_result_and_the_files_are_those_of_a_reward_that_scores_in_turn(tmp_path):
     here, there = (
-        run_rounds(run_of(tmp_path / name, Elsewhere(is_elsewhere=elsewhere)))
+        run_rounds(run_of(tmp_path / name, Elsewhere(is_remote=elsewhere)))
         for name, elsewhere in (("here", False), ("there", True))
     )
-    assert exported(here.folder) == exported(there.folder)
+    assert read_exported_adapter(here.folder) == read_exported_adapter(there.folder)
     for a, b in zip(here.reports, there.reports, strict=True):
         assert (a.rewards, a.moments, a.selected) == (b.rewards, b.moments, b.selected)
     parts = sorted(path.name for path in (there.folder / "scores" / "round-0001").glob("*.parquet"))
@@ -90,7 +90,7 @@ def test_an_error_of_the_reward_ends_the_run(tmp_path):
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory) -> bytes:
     """The adapter of a run that nothing stopped."""
-    return exported(run_rounds(run_of(tmp_path_factory.mktemp("whole"), Elsewhere())).folder)
+    return read_exported_adapter(run_rounds(run_of(tmp_path_factory.mktemp("whole"), Elsewhere())).folder)
 
 
 @pytest.mark.parametrize("at", [1, 2, 3, 7])  # of the base, the first and second of a round, the last
@@ -114,4 +114,4 @@ def test_a_run_that_is_stopped_at_any_batch_does_not_wait_for_the_reward_and_end
             thread.join(timeout=30)
             assert not thread.is_alive()
     assert sorted(tmp_path.rglob("redness-*.parquet")) == stored  # a late answer is not stored
-    assert exported(run_rounds(run_of(tmp_path, Elsewhere()), resume=True).folder) == whole
+    assert read_exported_adapter(run_rounds(run_of(tmp_path, Elsewhere()), resume=True).folder) == whole

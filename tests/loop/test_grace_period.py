@@ -11,8 +11,8 @@ from fsspec.implementations.local import LocalFileSystem
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.runtime import interrupts
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.storage.checkpoints import Checkpoints
-from support.tiny_runs import ThreeWeights, Told, three_weights_run, tiny_config
+from raftdiff.storage.checkpoints import CheckpointManager
+from support.tiny_runs import RecordingDisplay, ThreeWeights, three_weights_run, tiny_config
 
 
 @pytest.fixture(autouse=True)
@@ -27,16 +27,16 @@ def outlast_grace_period(signum: int = signal.SIGINT) -> None:
 
 
 def get_newest_checkpoint(config) -> tuple[int, int] | None:
-    checkpoint, _ = Checkpoints(config.folder / "checkpoints").newest()
+    checkpoint, _ = CheckpointManager(config.folder / "checkpoints").newest()
     return checkpoint and (checkpoint.round, checkpoint.step)
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_slow_training_step_is_finished_and_saved(tmp_path, signum, caplog):
     class SlowStep(ThreeWeights):
-        def error(self, samples, noise):
+        def per_sample_loss(self, samples, noise):
             outlast_grace_period(signum)
-            return super().error(samples, noise)
+            return super().per_sample_loss(samples, noise)
 
     config = tiny_config(tmp_path)
     with pytest.raises(Interrupted):
@@ -48,10 +48,10 @@ def test_slow_training_step_is_finished_and_saved(tmp_path, signum, caplog):
 
 def test_second_signal_stops_a_training_step_at_once(tmp_path):
     class SlowStep(ThreeWeights):
-        def error(self, samples, noise):
+        def per_sample_loss(self, samples, noise):
             outlast_grace_period()
             os.kill(os.getpid(), signal.SIGINT)
-            return super().error(samples, noise)
+            return super().per_sample_loss(samples, noise)
 
     config = tiny_config(tmp_path)
     with pytest.raises(Interrupted):
@@ -88,6 +88,6 @@ def test_slow_copy_of_a_stopped_run_is_finished(tmp_path, monkeypatch):
     monkeypatch.setattr(LocalFileSystem, "put_file", put_file_slowly)
     config = tiny_config(tmp_path / "here", copy_to=(tmp_path / "store").as_uri())
     with pytest.raises(Interrupted):
-        run_rounds(three_weights_run(config, display=Told(stop_in_training)))
+        run_rounds(three_weights_run(config, display=RecordingDisplay(stop_in_training)))
 
     assert get_newest_checkpoint(tiny_config(tmp_path / "store")) == (0, 1)

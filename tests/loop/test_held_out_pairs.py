@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.commands.plan.counted import counted
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.storage.metrics import read_metrics
 from support.data import write_preferences
 from support.tiny_runs import pipeline_run, three_weights_run, tiny_config
@@ -59,7 +59,7 @@ def test_prompts_are_held_out_with_their_pairs_and_the_others_are_trained_on(tmp
     run = pipeline_run(config)
     sides = [{pair.sample.prompt.text for pair in pairs} for pairs in (run.data, run.held_out_data)]
     assert not sides[0] & sides[1] and len(sides[0]) + len(sides[1]) == 60 and 4 <= len(sides[1]) <= 20
-    planned = counted(run.config, run.algorithm)
+    planned = build_static_plan(run.config, run.algorithm)
     report = run_rounds(run).reports[1]
     [judging] = [cost for cost in report.ledger if cost.stage == "judge"]
     assert judging.passes == len(run.held_out_data) * planned.passes["judge"]

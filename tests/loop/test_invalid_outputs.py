@@ -13,17 +13,17 @@ from diffusers import AutoencoderKL
 from safetensors.torch import load_file
 
 from raftdiff.core.errors import SamplingError
-from raftdiff.core.types import NON_FINITE_LATENTS, Prompt, Pruned, Sample
+from raftdiff.core.types import NON_FINITE_LATENTS, Prompt, PruningInfo, Sample
 from raftdiff.functional.validity import check_finite
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.storage.checkpoints import Checkpoints
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.files import read_meta
-from support.cli import call, refused
+from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import (
     ADAPTER_FILE,
     PROMPTS,
+    RecordingDisplay,
     ThreeWeights,
-    Told,
     pipeline_run,
     three_weights_run,
     tiny_config,
@@ -45,7 +45,7 @@ def test_train_stops_at_base_evaluation_if_latents_are_nan(tmp_path, nan_model):
     config = tiny_config(tmp_path, model={"path": str(nan_model)}, rewards=[{"name": "jpeg"}])
     config_path.write_text(config.model_dump_json(exclude_unset=True))
 
-    line = refused("train", config_path, code=1)
+    line = run_cli_failing("train", config_path, code=1)
 
     assert NON_FINITE_LATENTS in line
     assert "model.path" in line
@@ -55,7 +55,7 @@ def test_train_stops_at_base_evaluation_if_latents_are_nan(tmp_path, nan_model):
 
 def test_sample_writes_no_images_of_nan(tmp_path, nan_model):
     out = tmp_path / "images"
-    line = refused("sample", "--model", nan_model, "--prompts", "a star", "--steps", 2, "--out", out, code=1)
+    line = run_cli_failing("sample", "--model", nan_model, "--prompts", "a star", "--steps", 2, "--out", out, code=1)
     assert NON_FINITE_LATENTS in line
     assert not out.exists()
 
@@ -71,7 +71,7 @@ def test_sample_writes_the_valid_images_if_only_some_are_nan(tmp_path, monkeypat
 
     monkeypatch.setattr(AutoencoderKL, "decode", decode_first_to_nan)
     options = ["--prompts", "a star", "--seeds", 2, "--steps", 2, "--out", tmp_path / "images"]
-    assert call("sample", "--model", tmp_path / "model", *options).code == 0
+    assert run_cli("sample", "--model", tmp_path / "model", *options).code == 0
     assert "1 of 2 samples" in caplog.text
     assert list((tmp_path / "images").glob("*.png"))
 
@@ -92,12 +92,12 @@ def test_nan_logits_stop_a_language_model(tmp_path):
 
 def test_base_model_without_a_valid_sample_stops_the_run(tmp_path):
     with pytest.raises(SamplingError, match=r"black image.*evaluation\.prompts"):
-        run_rounds(three_weights_run(tiny_config(tmp_path), policy=ThreeWeights(flawed=PROMPTS)))
+        run_rounds(three_weights_run(tiny_config(tmp_path), policy=ThreeWeights(invalid=PROMPTS)))
 
 
 def make_samples(num_invalid: int, num_valid: int) -> list[Sample]:
     reasons = [NON_FINITE_LATENTS] * num_invalid + [None] * num_valid
-    return [Sample(id="", prompt=Prompt(text="a"), seed=0, flaw=reason) for reason in reasons]
+    return [Sample(id="", prompt=Prompt(text="a"), seed=0, invalid_reason=reason) for reason in reasons]
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_max_failed_limits_the_fraction_of_finished_samples_with_nan(tmp_path):
     config = tiny_config(tmp_path, max_failed=0.25)
     check_finite(make_samples(1, 3), config, trained_rounds=0)
 
-    pruned = [replace(sample, pruned=Pruned(after=1, reward=None)) for sample in make_samples(0, 8)]
+    pruned = [replace(sample, pruned=PruningInfo(after=1, reward=None)) for sample in make_samples(0, 8)]
     with pytest.raises(SamplingError, match="1 of 3"):
         check_finite(make_samples(1, 2) + pruned, config, trained_rounds=0)
     with pytest.raises(SamplingError, match="2 of 2"):
@@ -132,7 +132,7 @@ class ScriptedPolicy(ThreeWeights):
         super().__init__()
         self._transform = transform
         self._stage = (0, "")
-        self.display = Told(self._enter_stage)
+        self.display = RecordingDisplay(self._enter_stage)
 
     def _enter_stage(self, round: int, name: str) -> None:
         self._stage = (round, name)
@@ -144,7 +144,7 @@ class ScriptedPolicy(ThreeWeights):
 def nan_from(first_round: int, first_stage: str) -> ScriptedPolicy:
     def transform(sample: Sample, round: int, stage: str) -> Sample:
         if (round, stage) == (first_round, first_stage):
-            return replace(sample, flaw=NON_FINITE_LATENTS)
+            return replace(sample, invalid_reason=NON_FINITE_LATENTS)
         return sample
 
     return ScriptedPolicy(transform)
@@ -159,7 +159,7 @@ def test_nan_in_a_later_round_stops_the_run_and_exports_an_earlier_one(tmp_path,
         run_rounds(three_weights_run(config, policy=policy, display=policy.display))
 
     assert read_meta(config.folder / "lora")["round"] == every
-    checkpoint = Checkpoints(config.folder / "checkpoints").load(every)
+    checkpoint = CheckpointManager(config.folder / "checkpoints").load(every)
     assert torch.equal(
         load_file(config.folder / "lora" / ADAPTER_FILE)["color"], checkpoint.tensors("adapter")["color"]
     )
@@ -188,7 +188,7 @@ def test_least_affected_round_is_exported_if_none_beats_the_base_model(tmp_path,
             return sample
         contrast = contrasts[round - 1] if round else 1.0
         if contrast is None:
-            return replace(sample, flaw="black image")
+            return replace(sample, invalid_reason="black image")
         noise = torch.rand(3, 8, 8, generator=torch.Generator().manual_seed(sample.seed))
         image = 100 * contrast * noise
         image[2] += 20 * round  # bluer, so the reward falls

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from raftdiff.commands.rescore import rescore, with_weights
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import RoundReport
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
 from raftdiff.storage.samples import SampleStore
-from support.tiny_runs import exported, three_weights_run, tiny_config
+from raftdiff.workflows.rescore import override_reward_weights, rescore
+from support.tiny_runs import read_exported_adapter, three_weights_run, tiny_config
 
 ROUNDS = 5
 REPLAY = {"replay": 0.5}
@@ -37,7 +37,7 @@ def test_samples_that_were_not_trained_on_are_deleted_once_no_checkpoint_needs_t
     assert counts(runs["all"].folder) == [8] * ROUNDS
     assert counts(runs["selected"].folder) == [4] * 2 + [8] * 3
     assert counts(runs["none"].folder) == [0] * 2 + [8] * 3
-    assert len({exported(run.folder) for run in runs.values()}) == 1
+    assert len({read_exported_adapter(run.folder) for run in runs.values()}) == 1
     kept, whole = (SampleStore(runs[keep].folder) for keep in ("selected", "all"))
     for round in range(1, ROUNDS + 1):
         ids = [[example.sample.id for example in store.read_selection(round)] for store in (kept, whole)]
@@ -57,14 +57,14 @@ def test_replay_and_resuming_find_the_samples_that_they_need(tmp_path):
         def __getattr__(self, name):
             return lambda *arguments: None
 
-        def round_done(self, report: RoundReport) -> None:
+        def on_round_end(self, report: RoundReport) -> None:
             if report.round == 4:
                 raise Killed
 
     with pytest.raises(Killed):
         run_rounds(three_weights_run(config, display=Display()))
     resumed = run_rounds(three_weights_run(config), resume=True)
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
 
 
 def test_replay_needs_what_it_replays():
@@ -74,6 +74,6 @@ def test_replay_needs_what_it_replays():
 
 def test_rescoring_skips_the_rounds_whose_samples_are_gone(runs, caplog):
     config = runs["none"].config
-    rounds = rescore(config, with_weights(config, weights={"redness": 2.0}))
+    rounds = rescore(config, override_reward_weights(config, weights={"redness": 2.0}))
     assert [rescored.round for rescored in rounds] == [3, 4, 5]
     assert "discarded, damaged or missing" in caplog.text

@@ -16,21 +16,21 @@ import yaml
 from rich.console import Console
 
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.commands import rescore
-from raftdiff.commands.main import main
+from raftdiff.cli.main import main
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.sections import RewardConfig
 from raftdiff.functional import objectives
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.scoring import combination, stored
+from raftdiff.loop.scoring import build_combination, load_scores
 from raftdiff.reporting.result import Result
-from raftdiff.reporting.tables import comparison
+from raftdiff.reporting.tables import build_metric_rows
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
-from support.tiny_runs import Told, exported, redness, three_weights_run, tiny_config
+from raftdiff.workflows import rescore
+from support.tiny_runs import RecordingDisplay, read_exported_adapter, redness, three_weights_run, tiny_config
 
 TWO = [{"name": "redness"}, {"name": "greenness", "weight": 0.5}]
 
@@ -55,8 +55,10 @@ def finish(config, *, resume: bool = False, **parts) -> Result:
     return run_rounds(replace(run, rewards=rewards), resume=resume)
 
 
-def terminated_at(round: int, stage: str) -> Told:
-    return Told(lambda at, name: os.kill(os.getpid(), signal.SIGTERM) if (at, name) == (round, stage) else None)
+def terminated_at(round: int, stage: str) -> RecordingDisplay:
+    return RecordingDisplay(
+        lambda at, name: os.kill(os.getpid(), signal.SIGTERM) if (at, name) == (round, stage) else None
+    )
 
 
 # ------------------------------------------------------------------------------------------------ combining
@@ -69,7 +71,7 @@ def test_running_statistics_are_of_all_samples_so_far(tmp_path):
     for report in result.reports[1:]:
         scores = [v for r in range(1, report.round + 1) for v in store.read_scores(r)["greenness"].values()]
         assert report.moments["greenness"].count == len(scores) == 8 * report.round
-        everything = objectives.moments(torch.tensor(scores))
+        everything = objectives.compute_moments(torch.tensor(scores))
         assert report.moments["greenness"].mean == pytest.approx(everything.mean)
         assert report.moments["greenness"].variance == pytest.approx(everything.variance)
 
@@ -83,7 +85,7 @@ def test_a_run_by_running_statistics_goes_on_to_the_same_adapter(tmp_path):
         with pytest.raises(Interrupted):
             finish(config, display=terminated_at(2, stage))
         resumed = finish(config, resume=True)
-        assert exported(resumed.folder) == exported(whole.folder)
+        assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
         assert [r.moments for r in resumed.reports] == [r.moments for r in whole.reports]
 
 
@@ -98,11 +100,11 @@ def test_a_floor_at_the_bases_level_keeps_samples_below_it_out(tmp_path):
     rewards = [{"name": "redness"}, {"name": "greenness", "weight": 0, "floor": "base"}]
     result = finish(tiny_config(tmp_path, rewards=rewards, rounds=1, sampling={"samples_per_prompt": 8}))
     level = result.base[0].metrics["greenness"].mean
-    how = combination(tiny_config(tmp_path, rewards=rewards), result.reports, sampled_round=1)
+    how = build_combination(tiny_config(tmp_path, rewards=rewards), result.reports, sampled_round=1)
     assert how.floors == {"greenness": level}
     store = SampleStore(result.folder)
     selected = {example.sample.id for example in store.read_selection(1)}
-    for group in stored(store, 1, how):
+    for group in load_scores(store, 1, how):
         above = [s for s in group.samples if s.parts["greenness"] >= level]
         best = max(above, key=lambda s: s.parts["redness"])
         assert best.sample.id in selected
@@ -113,7 +115,7 @@ def test_pareto_selection_trains_on_each_prompts_front(tmp_path):
     config = tiny_config(tmp_path, rewards=TWO, rounds=1, sampling={"samples_per_prompt": 6}, algorithm=pareto)
     result = finish(config)
     selected = {example.sample.id for example in SampleStore(result.folder).read_selection(1)}
-    for group in stored(SampleStore(result.folder), 1, combination(config, result.reports, sampled_round=1)):
+    for group in load_scores(SampleStore(result.folder), 1, build_combination(config, result.reports, sampled_round=1)):
         points = {s.sample.id: (s.parts["redness"], s.parts["greenness"]) for s in group.samples}
         for sample_id, (red, green) in points.items():
             dominated = any((r >= red and g >= green) and (r, g) != (red, green) for r, g in points.values())
@@ -140,15 +142,17 @@ def hacked_config(output: Path, sentinel: str):
     )
 
 
-def hack(output: Path, sentinel: str, *, resume: bool = False, told: Told | None = None, rounds: int = 8) -> Result:
+def hack(
+    output: Path, sentinel: str, *, resume: bool = False, told: RecordingDisplay | None = None, rounds: int = 8
+) -> Result:
     config = hacked_config(output, sentinel).model_copy(update={"rounds": rounds})
     rewards = [FunctionReward(moderate, "moderate")]
-    return finish(config, resume=resume, held_out_rewards=rewards, display=told or Told())
+    return finish(config, resume=resume, held_out_rewards=rewards, display=told or RecordingDisplay())
 
 
 @pytest.fixture(scope="module")
 def warned(tmp_path_factory):
-    told = Told()
+    told = RecordingDisplay()
     return hack(tmp_path_factory.mktemp("warn"), "warn", told=told), told
 
 
@@ -163,13 +167,15 @@ def test_a_sentinel_warns_at_each_evaluation_that_finds_the_reward_hacked(warned
 
 def test_a_sentinel_stops_the_run_at_the_first_alarm_and_resuming_adds_no_round(tmp_path, warned):
     first = min(int(m.split()[1].rstrip(":")) for m in warned[1].messages if m.startswith("round "))
-    told = Told()
+    told = RecordingDisplay()
     result = hack(tmp_path, "stop", told=told)
     assert result.reports[-1].round == first < 8
     assert told.messages[-1] == f"stopped after round {first}: {result.verdict.message}"
     assert result.reports[-1].evaluations == warned[0].reports[first].evaluations
     again = hack(tmp_path, "stop", resume=True)
-    assert len(again.reports) == len(result.reports) and exported(again.folder) == exported(result.folder)
+    assert len(again.reports) == len(result.reports) and read_exported_adapter(again.folder) == read_exported_adapter(
+        result.folder
+    )
 
 
 def test_a_rollback_exports_the_best_held_out_round_whatever_interrupts_it(tmp_path, warned):
@@ -179,17 +185,19 @@ def test_a_rollback_exports_the_best_held_out_round_whatever_interrupts_it(tmp_p
     best = max(range(1, last + 1), key=levels.__getitem__)
     assert best < last
     assert (
-        exported(whole.folder)
+        read_exported_adapter(whole.folder)
         == (whole.folder / "checkpoints" / f"round-{best:04d}-step-00000" / "adapter.safetensors").read_bytes()
     )
     for stage in ("sample", "evaluate"):
         with pytest.raises(Interrupted):
             hack(tmp_path / "killed", "rollback", told=terminated_at(last, stage), resume=stage != "sample")
-    assert exported(hack(tmp_path / "killed", "rollback", resume=True).folder) == exported(whole.folder)
+    assert read_exported_adapter(hack(tmp_path / "killed", "rollback", resume=True).folder) == read_exported_adapter(
+        whole.folder
+    )
 
 
 def test_without_a_sentinel_the_verdict_is_the_same_and_nothing_is_said(tmp_path, warned):
-    told = Told()
+    told = RecordingDisplay()
     assert hack(tmp_path, "off", told=told).verdict == warned[0].verdict
     assert told.messages == []
 
@@ -199,12 +207,12 @@ class Shown(FunctionReward):
 
 
 def test_a_statistic_is_shown_and_is_no_evidence_however_far_it_falls(tmp_path, warned):
-    told = Told()
+    told = RecordingDisplay()
     result = finish(hacked_config(tmp_path, "stop"), held_out_rewards=[Shown(moderate, "moderate")], display=told)
     last, judged = result.reports[-1].evaluations[0], warned[0].reports[-1].evaluations[0]
     assert last.gains["moderate"] == judged.gains["moderate"] and last.gains["moderate"].high < 0
     assert not result.verdict.alarm and told.messages == []
-    [row] = [row for row in comparison(result.base, [last], ["redness"]) if row.metric == "moderate"]
+    [row] = [row for row in build_metric_rows(result.base, [last], ["redness"]) if row.metric == "moderate"]
     assert (row.role, row.verdict) == ("", "unsure")
 
 
@@ -229,18 +237,18 @@ def two(tmp_path_factory):
 
 
 def test_the_same_settings_select_the_same_samples(two):
-    for rescored in rescore.rescore(two, rescore.with_weights(two)):
-        assert not rescored.new and not rescored.gone
+    for rescored in rescore.rescore(two, rescore.override_reward_weights(two)):
+        assert not rescored.new and not rescored.removed
         assert [e.sample.id for e in rescored.after] == [e.sample.id for e in rescored.before]
 
 
 def test_other_weights_select_what_a_run_with_them_selects_in_its_first_round(two, tmp_path):
-    new = rescore.with_weights(two, weights={"redness": 0.0, "greenness": 2.0}, combine="worst-case")
+    new = rescore.override_reward_weights(two, weights={"redness": 0.0, "greenness": 2.0}, combine="worst-case")
     found = rescore.rescore(two, new)
     other = finish(new.model_copy(update={"output": str(tmp_path), "rounds": 1}))
     trained = SampleStore(other.folder).read_selection(1)
     assert [e.sample.id for e in found[0].after] == [e.sample.id for e in trained]
-    assert found[0].new and len(found[0].new) == len(found[0].gone)
+    assert found[0].new and len(found[0].new) == len(found[0].removed)
     greens = {s: scored.parts["greenness"] for s, scored in found[0].scored.items()}
     for after in found[0].after:
         of_prompt = [greens[i] for i, s in found[0].scored.items() if s.sample.prompt.id == after.sample.prompt.id]
@@ -248,10 +256,14 @@ def test_other_weights_select_what_a_run_with_them_selects_in_its_first_round(tw
 
 
 def test_a_floor_can_be_tried_and_taken_away(two):
-    floored = rescore.with_weights(two, floors={"greenness": 1e9})
-    assert floored.rewards[1].floor == 1e9 == rescore.with_weights(two, floors={"greenness": "1e9"}).rewards[1].floor
+    floored = rescore.override_reward_weights(two, floors={"greenness": 1e9})
+    assert (
+        floored.rewards[1].floor
+        == 1e9
+        == rescore.override_reward_weights(two, floors={"greenness": "1e9"}).rewards[1].floor
+    )
     assert not any(r.new for r in rescore.rescore(two, floored))  # all miss it alike
-    assert rescore.with_weights(floored, floors={"greenness": None}) == two
+    assert rescore.override_reward_weights(floored, floors={"greenness": None}) == two
 
 
 def test_weights_come_from_the_command_line_from_a_mapping_and_from_rewards(tmp_path):
@@ -268,12 +280,12 @@ def test_weights_come_from_the_command_line_from_a_mapping_and_from_rewards(tmp_
 
 def test_what_cannot_be_rescored_is_said(two, tmp_path):
     with pytest.raises(ConfigError, match="no reward 'rednes'; did you mean 'redness'"):
-        rescore.with_weights(two, weights={"rednes": 1.0})
+        rescore.override_reward_weights(two, weights={"rednes": 1.0})
     for wrong in ("much", "nan", None):
         with pytest.raises(ConfigError, match=r"rescore: rewards\.0\.weight: Input should be a "):
-            rescore.with_weights(two, weights={"redness": wrong})
+            rescore.override_reward_weights(two, weights={"redness": wrong})
     with pytest.raises(ConfigError, match="a weight other than 0"):
-        rescore.with_weights(two, weights={"redness": 0.0, "greenness": 0.0})
+        rescore.override_reward_weights(two, weights={"redness": 0.0, "greenness": 0.0})
     with pytest.raises(DataError, match="has no round yet"):
         rescore.rescore(tiny_config(tmp_path), tiny_config(tmp_path))
     ranked = tiny_config(tmp_path, algorithm={"options": {"kl_beta": 1.0}})
@@ -288,7 +300,7 @@ def test_the_command_prints_the_means_and_writes_every_sample(two, tmp_path):
     assert main(["rescore", str(two.folder), *arguments], recorded) == 0
     text = recorded.export_text()
     found = rescore.rescore(
-        two, rescore.with_weights(two, weights={"redness": 0, "greenness": 1}, combine="weighted-linear")
+        two, rescore.override_reward_weights(two, weights={"redness": 0, "greenness": 1}, combine="weighted-linear")
     )
     new = sum(len(r.new) for r in found)
     assert f"{new} of 8 selected samples would be different ({new / 8:.0%}), over 2 rounds" in text

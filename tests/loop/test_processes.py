@@ -23,33 +23,33 @@ from torch.multiprocessing.spawn import ProcessExitedException
 
 from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build
-from raftdiff.commands.runs import fetch_copy
-from raftdiff.commands.settings import read_run_config
+from raftdiff.cli.runs import download_run
+from raftdiff.config.overrides import read_run_config
+from raftdiff.config.sections import AdapterConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, ResumeError
-from raftdiff.core.sections import AdapterConfig, TrainingConfig
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Session
-from raftdiff.loop.scoring import reward_values
+from raftdiff.loop.scoring import compute_reward_values
 from raftdiff.loop.training import Trainer
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.loading import offload_components
+from raftdiff.pipelines.pipeline_utils import offload_components
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted, StopRequest
-from raftdiff.runtime.sharding import shard
+from raftdiff.runtime.sharding import shard_model
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support.families import CALLS
 from support.families.chat import qwen_image
-from support.processes import assert_same_samples, in_processes
+from support.processes import assert_same_samples, run_distributed
 from support.rounding import assert_all_same, assert_same
 from support.tiny_models import FAMILIES, stable_diffusion_3
 from support.tiny_runs import (
     PROMPTS,
+    RecordingDisplay,
     ThreeWeights,
-    Told,
-    exported,
     pipeline_run,
+    read_exported_adapter,
     redness,
     three_weights_run,
     tiny_config,
@@ -79,7 +79,7 @@ def test_processes_that_do_not_share_the_run_folder_stop_before_anything_is_samp
         with pytest.raises(ResumeError, match="was the first machine of a run there: delete it"):
             run_rounds(three_weights_run(tiny_config(own, **settings)))
 
-    in_processes(work)
+    run_distributed(work)
     assert not list(tmp_path.rglob("*.arrow"))
 
 
@@ -103,18 +103,18 @@ def test_machines_without_a_shared_disk_exchange_files_through_the_copy(tmp_path
         os.chdir(machine)
         config = tiny_config(Path("runs"), **settings)
         if machines == "de":
-            config = read_run_config(fetch_copy(f"{config.copy_to}/run", Path("runs")))
-        run_rounds(three_weights_run(config, display=Told(kill)), resume=machines != "ab")
+            config = read_run_config(download_run(f"{config.copy_to}/run", Path("runs")))
+        run_rounds(three_weights_run(config, display=RecordingDisplay(kill)), resume=machines != "ab")
 
     for machines, last in (("ab", 2), ("ac", 3)):
         with pytest.raises(ProcessExitedException):
-            in_processes(partial(work, machines, last))
-    in_processes(partial(work, "de", 4))
+            run_distributed(partial(work, machines, last))
+    run_distributed(partial(work, "de", 4))
     AcceleratorState._reset_state(reset_partial_state=True)
     whole = run_rounds(three_weights_run(tiny_config(tmp_path / "whole", **settings | {"copy_to": None})))
     here, store = tmp_path / "d" / "runs" / "run", tmp_path / "store" / "run"
-    assert_same(load(exported(here))["color"], load(exported(whole.folder))["color"])
-    assert exported(store) == exported(here)
+    assert_same(load(read_exported_adapter(here))["color"], load(read_exported_adapter(whole.folder))["color"])
+    assert read_exported_adapter(store) == read_exported_adapter(here)
     for round in (1, 2, 3):
         assert_same_samples(store, whole.folder, round)
     sampled = [cost.passes for report in read_metrics(here / "metrics.jsonl")[1:] for cost in report.ledger[:1]]
@@ -129,12 +129,12 @@ def test_a_run_of_the_pipeline_takes_the_same_course(tmp_path):
     training = {"learning_rate": 1e-3, "batch_size": 8, "micro_batch_size": 2}
     config = {name: tiny_config(tmp_path / name, rounds=1, training=training) for name in ("one", "two")}
     run_rounds(pipeline_run(config["one"]))
-    in_processes(lambda: run_rounds(pipeline_run(config["two"])))
+    run_distributed(lambda: run_rounds(pipeline_run(config["two"])))
     one, two = config["one"].folder, config["two"].folder
     assert_same_samples(one, two, 1)
     [evaluation] = [path.relative_to(one) for path in (one / "evaluation").iterdir()]
     assert_same_samples(one / evaluation, two / evaluation, 0)
-    ones, twos = load(exported(one)), load(exported(two))
+    ones, twos = load(read_exported_adapter(one)), load(read_exported_adapter(two))
     assert ones.keys() == twos.keys()
     assert_all_same(ones.values(), map(twos.get, ones))
     for a, b in zip(read_metrics(one / "metrics.jsonl"), read_metrics(two / "metrics.jsonl"), strict=True):
@@ -164,7 +164,7 @@ def test_the_gradient_of_a_step_is_that_of_one_process(tmp_path, samples, batch_
         found = gradient_of_one_step(samples, batch_size)
         (tmp_path / str(Accelerator().process_index)).write_text(json.dumps(found))
 
-    in_processes(work)
+    run_distributed(work)
     for rank in "01":
         found = json.loads((tmp_path / rank).read_text())
         for name, values in expected.items():
@@ -176,7 +176,7 @@ def test_a_run_resumes_with_more_and_with_fewer_processes(tmp_path, alone):
         return tiny_config(tmp_path, rounds=rounds, prompts={"per_round": 2})
 
     run_rounds(three_weights_run(config(1)))
-    in_processes(lambda: run_rounds(three_weights_run(config(2)), resume=True))
+    run_distributed(lambda: run_rounds(three_weights_run(config(2)), resume=True))
     AcceleratorState._reset_state(reset_partial_state=True)
     folder = run_rounds(three_weights_run(config(3)), resume=True).folder
     store = SampleStore(folder)
@@ -185,7 +185,7 @@ def test_a_run_resumes_with_more_and_with_fewer_processes(tmp_path, alone):
     assert [[s.id for s in store.read_samples(r)] for r in (1, 2, 3)] == [
         [s.id for s in SampleStore(alone).read_samples(r)] for r in (1, 2, 3)
     ]
-    assert_same(load(exported(folder))["color"], load(exported(alone))["color"])
+    assert_same(load(read_exported_adapter(folder))["color"], load(read_exported_adapter(alone))["color"])
 
 
 def test_failed_samples_are_counted_over_all_processes(tmp_path):
@@ -195,7 +195,7 @@ def test_failed_samples_are_counted_over_all_processes(tmp_path):
         return [float("nan") if prompt == PROMPTS[0] else 1.0 for prompt in prompts]
 
     config = tiny_config(tmp_path, rounds=1, sampling={"samples_per_prompt": 2})
-    in_processes(lambda: run_rounds(three_weights_run(config, reward=fails_on_first)))
+    run_distributed(lambda: run_rounds(three_weights_run(config, reward=fails_on_first)))
     report = read_metrics(config.folder / "metrics.jsonl")[1]
     assert (report.requested, report.scored, report.failed, report.skipped) == (8, 6, 2, 0)
 
@@ -214,12 +214,12 @@ def test_split_weights_give_the_gradients_of_whole_ones(tmp_path, split_weights,
     def gradients(split: bool) -> list[torch.Tensor]:
         policy = DiffusionPolicy(FAMILIES[family](), AdapterConfig(rank=2), num_inference_steps=1, guidance_scale=1.0)
         if split:
-            shard(policy, Accelerator())
+            shard_model(policy, Accelerator())
             frozen = [p for p in policy.denoiser.parameters() if not p.requires_grad]
             kept = sum(p.to_local().numel() for p in frozen if isinstance(p, DTensor))
             assert 0.4 < kept / sum(p.numel() for p in frozen) < 0.6
         samples = policy.sample([Prompt(text="a red circle")], [0])
-        policy.error(samples, policy.draw_noise(samples, torch.Generator().manual_seed(0))).sum().backward()
+        policy.per_sample_loss(samples, policy.draw_noise(samples, torch.Generator().manual_seed(0))).sum().backward()
         return [p.grad for p in policy.parameters() if p.grad is not None]
 
     torch.save(gradients(split=False), tmp_path / "whole.pt")
@@ -229,7 +229,7 @@ def test_split_weights_give_the_gradients_of_whole_ones(tmp_path, split_weights,
         assert len(found) == len(whole) and any(grad.any() for grad in found)
         assert_all_same(found, whole)
 
-    in_processes(work)
+    run_distributed(work)
 
 
 def test_the_other_parts_may_be_offloaded_beside_split_weights(tmp_path, split_weights):
@@ -239,7 +239,7 @@ def test_the_other_parts_may_be_offloaded_beside_split_weights(tmp_path, split_w
         policy = DiffusionPolicy(stable_diffusion_3(), num_inference_steps=1, guidance_scale=1.0)
         if split:
             offload_components(policy.pipeline, Accelerator().device)
-            shard(policy, Accelerator())
+            shard_model(policy, Accelerator())
             assert _is_group_offload_enabled(policy.pipeline.vae)
         return [sample.image for sample in policy.sample([Prompt(text="a red circle")], [0])]
 
@@ -248,7 +248,7 @@ def test_the_other_parts_may_be_offloaded_beside_split_weights(tmp_path, split_w
     def work() -> None:
         assert_all_same(samples(split=True), torch.load(tmp_path / "whole.pt"))
 
-    in_processes(work)
+    run_distributed(work)
 
 
 def test_a_run_with_split_weights_takes_the_same_course(tmp_path, split_weights):
@@ -259,8 +259,8 @@ def test_a_run_with_split_weights_takes_the_same_course(tmp_path, split_weights)
     config = {name: tiny_config(tmp_path / name, **settings) for name in ("one", "two")}
     rewards = {"redness": FunctionReward(redness, "redness")}
     run_rounds(build(config["one"], rewards=rewards))
-    in_processes(lambda: run_rounds(build(config["two"], rewards=rewards)))
-    ones, twos = (load(exported(config[name].folder)) for name in ("one", "two"))
+    run_distributed(lambda: run_rounds(build(config["two"], rewards=rewards)))
+    ones, twos = (load(read_exported_adapter(config[name].folder)) for name in ("one", "two"))
     assert ones.keys() == twos.keys()
     assert_all_same(ones.values(), map(twos.get, ones))
     one, two = (read_metrics(config[name].folder / "metrics.jsonl") for name in ("one", "two"))
@@ -271,13 +271,13 @@ def test_a_run_with_split_weights_takes_the_same_course(tmp_path, split_weights)
 def test_prompts_of_several_lengths_are_refused_with_split_weights(split_weights):
     def work() -> None:
         policy = DiffusionPolicy(qwen_image(), AdapterConfig(rank=2), num_inference_steps=1, call=CALLS["qwen-image"])
-        shard(policy, Accelerator())
+        shard_model(policy, Accelerator())
         prompts = [Prompt(text="a red circle"), Prompt(text="a small red circle above a large blue square")]
         assert len([policy.sample([prompt], [0]) for prompt in prompts]) == 2
         with pytest.raises(ConfigError, match=r"set sampling\.batch_size and training\.micro_batch_size to 1\Z"):
             policy.sample(prompts, [0, 0])
 
-    in_processes(work)
+    run_distributed(work)
 
 
 @pytest.mark.slow
@@ -295,7 +295,7 @@ def test_full_fine_tuning_with_split_weights_takes_the_same_course(tmp_path, spl
     run_rounds(build(config["one"], rewards=rewards))
 
     def work() -> None:
-        stop = Told(
+        stop = RecordingDisplay(
             lambda round, stage: os.kill(os.getpid(), signal.SIGTERM) if (round, stage) == (1, "train") else None
         )
         with pytest.raises(Interrupted):
@@ -305,7 +305,7 @@ def test_full_fine_tuning_with_split_weights_takes_the_same_course(tmp_path, spl
         assert all(isinstance(p, DTensor) and p.to_local().numel() < p.numel() for p in trained if p.shape[0] > 1)
         run_rounds(run, resume=True)
 
-    in_processes(work)
+    run_distributed(work)
     ones, twos = (load_file(config[name].folder / "lora/transformer" / WEIGHTS) for name in ("one", "two"))
     assert ones.keys() == twos.keys()
     assert_all_same(ones.values(), map(twos.get, ones))
@@ -331,7 +331,7 @@ def test_a_language_model_with_split_weights_takes_the_same_course(tmp_path, spl
         assert any(isinstance(parameter, DTensor) for parameter in run.policy.pipeline.transformer.parameters())
         run_rounds(run)
 
-    in_processes(work)
+    run_distributed(work)
     assert_same_samples(config["one"].folder, config["two"].folder, 1)
     ones, twos = (load_file(config[name].folder / "lora" / ADAPTER) for name in ("one", "two"))
     assert ones.keys() == twos.keys()
@@ -346,6 +346,6 @@ def test_scores_that_another_process_stored_elsewhere_are_an_error(tmp_path):
             replace(sample, id=str(sample.seed)) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))
         ]
         with pytest.raises(DataError, match="2 of 4 scores"):
-            reward_values(session, samples, run.rewards, session.store, 1)
+            compute_reward_values(session, samples, run.rewards, session.store, 1)
 
-    in_processes(work)
+    run_distributed(work)

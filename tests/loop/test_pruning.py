@@ -10,20 +10,20 @@ import pandas as pd
 import pytest
 
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.commands.plan.command import previews_table
-from raftdiff.commands.plan.counted import counted
-from raftdiff.commands.plan.plan import images_per_candidate
-from raftdiff.commands.plan.probe import probed
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import parse_config
+from raftdiff.cli.plan import build_pruning_table
+from raftdiff.config.loading import parse_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.planning.plan import count_images_per_candidate
+from raftdiff.planning.probe import build_measured_plan
+from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
-from support.processes import in_processes
-from support.tiny_runs import Told, copy_run, exported, pipeline_run, tiny_config
+from support.processes import run_distributed
+from support.tiny_runs import RecordingDisplay, copy_run, pipeline_run, read_exported_adapter, tiny_config
 
 SAMPLING = {
     "samples_per_prompt": 4,
@@ -43,15 +43,15 @@ def test_a_round_finishes_and_trains_on_one_candidate_of_each_prompt(whole):
     assert (report.requested, report.scored, report.pruned, report.selected) == (16, 4, 12, 4)
     assert report.requested == report.scored + report.failed + report.skipped + report.pruned
     samples = SampleStore(config.folder).list_samples(1)
-    assert [sample.flaw for sample in samples].count("pruned after step 1 of 4") == 4
+    assert [sample.invalid_reason for sample in samples].count("pruned after step 1 of 4") == 4
     assert all((sample.latents is None) == (sample.pruned is not None) for sample in samples)
     costs = {cost.stage: cost for cost in report.ledger}
     cost = costs["sample"]
     assert cost.passes == 4 * (4 + 3 + 2)  # of 4 prompts: 4 candidates in step 1, 3 in step 2, 1 in steps 3 and 4
     assert (cost.decodes, cost.scorings) == (4 * (4 + 3 + 1), 4 * (4 + 3))  # previews, and one finished sample
     assert (costs["score"].decodes, costs["score"].scorings) == (0, 4)
-    assert counted(config, build_algorithm(config)).rounds[1].work["sample"].passes == cost.passes
-    assert images_per_candidate(config) * report.requested == cost.decodes
+    assert build_static_plan(config, build_algorithm(config)).rounds[1].work["sample"].passes == cost.passes
+    assert count_images_per_candidate(config) * report.requested == cost.decodes
 
 
 def test_pruning_encodes_prompts_in_batches_of_the_configured_size(tmp_path):
@@ -115,7 +115,7 @@ def test_a_probe_chooses_the_steps_once_and_a_resumed_run_keeps_to_them(tmp_path
 
     config = tiny_config(tmp_path / "stopped", **settings | {"rounds": 1})
     with pytest.raises(Interrupted):
-        run_rounds(pipeline_run(config, display=Told(stop)))
+        run_rounds(pipeline_run(config, display=RecordingDisplay(stop)))
     run_rounds(pipeline_run(config), resume=True)
     adapters = [
         folder / "checkpoints/round-0001-step-00000/adapter.safetensors" for folder in (config.folder, whole.folder)
@@ -131,7 +131,7 @@ def test_several_processes_share_the_probe(tmp_path):
     sampling = SAMPLING | {"pruning": "auto"}
     one, two = (tiny_config(tmp_path / name, rounds=1, sampling=sampling) for name in ("one", "two"))
     run_rounds(pipeline_run(one))
-    in_processes(lambda: run_rounds(pipeline_run(two)))
+    run_distributed(lambda: run_rounds(pipeline_run(two)))
     records = [json.loads((config.folder / "pruning.json").read_text()) for config in (one, two)]
     assert records[0] == records[1]
     costs = [read_metrics(config.folder / "metrics.jsonl")[1].ledger for config in (one, two)]
@@ -141,14 +141,14 @@ def test_several_processes_share_the_probe(tmp_path):
 
 def test_the_plan_shows_the_probe_and_counts_with_the_steps_that_it_proposes(tmp_path):
     config = tiny_config(tmp_path, rounds=1, sampling=SAMPLING | {"pruning": "auto"})
-    planned = probed(pipeline_run(config))
-    assert planned.previewed is not None and planned.config.sampling.pruning == planned.previewed.propose()
-    assert previews_table(planned.previewed).row_count == 2  # steps 1 and 2 of 4
-    share = planned.previewed.passes(planned.previewed.propose())
+    planned = build_measured_plan(pipeline_run(config))
+    assert planned.preview_rewards is not None and planned.config.sampling.pruning == planned.preview_rewards.propose()
+    assert build_pruning_table(planned.preview_rewards).row_count == 2  # steps 1 and 2 of 4
+    share = planned.preview_rewards.passes(planned.preview_rewards.propose())
     assert planned.stages["sample"].passes == round(16 * 4 * share)
     assert not config.folder.exists()
     with pytest.raises(ConfigError, match="auto is chosen by a probe: remove --no-probe"):
-        counted(config, build_algorithm(config))
+        build_static_plan(config, build_algorithm(config))
 
 
 def test_a_run_that_is_stopped_while_it_samples_ends_with_the_same_adapter(tmp_path, whole):
@@ -158,8 +158,10 @@ def test_a_run_that_is_stopped_while_it_samples_ends_with_the_same_adapter(tmp_p
 
     config = copy_run(whole.config, tmp_path, until=1)
     with pytest.raises(Interrupted):
-        run_rounds(pipeline_run(config, display=Told(stop)), resume=True)
-    assert exported(run_rounds(pipeline_run(config), resume=True).folder) == exported(whole.folder)
+        run_rounds(pipeline_run(config, display=RecordingDisplay(stop)), resume=True)
+    assert read_exported_adapter(run_rounds(pipeline_run(config), resume=True).folder) == read_exported_adapter(
+        whole.folder
+    )
     assert read_metrics(config.folder / "metrics.jsonl")[2].pruned == 12
 
 
@@ -201,13 +203,13 @@ def test_algorithms_that_need_all_samples_refuse_it(algorithm, message):
 def test_the_best_of_the_best_need_one_finished_sample_of_each_prompt(tmp_path):
     algorithm = {"name": "raft", "options": {"selection": "hybrid", "hybrid_keep": 2}}
     config = tiny_config(tmp_path, rounds=1, sampling=SAMPLING, algorithm=algorithm)
-    assert build_algorithm(config).count_needed(4) == 1
+    assert build_algorithm(config).num_samples_needed(4) == 1
     report = run_rounds(pipeline_run(config)).reports[1]
     assert (report.pruned, report.selected) == (12, 2)
 
 
 def test_rest_does_not_rank_own_data_among_pruned_candidates():
     settings = {"sampling": SAMPLING | {"pruning": [{"after": 2, "keep": 2}]}, "algorithm": {"name": "rest"}}
-    assert build_algorithm(RunConfig(**settings)).count_needed(8) == 3  # above the 70th percentile of 8
+    assert build_algorithm(RunConfig(**settings)).num_samples_needed(8) == 3  # above the 70th percentile of 8
     with pytest.raises(ConfigError, match="remove sampling.pruning or data"):
         build_algorithm(RunConfig(**settings, data={"path": "images"}))

@@ -15,14 +15,14 @@ from fsspec.implementations.local import LocalFileSystem
 from s3fs.errors import translate_boto_error
 
 from raftdiff.assembly.build import check_run
-from raftdiff.commands.settings import read_run_config
+from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import ConfigError, OutageError, ResumeError, StorageError
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.display import show_progress
+from raftdiff.reporting.display import create_display
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.storage import shared
+from raftdiff.storage import shared_files
 from raftdiff.storage.remote_copy import RemoteCopy, fetch_run
-from support.tiny_runs import Told, exported, three_weights_run, tiny_config
+from support.tiny_runs import RecordingDisplay, read_exported_adapter, three_weights_run, tiny_config
 
 
 def contents(folder: Path) -> dict[str, bytes]:
@@ -39,13 +39,13 @@ def test_a_run_that_was_stopped_goes_on_elsewhere_to_the_same_adapter(tmp_path):
 
     config = tiny_config(tmp_path / "here", rounds=3, copy_to=(tmp_path / "store").as_uri())
     with pytest.raises(Interrupted):
-        run_rounds(three_weights_run(config, display=Told(stop)))
+        run_rounds(three_weights_run(config, display=RecordingDisplay(stop)))
     assert contents(tmp_path / "store" / config.name) == contents(config.folder)
     folder = tmp_path / "there" / config.name
     fetch_run(f"{config.copy_to}/{config.name}/", folder)
     assert contents(folder) == contents(config.folder)
     result = run_rounds(three_weights_run(read_run_config(folder)), resume=True)
-    assert exported(result.folder) == exported(whole.folder)
+    assert read_exported_adapter(result.folder) == read_exported_adapter(whole.folder)
     assert contents(tmp_path / "store" / config.name) == contents(folder)
 
 
@@ -102,7 +102,7 @@ def test_an_address_without_a_run_is_refused(tmp_path):
 def test_the_password_of_an_address_is_in_no_warning_error_or_report(tmp_path, caplog, capsys, address):
     run_rounds(three_weights_run(tiny_config(tmp_path, rounds=1, copy_to=address)))
     config = tiny_config(tmp_path, rounds=1, copy_to=f"{address}/other")
-    with show_progress(config) as display:
+    with create_display(config) as display:
         result = run_rounds(three_weights_run(config, display=display), resume=True)
     with pytest.raises(StorageError) as error:
         fetch_run(f"{address}/run", tmp_path / "fetched")
@@ -145,7 +145,7 @@ class FlakyFileSystem(LocalFileSystem):
 @pytest.fixture
 def failures(monkeypatch) -> list[Exception]:
     fsspec.register_implementation("flaky", FlakyFileSystem, clobber=True)
-    monkeypatch.setattr(shared, "MIN_BACKOFF_S", 0.0)
+    monkeypatch.setattr(shared_files, "MIN_BACKOFF_S", 0.0)
     monkeypatch.setattr(FlakyFileSystem, "failures", [])
     return FlakyFileSystem.failures
 
@@ -168,23 +168,23 @@ def s3_error(code: str, status: int) -> Exception:
 )
 def test_transient_errors_are_retried(tmp_path, failures, error):
     failures += [error, error]
-    shared.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
+    shared_files.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
     assert (tmp_path / "there").read_bytes() == b"data"
 
 
 def test_permanent_errors_are_not_retried(tmp_path, failures):
     failures.append(s3_error("AccessDenied", 403))
     with pytest.raises(StorageError):
-        shared.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
+        shared_files.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
 
 
 def test_single_machine_trains_through_a_lasting_outage_and_fails_at_the_last_copy(tmp_path, failures, monkeypatch):
-    monkeypatch.setattr(shared, "MAX_OUTAGE_S", 0.0)
+    monkeypatch.setattr(shared_files, "MAX_OUTAGE_S", 0.0)
     config = tiny_config(tmp_path / "here", copy_to=f"flaky://{tmp_path}/store")
     failures += [ConnectionResetError()] * 100
     with pytest.raises(OutageError, match=f"{config.folder / 'lora'}.*`raftdiff resume {config.folder}`"):
         run_rounds(three_weights_run(config))
-    assert exported(config.folder)
+    assert read_exported_adapter(config.folder)
     failures.clear()
     run_rounds(three_weights_run(config), resume=True)
     assert contents(tmp_path / "store" / config.name) == contents(config.folder)

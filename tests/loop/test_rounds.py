@@ -19,12 +19,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.fuzzing.frame import DAMAGES, damage
+from benchmarks.fuzzing.harness import CORRUPTIONS, corrupt_file
 from raftdiff import align
 from raftdiff.algorithms.raft import Raft
-from raftdiff.commands.rescore import rescore
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import load_config
+from raftdiff.config.loading import load_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import (
     ConfigError,
     DataError,
@@ -44,20 +43,21 @@ from raftdiff.reward_models.image_stats import JpegReward
 from raftdiff.runtime import interrupts
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage import checkpoints as checkpoint
-from raftdiff.storage.files import read_meta, verify
+from raftdiff.storage.files import read_meta, verify_manifest
 from raftdiff.storage.lock import RunLock
-from raftdiff.storage.metrics import finished_reports, read_metrics
+from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.samples import SampleStore
+from raftdiff.workflows.rescore import rescore
 from support.tiny_runs import (
     ADAPTER_FILE,
     PROMPTS,
+    RecordingDisplay,
     ThreeWeights,
-    Told,
     copy_run,
-    exported,
-    in_child,
     pipeline_run,
+    read_exported_adapter,
     redness,
+    run_forked,
     three_weights_run,
     tiny_config,
     tiny_pipeline,
@@ -99,7 +99,7 @@ def two_rounds(tmp_path_factory):
 @pytest.fixture(scope="module")
 def whole(two_rounds):
     """The adapter of two rounds that nothing happened to."""
-    return exported(two_rounds.folder)
+    return read_exported_adapter(two_rounds.folder)
 
 
 @pytest.fixture(scope="module")
@@ -136,9 +136,9 @@ class Misread(ThreeWeights):
 
 
 def test_a_lora_that_fails_its_check_is_kept_with_the_verdict_in_words(tmp_path, whole):
-    told = Told()
+    told = RecordingDisplay()
     result = finish(tiny_config(tmp_path), policy=Misread(), display=told)
-    assert exported(result.folder) == whole and verify(result.lora_path) is None
+    assert read_exported_adapter(result.folder) == whole and verify_manifest(result.lora_path) is None
     [note] = result.notes
     assert f"{result.lora_path} is kept, but loaded again it does not reproduce" in note and "14.0% off" in note
     assert f"`raftdiff resume {result.folder}` writes it again" in note
@@ -149,7 +149,7 @@ def test_a_lora_that_fails_its_check_is_kept_with_the_verdict_in_words(tmp_path,
 
 
 def test_a_report_that_cannot_be_written_costs_neither_the_run_nor_its_lora(tmp_path, whole):
-    config, told = tiny_config(tmp_path), Told()
+    config, told = tiny_config(tmp_path), RecordingDisplay()
 
     def block(round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
         if round == 1:
@@ -157,7 +157,7 @@ def test_a_report_that_cannot_be_written_costs_neither_the_run_nor_its_lora(tmp_
             (config.folder / "report.html").mkdir()
 
     result = run_rounds(dataclasses.replace(three_weights_run(config, display=told), track=block))
-    assert exported(result.folder) == whole
+    assert read_exported_adapter(result.folder) == whole
     [note] = result.notes
     assert note.startswith("the report could not be written: StorageError: cannot write ") and note in told.text
 
@@ -217,21 +217,21 @@ def test_rounds_walk_through_the_prompts_before_any_comes_again(tmp_path):
     [("raft", 3, True), ("dpo", 3, True), ("raft", 2, False), ("raft", None, False), ("policy-gradient", 3, False)],
 )
 def test_a_run_says_if_it_ignores_the_trajectory_steps(tmp_path, algorithm, steps, told):
-    display = Told()
+    display = RecordingDisplay()
     config = tiny_config(tmp_path, algorithm={"name": algorithm}, sampling={"trajectory_steps": steps})
     pipeline_run(config, display=display)
     assert (f"algorithm {algorithm} ignores sampling.trajectory_steps: images take 2 steps" in display.messages) == told
 
 
 def test_a_run_says_if_it_ignores_the_trajectory_sampler(tmp_path):
-    display = Told()
+    display = RecordingDisplay()
     pipeline_run(tiny_config(tmp_path, sampling={"trajectory_sampler": "cps"}), display=display)
     assert "algorithm raft ignores sampling.trajectory_sampler, which is for policy-gradient" in display.messages
 
 
 def test_a_round_takes_at_most_32_prompts_unless_told_otherwise_and_says_so(tmp_path):
     def told(source: Sequence[str], **settings: int | None) -> list[str]:
-        display = Told()
+        display = RecordingDisplay()
         config = tiny_config(tmp_path, prompts={"source": list(source)} | settings, evaluation={"hold_out": False})
         pipeline_run(config, display=display)
         return [message for message in display.messages if "prompts" in message]
@@ -256,7 +256,7 @@ def test_one_round_and_then_a_second_is_the_same_as_two(tmp_path, whole_pipeline
     settings = {"training": {"save_every_steps": 2}}
     finish_pipeline(tiny_config(tmp_path, rounds=1, **settings))
     resumed = finish_pipeline(tiny_config(tmp_path, rounds=2, **settings), resume=True)
-    assert exported(resumed.folder) == exported(whole_pipeline.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole_pipeline.folder)
     assert [r.training for r in resumed.reports] == [r.training for r in whole_pipeline.reports]
 
 
@@ -270,8 +270,8 @@ def test_killed_at_any_write_a_run_ends_with_the_same_adapter(tmp_path, whole):
         if (write := next(writes)) % 9 == 3:
             shutil.copytree(config.folder, tmp_path / f"{write:03d}" / "run", ignore=shutil.ignore_patterns("lock"))
 
-    assert in_child(lambda: finish(config), on_write=keep, of=config.folder) == 0
-    assert exported(config.folder) == whole
+    assert run_forked(lambda: finish(config), on_write=keep, of=config.folder) == 0
+    assert read_exported_adapter(config.folder) == whole
     left = sorted(tmp_path.glob("[0-9]*"))
     assert len(left) > 7
     for i, output in enumerate(left):
@@ -280,9 +280,11 @@ def test_killed_at_any_write_a_run_ends_with_the_same_adapter(tmp_path, whole):
         if begun and i % 3 == 1:
             again = count(1)
             kill = lambda again=again: os.kill(os.getpid(), signal.SIGKILL) if next(again) == 9 else None  # noqa: E731
-            assert in_child(lambda c=killed: finish(c, resume=True), on_write=kill, of=killed.folder) == -signal.SIGKILL
+            assert (
+                run_forked(lambda c=killed: finish(c, resume=True), on_write=kill, of=killed.folder) == -signal.SIGKILL
+            )
         finish(killed, resume=begun)
-        assert exported(killed.folder) == whole, f"killed before write {output.name}"
+        assert read_exported_adapter(killed.folder) == whole, f"killed before write {output.name}"
         assert not list(killed.folder.rglob("*.tmp"))
 
 
@@ -294,18 +296,18 @@ def test_a_killed_pipeline_goes_on_in_the_middle_of_a_round(tmp_path, whole_pipe
         if (config.folder / "checkpoints" / "round-0001-step-00002").exists():
             os.kill(os.getpid(), signal.SIGKILL)
 
-    assert in_child(lambda: finish_pipeline(config), on_write=kill_when_there, of=config.folder) == -signal.SIGKILL
-    told = Told()
+    assert run_forked(lambda: finish_pipeline(config), on_write=kill_when_there, of=config.folder) == -signal.SIGKILL
+    told = RecordingDisplay()
     resumed = finish_pipeline(config, resume=True, display=told)
     assert "resumed after round 1 and 2 steps" in told.text
-    assert exported(resumed.folder) == exported(whole_pipeline.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole_pipeline.folder)
     assert resumed.reports[2].training == whole_pipeline.reports[2].training  # the steps before the kill count
 
 
 @pytest.mark.parametrize(("round", "stage"), [(2, "sample"), (1, "score"), (1, "train"), (2, "train"), (1, "evaluate")])
 def test_sigterm_in_any_stage_stops_with_143_and_the_run_goes_on_to_the_same_adapter(tmp_path, whole, round, stage):
     config = tiny_config(tmp_path)
-    told = Told(lambda at, name: terminate() if (at, name) == (round, stage) else None)
+    told = RecordingDisplay(lambda at, name: terminate() if (at, name) == (round, stage) else None)
     with pytest.raises(Interrupted) as stopped:
         finish(config, display=told)
     assert stopped.value.exit_code == 143
@@ -313,12 +315,12 @@ def test_sigterm_in_any_stage_stops_with_143_and_the_run_goes_on_to_the_same_ada
         assert f"round-{round - 1:04d}-step-00001" in checkpoints(config.folder)
     if stage == "sample":
         assert not SampleStore(config.folder).read_samples(round)  # nothing more was begun
-    assert exported(finish(config, resume=True).folder) == whole
+    assert read_exported_adapter(finish(config, resume=True).folder) == whole
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
 def test_sigterm_in_the_last_step_keeps_all_steps_of_the_round(tmp_path, whole):
-    class Last(Told):
+    class Last(RecordingDisplay):
         def advance(self, count=1, metrics=None):
             self.steps = getattr(self, "steps", 0) + (metrics is not None)
             if metrics is not None and self.steps == 3:
@@ -329,7 +331,7 @@ def test_sigterm_in_the_last_step_keeps_all_steps_of_the_round(tmp_path, whole):
         finish(config, display=Last())
     assert checkpoints(config.folder) == ["round-0000-step-00003"]
     result = finish(config, resume=True)
-    assert exported(result.folder) == whole and result.reports[1].training["steps"] == 3
+    assert read_exported_adapter(result.folder) == whole and result.reports[1].training["steps"] == 3
 
 
 def test_a_scorer_that_hangs_is_left_after_the_grace_period(tmp_path, whole, monkeypatch):
@@ -344,11 +346,11 @@ def test_a_scorer_that_hangs_is_left_after_the_grace_period(tmp_path, whole, mon
     with pytest.raises(Interrupted):
         finish(config, reward=hang)
     monkeypatch.undo()
-    assert exported(finish(config, resume=True).folder) == whole
+    assert read_exported_adapter(finish(config, resume=True).folder) == whole
 
 
 def test_ctrl_c_exits_with_130_and_names_the_folder_to_resume(tmp_path):
-    told = Told(lambda round, stage: os.kill(os.getpid(), signal.SIGINT))
+    told = RecordingDisplay(lambda round, stage: os.kill(os.getpid(), signal.SIGINT))
     config = tiny_config(tmp_path)
     with pytest.raises(Interrupted) as stopped:
         finish(config, display=told)
@@ -360,8 +362,8 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_it_used(tmp_path, two_
     config = copy_run(two_rounds, tmp_path)
     newest = config.folder / "checkpoints" / "round-0002-step-00000"
     flip(newest / "adapter.safetensors") if damage == "flip" else (newest / "adapter.safetensors").unlink()
-    told = Told()
-    assert exported(finish(config, resume=True, display=told).folder) == whole
+    told = RecordingDisplay()
+    assert read_exported_adapter(finish(config, resume=True, display=told).folder) == whole
     assert f"{newest} is skipped: adapter.safetensors" in told.text
     assert "resumed after round 1 from" in told.text
 
@@ -386,7 +388,7 @@ def test_falling_back_forgets_what_later_models_made(tmp_path, one_round, two_ro
     changed = {"training": config.training.model_copy(update={"learning_rate": 0.5})}
     resumed = finish(config.model_copy(update=changed), resume=True)
     straight = finish(copy_run(one_round, tmp_path / "straight", rounds=3, **changed), resume=True)
-    assert exported(resumed.folder) == exported(straight.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(straight.folder)
     assert resumed.reports[3].evaluations == straight.reports[3].evaluations
 
 
@@ -396,9 +398,9 @@ def test_what_identifies_a_run_cannot_be_changed_and_the_rest_is_shown(tmp_path,
         finish(tiny_config(tmp_path, seed=7), resume=True)
     with pytest.raises(ResumeError, match=re.escape("evaluation.seeds_per_prompt: 1 -> 2")):
         finish(tiny_config(tmp_path, evaluation={"seeds_per_prompt": 2}), resume=True)
-    told = Told()
+    told = RecordingDisplay()
     changed = tiny_config(tmp_path, rounds=2, max_failed=0.5, model={"device": "cpu"})
-    assert exported(finish(changed, resume=True, display=told).folder) == whole
+    assert read_exported_adapter(finish(changed, resume=True, display=told).folder) == whole
     assert {"resuming with rounds: 1 -> 2", "resuming with max_failed: 0.25 -> 0.5"} <= set(told.messages)
 
 
@@ -415,14 +417,14 @@ def test_a_second_run_in_the_same_folder_is_refused_with_the_owner(tmp_path):
 
     def second(round: int, stage: str) -> None:
         if (round, stage) == (1, "sample"):
-            refused.append(in_child(refused_run))
+            refused.append(run_forked(refused_run))
 
     def refused_run() -> None:
         with pytest.raises(RunLockedError, match=f"in use by process {os.getppid()} on "):
             finish(config, resume=True)
 
     refused: list[int] = []
-    finish(config, display=Told(second))
+    finish(config, display=RecordingDisplay(second))
     assert refused == [0]
 
 
@@ -430,11 +432,13 @@ def test_a_run_that_ends_earlier_than_planned_evaluates_its_last_round(tmp_path)
     planned = tiny_config(tmp_path / "planned", evaluation={"every": 3}, rounds=3)
     short = finish(tiny_config(tmp_path / "short", evaluation={"every": 3}, rounds=1))
     with pytest.raises(Interrupted):
-        finish(planned, display=Told(lambda round, stage: terminate() if round == 2 else None))
+        finish(planned, display=RecordingDisplay(lambda round, stage: terminate() if round == 2 else None))
     assert [bool(report.evaluations) for report in read_metrics(planned.folder / "metrics.jsonl")] == [True, False]
     resumed = finish(planned.model_copy(update={"rounds": 1}), resume=True)
-    assert resumed.aligned == short.aligned and exported(resumed.folder) == exported(short.folder)
-    assert finished_reports(resumed.folder)[1].evaluations == short.reports[1].evaluations
+    assert resumed.aligned == short.aligned and read_exported_adapter(resumed.folder) == read_exported_adapter(
+        short.folder
+    )
+    assert read_finished_reports(resumed.folder)[1].evaluations == short.reports[1].evaluations
     longer = finish(planned, resume=True)  # and it can still be continued
     assert [bool(report.evaluations) for report in longer.reports] == [True, True, False, True]
 
@@ -447,7 +451,7 @@ def test_another_base_model_is_refused(tmp_path, one_round):
 
 def test_a_lora_of_another_base_does_not_load(whole_pipeline):
     other = DiffusionPolicy(tiny_pipeline(), guidance_scale=1.0)  # of rank 16
-    saved = checkpoint.Checkpoints(whole_pipeline.folder / "checkpoints").load(2)
+    saved = checkpoint.CheckpointManager(whole_pipeline.folder / "checkpoints").load(2)
     with pytest.raises(WeightsError, match="does not fit this model"):
         other.load_adapter(saved.tensors("adapter"))
 
@@ -468,7 +472,7 @@ def test_a_full_disk_is_one_error_that_leaves_a_run_to_resume(tmp_path, whole, m
         finish(config)
     monkeypatch.undo()
     assert not list(config.folder.rglob("*.tmp"))
-    assert exported(finish(config, resume=(config.folder / "config.yaml").exists()).folder) == whole
+    assert read_exported_adapter(finish(config, resume=(config.folder / "config.yaml").exists()).folder) == whole
 
 
 # ------------------------------------------------------------------------------------------------ failures counted
@@ -483,7 +487,7 @@ def test_requested_is_scored_and_failed_and_skipped_exactly(tmp_path):
         return [math.nan if "green" in p else value for p, value in zip(prompts, redness(images, prompts), strict=True)]
 
     config = tiny_config(tmp_path, max_failed=0.7)
-    result = finish(config, reward=unsure, policy=ThreeWeights(flawed=["a blue square"]))
+    result = finish(config, reward=unsure, policy=ThreeWeights(invalid=["a blue square"]))
     for report in result.reports[1:]:
         assert (report.requested, report.scored, report.failed, report.skipped, report.selected) == (8, 2, 4, 2, 1)
     assert result.base[0].failed == 3
@@ -497,7 +501,7 @@ def test_failures_that_were_allowed_are_not_asked_about_again(tmp_path):
         return [math.nan if "green" in p else 1.0 for p in prompts]
 
     config = tiny_config(tmp_path, rounds=1)
-    told = Told(lambda round, stage: terminate() if (round, stage) == (1, "train") else None)
+    told = RecordingDisplay(lambda round, stage: terminate() if (round, stage) == (1, "train") else None)
     with pytest.raises(Interrupted):
         finish(config, reward=unsure, display=told)
     asked.clear()
@@ -518,7 +522,7 @@ def test_too_many_failures_stop_the_run_and_it_resumes_with_a_higher_share_or_a_
         with pytest.raises(ScoringError, match="'redness' failed on 8 of 8 samples.*0.25.*max_failed"):
             finish(config, reward=breaks_after_the_base)
         if name == "mended":
-            assert exported(finish(config, resume=True).folder) == whole
+            assert read_exported_adapter(finish(config, resume=True).folder) == whole
         else:
             higher = tiny_config(tmp_path / name, max_failed=1.0)
             reports = finish(higher, reward=breaks_after_the_base, resume=True).reports
@@ -527,7 +531,7 @@ def test_too_many_failures_stop_the_run_and_it_resumes_with_a_higher_share_or_a_
 
 def test_two_empty_rounds_stop_the_run_and_resuming_does_not_add_a_third(tmp_path):
     config = tiny_config(tmp_path, rounds=5, algorithm={"options": {"min_reward": 1e9}})
-    told = Told()
+    told = RecordingDisplay()
     result = finish(config, display=told)
     assert [report.selected for report in result.reports] == [0, 0, 0]
     assert told.messages == ["stopped after round 2: 2 rounds in a row selected nothing to train on"]
@@ -607,7 +611,7 @@ def test_the_best_round_is_exported_however_long_ago_it_was(tmp_path):
     result = finish(config, algorithm=BestThenWorst(), policy=policy)
     rewards = [report.evaluations[0].metrics["reward"].mean for report in result.reports]
     assert result.verdict.best == 2 == max(range(8), key=rewards.__getitem__) and rewards[7] < rewards[2]
-    best = checkpoint.Checkpoints(config.folder / "checkpoints").load(2).tensors("adapter")
+    best = checkpoint.CheckpointManager(config.folder / "checkpoints").load(2).tensors("adapter")
     assert torch.equal(policy.color, best["color"])  # it is on the policy as well
     assert checkpoint.read_meta(result.lora_path)["round"] == 2
     [aligned], [of_round] = result.aligned, result.reports[2].evaluations
@@ -616,16 +620,16 @@ def test_the_best_round_is_exported_however_long_ago_it_was(tmp_path):
     widths = [gain.high - gain.low for gain in (aligned.gains["reward"], of_round.gains["reward"])]
     assert widths[0] > widths[1]  # it is the best of seven
     again = finish(config, algorithm=BestThenWorst(), resume=True)
-    assert exported(again.folder) == exported(result.folder)
+    assert read_exported_adapter(again.folder) == read_exported_adapter(result.folder)
 
 
 def test_the_moving_average_is_what_is_exported(tmp_path):
     result = finish(tiny_config(tmp_path, rounds=1, training={"ema_decay": 0.9}))
-    saved = checkpoint.Checkpoints(result.folder / "checkpoints").load(1)
+    saved = checkpoint.CheckpointManager(result.folder / "checkpoints").load(1)
     policy = ThreeWeights()
     policy.load_adapter(saved.tensors("average"))
     assert policy.export(tmp_path) is None
-    assert exported(result.folder) == (tmp_path / ADAPTER_FILE).read_bytes()
+    assert read_exported_adapter(result.folder) == (tmp_path / ADAPTER_FILE).read_bytes()
     assert not torch.equal(saved.tensors("average")["color"], saved.tensors("adapter")["color"])
 
 
@@ -633,7 +637,7 @@ def test_a_run_stops_when_its_reward_is_flat(tmp_path):
     config = tiny_config(
         tmp_path, rounds=9, training={"learning_rate": 1e-9}, evaluation={"plateau_rounds": 3, "seeds_per_prompt": 2}
     )
-    told = Told()
+    told = RecordingDisplay()
     result = finish(config, display=told)
     assert len(result.reports) == 4 and result.verdict.kind == "plateau"
     assert told.messages == [f"stopped after round 3: {result.verdict.message}"]
@@ -675,9 +679,9 @@ def test_metrics_that_were_changed_cut_off_or_removed_are_restored_and_change_no
         if damaged is not None:
             metrics.write_bytes(damaged)
         with pytest.raises(DataError, match=f"raftdiff resume {config.folder}|was stopped before"):
-            finished_reports(config.folder)
-        told = Told()
-        assert exported(finish(config, resume=True, display=told).folder) == whole
+            read_finished_reports(config.folder)
+        told = RecordingDisplay()
+        assert read_exported_adapter(finish(config, resume=True, display=told).folder) == whole
         assert metrics.read_bytes() == written
         assert "metrics.jsonl was changed or truncated; it is restored from the newest checkpoint" in told.text
 
@@ -709,10 +713,10 @@ def test_what_an_earlier_round_left_and_replay_needs_is_refused_where_it_is_dama
 @pytest.mark.parametrize("round", [1, 2])
 def test_a_round_whose_samples_are_damaged_after_its_first_step_is_begun_again(tmp_path, whole, round):
     config = tiny_config(tmp_path, training={"save_every_steps": 1})
-    told = Told(lambda at, name: None)
+    told = RecordingDisplay(lambda at, name: None)
     steps = count()
 
-    class Stopping(Told):
+    class Stopping(RecordingDisplay):
         def advance(self, count=1, metrics=None):
             if metrics and next(steps) == 3 * (round - 1) + 1:
                 terminate()
@@ -721,16 +725,16 @@ def test_a_round_whose_samples_are_damaged_after_its_first_step_is_begun_again(t
         finish(config, display=Stopping())
     assert checkpoints(config.folder)[-1] == f"round-{round - 1:04d}-step-00002"
     first_file(config.folder, f"samples/round-000{round}/*.arrow").unlink()
-    assert exported(finish(config, resume=True, display=told).folder) == whole
+    assert read_exported_adapter(finish(config, resume=True, display=told).folder) == whole
     assert f"round {round} starts again: some of its samples are damaged or missing" in told.text
 
 
 def test_log_ratios_are_those_of_the_model_before_the_first_step_of_a_round(tmp_path):
     settings = {"algorithm": {"options": {"kl_beta": 30.0}}, "training": {"save_every_steps": 1, "learning_rate": 1.0}}
-    straight = exported(finish(tiny_config(tmp_path / "straight", **settings)).folder)
+    straight = read_exported_adapter(finish(tiny_config(tmp_path / "straight", **settings)).folder)
     steps = count()
 
-    class Stopping(Told):
+    class Stopping(RecordingDisplay):
         def advance(self, count=1, metrics=None):
             if metrics and next(steps) == 4:
                 terminate()
@@ -738,7 +742,7 @@ def test_log_ratios_are_those_of_the_model_before_the_first_step_of_a_round(tmp_
     config = tiny_config(tmp_path / "stopped", **settings)
     with pytest.raises(Interrupted):
         finish(config, display=Stopping())
-    assert exported(finish(config, resume=True).folder) == straight
+    assert read_exported_adapter(finish(config, resume=True).folder) == straight
 
 
 @pytest.mark.parametrize("how", ["flip", "remove"])
@@ -747,7 +751,7 @@ def test_a_damaged_picture_of_the_base_is_made_again(tmp_path, one_round, whole,
     file = first_file(config.folder, "evaluation/*/samples/round-0000/*.arrow")
     before = file.read_bytes()
     file.write_bytes(before[:-9] + b"123456789") if how == "flip" else file.unlink()
-    assert exported(finish(config.model_copy(update={"rounds": 2}), resume=True).folder) == whole
+    assert read_exported_adapter(finish(config.model_copy(update={"rounds": 2}), resume=True).folder) == whole
     assert file.read_bytes() == before
 
 
@@ -762,7 +766,7 @@ def test_a_damaged_picture_of_the_base_is_made_again(tmp_path, one_round, whole,
 def test_a_report_says_what_is_lost(tmp_path, two_rounds, pattern, lost):
     config = copy_run(two_rounds, tmp_path)
     first_file(config.folder, pattern).unlink()
-    told = Told()
+    told = RecordingDisplay()
     rewrite_report(three_weights_run(config, display=told))
     assert lost.split(",")[0] in told.text and "the report shows the others" in told.text
 
@@ -799,9 +803,9 @@ def test_a_run_whose_lock_is_removed_stops_before_it_publishes(tmp_path, whole):
             (config.folder / "lock").unlink()
 
     with pytest.raises(RunLockedError, match=f"run `raftdiff resume {config.folder}`"):
-        finish(config, display=Told(remove))
+        finish(config, display=RecordingDisplay(remove))
     assert checkpoints(config.folder)[-1] == "round-0001-step-00000"
-    assert exported(finish(config, resume=True).folder) == whole
+    assert read_exported_adapter(finish(config, resume=True).folder) == whole
 
 
 def test_whoever_stops_a_call_of_align_reads_which_call_goes_on(tmp_path):
@@ -816,21 +820,23 @@ def test_whoever_stops_a_call_of_align_reads_which_call_goes_on(tmp_path):
 def test_whoever_is_stopped_reads_which_folder_goes_on(tmp_path):
     config = tiny_config(tmp_path)
     with pytest.raises(Interrupted, match=f"stopped by SIGTERM; continue with `raftdiff resume {config.folder}`"):
-        finish(config, display=Told(lambda round, stage: terminate()))
+        finish(config, display=RecordingDisplay(lambda round, stage: terminate()))
 
 
 def test_any_damage_to_a_run_folder_ends_in_the_same_adapter_or_one_line(tmp_path, before_replay):
     rng = random.Random(0)
-    straight = exported(finish(copy_run(before_replay, tmp_path / "straight", rounds=2), resume=True).folder)
+    straight = read_exported_adapter(
+        finish(copy_run(before_replay, tmp_path / "straight", rounds=2), resume=True).folder
+    )
     outcomes = Counter()
-    for i, how in enumerate(DAMAGES * 2):
+    for i, how in enumerate(CORRUPTIONS * 2):
         config = copy_run(before_replay, tmp_path / str(i), rounds=2)
         files = sorted(path for path in config.folder.rglob("*") if path.is_file())
-        damage(rng, rng.choice(files), files, how)
+        corrupt_file(rng, rng.choice(files), files, how)
         for act in (
             lambda c=config: rewrite_report(three_weights_run(c)),
             lambda c=config: rescore(c, c),
-            lambda c=config: outcomes.update({exported(finish(c, resume=True).folder) == straight: 1}),
+            lambda c=config: outcomes.update({read_exported_adapter(finish(c, resume=True).folder) == straight: 1}),
         ):
             try:
                 act()

@@ -33,7 +33,7 @@ from support.gpu import (
     needs_two_gpus,
     write_images,
 )
-from support.rounding import assert_same, modules_of
+from support.rounding import assert_same, list_modules
 from support.tiny_runs import POLICY_GRADIENT, tiny_pipeline
 from support.tiny_text import tiny_encoder_decoder, tiny_language_model, tiny_tokenizer
 
@@ -65,7 +65,7 @@ def align_text(model: Any, output: Path, **settings: Any) -> Result:
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
-@pytest.mark.parametrize("name", sorted(set(ALGORITHMS.names()) - tiny_text.TEXTS_ALONE))
+@pytest.mark.parametrize("name", sorted(set(ALGORITHMS.names()) - tiny_text.TEXT_ONLY_ALGORITHMS))
 def test_algorithm_aligns_a_pipeline(name: str, precision: str, tmp_path: Path):
     settings = dict(IMAGE_SETTINGS.get(name, {}))
     settings["algorithm"] = settings.get("algorithm", {}) | {"name": name}
@@ -171,7 +171,7 @@ def test_run_resumes_on_another_device(first: str, second: str, tmp_path: Path):
 def test_models_are_aligned_on_their_own_device(device: torch.device, tmp_path: Path):
     pipeline = tiny_pipeline().to(device)
     assert_trained(align_briefly(pipeline, tmp_path))
-    assert list_devices(*modules_of(pipeline)) == {device}
+    assert list_devices(*list_modules(pipeline)) == {device}
 
     model = tiny_language_model().transformer.to(device)
     assert_trained(align_text(model, tmp_path))
@@ -190,7 +190,7 @@ def test_reward_stays_on_a_second_gpu(algorithm: str, offload: str, tmp_path: Pa
 
     assert_trained(result)
     assert seen == {GPU}
-    assert list_devices(*modules_of(pipeline)) == {GPUS[1]}
+    assert list_devices(*list_modules(pipeline)) == {GPUS[1]}
 
 
 @needs_two_gpus

@@ -11,9 +11,9 @@ import torch
 from raftdiff.core.errors import ConfigError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Moments
-from raftdiff.functional.objectives import STD_FLOOR, Combination, combine_rewards, standardize
+from raftdiff.functional.objectives import STD_FLOOR, RewardCombination, combine_rewards, standardize
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.scoring import score, score_parts, warn_of_constants
+from raftdiff.loop.scoring import score_in_batches, score_samples, warn_constant_rewards
 from support.data import make_samples
 from support.tiny_runs import three_weights_run, tiny_config
 
@@ -44,23 +44,23 @@ class TestScoreParts:
     def test_values_come_back_in_the_order_of_the_samples_whatever_the_batch_size(self):
         for batch_size in (1, 2, 5, 100):
             reward = Table([3.0, 1.0, 4.0, 1.5, 9.0])
-            assert score_parts(make_samples(5), reward, batch_size=batch_size).tolist() == [3, 1, 4, 1.5, 9]
+            assert score_in_batches(make_samples(5), reward, batch_size=batch_size).tolist() == [3, 1, 4, 1.5, 9]
             assert max(map(len, reward.seen)) <= batch_size
 
     def test_flawed_samples_are_never_shown_to_the_reward(self):
         reward = Table([1.0, RuntimeError("must not be asked"), 3.0])
-        value_N = score_parts(make_samples(3, flawed=(1,)), reward)
+        value_N = score_in_batches(make_samples(3, invalid=(1,)), reward)
         assert reward.seen == [["0", "2"]]
         assert is_nan(value_N) == [False, True, False]
 
     def test_not_finite_values_are_missing(self):
-        value_N = score_parts(make_samples(5), Table([1.0, NAN, INFINITY, -INFINITY, 0.0]), max_failed=0.6)
+        value_N = score_in_batches(make_samples(5), Table([1.0, NAN, INFINITY, -INFINITY, 0.0]), max_failed=0.6)
         assert is_nan(value_N) == [False, True, True, True, False]
         assert value_N[4] == 0
 
     def test_a_sample_that_makes_the_reward_raise_costs_only_itself(self):
         reward = Table([1.0, ValueError("cannot decode"), 3.0, 4.0])
-        value_N = score_parts(make_samples(4), reward, batch_size=3)
+        value_N = score_in_batches(make_samples(4), reward, batch_size=3)
         assert reward.seen == [["0", "1", "2"], ["0"], ["1"], ["2"], ["3"]]
         assert value_N.tolist()[:1] + value_N.tolist()[2:] == [1, 3, 4] and is_nan(value_N)[1]
 
@@ -71,22 +71,22 @@ class TestScoreParts:
                     raise torch.OutOfMemoryError("out of memory")
                 return super().score(samples)
 
-        assert score_parts(make_samples(3), Small([1.0, 2.0, 3.0]), max_failed=0).tolist() == [1, 2, 3]
+        assert score_in_batches(make_samples(3), Small([1.0, 2.0, 3.0]), max_failed=0).tolist() == [1, 2, 3]
 
     def test_too_many_failures_name_the_reward_the_count_and_the_first_exception(self):
         reward = Table([1.0, OSError("the judge is away"), RuntimeError("later"), 4.0], name="judge")
         with pytest.raises(ScoringError, match=r"'judge' failed on 2 of 4 samples \(OSError: the judge is away\)") as e:
-            score_parts(make_samples(4), reward, max_failed=0.4)
+            score_in_batches(make_samples(4), reward, max_failed=0.4)
         assert isinstance(e.value.__cause__, OSError)
         assert "\n" not in str(e.value)
 
     def test_too_many_values_that_are_not_finite_stop_too(self):
         with pytest.raises(ScoringError, match="failed on 1 of 2 samples .its values were NaN or infinite"):
-            score_parts(make_samples(2), Table([NAN, 1.0]), max_failed=0.4)
+            score_in_batches(make_samples(2), Table([NAN, 1.0]), max_failed=0.4)
 
     def test_exactly_the_allowed_share_may_fail_and_flawed_samples_are_not_counted(self, caplog):
         with caplog.at_level(logging.WARNING, logger="raftdiff.loop.scoring"):
-            value_N = score_parts(make_samples(5, flawed=(4,)), Table([NAN, NAN, 1.0, 2.0, 0.0]), max_failed=0.5)
+            value_N = score_in_batches(make_samples(5, invalid=(4,)), Table([NAN, NAN, 1.0, 2.0, 0.0]), max_failed=0.5)
         assert is_nan(value_N) == [True, True, False, False, True]
         assert "failed on 2 of 4 samples" in caplog.text
 
@@ -96,32 +96,32 @@ class TestScoreParts:
                 return super().score(samples)[:, None]
 
         with pytest.raises(ScoringError, match=r"shape \[1, 1\] for 1 samples, not \[1\]"):
-            score_parts(make_samples(2), Column([1.0, 2.0]))
+            score_in_batches(make_samples(2), Column([1.0, 2.0]))
 
     def test_a_reward_that_is_set_up_wrong_stops_at_once(self):
         reward = Table([ConfigError("no such head"), 1.0])
         with pytest.raises(ConfigError, match="no such head"):
-            score_parts(make_samples(2), reward, max_failed=1)
+            score_in_batches(make_samples(2), reward, max_failed=1)
         assert len(reward.seen) == 1
 
     def test_a_reward_for_texts_is_refused_on_images(self):
         with pytest.raises(ConfigError, match="'table' scores text, but sample 0 has none"):
-            score_parts(make_samples(2), Table([1.0, 2.0], modality="text"))
+            score_in_batches(make_samples(2), Table([1.0, 2.0], modality="text"))
 
     def test_nothing_to_judge_is_no_failure(self):
-        assert is_nan(score_parts(make_samples(1, flawed=(0,)), Table([0.0]), max_failed=0)) == [True]
-        assert score_parts([], Table([])).shape == (0,)
+        assert is_nan(score_in_batches(make_samples(1, invalid=(0,)), Table([0.0]), max_failed=0)) == [True]
+        assert score_in_batches([], Table([])).shape == (0,)
 
     def test_samples_are_taken_a_few_batches_at_a_time_and_failures_are_counted_over_all(self, caplog):
         reward, ahead = Table([ValueError("first"), *range(1, 19), NAN]), []
 
         def samples():
-            for number, sample in enumerate(make_samples(20, flawed=(9,))):
+            for number, sample in enumerate(make_samples(20, invalid=(9,))):
                 ahead.append(number - max((int(id) for batch in reward.seen for id in batch), default=-1))
                 yield sample
 
         with caplog.at_level(logging.WARNING):
-            value_N = score_parts(samples(), reward, batch_size=2)
+            value_N = score_in_batches(samples(), reward, batch_size=2)
         assert max(ahead) == 8
         assert value_N.nan_to_num(-1).tolist() == [-1 if i in (0, 9, 19) else i for i in range(20)]
         assert caplog.messages == ["reward 'table' failed on 2 of 19 samples (ValueError: first); they are ignored"]
@@ -133,7 +133,7 @@ class TestScore:
             WeightedReward(reward=Table([20.0, 30.0], name="clip"), weight=0.5),
             WeightedReward(reward=Table([5.0, 4.0], name="size"), weight=-1.0),
         ]
-        scored = score(make_samples(2), rewards, combine="sum")
+        scored = score_samples(make_samples(2), rewards, combine="sum")
         assert [s.reward for s in scored] == [5, 11]
         assert [dict(s.parts) for s in scored] == [{"clip": 20, "size": 5}, {"clip": 30, "size": 4}]
         assert [s.sample.id for s in scored] == ["0", "1"]
@@ -144,19 +144,19 @@ class TestScore:
             WeightedReward(reward=Table([900.0, 1000.0, 1100.0], name="large")),
             WeightedReward(reward=Table([0.3, 0.1, 0.2], name="small"), weight=2.0),
         ]
-        scored = score(make_samples(3), rewards, combine="standardized")
+        scored = score_samples(make_samples(3), rewards, combine="standardized")
         unit = math.sqrt(1.5)
         assert [s.reward for s in scored] == pytest.approx([-unit + 2 * unit, -2 * unit, unit], abs=1e-5)
         assert scored[0].parts == pytest.approx({"large": 900, "small": 0.3})
 
     def test_standardization_leaves_failures_out(self):
-        scored = score(make_samples(3), [WeightedReward(reward=Table([1.0, NAN, 3.0]))], max_failed=0.5)
+        scored = score_samples(make_samples(3), [WeightedReward(reward=Table([1.0, NAN, 3.0]))], max_failed=0.5)
         assert [s.reward for s in scored] == [pytest.approx(-1), None, pytest.approx(1)]
 
     def test_a_reward_that_does_not_vary_moves_nothing(self):
         rewards = [WeightedReward(reward=Table([27.1] * 3, name="flat")), WeightedReward(reward=Table([1.0, 2.0, 3.0]))]
         unit = math.sqrt(1.5)
-        scored = score(make_samples(3), rewards)
+        scored = score_samples(make_samples(3), rewards)
         assert [s.reward for s in scored] == pytest.approx([-unit, 0, unit], abs=1e-6)
 
     def test_deviation_has_a_floor(self):
@@ -168,7 +168,7 @@ class TestScore:
             WeightedReward(reward=Table([1.0, NAN, 3.0], name="first")),
             WeightedReward(reward=Table([1.0, 2.0, NAN], name="second"), weight=-0.5),
         ]
-        scored = score(make_samples(3), rewards, combine="sum", max_failed=0.5)
+        scored = score_samples(make_samples(3), rewards, combine="sum", max_failed=0.5)
         assert [s.reward for s in scored] == [0.5, None, None]
         assert [set(s.parts) for s in scored] == [{"first", "second"}, {"second"}, {"first"}]
 
@@ -177,27 +177,27 @@ class TestScore:
             WeightedReward(reward=Table([1.0, 2.0], name="trained")),
             WeightedReward(reward=Table([7.0, NAN], name="watched"), weight=0),
         ]
-        scored = score(make_samples(2), rewards, combine="sum", max_failed=0.5)
+        scored = score_samples(make_samples(2), rewards, combine="sum", max_failed=0.5)
         assert [s.reward for s in scored] == [1, 2]
         assert [dict(s.parts) for s in scored] == [{"trained": 1, "watched": 7}, {"trained": 2}]
 
     def test_a_flawed_sample_has_neither_parts_nor_reward(self):
-        scored = score(make_samples(2, flawed=(0,)), [WeightedReward(reward=Table([0.0, 1.0]))])
+        scored = score_samples(make_samples(2, invalid=(0,)), [WeightedReward(reward=Table([0.0, 1.0]))])
         assert (dict(scored[0].parts), scored[0].reward) == ({}, None)
         assert scored[1].reward == 0  # alone it is its own mean
 
     def test_a_score_of_zero_is_a_score(self):
-        (scored,) = score(make_samples(1), [WeightedReward(reward=Table([0.0]))], combine="sum")
+        (scored,) = score_samples(make_samples(1), [WeightedReward(reward=Table([0.0]))], combine="sum")
         assert (dict(scored.parts), scored.reward) == ({"table": 0}, 0)
 
     def test_rewards_of_one_name_are_refused(self):
         with pytest.raises(ConfigError, match="two rewards are named 'table'"):
-            score(make_samples(1), [WeightedReward(reward=Table([1.0])), WeightedReward(reward=Table([1.0]))])
+            score_samples(make_samples(1), [WeightedReward(reward=Table([1.0])), WeightedReward(reward=Table([1.0]))])
 
     @pytest.mark.parametrize("rewards", [[], [WeightedReward(reward=Table([1.0]), weight=0)]])
     def test_nothing_to_rank_by_is_refused(self, rewards):
         with pytest.raises(ConfigError, match="no reward has a weight"):
-            score(make_samples(1), rewards)
+            score_samples(make_samples(1), rewards)
 
 
 class TestCombination:
@@ -205,7 +205,7 @@ class TestCombination:
 
     def rewards_of(self, **how) -> list[float | None]:
         values = {"a": torch.tensor([1.0, 2.0, 3.0]), "b": torch.tensor([30.0, 20.0, 10.0])}
-        return [s.reward for s in combine_rewards(make_samples(3), values, Combination(**how))]
+        return [s.reward for s in combine_rewards(make_samples(3), values, RewardCombination(**how))]
 
     def test_running_statistics_standardize_all_but_the_rounds_own(self):
         moments = {"a": Moments(count=9, mean=2.0, variance=4.0), "b": Moments(count=9, mean=0.0, variance=100.0)}
@@ -239,8 +239,8 @@ class TestCombination:
 
     def test_a_reward_that_failed_has_not_reached_its_floor(self):
         values = {"a": torch.tensor([1.0, 2.0]), "b": torch.tensor([5.0, NAN])}
-        how = Combination(weights={"a": 1.0, "b": 0.0}, method="sum", floors={"b": 5.0})
-        assert [s.missed for s in combine_rewards(make_samples(2), values, how)] == [(), ("b",)]
+        how = RewardCombination(weights={"a": 1.0, "b": 0.0}, method="sum", floors={"b": 5.0})
+        assert [s.missed_floors for s in combine_rewards(make_samples(2), values, how)] == [(), ("b",)]
 
 
 def test_a_round_says_which_reward_is_the_same_for_all_of_its_samples(tmp_path, caplog):
@@ -249,5 +249,5 @@ def test_a_round_says_which_reward_is_the_same_for_all_of_its_samples(tmp_path, 
     assert lines == ["reward 'redness' is 3 for all 8 scored samples of the round, so it cannot rank them"]
     caplog.clear()
     values = {"watched": torch.ones(2), "varied": torch.tensor([1.0, 2.0, math.nan]), "lone": torch.ones(1)}
-    warn_of_constants(values, {"watched": 0.0, "varied": 1.0, "lone": 1.0})
+    warn_constant_rewards(values, {"watched": 0.0, "varied": 1.0, "lone": 1.0})
     assert not caplog.records

@@ -9,16 +9,16 @@ import pytest
 from PIL import Image
 from pydantic import ValidationError
 
-from raftdiff.commands.plan.probe import probed
+from raftdiff.config.sections import ImageSize
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import ImageSize
-from raftdiff.functional.seeds import image_sizes
+from raftdiff.functional.seeds import choose_image_sizes
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.training import Trainer
+from raftdiff.planning.probe import build_measured_plan
 from raftdiff.storage.samples import SampleStore
 from support.data import write_preferences
-from support.processes import assert_same_samples, in_processes
-from support.tiny_runs import POLICY_GRADIENT, exported, pipeline_run, three_weights_run, tiny_config
+from support.processes import assert_same_samples, run_distributed
+from support.tiny_runs import POLICY_GRADIENT, pipeline_run, read_exported_adapter, three_weights_run, tiny_config
 
 SIZES = [{"height": 16, "width": 16, "weight": 3}, {"height": 16, "width": 32}]
 SQUARE, WIDE = (16, 16), (16, 32)
@@ -26,12 +26,12 @@ SQUARE, WIDE = (16, 16), (16, 32)
 
 def test_each_size_gets_its_share_of_the_prompts():
     sizes = [ImageSize(**size) for size in SIZES]
-    assert Counter(image_sizes(sizes, 8, run_seed=1, round=2)) == {SQUARE: 6, WIDE: 2}
-    rounds = [image_sizes(sizes, 8, run_seed=1, round=round) for round in range(50)]
+    assert Counter(choose_image_sizes(sizes, 8, run_seed=1, round=2)) == {SQUARE: 6, WIDE: 2}
+    rounds = [choose_image_sizes(sizes, 8, run_seed=1, round=round) for round in range(50)]
     assert len({tuple(of_prompts) for of_prompts in rounds}) > 10  # a prompt does not keep its size
-    single = Counter(image_sizes(sizes, 1, run_seed=1, round=round)[0] for round in range(400))
+    single = Counter(choose_image_sizes(sizes, 1, run_seed=1, round=round)[0] for round in range(400))
     assert single[WIDE] == pytest.approx(100, abs=30)  # 3.5 standard deviations
-    assert image_sizes([], 2, run_seed=1, round=2) == [(), ()]
+    assert choose_image_sizes([], 2, run_seed=1, round=2) == [(), ()]
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_each_batch_and_each_prompt_has_images_of_one_size(tmp_path, settings):
     assert result.reports[1].training["steps"] > 0 and result.reports[1].failed == 0
     [evaluation] = (result.folder / "evaluation").iterdir()
     for store, round in (SampleStore(result.folder), 1), (SampleStore(evaluation), 0), (SampleStore(evaluation), 1):
-        finished = [[s for s in store.list_part(round, part) if not s.pruned] for part in store.parts(round)]
+        finished = [[s for s in store.list_shard(round, part) if not s.pruned] for part in store.parts(round)]
         assert [len({s.size for s in samples}) for samples in finished] == [1] * len(finished)
         by_prompt = {(s.prompt.id, s.size) for samples in finished for s in samples}
         assert Counter(size for _, size in by_prompt) == {SQUARE: 3, WIDE: 1}
@@ -59,15 +59,15 @@ def test_each_batch_and_each_prompt_has_images_of_one_size(tmp_path, settings):
 def test_several_processes_generate_the_same_sizes(tmp_path):
     one, two = (tiny_config(tmp_path / name, rounds=1, sampling={"sizes": SIZES}) for name in ("one", "two"))
     run_rounds(pipeline_run(one))
-    in_processes(lambda: run_rounds(pipeline_run(two)))
+    run_distributed(lambda: run_rounds(pipeline_run(two)))
     assert_same_samples(one.folder, two.folder, 1)
 
 
 def test_rewards_with_gradients_get_images_of_one_size(tmp_path):
     config = tiny_config(tmp_path, rounds=1, algorithm={"name": "reward-gradient"}, sampling={"sizes": SIZES})
-    planned = probed(pipeline_run(config))
+    planned = build_measured_plan(pipeline_run(config))
     assert all(seconds > 0 for seconds in planned.seconds.values())
-    assert exported(run_rounds(pipeline_run(config)).folder)
+    assert read_exported_adapter(run_rounds(pipeline_run(config)).folder)
 
 
 def test_own_images_get_the_closest_size(tmp_path):

@@ -19,25 +19,25 @@ from transformers import AutoModelForCausalLM
 
 from raftdiff import align
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.commands.compare import CompareConfig, compare
-from raftdiff.commands.compare import lines as summarized
-from raftdiff.commands.plan.counted import counted
-from raftdiff.commands.plan.probe import probed
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError, SamplingError
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.functional.diversity import distinct_2, diversity, text_distance
+from raftdiff.data.user_data import load_texts
+from raftdiff.functional.diversity import compute_diversity, distinct_2, text_distance
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.card import plain
+from raftdiff.planning.probe import build_measured_plan
+from raftdiff.planning.static_plan import build_static_plan
+from raftdiff.reporting.model_card import escape_markdown
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.storage.inputs.user_data import load_texts
 from raftdiff.storage.samples import SampleStore
-from support.cli import call, refused
-from support.data import own
-from support.processes import assert_same_samples, in_processes, sample_bytes
+from raftdiff.workflows.compare import CompareConfig, compare_methods
+from raftdiff.workflows.compare import summarize_methods as summarized
+from support.cli import run_cli, run_cli_failing
+from support.data import make_data_config
+from support.processes import assert_same_samples, run_distributed, sample_bytes
 from support.rounding import assert_all_same, assert_different, assert_same
-from support.tiny_runs import Told, copy_run
+from support.tiny_runs import RecordingDisplay, copy_run
 from support.tiny_text import (
     ALGORITHMS,
     PROMPTS,
@@ -169,7 +169,7 @@ def test_a_run_that_is_stopped_goes_on_to_the_same_bytes(tmp_path, settings: dic
 
         config = copy_run(whole.config, tmp_path / stage, until=1)
         with pytest.raises(Interrupted):
-            finish(config, display=Told(stop), resume=True)
+            finish(config, display=RecordingDisplay(stop), resume=True)
         resumed = finish(config, resume=True)
         assert exported(resumed.folder) == exported(whole.folder)
         assert sample_bytes(resumed.folder) == sample_bytes(whole.folder)
@@ -182,7 +182,7 @@ def test_two_processes_write_the_same_texts(tmp_path):
     settings = {"sampling": {"batch_size": 4}, "training": {"learning_rate": 1e-3}}
     one, two = (text_config(tmp_path / name, **settings) for name in ("one", "two"))
     finish(one)
-    in_processes(lambda: finish(two))
+    run_distributed(lambda: finish(two))
     assert_same_samples(one.folder, two.folder, 1)
     [evaluation] = [path.relative_to(one.folder) for path in (one.folder / "evaluation").iterdir()]
     assert_same_samples(one.folder / evaluation, two.folder / evaluation, 0)
@@ -210,7 +210,7 @@ def test_align_takes_a_model_and_its_tokenizer(tmp_path):
     with torch.no_grad():
         assert_same(fresh(ids).logits, model(ids).logits)
         assert_different(tiny_language_model().transformer(ids).logits, model(ids).logits)
-    assert "peft.PeftModel.from_pretrained(model, " in result.load_line
+    assert "peft.PeftModel.from_pretrained(model, " in result.load_snippet
     again = align(model, PROMPTS, reward=goodness, tokenizer=tiny_tokenizer(), name="again", **settings)
     assert again.base[0].metrics == result.base[0].metrics  # it begins at the base model
     with pytest.raises(ConfigError, match="LlamaForCausalLM is a language model: pass its tokenizer too"):
@@ -218,7 +218,7 @@ def test_align_takes_a_model_and_its_tokenizer(tmp_path):
 
 
 def test_a_run_warns_once_if_most_texts_are_cut_off(tmp_path):
-    told = Told()
+    told = RecordingDisplay()
     result = finish(text_config(tmp_path, sampling={"max_new_tokens": 1}), display=told)
     assert result.base[0].metrics["cut_off"].mean > 0.5 < result.reports[1].rewards["cut_off"]
     [line] = [message for message in told.messages if "cut off" in message]
@@ -233,7 +233,7 @@ def test_the_report_and_the_card_show_texts_and_speak_of_no_guidance(tmp_path):
     assert "<blockquote" in report and (sample.text or "") in report
     card = (result.lora_path / "README.md").read_text(encoding="utf-8")
     assert "text-generation" in card and "library_name: peft" in card and "PeftModel.from_pretrained" in card
-    assert f"| {plain(sample.prompt.text)} | {plain(sample.text or '')} |" in card
+    assert f"| {escape_markdown(sample.prompt.text)} | {escape_markdown(sample.text or '')} |" in card
     for page in (report, card):
         assert "without guidance" not in page.lower()
 
@@ -244,12 +244,12 @@ def test_diversity_of_texts_is_the_share_of_their_bigrams_that_differ():
     assert distinct_2(["the the the the"]) == 1 / 3
     assert distinct_2(["one", ""]) != distinct_2(["one", ""])  # NaN: there are none
 
-    def samples(*texts: str, flaw: str | None = None) -> list[Sample]:
-        return [Sample(id=t, prompt=Prompt(text="p"), seed=0, text=t, flaw=flaw) for t in texts]
+    def samples(*texts: str, invalid_reason: str | None = None) -> list[Sample]:
+        return [Sample(id=t, prompt=Prompt(text="p"), seed=0, text=t, invalid_reason=invalid_reason) for t in texts]
 
-    same, other = (diversity(samples("a b c", other)) for other in ("a b c", "c b a"))
+    same, other = (compute_diversity(samples("a b c", other)) for other in ("a b c", "c b a"))
     assert (same, other) == (0.5, 1.0)
-    lone = diversity([*samples("a b"), *samples("c d", flaw="empty")])
+    lone = compute_diversity([*samples("a b"), *samples("c d", invalid_reason="empty")])
     assert lone != lone
 
 
@@ -275,15 +275,15 @@ def test_methods_are_compared_on_texts_at_an_equal_budget_of_tokens(tmp_path):
 
     class Silent:
         def __init__(self, run: RunConfig) -> None:
-            self.told = Told()
+            self.told = RecordingDisplay()
 
-        def __enter__(self) -> Told:
+        def __enter__(self) -> RecordingDisplay:
             return self.told
 
         def __exit__(self, *_: object) -> None:
             pass
 
-    outcomes = compare(config, text_run, Silent)
+    outcomes = compare_methods(config, text_run, Silent)
     assert all(outcome.spent()[0] >= 300 for outcome in outcomes)
     moved = summarized(outcomes)[0].gains["drift"]
     assert 0 < moved.mean <= 1
@@ -296,7 +296,7 @@ def test_a_plan_counts_tokens_as_the_ledger_does(tmp_path):
     settings = {"sampling": {"max_new_tokens": 6, "samples_per_prompt": 4}, "evaluation": {"every": 2}}
     for name, algorithm in ALGORITHMS.items():
         config = text_config(tmp_path, name=name, **settings, **algorithm)
-        planned = probed(text_run(config))
+        planned = build_measured_plan(text_run(config))
         result = finish(config)
         for round, made in enumerate(planned.rounds):
             spent = {cost.stage: cost.passes for cost in result.reports[round].ledger}
@@ -326,7 +326,7 @@ def written(model: Path, folder: Path, **settings: Any) -> Path:
 def done(model: Path, tmp_path_factory) -> Path:
     """The folder of a run that the command line has finished."""
     folder = tmp_path_factory.mktemp("runs")
-    result = call("train", written(model, folder, rounds=1))
+    result = run_cli("train", written(model, folder, rounds=1))
     assert result.code == 0, result.err
     assert "evaluation prompts" in result.out and "guidance" not in result.out
     assert "peft.PeftModel.from_pretrained(model, " in result.out
@@ -342,34 +342,34 @@ def test_other_algorithms_are_run_from_a_file(model: Path, tmp_path, name: str):
     }[name]
     data = {} if rows is None else {"data": {"path": str(lines(tmp_path / "own.jsonl", rows))}}
     run = written(model, tmp_path, rounds=1, algorithm={"name": name, "options": options}, **data)
-    result = call("train", run)
+    result = run_cli("train", run)
     assert result.code == 0, result.err
     assert (tmp_path / "run" / "lora" / ADAPTER).is_file()
 
 
 def test_a_text_run_is_trained_resumed_evaluated_and_reported_from_the_command_line(done: Path):
-    result = call("resume", done, "--rounds", 2)
+    result = run_cli("resume", done, "--rounds", 2)
     assert result.code == 0 and "resumed after round 1" in result.out, result.err
     other = done.parent / "other.txt"
     other.write_text("good\nbad blue\n", encoding="utf-8")
-    evaluated = call("evaluate", done, "--prompts", other, "--seeds", 3)
+    evaluated = run_cli("evaluate", done, "--prompts", other, "--seeds", 3)
     assert evaluated.code == 0 and "length" in evaluated.out, evaluated.err
-    assert "evaluation.guidance_scales: not available for model.modality: text" in refused(
+    assert "evaluation.guidance_scales: not available for model.modality: text" in run_cli_failing(
         "evaluate", done, "--guidance", 2
     )
-    assert call("report", done).code == 0
+    assert run_cli("report", done).code == 0
 
 
 def test_a_plan_of_a_text_run_is_told_with_and_without_a_probe(model: Path, tmp_path):
     run = written(model, tmp_path)
-    plain, measured = call("plan", run, "--no-probe"), call("plan", run)
+    plain, measured = run_cli("plan", run, "--no-probe"), run_cli("plan", run)
     assert plain.code == 0 and measured.code == 0, plain.err + measured.err
     for said in (plain.out, measured.out):
         assert "texts" in said and "tokens through the model" in said and "images" not in said
     assert "On this CPU: about" in measured.out and "On this CPU" not in plain.out
     config = RunConfig.model_validate(yaml.safe_load(run.read_text(encoding="utf-8")))
     words = sum(len(prompt.split()) for prompt in PROMPTS) / len(PROMPTS)
-    first = counted(config, build_algorithm(config)).rounds[1].work
+    first = build_static_plan(config, build_algorithm(config)).rounds[1].work
     assert first["sample"].passes == 16 * (round(words) + 6)
 
 
@@ -377,27 +377,29 @@ def test_texts_are_sampled_and_scored_from_the_command_line(model: Path, done: P
     out = tmp_path / "texts"
     asked = ("sample", "--modality", "text", "--model", model, "--prompts", "a b c", "--seeds", 3, "--out", out)
     asked = (*asked, "--max-new-tokens", 5)
-    result = call(*asked, "--lora", done / "lora", "--temperature", 0.9, "--stop", "red")
+    result = run_cli(*asked, "--lora", done / "lora", "--temperature", 0.9, "--stop", "red")
     assert result.code == 0, result.err
     rows = [json.loads(line) for line in (out / "completions.jsonl").read_text(encoding="utf-8").splitlines()]
     assert [row["prompt"] for row in rows] == ["a b c"] * 3 and [row["seed"] for row in rows] == [0, 1, 2]
-    best = call(*asked, "--best-of", 4, "--reward", "length", "--option", "length.target=3")
+    best = run_cli(*asked, "--best-of", 4, "--reward", "length", "--option", "length.target=3")
     assert best.code == 0, best.err
     rows = [json.loads(line) for line in (out / "completions.jsonl").read_text(encoding="utf-8").splitlines()]
     assert all(row["reward"] >= row["mean_reward"] for row in rows)
     own = lines(tmp_path / "mine.jsonl", COMPLETIONS)
-    scored = call("score", own, "--reward", "length", "--option", "length.target=3")
+    scored = run_cli("score", own, "--reward", "length", "--option", "length.target=3")
     assert scored.code == 0, scored.err
     table = (tmp_path / "mine-scores.csv").read_text(encoding="utf-8").splitlines()
     assert table[0] == "prompt,completion,length" and len(table) == 5
-    assert "sampling.num_inference_steps: not available for model.modality: text" in refused(*asked, "--steps", 3)
+    assert "sampling.num_inference_steps: not available for model.modality: text" in run_cli_failing(
+        *asked, "--steps", 3
+    )
 
 
 def test_a_finished_text_run_is_exported_as_an_adapter_and_as_a_whole_model(model: Path, done: Path, tmp_path):
-    half = call("export", done, "--dtype", "bf16", "--output", tmp_path / "half")
+    half = run_cli("export", done, "--dtype", "bf16", "--output", tmp_path / "half")
     assert half.code == 0, half.err
     assert {t.dtype for t in load_file(tmp_path / "half" / ADAPTER).values()} == {torch.bfloat16}
-    whole = call("export", done, "--merged", "--output", tmp_path / "whole")
+    whole = run_cli("export", done, "--merged", "--output", tmp_path / "whole")
     assert whole.code == 0 and str(tmp_path / "whole") in whole.out, whole.err
     ids = torch.tensor([[3, 4, 5]])
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "whole")
@@ -405,8 +407,8 @@ def test_a_finished_text_run_is_exported_as_an_adapter_and_as_a_whole_model(mode
     with torch.no_grad():
         assert_same(merged(ids).logits, carrying(ids).logits)
         assert_different(tiny_language_model().transformer(ids).logits, merged(ids).logits)
-    assert "exists and is not an export" in refused("export", done, "--merged", "--output", done / "samples")
-    assert "there is no kohya format for LanguageModel" in refused("export", done, "--format", "kohya")
+    assert "exists and is not an export" in run_cli_failing("export", done, "--merged", "--output", done / "samples")
+    assert "there is no kohya format for LanguageModel" in run_cli_failing("export", done, "--format", "kohya")
 
 
 # -- own data that are wrong -------------------------------------------------------------------------------------------
@@ -427,18 +429,18 @@ def test_a_line_that_is_no_example_is_named(tmp_path, line: str, words: str):
     path = tmp_path / "own.jsonl"
     path.write_text(f'{{"prompt": "a", "completion": "b"}}\n{line}\n', encoding="utf-8")
     with pytest.raises(DataError, match=words):
-        list(load_texts(own(path)))
+        list(load_texts(make_data_config(path)))
 
 
 def test_files_without_examples_and_preferences_without_a_side_are_refused(tmp_path):
     (tmp_path / "empty.jsonl").write_text("\n")
     with pytest.raises(DataError, match="contains no prompts or examples"):
-        list(load_texts(own(tmp_path / "empty.jsonl")))
+        list(load_texts(make_data_config(tmp_path / "empty.jsonl")))
     with pytest.raises(DataError, match="give a folder"):
-        list(load_texts(own(tmp_path / "nowhere.txt")))
+        list(load_texts(make_data_config(tmp_path / "nowhere.txt")))
     path = lines(tmp_path / "pairs.jsonl", [PREFERENCES[0], {"prompt": "a", "chosen": "b"}])
     with pytest.raises(DataError, match="line 2: no text in `rejected`"):
-        list(load_texts(own(path), pairs=True))
+        list(load_texts(make_data_config(path), pairs=True))
     pq.write_table(pa.Table.from_pylist([{"prompt": "a", "completion": None}]), tmp_path / "own.parquet")
     with pytest.raises(DataError, match="row 1: no text in `completion`"):
-        list(load_texts(own(tmp_path / "own.parquet")))
+        list(load_texts(make_data_config(tmp_path / "own.parquet")))

@@ -13,11 +13,11 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.raft import Raft
+from raftdiff.config.sections import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
-from raftdiff.core.sections import TrainingConfig
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
-from raftdiff.loop.training import Trainer, steps_and_rows
+from raftdiff.loop.training import Trainer, count_steps_and_rows
 from support.rounding import assert_same
 
 
@@ -42,7 +42,7 @@ class Linear(Policy):
             eps=noise, quantile_B=torch.zeros(len(samples)), dropped_B=torch.zeros(len(samples)).bool()
         )
 
-    def error(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    def per_sample_loss(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
         if len(samples) > self.memory:
             raise torch.OutOfMemoryError("no room")
         self.batches.append([s.id for s in samples])
@@ -158,7 +158,7 @@ def test_micro_batches_add_up_to_the_batch(micro_batch_size):
 def test_every_epoch_visits_each_sample_once_in_an_order_of_its_own():
     policy = Linear()
     loop = trainer(policy, batch_size=3, epochs=4)
-    assert steps_and_rows(loop.config, len(SEVEN))[0] == 10  # 28 visits, 3 at a time
+    assert count_steps_and_rows(loop.config, len(SEVEN))[0] == 10  # 28 visits, 3 at a time
     metrics = loop.train(SEVEN, round=1)
     visits = [i for batch in policy.batches for i in batch]
     epochs = [visits[start : start + 7] for start in range(0, 28, 7)]
@@ -183,7 +183,7 @@ def test_steps_go_on_over_epochs_and_an_empty_set_has_none():
     loop.train(SEVEN, round=1)
     assert [len(batch) for batch in policy.batches] == [3] * 5
     assert sorted([i for batch in policy.batches for i in batch][:7]) == list("0123456")
-    assert steps_and_rows(loop.config, 0) == (0, 0)
+    assert count_steps_and_rows(loop.config, 0) == (0, 0)
     assert loop.train([], round=2) == {"steps": 0.0, "skipped_steps": 0.0}
 
 
@@ -215,7 +215,7 @@ def test_the_moving_average_by_hand():
     for decay, weight in zip([2 / 11, 3 / 12, 0.25], seen[1:], strict=True):
         mean = decay * mean + (1 - decay) * weight
     trained = policy.weight.detach().clone()
-    with loop.averaged():
+    with loop.use_ema():
         assert policy.weight[0].item() == pytest.approx(mean, abs=1e-6)
         assert loop.policy.adapter_state()["weight"][0].item() == pytest.approx(mean, abs=1e-6)
     assert torch.equal(policy.weight, trained)
@@ -246,12 +246,12 @@ def test_three_skipped_steps_in_a_row_stop_with_the_weights_as_they_were():
 
 
 def test_steps_and_rows_follow_steps_or_epochs_whichever_ends_first():
-    assert steps_and_rows(TrainingConfig(batch_size=8), 10) == (2, 10)
-    assert steps_and_rows(TrainingConfig(epochs=3, batch_size=8), 10) == (4, 30)
-    assert steps_and_rows(TrainingConfig(epochs=3, steps=5, batch_size=8), 10) == (4, 30)
-    assert steps_and_rows(TrainingConfig(epochs=3, steps=5, batch_size=8), 1000) == (5, 40)
-    assert steps_and_rows(TrainingConfig(steps=5, batch_size=8), 10) == (5, 40)
-    assert steps_and_rows(TrainingConfig(steps=5), 0) == (0, 0)
+    assert count_steps_and_rows(TrainingConfig(batch_size=8), 10) == (2, 10)
+    assert count_steps_and_rows(TrainingConfig(epochs=3, batch_size=8), 10) == (4, 30)
+    assert count_steps_and_rows(TrainingConfig(epochs=3, steps=5, batch_size=8), 10) == (4, 30)
+    assert count_steps_and_rows(TrainingConfig(epochs=3, steps=5, batch_size=8), 1000) == (5, 40)
+    assert count_steps_and_rows(TrainingConfig(steps=5, batch_size=8), 10) == (5, 40)
+    assert count_steps_and_rows(TrainingConfig(steps=5), 0) == (0, 0)
 
 
 def test_running_out_of_memory_halves_the_micro_batch_and_changes_nothing_else(caplog):
@@ -278,10 +278,10 @@ def test_a_short_step_halves_what_was_tried():
 )
 def test_out_of_memory_half_way_through_a_batch_does_not_count_its_rows_twice(full: Exception):
     class Filling(Linear):
-        def error(self, samples, noise):
+        def per_sample_loss(self, samples, noise):
             if len(self.batches) == 1 and len(samples) == 4:
                 raise full
-            return super().error(samples, noise)
+            return super().per_sample_loss(samples, noise)
 
     roomy, filling = Linear(noisy=True), Filling(noisy=True)
     expected = trainer(roomy, batch_size=8, steps=1).train(SEVEN, round=1)

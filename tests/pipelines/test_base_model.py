@@ -15,23 +15,23 @@ from safetensors.torch import save_file
 from test_read_lora import write_lora
 
 from raftdiff.assembly.build import build
-from raftdiff.commands.export import export_merged
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
-from raftdiff.core.sections import ModelConfig
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.base_model import (
+from raftdiff.pipelines.diffusion.loading import (
+    build_empty_components,
+    infer_config_repo,
+    load_empty_pipeline,
     load_pipeline,
-    pipeline_without_weights,
-    published_configuration,
-    untrained_parts,
 )
 from raftdiff.pipelines.diffusion.prompts.encodings import hash_encoders
-from raftdiff.pipelines.loading import configure
 from raftdiff.pipelines.lora.apply import load_lora
-from raftdiff.pipelines.lora.files import quantized_format
+from raftdiff.pipelines.lora.files import get_quantized_format
+from raftdiff.pipelines.pipeline_utils import configure_pipeline
 from raftdiff.reward_models.function import FunctionReward
+from raftdiff.workflows.export import export_merged
 from support import tiny_models
-from support.families import assert_trains, drawn, fresh, policy_of
+from support.families import assert_trains, generate_reference, make_pipeline, make_policy
 from support.original_format import same_weights, write_checkpoint, write_configuration
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import redness, tiny_config
@@ -44,12 +44,12 @@ PARTS = ("unet", "vae", "text_encoder")
 def files(tmp_path_factory) -> Path:
     """A folder with a pipeline, its configuration alone, and single files of the same weights."""
     folder = tmp_path_factory.mktemp("files")
-    pipeline = fresh("sd-eps")
+    pipeline = make_pipeline("sd-eps")
     pipeline.save_pretrained(folder / "model")
-    write_configuration(fresh("sd-eps"), folder / "configuration")
+    write_configuration(make_pipeline("sd-eps"), folder / "configuration")
     write_checkpoint(pipeline, folder / "whole.safetensors")
     write_checkpoint(pipeline, folder / "denoiser.safetensors", parts=("unet",))
-    write_lora(fresh("sd-eps"), folder / "style" / "style.safetensors")
+    write_lora(make_pipeline("sd-eps"), folder / "style" / "style.safetensors")
     return folder
 
 
@@ -69,7 +69,7 @@ def test_a_model_whose_license_was_not_accepted_says_how_to_log_in(monkeypatch):
     for name in ("from_pretrained", "load_config"):
         monkeypatch.setattr(DiffusionPipeline, name, refuse)
     model = ModelConfig(path="black-forest-labs/FLUX.1-dev")
-    for load in (load_pipeline, pipeline_without_weights):
+    for load in (load_pipeline, load_empty_pipeline):
         with refused(r".*: accept its license at https://huggingface.co/black-forest-labs/FLUX.1-dev, then run `hf .*"):
             load(model)
 
@@ -77,7 +77,7 @@ def test_a_model_whose_license_was_not_accepted_says_how_to_log_in(monkeypatch):
 def test_a_pipeline_that_diffusers_does_not_have_is_told_in_one_line(tmp_path: Path):
     (tmp_path / "model_index.json").write_text('{"_class_name": "NextYearsPipeline"}')
     with refused(r"diffusers .* cannot import NextYearsPipeline: .*; it needs another version of diffusers or torch"):
-        pipeline_without_weights(ModelConfig(path=str(tmp_path)))
+        load_empty_pipeline(ModelConfig(path=str(tmp_path)))
 
 
 def test_a_language_model_in_place_of_a_pipeline_is_told_by_its_configuration(tmp_path: Path):
@@ -94,7 +94,7 @@ def test_a_language_model_in_place_of_a_pipeline_is_told_by_its_configuration(tm
 @pytest.mark.parametrize(("file", "config"), [("whole", "configuration"), ("denoiser", "model")])
 def test_a_single_file_has_the_weights_of_the_pipeline_that_it_was_made_from(files: Path, file: str, config: str):
     pipeline = load_pipeline(ModelConfig(path=str(files / f"{file}.safetensors"), config=str(files / config)))
-    assert all(same_weights(getattr(pipeline, part), getattr(fresh("sd-eps"), part)) for part in PARTS)
+    assert all(same_weights(getattr(pipeline, part), getattr(make_pipeline("sd-eps"), part)) for part in PARTS)
 
 
 def test_the_family_of_a_single_file_is_recognized_by_its_published_names(tmp_path: Path):
@@ -116,7 +116,7 @@ def test_the_family_of_a_single_file_is_recognized_by_its_published_names(tmp_pa
     file = tmp_path / "model.safetensors"
     for repository, shapes in known.items():
         save_file({name: torch.zeros(shape) for name, shape in shapes.items()}, file)
-        assert published_configuration(str(file)) == repository
+        assert infer_config_repo(str(file)) == repository
     with refused(r".*architecture of black-forest-labs/FLUX\.1-dev, whose configuration is not on .*model\.config"):
         load_pipeline(ModelConfig(path=str(file)))
 
@@ -136,7 +136,7 @@ def test_a_single_file_that_cannot_be_loaded_is_refused_in_one_line(files: Path,
     with refused(r"model\.path .* has an architecture that diffusers does not recognize by its \d+ weights; .*"):
         load(files / "whole.safetensors")  # which is smaller than any published model
     with refused(r"model\.path .* is no FluxTransformer2DModel .*; give a pipeline of its own family in model\.config"):
-        load(files / "whole.safetensors", config=write_configuration(fresh("flux"), tmp_path / "flux"))
+        load(files / "whole.safetensors", config=write_configuration(make_pipeline("flux"), tmp_path / "flux"))
     save_file({"model.diffusion_model.time_embed.0.weight": torch.ones(32, 8)}, tmp_path / "part.safetensors")
     with refused(r"model\.path .* is no UNet2DConditionModel.*; give a pipeline of its own family in model\.config"):
         load(tmp_path / "part.safetensors", config=str(files / "configuration"))
@@ -157,7 +157,7 @@ def test_the_conversion_of_a_pickle_that_is_refused_works(files: Path, tmp_path:
 
 def test_a_gguf_transformer_trains_and_draws_nearly_what_the_whole_one_draws(tmp_path: Path):
     gguf = pytest.importorskip("gguf")
-    pipeline = fresh("flux")
+    pipeline = make_pipeline("flux")
     pipeline.save_pretrained(tmp_path / "model")
     writer = gguf.GGUFWriter(tmp_path / "model.gguf", "flux")
     q8 = gguf.GGMLQuantizationType.Q8_0
@@ -171,10 +171,10 @@ def test_a_gguf_transformer_trains_and_draws_nearly_what_the_whole_one_draws(tmp
     writer.close()
     model = {"path": str(tmp_path / "model.gguf"), "config": str(tmp_path / "model")}
     loaded = load_pipeline(ModelConfig(**model))
-    assert quantized_format(loaded.transformer) == "Q8_0"
-    apart = (drawn(loaded, "flux") - drawn(pipeline, "flux")).abs()
+    assert get_quantized_format(loaded.transformer) == "Q8_0"
+    apart = (generate_reference(loaded, "flux") - generate_reference(pipeline, "flux")).abs()
     assert 0 < apart.max() < 0.02
-    assert_trains("flux", policy_of("flux", loaded))
+    assert_trains("flux", make_policy("flux", loaded))
     with refused(r"model\.loras cannot be merged into quantized weights: .*", ConfigError):
         load_pipeline(ModelConfig(**model, loras=[{"path": "style.safetensors"}]))
 
@@ -183,7 +183,7 @@ def test_a_gguf_transformer_trains_and_draws_nearly_what_the_whole_one_draws(tmp
 
 
 def test_another_vae_replaces_the_pipelines_own(files: Path, tmp_path: Path):
-    other = fresh("sd-eps")
+    other = make_pipeline("sd-eps")
     other.vae.decoder.conv_out.bias.data += 1
     other.vae.save_pretrained(tmp_path / "vae")
     write_checkpoint(other, tmp_path / "vae.safetensors", parts=("vae",))
@@ -198,7 +198,7 @@ def test_another_vae_replaces_the_pipelines_own(files: Path, tmp_path: Path):
 
 
 def test_another_text_encoder_replaces_the_one_of_its_name(files: Path, tmp_path: Path):
-    other = fresh("sd-eps")
+    other = make_pipeline("sd-eps")
     other.text_encoder.get_input_embeddings().weight.data += 1
     other.text_encoder.save_pretrained(tmp_path / "encoder")
     state = other.text_encoder.state_dict()
@@ -218,12 +218,12 @@ def test_another_text_encoder_replaces_the_one_of_its_name(files: Path, tmp_path
 
 def test_a_scheduler_from_a_folder_keeps_its_own_settings(files: Path, tmp_path: Path):
     DPMSolverMultistepScheduler(solver_order=3, beta_schedule="scaled_linear").save_pretrained(tmp_path)
-    model, pipeline = ModelConfig(path=str(files / "model"), scheduler=str(tmp_path)), fresh("sd-eps")
-    configure(pipeline, model)
-    for scheduler in (pipeline.scheduler, pipeline_without_weights(model).scheduler):
+    model, pipeline = ModelConfig(path=str(files / "model"), scheduler=str(tmp_path)), make_pipeline("sd-eps")
+    configure_pipeline(pipeline, model)
+    for scheduler in (pipeline.scheduler, load_empty_pipeline(model).scheduler):
         assert isinstance(scheduler, DPMSolverMultistepScheduler) and scheduler.config.solver_order == 3
     with refused(r"model\.scheduler: './nowhere' has no scheduler_config\.json .*", ConfigError):
-        configure(pipeline, ModelConfig(scheduler="./nowhere"))
+        configure_pipeline(pipeline, ModelConfig(scheduler="./nowhere"))
 
 
 def test_a_textual_inversion_gives_a_word_to_prompts(files: Path, tmp_path: Path):
@@ -252,21 +252,25 @@ def test_a_run_on_top_of_a_lora_gives_a_lora_that_loads_beside_it(files: Path, t
     config = tiny_config(tmp_path, model=model, rounds=1)
     run = build(config, rewards={"redness": FunctionReward(redness, "redness")})
     result = run_rounds(run)
-    trained, plain, beside = drawn(run.policy.pipeline, "sd-eps"), fresh("sd-eps"), fresh("sd-eps")
+    trained, plain, beside = (
+        generate_reference(run.policy.pipeline, "sd-eps"),
+        make_pipeline("sd-eps"),
+        make_pipeline("sd-eps"),
+    )
     load_lora(beside, str(style), 0.5)
-    styled = drawn(beside, "sd-eps")
+    styled = generate_reference(beside, "sd-eps")
     beside.load_lora_weights(str(result.lora_path))
-    assert_same(drawn(beside, "sd-eps"), trained)
+    assert_same(generate_reference(beside, "sd-eps"), trained)
     assert_different(styled, trained)
     # The line that the run prints, and the merged model.
-    exec(result.load_line, {"pipe": plain})
-    assert_same(drawn(plain, "sd-eps"), trained)
-    assert_same(drawn(load_pipeline(ModelConfig(path=str(export_merged(config)))), "sd-eps"), trained)
+    exec(result.load_snippet, {"pipe": plain})
+    assert_same(generate_reference(plain, "sd-eps"), trained)
+    assert_same(generate_reference(load_pipeline(ModelConfig(path=str(export_merged(config)))), "sd-eps"), trained)
     assert "merged before training" in (result.lora_path / "README.md").read_text(encoding="utf-8")
 
 
 def test_a_lora_that_does_not_fit_is_refused_before_weights_load(files: Path, tmp_path: Path):
-    flux = fresh("flux")
+    flux = make_pipeline("flux")
     flux.save_pretrained(tmp_path / "flux")
     for file in (tmp_path / "flux").rglob("*.safetensors"):
         file.write_bytes(b"")  # nothing can be loaded from here
@@ -279,4 +283,4 @@ def test_a_lora_that_does_not_fit_is_refused_before_weights_load(files: Path, tm
 def test_models_still_load_after_one_with_the_vae_of_another_pipeline(files: Path):
     model = ModelConfig(path=str(files / "model"), vae=str(files / "model"))
     first, second = load_pipeline(model), load_pipeline(model)
-    assert same_weights(first.vae, second.vae) and untrained_parts(model).keys() == set(PARTS)
+    assert same_weights(first.vae, second.vae) and build_empty_components(model).keys() == set(PARTS)

@@ -17,14 +17,21 @@ from PIL import Image
 from rich.console import Console
 
 import raftdiff
-from raftdiff.assembly.best_of_n import best, draw, kl_bound, rank, summary, table
-from raftdiff.assembly.rewards import named_rewards
+from raftdiff.assembly.best_of_n import (
+    build_results_table,
+    compute_kl_bound,
+    format_summary,
+    generate_candidates,
+    score_candidates,
+    select_best,
+)
+from raftdiff.assembly.rewards import assign_reward_names
 from raftdiff.core.errors import ConfigError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.pipelines.diffusion.best_of import BestOf
+from raftdiff.pipelines.diffusion.search import BestOfNPipeline
 from raftdiff.reward_models.function import FunctionReward
-from support.cli import call, refused
+from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import ThreeWeights, redness, tiny_pipeline
 
 PROMPTS = [Prompt(text="a red circle"), Prompt(text="a blue square")]
@@ -52,13 +59,19 @@ def brightness(images, prompts) -> list[float]:
 
 
 def test_one_reward_ranks_by_its_raw_value_whatever_its_weight():
-    assert [s.reward for s in rank([gray(10), gray(30)], [weighted(brightness, weight=5.0)])] == [10.0, 30.0]
-    assert [s.reward for s in rank([gray(10), gray(30)], [weighted(brightness, weight=-5.0)])] == [-10.0, -30.0]
+    assert [s.reward for s in score_candidates([gray(10), gray(30)], [weighted(brightness, weight=5.0)])] == [
+        10.0,
+        30.0,
+    ]
+    assert [s.reward for s in score_candidates([gray(10), gray(30)], [weighted(brightness, weight=-5.0)])] == [
+        -10.0,
+        -30.0,
+    ]
 
 
 def test_several_rewards_rank_by_the_mean_of_their_standardized_values():
     rewards = [weighted(brightness, "light"), weighted(lambda images, prompts: [7.0, 5.0], "other", 3.0)]
-    scored = rank([gray(10), gray(30)], rewards)  # standardized: -1 and 1; 1 and -1
+    scored = score_candidates([gray(10), gray(30)], rewards)  # standardized: -1 and 1; 1 and -1
     assert [s.reward for s in scored] == pytest.approx([(-1 + 3) / 4, (1 - 3) / 4])
     assert [dict(s.parts) for s in scored] == [{"light": 10.0, "other": 7.0}, {"light": 30.0, "other": 5.0}]
 
@@ -78,7 +91,7 @@ def test_functions_and_rewards_in_a_mapping_keep_apart_names_and_their_own_weigh
 
     made, first, second = Made(), lambda images, prompts: [2.0], lambda images, prompts: [3.0]
     bound = partial(jpeg, prompts=None)
-    names, live = named_rewards([jpeg, "jpeg", made, first, second, bound, print])
+    names, live = assign_reward_names([jpeg, "jpeg", made, first, second, bound, print])
     assert names == ["jpeg-2", "jpeg", "jpeg-3", "lambda", "lambda-2", "jpeg-4", "print"]
     assert "jpeg" not in live and live["jpeg-3"] is made
     one = [gray(0)]
@@ -95,7 +108,7 @@ def test_best_of_takes_a_mapping_of_functions(pipe):
 
 def test_candidates_that_all_fail_are_an_error_that_says_so():
     with pytest.raises(ScoringError, match="none of the 2 candidates could be scored"):
-        rank([gray(10), gray(30)], [in_order(None, None)])
+        score_candidates([gray(10), gray(30)], [in_order(None, None)])
 
 
 # ------------------------------------------------------------------------------------------------ drawing
@@ -103,10 +116,10 @@ def test_candidates_that_all_fail_are_an_error_that_says_so():
 
 def test_each_group_has_the_next_n_seeds_and_gives_its_best():
     rewards = [in_order(0, 5, 1, 9, 2, 3, 4, 4, 3, 8, 7, 6)]
-    groups = draw(ThreeWeights(), PROMPTS, rewards, n=3, seeds=2, first_seed=10)
+    groups = generate_candidates(ThreeWeights(), PROMPTS, rewards, n=3, seeds=2, first_seed=10)
     seeds = [[s.sample.seed for s in group.samples] for group in groups]
     assert seeds == [[10, 11, 12], [13, 14, 15]] * 2
-    found = best(groups)
+    found = select_best(groups)
     assert [(one.scored.sample.prompt.text, one.scored.sample.seed) for one in found] == [
         ("a red circle", 11),
         ("a red circle", 13),
@@ -126,8 +139,8 @@ def test_each_group_has_the_next_n_seeds_and_gives_its_best():
 
 
 def test_a_failed_score_is_missing_and_not_zero():
-    groups = draw(ThreeWeights(), PROMPTS, [in_order(-4, None, -2, None, None, None)], n=3, seeds=1)
-    (only,) = best(groups)  # nothing of the second prompt could be scored
+    groups = generate_candidates(ThreeWeights(), PROMPTS, [in_order(-4, None, -2, None, None, None)], n=3, seeds=1)
+    (only,) = select_best(groups)  # nothing of the second prompt could be scored
     assert only.scored.sample.seed == 2
     assert only.record | {"scores": {}} == {
         "scores": {},
@@ -138,30 +151,32 @@ def test_a_failed_score_is_missing_and_not_zero():
         "worst_reward": -4.0,
     }
     skipped = "1 of 2 images skipped because no candidate has a score"
-    assert f"6 candidates, 4 without a score, {skipped}" in summary(groups)
+    assert f"6 candidates, 4 without a score, {skipped}" in format_summary(groups)
 
 
 def test_a_flawed_picture_is_never_the_best():
-    policy = ThreeWeights(flawed=["a red circle"])
-    groups = draw(policy, PROMPTS, [in_order(1, 2)], n=2, seeds=1)  # which sees those of the other prompt alone
-    assert [one.scored.sample.prompt.text for one in best(groups)] == ["a blue square"]
+    policy = ThreeWeights(invalid=["a red circle"])
+    groups = generate_candidates(
+        policy, PROMPTS, [in_order(1, 2)], n=2, seeds=1
+    )  # which sees those of the other prompt alone
+    assert [one.scored.sample.prompt.text for one in select_best(groups)] == ["a blue square"]
     with pytest.raises(ScoringError, match="the first flaw: black image"):
-        draw(policy, PROMPTS[:1], [in_order()], n=2, seeds=1)
+        generate_candidates(policy, PROMPTS[:1], [in_order()], n=2, seeds=1)
 
 
 def test_the_table_sets_the_best_beside_all():
-    found = best(draw(ThreeWeights(), PROMPTS, [in_order(1, 3, 5, 5)], n=2, seeds=1))
+    found = select_best(generate_candidates(ThreeWeights(), PROMPTS, [in_order(1, 3, 5, 5)], n=2, seeds=1))
     console = Console(width=200, file=io.StringIO())
-    console.print(table(found))
+    console.print(build_results_table(found))
     assert console.file.getvalue().split("\n")[1].split() == ["made", "3.5", "4", "+0.5", "0", "to", "1"]
 
 
 def test_the_bound_holds_and_is_reached_by_a_reward_without_ties():
-    assert kl_bound(8) == pytest.approx(1.204442, abs=1e-6)
+    assert compute_kl_bound(8) == pytest.approx(1.204442, abs=1e-6)
     for outcomes, slack in ((3, 0.5), (100_000, 1e-3)):  # uniform, each with a reward of its own
         mass = np.diff(np.linspace(0, 1, outcomes + 1) ** 8)  # the best of 8 is outcome i
         divergence = float((mass[mass > 0] * np.log(outcomes * mass[mass > 0])).sum())
-        assert kl_bound(8) - slack < divergence < kl_bound(8)
+        assert compute_kl_bound(8) - slack < divergence < compute_kl_bound(8)
 
 
 # ------------------------------------------------------------------------------------------------ the pipeline
@@ -237,14 +252,14 @@ class Grays:
 def test_flawed_candidates_are_not_chosen_and_every_field_follows_the_choice():
     pipeline = Grays((200, True), (50, False), (0, False), (90, False))
     darkest = FunctionReward(lambda images, prompts: [-v for v in brightness(images, prompts)], "dark")
-    output = BestOf(pipeline, darkest, n=4)("a red circle")
+    output = BestOfNPipeline(pipeline, darkest, n=4)("a red circle")
     assert (output.rewards, output.nsfw_content_detected) == ([-50.0], [False])
     assert output.images[0].getpixel((0, 0)) == (50, 50, 50)
 
 
 def test_a_picture_without_a_reward_is_the_first_candidate_and_is_said_to_be(caplog):
     pipeline = Grays((200, True), (50, False), (190, True), (90, False))
-    output = BestOf(pipeline, FunctionReward(brightness, "light"), n=2)(["a red circle", "a blue square"])
+    output = BestOfNPipeline(pipeline, FunctionReward(brightness, "light"), n=2)(["a red circle", "a blue square"])
     assert math.isnan(output.rewards[0]) and output.rewards[1] == 90.0
     assert [image.getpixel((0, 0))[0] for image in output.images] == [200, 90]
     assert output.nsfw_content_detected == [True, False]
@@ -284,7 +299,7 @@ def test_rewards_may_be_names_with_weights(pipe):
         (lambda pipe: raftdiff.best_of(pipe, "clp"), "unknown reward 'clp'; did you mean 'clip'?"),
         (lambda pipe: raftdiff.best_of(pipe, {}), "no reward has a weight other than 0"),
         (lambda pipe: raftdiff.best_of(pipe, 3), "3 is neither a registered name, nor a callable, nor a Reward"),
-        (lambda pipe: BestOf(pipe, "clip", 8), "'clip' is no Reward; raftdiff.best_of takes names"),
+        (lambda pipe: BestOfNPipeline(pipe, "clip", 8), "'clip' is no Reward; raftdiff.best_of takes names"),
         (lambda pipe: raftdiff.best_of(pipe, redness)(), "give `prompt`, not its embeddings"),
         (lambda pipe: raftdiff.best_of(pipe, redness)("a", latents=torch.zeros(1)), "give a `generator` instead"),
         (lambda pipe: raftdiff.best_of(pipe, redness)("a", output_type="latent"), "output_type 'pil', 'np' or 'pt'"),
@@ -298,11 +313,11 @@ def test_what_cannot_be_done_is_one_line(pipe, make, message):
 
 def test_the_command_refuses_half_of_a_request(tmp_path):
     sample = ("sample", "--prompts", "a red circle", "--out", tmp_path / "images")
-    assert "the best of 1 leaves nothing" in refused(*sample, "--best-of", 1, "--reward", "jpeg")
-    assert "--best-of 8 needs a --reward" in refused(*sample, "--best-of", 8)
-    assert "add --best-of N" in refused(*sample, "--reward", "jpeg")
-    assert "for one of the given rewards" in refused(*sample, "--option", "jpeg.quality=50")
-    assert "did you mean 'jpeg'?" in refused(*sample, "--best-of", 8, "--reward", "jpg")
+    assert "the best of 1 leaves nothing" in run_cli_failing(*sample, "--best-of", 1, "--reward", "jpeg")
+    assert "--best-of 8 needs a --reward" in run_cli_failing(*sample, "--best-of", 8)
+    assert "add --best-of N" in run_cli_failing(*sample, "--reward", "jpeg")
+    assert "for one of the given rewards" in run_cli_failing(*sample, "--option", "jpeg.quality=50")
+    assert "did you mean 'jpeg'?" in run_cli_failing(*sample, "--best-of", 8, "--reward", "jpg")
     assert not (tmp_path / "images").exists()
 
 
@@ -314,8 +329,8 @@ def test_the_command_keeps_the_best_of_what_it_would_draw_anyway(tmp_path):
     prompts = tmp_path / "prompts.txt"
     prompts.write_text("a red circle\na blue square\n", encoding="utf-8")
     sample = ("sample", "--model", tmp_path / "model", "--prompts", prompts, "--steps", 2, "--guidance", 1)
-    assert call(*sample, "--seeds", 6, "--out", tmp_path / "all").code == 0
-    result = call(*sample, "--seeds", 2, "--best-of", 3, "--reward", "jpeg", "--out", tmp_path / "best")
+    assert run_cli(*sample, "--seeds", 6, "--out", tmp_path / "all").code == 0
+    result = run_cli(*sample, "--seeds", 2, "--best-of", 3, "--reward", "jpeg", "--out", tmp_path / "best")
     assert result.code == 0, result.err
     assert "12 candidates; KL(best of 3 || model) <= log 3 - 2/3 = 0.432 nats" in result.out
 
@@ -331,6 +346,6 @@ def test_the_command_keeps_the_best_of_what_it_would_draw_anyway(tmp_path):
         assert picture == (tmp_path / "all" / same["file_name"]).read_bytes()
         assert row["scores"] == {"jpeg": row["reward"]}
         assert row["worst_reward"] <= row["mean_reward"] <= row["reward"] and row["scored"] == 3
-    assert call("score", tmp_path / "best", "--reward", "jpeg").code == 0
+    assert run_cli("score", tmp_path / "best", "--reward", "jpeg").code == 0
     lines = (tmp_path / "best" / "scores.csv").read_text(encoding="utf-8").splitlines()[1:]
     assert [float(line.split(",")[2]) for line in lines] == pytest.approx([row["reward"] for row in best_rows])

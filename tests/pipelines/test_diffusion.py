@@ -33,25 +33,25 @@ from peft import LoraConfig
 from transformers import CLIPConfig, CLIPImageProcessor, CLIPVisionConfig
 
 import raftdiff
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.core.types import Sample, TrainingNoise
+from raftdiff.pipelines.diffusion.patches import SingleStepScheduler
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.diffusion.prompts.arguments import EMPTY, Unprompted
-from raftdiff.pipelines.diffusion.prompts.ragged import Ragged, by_shape
-from raftdiff.pipelines.diffusion.prompts.record import PromptRecord
+from raftdiff.pipelines.diffusion.prompts.arguments import EMPTY_PROMPT, UnconditionalPrompt
+from raftdiff.pipelines.diffusion.prompts.ragged import RaggedBatchError, run_by_shape
+from raftdiff.pipelines.diffusion.prompts.record import PromptCache
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
-from raftdiff.pipelines.diffusion.stand_ins import OneStep
 from raftdiff.pipelines.diffusion.user_images import LatentLayout
-from raftdiff.pipelines.lora.apply import attach_lora, take_off
-from raftdiff.pipelines.lora.lora import adapters_on
-from raftdiff.pipelines.lora.targets import lora_targets
+from raftdiff.pipelines.lora.apply import attach_lora, remove_policy_lora
+from raftdiff.pipelines.lora.lora import list_adapters
+from raftdiff.pipelines.lora.targets import find_target_modules
 from support import tiny_models
 from support.families import FAMILIES
-from support.policies import PROMPTS, SEEDS, SIZE, batch_of, build, move, policy_of
+from support.policies import PROMPTS, SEEDS, SIZE, build, make_batch, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
-from support.tiny_runs import exported, redness
+from support.tiny_runs import read_exported_adapter, redness
 
 # eps-prediction with a UNet; a transformer with flow matching; packed latents, and guidance by a second encoding.
 each_kind = pytest.mark.parametrize("family", ["sd-eps", "sd3", "flux"])
@@ -62,7 +62,7 @@ def scheduler_inputs(pipeline: Any, **call: Any) -> list[tuple[torch.Tensor, tor
     """(model output, timestep, scaled model input) of each step of the pipeline itself."""
     generators = [torch.Generator().manual_seed(seed) for seed in SEEDS]
     texts = [prompt.text for prompt in PROMPTS]
-    with tiny_models.watched_steps(pipeline) as seen:
+    with tiny_models.record_steps(pipeline) as seen:
         pipeline(texts, num_inference_steps=3, generator=generators, output_type="latent", **SIZE, **call)
     return seen
 
@@ -87,11 +87,11 @@ def guidance(family: str, scale: float) -> dict[str, float]:
 
 @each_kind
 def test_guidance_leads_away_from_a_negative_prompt_as_the_pipelines_own_does(family: str):
-    policy = policy_of(family, call={"negative_prompt": "a blue circle"})
+    policy = make_policy(family, call={"negative_prompt": "a blue circle"})
     call = {"negative_prompt": ["a blue circle"] * 3}
     for model_output, t, x_t in scheduler_inputs(build(family), **guidance(family, 4.0), **call):
-        with_prompt = policy.replayed.predict(x_t, t.expand(3), PROMPTS)
-        without = policy.replayed.predict(x_t, t.expand(3), [Unprompted()] * 3)
+        with_prompt = policy.runner.predict(x_t, t.expand(3), PROMPTS)
+        without = policy.runner.predict(x_t, t.expand(3), [UnconditionalPrompt()] * 3)
         guided = without + 4.0 * (with_prompt - without)
         torch.testing.assert_close(guided, model_output, atol=2e-5, rtol=0)
 
@@ -99,9 +99,9 @@ def test_guidance_leads_away_from_a_negative_prompt_as_the_pipelines_own_does(fa
 @pytest.mark.parametrize("failures", [1, 1000])
 @pytest.mark.parametrize("message", ["CUDA error: unspecified launch failure", "CUBLAS_STATUS_ALLOC_FAILED"])
 def test_an_error_of_the_device_is_no_sign_of_a_pipeline_that_takes_one_timestep(failures: int, message: str):
-    policy = policy_of("sd-eps")
-    samples, noise = batch_of(policy)
-    expected_B, rows = policy.error(samples, noise).detach(), []
+    policy = make_policy("sd-eps")
+    samples, noise = make_batch(policy)
+    expected_B, rows = policy.per_sample_loss(samples, noise).detach(), []
 
     def fail(module, args, kwargs) -> None:
         rows.append(len(args[0]) if args else len(kwargs["sample"]))
@@ -110,18 +110,18 @@ def test_an_error_of_the_device_is_no_sign_of_a_pipeline_that_takes_one_timestep
 
     hook = policy.denoiser.register_forward_pre_hook(fail, with_kwargs=True)
     with pytest.raises(RuntimeError, match=message):
-        policy.error(samples, noise)
+        policy.per_sample_loss(samples, noise)
     hook.remove()
     policy.denoiser.register_forward_pre_hook(
         lambda _, args, kwargs: rows.append(len(args[0]) if args else len(kwargs["sample"])), with_kwargs=True
     )
-    assert_same(policy.error(samples, noise).detach(), expected_B)
+    assert_same(policy.per_sample_loss(samples, noise).detach(), expected_B)
     assert set(rows) == {3}
 
 
 @each_kind
 def test_a_sample_has_the_norm_of_what_the_scheduler_got_in_all_steps(family: str):
-    policy = policy_of(family, call={"negative_prompt": "red"}, num_inference_steps=3)
+    policy = make_policy(family, call={"negative_prompt": "red"}, num_inference_steps=3)
     samples = policy.sample(PROMPTS, SEEDS, guidance_scale=3.0)
     steps = scheduler_inputs(build(family), **guidance(family, 3.0), negative_prompt=["red"] * 3)
     outputs = torch.stack([output for output, _, _ in steps], 1)
@@ -130,17 +130,17 @@ def test_a_sample_has_the_norm_of_what_the_scheduler_got_in_all_steps(family: st
 
 
 def test_the_timesteps_of_the_scheduler_that_stands_in_are_where_the_pipeline_computes():
-    stand_in = OneStep(DDIMScheduler(), torch.tensor([500]))
+    stand_in = SingleStepScheduler(DDIMScheduler(), torch.tensor([500]))
     stand_in.set_timesteps(1, device=torch.device("meta"))
     assert stand_in.timesteps.device.type == "meta"
 
 
 @each_kind
 def test_the_scheduler_and_encode_prompt_are_the_pipelines_own_again_after_a_failure(family: str):
-    policy = policy_of(family)
+    policy = make_policy(family)
     scheduler = policy.pipeline.scheduler
     with pytest.raises((RuntimeError, ValueError)):
-        policy.replayed.predict(torch.zeros(1, 3, 5, 7), torch.tensor([1]), PROMPTS[:1])
+        policy.runner.predict(torch.zeros(1, 3, 5, 7), torch.tensor([1]), PROMPTS[:1])
     assert policy.pipeline.scheduler is scheduler and "step" not in vars(scheduler)
     assert "encode_prompt" not in vars(policy.pipeline)
 
@@ -151,28 +151,28 @@ def test_the_scheduler_and_encode_prompt_are_the_pipelines_own_again_after_a_fai
 @a_unet_and_a_transformer
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_the_reference_is_the_untouched_base_also_after_training(family: str, method):
-    policy = policy_of(family, AdapterConfig(method=method, rank=2))
-    samples, noise = batch_of(policy)
+    policy = make_policy(family, AdapterConfig(method=method, rank=2))
+    samples, noise = make_batch(policy)
     with torch.no_grad():
-        base_B = policy.error(samples, noise)
-        move(policy)
-        moved_B = policy.error(samples, noise)
+        base_B = policy.per_sample_loss(samples, noise)
+        perturb_adapter(policy)
+        moved_B = policy.per_sample_loss(samples, noise)
         with policy.reference():
-            torch.testing.assert_close(policy.error(samples, noise), base_B, atol=1e-6, rtol=0)
-        assert_same(policy.error(samples, noise), moved_B)
+            torch.testing.assert_close(policy.per_sample_loss(samples, noise), base_B, atol=1e-6, rtol=0)
+        assert_same(policy.per_sample_loss(samples, noise), moved_B)
     assert (moved_B - base_B).abs().max() > 1e-3
 
 
 @a_unet_and_a_transformer
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_a_visit_to_the_reference_between_forward_and_backward_leaves_the_gradients_alone(family: str, method):
-    policy = policy_of(family, AdapterConfig(method=method, rank=2))
-    samples, noise = batch_of(policy)
-    move(policy)
-    expected = torch.autograd.grad(policy.error(samples, noise).sum(), policy.parameters(), allow_unused=True)
-    error_B = policy.error(samples, noise)
+    policy = make_policy(family, AdapterConfig(method=method, rank=2))
+    samples, noise = make_batch(policy)
+    perturb_adapter(policy)
+    expected = torch.autograd.grad(policy.per_sample_loss(samples, noise).sum(), policy.parameters(), allow_unused=True)
+    error_B = policy.per_sample_loss(samples, noise)
     with torch.no_grad(), policy.reference():
-        policy.error(samples, noise)
+        policy.per_sample_loss(samples, noise)
     error_B.sum().backward()
     assert all(p.requires_grad for p in policy.parameters())
     for p, gradient in zip(policy.parameters(), expected, strict=True):
@@ -182,28 +182,28 @@ def test_a_visit_to_the_reference_between_forward_and_backward_leaves_the_gradie
 
 
 def test_lora_dropout_acts_in_training_alone():
-    policy = policy_of("sd-eps", AdapterConfig(rank=2, dropout=0.5))
-    move(policy)
-    samples, noise = batch_of(policy)
+    policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5))
+    perturb_adapter(policy)
+    samples, noise = make_batch(policy)
     assert_same(policy.sample(PROMPTS, SEEDS)[0].latents, samples[0].latents)
-    assert not torch.equal(policy.error(samples, noise), policy.error(samples, noise))
+    assert not torch.equal(policy.per_sample_loss(samples, noise), policy.per_sample_loss(samples, noise))
     with torch.no_grad():
-        assert_same(policy.error(samples, noise), policy.error(samples, noise))
+        assert_same(policy.per_sample_loss(samples, noise), policy.per_sample_loss(samples, noise))
 
 
 @pytest.mark.processor
 @a_unet_and_a_transformer
 def test_a_checkpointed_layer_drops_again_what_it_dropped_also_after_a_visit_to_the_reference(family: str):
-    policies = [policy_of(family, AdapterConfig(rank=2, dropout=0.5)) for _ in range(2)]
+    policies = [make_policy(family, AdapterConfig(rank=2, dropout=0.5)) for _ in range(2)]
     policies[1].denoiser.enable_gradient_checkpointing()
     gradients = []
     for policy in policies:
-        move(policy)
-        samples, noise = batch_of(policy)
+        perturb_adapter(policy)
+        samples, noise = make_batch(policy)
         torch.manual_seed(0)
-        error_B = policy.error(samples, noise)
+        error_B = policy.per_sample_loss(samples, noise)
         with torch.no_grad(), policy.reference():
-            policy.error(samples, noise)
+            policy.per_sample_loss(samples, noise)
         gradients.append(torch.autograd.grad(error_B.sum(), policy.parameters(), allow_unused=True))
     for plain, checkpointed in zip(*gradients, strict=True):
         assert (plain is None) == (checkpointed is None)
@@ -212,8 +212,8 @@ def test_a_checkpointed_layer_drops_again_what_it_dropped_also_after_a_visit_to_
 
 
 def test_a_lora_that_was_trained_with_dropout_does_not_drop_where_it_is_loaded(tmp_path: Path):
-    policy = policy_of("sd-eps", AdapterConfig(rank=2, dropout=0.5))
-    move(policy)
+    policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5))
+    perturb_adapter(policy)
     assert policy.export(tmp_path) is None
     pipeline = build("sd-eps")
     attach_lora(pipeline, tmp_path, "loaded")
@@ -226,12 +226,12 @@ def test_a_lora_that_was_trained_with_dropout_does_not_drop_where_it_is_loaded(t
 
 @a_unet_and_a_transformer
 def test_a_sampler_adds_no_adapter_and_samples_with_the_lora_that_its_pipeline_carries(family: str, tmp_path: Path):
-    policy, pipeline = policy_of(family), build(family)
+    policy, pipeline = make_policy(family), build(family)
     sampler = DiffusionSampler(pipeline, call=SIZE, num_inference_steps=2, guidance_scale=1.0)
     base = policy.sample(PROMPTS, SEEDS)
     assert_same(stacked(sampler.sample(PROMPTS, SEEDS)), stacked(base))
-    assert adapters_on(sampler.denoiser) == []
-    move(policy, scale=0.3)
+    assert list_adapters(sampler.denoiser) == []
+    perturb_adapter(policy, scale=0.3)
     assert policy.export(tmp_path) is None
     attach_lora(pipeline, tmp_path, "trained")
     aligned = stacked(sampler.sample(PROMPTS, SEEDS))
@@ -257,33 +257,33 @@ def test_attaching_a_lora_takes_nothing_of_the_users_chance(family: str, monkeyp
 @pytest.mark.parametrize(("family", "method"), [("sd-eps", "lora"), ("sd3", "lora"), ("sd-eps", "full")])
 def test_an_adapter_taken_from_one_policy_makes_another_the_same(family: str, method):
     adapter = AdapterConfig(method=method, rank=2)
-    trained, fresh = policy_of(family, adapter), policy_of(family, adapter)
-    move(trained)
-    samples, noise = batch_of(trained)
+    trained, fresh = make_policy(family, adapter), make_policy(family, adapter)
+    perturb_adapter(trained)
+    samples, noise = make_batch(trained)
     state = trained.adapter_state()
     fresh.load_adapter(state)
     with torch.no_grad():
-        assert_same(fresh.error(samples, noise), trained.error(samples, noise))
+        assert_same(fresh.per_sample_loss(samples, noise), trained.per_sample_loss(samples, noise))
     assert {n: t.shape for n, t in fresh.adapter_state().items()} == {n: t.shape for n, t in state.items()}
     assert all(torch.equal(t, state[n]) for n, t in fresh.adapter_state().items())
-    move(trained)
+    perturb_adapter(trained)
     assert any(not torch.equal(t, state[n]) for n, t in trained.adapter_state().items())  # it was a copy
 
 
 def test_the_first_weights_of_a_lora_are_the_same_in_every_process():
-    first, second = policy_of("sd-eps").adapter_state(), policy_of("sd-eps").adapter_state()
+    first, second = make_policy("sd-eps").adapter_state(), make_policy("sd-eps").adapter_state()
     assert all(torch.equal(tensor, second[name]) for name, tensor in first.items())
 
 
 def test_an_adapter_of_another_model_is_refused_in_one_line():
-    policy = policy_of("sd-eps")
+    policy = make_policy("sd-eps")
     state = policy.adapter_state()
     name = sorted(state)[0]
     before = policy.adapter_state()
     wrong = {
         "0 of": {f"other.{n}": t for n, t in state.items()},
         repr(name): {n: t for n, t in state.items() if n != name},
-        "another rank": policy_of("sd-eps", AdapterConfig(rank=3)).adapter_state(),
+        "another rank": make_policy("sd-eps", AdapterConfig(rank=3)).adapter_state(),
     }
     for message, adapter in wrong.items():
         with pytest.raises(WeightsError) as error:
@@ -299,8 +299,8 @@ def test_an_adapter_of_another_model_is_refused_in_one_line():
 def test_an_exported_lora_draws_the_same_pictures_in_a_fresh_stock_pipeline(
     family: str, targets, tmp_path: Path, caplog, recwarn
 ):
-    policy = policy_of(family, AdapterConfig(rank=2, alpha=4, targets=targets))
-    move(policy, 0.3)
+    policy = make_policy(family, AdapterConfig(rank=2, alpha=4, targets=targets))
+    perturb_adapter(policy, 0.3)
     expected = policy.sample(PROMPTS[:2], SEEDS[:2])
     assert policy.export(tmp_path / "lora") is None
 
@@ -331,8 +331,8 @@ def test_an_exported_lora_draws_the_same_pictures_in_a_fresh_stock_pipeline(
 
 @pytest.mark.processor
 def test_full_fine_tuning_exports_the_denoiser_as_a_folder(tmp_path: Path):
-    policy = policy_of("sd-eps", AdapterConfig(method="full"))
-    move(policy)
+    policy = make_policy("sd-eps", AdapterConfig(method="full"))
+    perturb_adapter(policy)
     assert policy.export(tmp_path) is None
     pipeline = build("sd-eps")
     pipeline.unet = UNet2DConditionModel.from_pretrained(tmp_path / "unet")
@@ -345,7 +345,7 @@ def test_full_fine_tuning_of_a_16_bit_base_is_loaded_in_its_number_format(tmp_pa
     assert policy.export(tmp_path) is None
     pipeline = build("sd-eps").to(torch.bfloat16)
     exec(
-        policy.load_line(str(tmp_path)),
+        policy.load_snippet(str(tmp_path)),
         {"pipe": pipeline, "torch": torch, "UNet2DConditionModel": UNet2DConditionModel},
     )
     assert pipeline.unet.dtype == torch.bfloat16
@@ -353,10 +353,10 @@ def test_full_fine_tuning_of_a_16_bit_base_is_loaded_in_its_number_format(tmp_pa
 
 
 def test_the_fingerprint_is_of_the_base_model():
-    policy = policy_of("sd-eps")
+    policy = make_policy("sd-eps")
     fingerprint = policy.fingerprint()
-    move(policy)
-    assert policy.fingerprint() == fingerprint == policy_of("sd-eps", AdapterConfig(method="full")).fingerprint()
+    perturb_adapter(policy)
+    assert policy.fingerprint() == fingerprint == make_policy("sd-eps", AdapterConfig(method="full")).fingerprint()
     other = build("sd-eps")
     other.unet.conv_out.weight.data += 1e-3
     assert DiffusionPolicy(other).fingerprint() != fingerprint
@@ -368,7 +368,7 @@ def test_the_fingerprint_is_of_the_base_model():
 @each_kind
 @pytest.mark.parametrize("negative", [None, "a blue circle"])
 def test_neither_prompts_nor_negative_prompts_are_encoded_twice(family: str, negative: str | None):
-    policy = policy_of(family, guidance_scale=3.0, call={} if negative is None else {"negative_prompt": negative})
+    policy = make_policy(family, guidance_scale=3.0, call={} if negative is None else {"negative_prompt": negative})
     encoders = [m for n, m in policy.pipeline.components.items() if n.startswith("text_encoder") and m is not None]
     encoded: list[Counter] = [Counter() for _ in encoders]
     for encoder, counter in zip(encoders, encoded, strict=True):
@@ -381,7 +381,7 @@ def test_neither_prompts_nor_negative_prompts_are_encoded_twice(family: str, neg
     samples = policy.sample([*PROMPTS, PROMPTS[0]], [*SEEDS, 14], guidance_scale=1.0)
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
     dropped_B = torch.tensor([True, False, False, True])
-    policy.error(samples, TrainingNoise(eps=noise.eps, quantile_B=noise.quantile_B, dropped_B=dropped_B))
+    policy.per_sample_loss(samples, TrainingNoise(eps=noise.eps, quantile_B=noise.quantile_B, dropped_B=dropped_B))
     policy.sample(PROMPTS, SEEDS)
     for counter in encoded:
         texts = {text.strip(): count for text, count in counter.items()}
@@ -391,8 +391,8 @@ def test_neither_prompts_nor_negative_prompts_are_encoded_twice(family: str, neg
 
 
 def test_a_negative_prompt_and_guidance_change_the_picture():
-    plain = policy_of("sd-eps", guidance_scale=5.0).sample(PROMPTS, SEEDS)
-    policy = policy_of("sd-eps", guidance_scale=5.0, call={"negative_prompt": "a blue circle"})
+    plain = make_policy("sd-eps", guidance_scale=5.0).sample(PROMPTS, SEEDS)
+    policy = make_policy("sd-eps", guidance_scale=5.0, call={"negative_prompt": "a blue circle"})
     negative, unguided = policy.sample(PROMPTS, SEEDS), policy.sample(PROMPTS, SEEDS, guidance_scale=1.0)
     assert not torch.equal(plain[0].latents, negative[0].latents)
     assert not torch.equal(unguided[0].latents, negative[0].latents)
@@ -406,8 +406,8 @@ def test_prompts_of_different_lengths_are_kept_apart_and_encoded_once():
         encoded.extend(prompt)
         return torch.ones(1, len(prompt[0]), 1), None
 
-    replay = functools.partial(PromptRecord(inspect.signature(encode_prompt)).replay, encode_prompt)
-    with pytest.raises(Ragged) as error:
+    replay = functools.partial(PromptCache(inspect.signature(encode_prompt)).replay, encode_prompt)
+    with pytest.raises(RaggedBatchError) as error:
         replay(torch.device("cpu"), ["abc", "a", "xyz"])
     assert error.value.groups == [[0, 2], [1]]
     embeds, mask = replay(torch.device("cpu"), prompt=["abc", "xyz"])
@@ -421,11 +421,11 @@ def test_rows_of_each_length_come_back_in_their_order():
     def run(rows: list[int]) -> list[str]:
         odd = [i for i, row in enumerate(rows) if row % 2]
         if 0 < len(odd) < len(rows):
-            raise Ragged([[i for i in range(len(rows)) if i not in odd], odd])
+            raise RaggedBatchError([[i for i in range(len(rows)) if i not in odd], odd])
         runs.append(rows)
         return [f"row {row}" for row in rows]
 
-    assert by_shape(torch.nn.Identity(), run, [3, 0, 1]) == ["row 3", "row 0", "row 1"]
+    assert run_by_shape(torch.nn.Identity(), run, [3, 0, 1]) == ["row 3", "row 0", "row 1"]
     assert runs == [[0], [3, 1]]
 
 
@@ -433,17 +433,17 @@ def test_another_setting_of_the_same_encoder_is_another_encoding():
     def encode_prompt(prompt: list[str], text_encoder_index: int = 0, lora_scale: float | None = None):
         return torch.tensor([[float(text_encoder_index)]])
 
-    replay = functools.partial(PromptRecord(inspect.signature(encode_prompt)).replay, encode_prompt)
+    replay = functools.partial(PromptCache(inspect.signature(encode_prompt)).replay, encode_prompt)
     assert [replay(torch.device("cpu"), ["a"], index).item() for index in (0, 1, 0, 1)] == [0, 1, 0, 1]
 
 
 def test_guidance_given_to_a_distilled_model_is_left_as_it_is_in_sampling_and_training():
-    own, other = policy_of("flux"), policy_of("flux", call={"guidance_scale": 1.0})
+    own, other = make_policy("flux"), make_policy("flux", call={"guidance_scale": 1.0})
     x_t, t_B = torch.randn(1, 16, 16), torch.tensor([500.0])
     [(model_output, t, scaled), *_] = scheduler_inputs(build("flux"), guidance_scale=1.0)
-    predicted = other.replayed.predict(scaled, t.expand(3), PROMPTS)
+    predicted = other.runner.predict(scaled, t.expand(3), PROMPTS)
     torch.testing.assert_close(predicted, model_output, atol=1e-5, rtol=0)
-    assert not torch.equal(own.replayed.predict(x_t, t_B, PROMPTS[:1]), other.replayed.predict(x_t, t_B, PROMPTS[:1]))
+    assert not torch.equal(own.runner.predict(x_t, t_B, PROMPTS[:1]), other.runner.predict(x_t, t_B, PROMPTS[:1]))
 
 
 @pytest.mark.parametrize(
@@ -457,7 +457,7 @@ def test_guidance_given_to_a_distilled_model_is_left_as_it_is_in_sampling_and_tr
     ],
 )
 def test_any_scheduler_keeps_its_latents_its_seed_and_the_training_error(scheduler):
-    policy = policy_of("sd-eps")
+    policy = make_policy("sd-eps")
     pipeline = build("sd-eps")
     pipeline.scheduler = scheduler.from_config(pipeline.scheduler.config)
     other = DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=3, guidance_scale=1.0)
@@ -469,7 +469,9 @@ def test_any_scheduler_keeps_its_latents_its_seed_and_the_training_error(schedul
     torch.testing.assert_close(alone.latents, samples[1].latents, atol=1e-4, rtol=1e-4)
 
     noise = other.draw_noise(samples, torch.Generator().manual_seed(0))
-    torch.testing.assert_close(other.error(samples, noise), policy.error(samples, noise), atol=1e-5, rtol=1e-5)
+    torch.testing.assert_close(
+        other.per_sample_loss(samples, noise), policy.per_sample_loss(samples, noise), atol=1e-5, rtol=1e-5
+    )
 
 
 def test_the_replayed_prediction_fits_a_scheduler_that_scales_the_models_input():
@@ -478,28 +480,28 @@ def test_the_replayed_prediction_fits_a_scheduler_that_scales_the_models_input()
         pipeline.scheduler = EulerDiscreteScheduler.from_config(pipeline.scheduler.config)
     policy = DiffusionPolicy(pipelines[0], guidance_scale=1.0)
     for model_output, t, x_t in scheduler_inputs(pipelines[1], guidance_scale=1.0):
-        predicted = policy.replayed.predict(x_t, t.expand(3), PROMPTS)
+        predicted = policy.runner.predict(x_t, t.expand(3), PROMPTS)
         torch.testing.assert_close(predicted, model_output, atol=1e-5, rtol=0)
 
 
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3"])
 def test_pictures_of_another_size_are_sampled_and_trained_on(family: str):
-    policy = policy_of(family, call={"height": 16, "width": 32})
+    policy = make_policy(family, call={"height": 16, "width": 32})
     assert policy.user_images.sizes == [(16, 32)]
-    samples, noise = batch_of(policy)
+    samples, noise = make_batch(policy)
     assert samples[0].image.shape == (3, 16, 32) and samples[0].latents.shape == (4, 8, 16)
-    assert torch.isfinite(policy.error(samples, noise)).all()
+    assert torch.isfinite(policy.per_sample_loss(samples, noise)).all()
 
 
 @each_kind
 def test_passes_count_the_rows_through_the_denoiser(family: str):
-    policy = policy_of(family)
-    samples, noise = batch_of(policy)
+    policy = make_policy(family)
+    samples, noise = make_batch(policy)
     assert policy.passes == 3 * 2  # prompts x steps
-    policy.error(samples, noise)
+    policy.per_sample_loss(samples, noise)
     assert policy.passes == 3 * 2 + 3 * 3  # there and back
     with torch.no_grad():
-        policy.error(samples, noise)
+        policy.per_sample_loss(samples, noise)
     assert policy.passes == 3 * 2 + 3 * 3 + 3
     policy.sample(PROMPTS, SEEDS, guidance_scale=3.0)
     assert policy.passes == 3 * 2 + 3 * 3 + 3 + 3 * 2 * 2
@@ -510,8 +512,8 @@ def test_a_bf16_base_trains_an_fp32_lora(family: str):
     pipeline = build(family).to(torch.bfloat16)
     policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, precision="bf16")
     assert {p.dtype for p in policy.parameters()} == {torch.float32}
-    samples, noise = batch_of(policy)
-    error_B = policy.error(samples, noise)
+    samples, noise = make_batch(policy)
+    error_B = policy.per_sample_loss(samples, noise)
     error_B.sum().backward()
     assert error_B.dtype == torch.float32 and torch.isfinite(error_B).all()
     assert all(torch.isfinite(p.grad).all() for p in policy.parameters())
@@ -521,36 +523,36 @@ def test_a_bf16_base_trains_an_fp32_lora(family: str):
 
 
 def test_a_black_picture_is_flagged():
-    policy = policy_of("sd-eps")
+    policy = make_policy("sd-eps")
     policy.pipeline.vae.decoder.conv_out.weight.data.zero_()
     policy.pipeline.vae.decoder.conv_out.bias.data.fill_(-1.0)
-    assert [sample.flaw for sample in policy.sample(PROMPTS, SEEDS)] == ["black image"] * 3
+    assert [sample.invalid_reason for sample in policy.sample(PROMPTS, SEEDS)] == ["black image"] * 3
 
 
 def test_latents_that_are_not_finite_are_flagged():
-    policy = policy_of("sd-eps")
+    policy = make_policy("sd-eps")
     policy.pipeline.unet.conv_out.bias.data[0] = math.nan
-    assert policy.sample(PROMPTS[:1], SEEDS[:1])[0].flaw == "latents that are not finite"
+    assert policy.sample(PROMPTS[:1], SEEDS[:1])[0].invalid_reason == "latents that are not finite"
 
 
 def test_guidance_that_is_not_linear_is_refused_where_its_formula_is_needed():
-    policy = policy_of("sd-eps", call={"guidance_rescale": 0.7}, training_guidance_scale=4.0)
+    policy = make_policy("sd-eps", call={"guidance_rescale": 0.7}, training_guidance_scale=4.0)
     with pytest.raises(ConfigError, match="guidance_rescale: 0"):
-        policy.error(*batch_of(policy))
-    plain = policy_of("sd-eps", training_guidance_scale=4.0)
-    samples, noise = batch_of(plain)
+        policy.per_sample_loss(*make_batch(policy))
+    plain = make_policy("sd-eps", training_guidance_scale=4.0)
+    samples, noise = make_batch(plain)
     passes = plain.passes
-    plain.error(samples, noise)
+    plain.per_sample_loss(samples, noise)
     assert plain.passes == passes + 3 * (3 + 1)  # the check is not counted
 
 
 def test_a_pipeline_that_carries_a_lora_is_refused():
-    policy = policy_of("sd-eps")
+    policy = make_policy("sd-eps")
     with pytest.raises(ConfigError, match="already carries the LoRA 'raftdiff'.*unload_lora_weights"):
         DiffusionPolicy(policy.pipeline)
     pipeline = build("sd-eps")
     pipeline.unet.add_adapter(LoraConfig(target_modules=["to_q"]), adapter_name="style")
-    assert not take_off(pipeline)
+    assert not remove_policy_lora(pipeline)
     with pytest.raises(ConfigError, match="already carries the LoRA 'style'"):
         DiffusionPolicy(pipeline)
 
@@ -568,7 +570,7 @@ def test_a_pipeline_is_aligned_again_from_its_base(tmp_path: Path, caplog):
     }
     for name in ("first", "second"):
         raftdiff.align(pipe, ["a red circle"], redness, name=name, **settings)
-    assert exported(tmp_path / "first") == exported(tmp_path / "second")
+    assert read_exported_adapter(tmp_path / "first") == read_exported_adapter(tmp_path / "second")
     pipe.unload_lora_weights()
     assert all(torch.equal(p, base[name]) for name, p in pipe.unet.named_parameters())
 
@@ -591,7 +593,7 @@ def test_a_picture_that_the_safety_checker_blacks_out_is_flagged():
         feature_extractor=CLIPImageProcessor(size={"shortest_edge": 16}, crop_size={"height": 16, "width": 16}),
     )
     policy = DiffusionPolicy(pipeline, num_inference_steps=1, guidance_scale=1.0)
-    assert [s.flaw for s in policy.sample(PROMPTS, SEEDS)] == ["blacked out by the safety checker"] * 3
+    assert [s.invalid_reason for s in policy.sample(PROMPTS, SEEDS)] == ["blacked out by the safety checker"] * 3
 
 
 def test_a_pipeline_that_is_not_text_to_image_is_refused():
@@ -608,23 +610,23 @@ def test_a_pipeline_that_is_not_text_to_image_is_refused():
 
 def test_an_unknown_lora_target_is_refused_with_the_layers_that_there_are():
     with pytest.raises(ConfigError, match=r"no layer is called \['to_quack'\].*to_q"):
-        policy_of("sd-eps", AdapterConfig(targets=["to_quack"]))
+        make_policy("sd-eps", AdapterConfig(targets=["to_quack"]))
 
 
 def test_lora_targets_are_whole_layer_names():
     unet = build("sd-eps").unet
-    attention, linear, everything = (set(lora_targets(unet, t)) for t in ("attention", "linear", "all"))
+    attention, linear, everything = (set(find_target_modules(unet, t)) for t in ("attention", "linear", "all"))
     assert attention < linear < everything
     assert {name.rsplit(".", 1)[-1] for name in attention} == {"to_q", "to_k", "to_v", "0"}
     assert "conv_in" in everything and "conv_in" not in linear and "time_embedding.linear_1" in linear
-    assert set(lora_targets(unet, ["attn2.to_k"])) == {name for name in attention if name.endswith("attn2.to_k")}
+    assert set(find_target_modules(unet, ["attn2.to_k"])) == {name for name in attention if name.endswith("attn2.to_k")}
 
 
 def test_a_sample_without_latents_is_refused():
-    policy, samples = policy_of("sd-eps"), [Sample(id="x", prompt=PROMPTS[0], seed=0)]
+    policy, samples = make_policy("sd-eps"), [Sample(id="x", prompt=PROMPTS[0], seed=0)]
     noise = policy.draw_noise(samples, torch.Generator())
     with pytest.raises(DataError, match="sample x has no latents"):
-        policy.error(samples, noise)
+        policy.per_sample_loss(samples, noise)
 
 
 # -- your own pictures -------------------------------------------------------------------------------------------------
@@ -650,7 +652,7 @@ def test_a_vae_in_fp16_decodes_and_encodes_in_fp32_unless_it_is_made_for_fp16(ov
 
 
 def test_a_batch_that_is_too_large_to_decode_is_denoised_once(monkeypatch):
-    policy = policy_of("sd-eps", batch_size=5)
+    policy = make_policy("sd-eps", batch_size=5)
     expected = policy.sample(PROMPTS[:1] * 5, range(5))
     passes, decode, decoded = policy.passes, policy.pipeline.vae.decode, []
 
@@ -669,7 +671,7 @@ def test_a_batch_that_is_too_large_to_decode_is_denoised_once(monkeypatch):
 
 def test_a_users_picture_of_another_size_is_refused():
     with pytest.raises(ConfigError, match=r"cannot generate images of 20x16 pixels \(`height` and `width` have to be"):
-        policy_of("sd-eps").encode_outputs(PROMPTS[:1], [torch.zeros(3, 16, 20, dtype=torch.uint8)])
+        make_policy("sd-eps").encode_outputs(PROMPTS[:1], [torch.zeros(3, 16, 20, dtype=torch.uint8)])
 
 
 def test_a_users_picture_is_encoded_in_the_precision_that_the_pipeline_decodes_in():
@@ -679,12 +681,12 @@ def test_a_users_picture_is_encoded_in_the_precision_that_the_pipeline_decodes_i
     policy.pipeline.vae.encoder.register_forward_pre_hook(lambda _, args: given.append(args[0].dtype))
     [sample] = policy.encode_outputs(PROMPTS[:1], [image])
     assert given == [torch.float32] and policy.pipeline.vae.dtype == torch.float16
-    [expected] = policy_of("sdxl").encode_outputs(PROMPTS[:1], [image])
+    [expected] = make_policy("sdxl").encode_outputs(PROMPTS[:1], [image])
     torch.testing.assert_close(sample.latents, expected.latents, atol=1e-2, rtol=0)
 
 
 def test_pictures_encoded_at_once_are_as_those_encoded_alone_and_go_by_the_batch():
-    policy, sizes = policy_of("sd-eps", batch_size=2), []
+    policy, sizes = make_policy("sd-eps", batch_size=2), []
     policy.pipeline.vae.encoder.register_forward_pre_hook(lambda _, args: sizes.append(len(args[0])))
     images = [torch.full((3, 16, 16), shade, dtype=torch.uint8) for shade in (0, 90, 255)]
     together = policy.encode_outputs(PROMPTS[:3], images)
@@ -718,7 +720,7 @@ def alphas_cumprod(t: int) -> float:
 def test_the_noised_latents_and_targets_follow_their_closed_formulas(prediction: str):
     schedule = NoiseSchedule(tiny_models.betas(prediction))
     x0, noise = torch.tensor([[2.0, -1.0], [0.5, 3.0]]), torch.tensor([[0.3, 1.0], [-2.0, 0.1]])
-    x_t, target = schedule.noised(x0, noise, torch.tensor([10, 700]))
+    x_t, target = schedule.diffuse(x0, noise, torch.tensor([10, 700]))
     for i, t in enumerate((10, 700)):
         signal, spread = math.sqrt(alphas_cumprod(t)), math.sqrt(1 - alphas_cumprod(t))
         expected = {"epsilon": noise[i], "v_prediction": signal * noise[i] - spread * x0[i], "sample": x0[i]}
@@ -728,7 +730,7 @@ def test_the_noised_latents_and_targets_follow_their_closed_formulas(prediction:
 
 def test_flow_matching_goes_straight_from_latents_to_noise():
     schedule = NoiseSchedule(FlowMatchEulerDiscreteScheduler(shift=3.0))
-    x_t, target = schedule.noised(
+    x_t, target = schedule.diffuse(
         torch.tensor([[4.0], [4.0]]), torch.tensor([[-2.0], [-2.0]]), torch.tensor([250, 1e3])
     )
     assert x_t.tolist() == [[2.5], [-2.0]] and target.tolist() == [[-6.0], [-6.0]]
@@ -770,19 +772,21 @@ def test_logit_normal_timesteps_have_the_quantiles_of_their_distribution():
 
 def test_the_timesteps_that_a_sampler_visits_are_equally_likely():
     quantile_B = torch.tensor([0.0, 0.24, 0.25, 0.5, 0.9999])
-    discrete = NoiseSchedule(tiny_models.betas("epsilon")).visited(quantile_B, torch.tensor([751, 501, 251, 1]))
+    discrete = NoiseSchedule(tiny_models.betas("epsilon")).sampler_timesteps(
+        quantile_B, torch.tensor([751, 501, 251, 1])
+    )
     assert discrete.tolist() == [1, 1, 251, 501, 751] and discrete.dtype == torch.long
-    flow = NoiseSchedule(FlowMatchEulerDiscreteScheduler()).visited(quantile_B, torch.tensor([1000.0, 750.0]))
+    flow = NoiseSchedule(FlowMatchEulerDiscreteScheduler()).sampler_timesteps(quantile_B, torch.tensor([1000.0, 750.0]))
     assert flow.tolist() == [750.0, 750.0, 750.0, 1000.0, 1000.0]
 
 
 def test_training_at_the_timesteps_of_the_sampler_takes_those_of_the_configured_steps():
     # "leading" spacing with an offset of 1: 1000 / 4 apart, from 1 on.
-    assert timesteps_of(policy_of("sd-eps", timesteps="sampler", num_inference_steps=4)) == [1, 251, 501, 751]
+    assert timesteps_of(make_policy("sd-eps", timesteps="sampler", num_inference_steps=4)) == [1, 251, 501, 751]
     # Evenly from the shifted 0.001 to 1, and shifted: to 3 s / (1 + 2 s).
     least = 0.003 / 1.002
     sigmas = [least, (least + 1) / 2, 1.0]
-    flow = timesteps_of(policy_of("sd3", timesteps="sampler", num_inference_steps=3))
+    flow = timesteps_of(make_policy("sd3", timesteps="sampler", num_inference_steps=3))
     assert flow == pytest.approx([1000 * 3 * sigma / (1 + 2 * sigma) for sigma in sigmas], rel=1e-5)
 
 
@@ -824,35 +828,35 @@ def test_a_number_of_steps_that_named_timesteps_would_replace_is_refused(steps: 
 
 
 def test_a_draw_is_a_function_of_its_generator_alone():
-    policy = policy_of("sd-eps", caption_dropout=0.5)
+    policy = make_policy("sd-eps", caption_dropout=0.5)
     samples = policy.sample(PROMPTS, SEEDS)
     first, second = (policy.draw_noise(samples, torch.Generator().manual_seed(3)) for _ in range(2))
     assert torch.equal(first.eps, second.eps) and torch.equal(first.quantile_B, second.quantile_B)
     many = policy.draw_noise(samples * 200, torch.Generator().manual_seed(3))
     assert abs(many.dropped_B.float().mean() - 0.5) < 0.1
-    assert not policy_of("sd-eps").draw_noise(samples * 10, torch.Generator()).dropped_B.any()
+    assert not make_policy("sd-eps").draw_noise(samples * 10, torch.Generator()).dropped_B.any()
 
 
 @each_kind
 @pytest.mark.parametrize("negative", [None, "a blue circle"])
 def test_guidance_in_training_and_dropped_prompts_follow_the_formula(family: str, negative: str | None):
     call = {} if negative is None else {"negative_prompt": negative}
-    policy = policy_of(family, call=call, training_guidance_scale=4.0)
-    samples, noise = batch_of(policy)
+    policy = make_policy(family, call=call, training_guidance_scale=4.0)
+    samples, noise = make_batch(policy)
     noise = TrainingNoise(eps=noise.eps, quantile_B=noise.quantile_B, dropped_B=torch.tensor([False, True, False]))
     x0 = torch.stack([s.latents for s in samples])
     t_B = policy.schedule.timesteps(noise.quantile_B, "uniform")
-    x_t, target = policy.schedule.noised(x0, noise.eps, t_B)
+    x_t, target = policy.schedule.diffuse(x0, noise.eps, t_B)
     with torch.no_grad():
-        with_prompt = policy.replayed.predict(x_t, t_B, PROMPTS)
-        without = policy.replayed.predict(x_t, t_B, [Unprompted()] * 3)
-        empty = policy.replayed.predict(x_t, t_B, [EMPTY] * 3) if negative else without
+        with_prompt = policy.runner.predict(x_t, t_B, PROMPTS)
+        without = policy.runner.predict(x_t, t_B, [UnconditionalPrompt()] * 3)
+        empty = policy.runner.predict(x_t, t_B, [EMPTY_PROMPT] * 3) if negative else without
         guided = without + 4.0 * (with_prompt - without)
         guided[1] = empty[1]
         expected_B = (guided - target).square().flatten(1).mean(1)
-        torch.testing.assert_close(policy.error(samples, noise), expected_B, atol=1e-6, rtol=1e-5)
+        torch.testing.assert_close(policy.per_sample_loss(samples, noise), expected_B, atol=1e-6, rtol=1e-5)
 
 
 def test_the_training_error_has_no_guidance_unless_told_otherwise():
-    assert policy_of("sd-eps", guidance_scale=3.0).training_guidance_scale == 1.0
-    assert policy_of("sd-eps", guidance_scale=3.0, training_guidance_scale=3.0).training_guidance_scale == 3.0
+    assert make_policy("sd-eps", guidance_scale=3.0).training_guidance_scale == 1.0
+    assert make_policy("sd-eps", guidance_scale=3.0, training_guidance_scale=3.0).training_guidance_scale == 3.0

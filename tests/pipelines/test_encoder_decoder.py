@@ -9,14 +9,14 @@ import pytest
 import torch
 
 from raftdiff.assembly.build import build
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import ModelConfig
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.model import load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.storage.samples import evaluation_store
+from raftdiff.storage.samples import open_evaluation_store
 from support.tiny_text import (
     ALGORITHMS,
     PPO,
@@ -64,7 +64,9 @@ def test_the_kl_of_an_evaluation_is_that_of_the_exported_lora_in_peft(family, se
     base = tiny_encoder_decoder(family).transformer
     aligned = peft.PeftModel.from_pretrained(tiny_encoder_decoder(family).transformer, result.lora_path)
     assert result.notes == () and isinstance(aligned, peft.PeftModelForSeq2SeqLM)
-    samples = sorted(evaluation_store(result.folder, 1.0).read_samples(1), key=lambda s: PROMPTS.index(s.prompt.text))
+    samples = sorted(
+        open_evaluation_store(result.folder, 1.0).read_samples(1), key=lambda s: PROMPTS.index(s.prompt.text)
+    )
     texts = [(sample.prompt.text, sample.completion.tokens_T) for sample in samples]
     expected = [float((alone(aligned, family, *text) - alone(base, family, *text)).sum()) for text in texts]
     assert result.aligned[0].per_sample["kl"] == pytest.approx(expected, abs=1e-3)

@@ -10,10 +10,10 @@ import torch
 
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.prompts import encodings
-from raftdiff.pipelines.diffusion.prompts.arguments import reader_of
-from raftdiff.pipelines.diffusion.prompts.encodings import Encodings
+from raftdiff.pipelines.diffusion.prompts.arguments import get_token_limit
+from raftdiff.pipelines.diffusion.prompts.encodings import EncodingCache
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
-from support.families import fresh
+from support.families import make_pipeline
 
 VALUES = (
     torch.arange(6, dtype=torch.bfloat16).view(1, 3, 2),
@@ -34,15 +34,15 @@ def equal(a: object, b: object) -> bool:
 
 
 def test_they_come_back_in_another_process(tmp_path):
-    Encodings(tmp_path).add(KEY, VALUES)
-    other = Encodings(tmp_path)
+    EncodingCache(tmp_path).add(KEY, VALUES)
+    other = EncodingCache(tmp_path)
     assert equal(other.get(KEY), VALUES)
     assert other.get((*KEY, 1)) is None
 
 
 def test_without_a_folder_they_are_kept_as_far_as_memory_allows(monkeypatch):
-    monkeypatch.setattr(encodings, "MOST_IN_MEMORY", 100)
-    memory = Encodings()
+    monkeypatch.setattr(encodings, "MAX_MEMORY_BYTES", 100)
+    memory = EncodingCache()
     for i in range(5):
         memory.add((i,), (torch.zeros(10),))  # 40 bytes
     assert [memory.get((i,)) is None for i in range(5)] == [True, True, True, False, False]
@@ -50,10 +50,10 @@ def test_without_a_folder_they_are_kept_as_far_as_memory_allows(monkeypatch):
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-1], lambda data: b"", lambda data: data[:-1] + b"\xff"])
 def test_a_damaged_file_counts_as_missing(tmp_path, damage):
-    Encodings(tmp_path).add(KEY, VALUES)
+    EncodingCache(tmp_path).add(KEY, VALUES)
     [file] = tmp_path.iterdir()
     file.write_bytes(damage(file.read_bytes()))
-    assert Encodings(tmp_path).get(KEY) is None
+    assert EncodingCache(tmp_path).get(KEY) is None
 
 
 def test_a_full_disk_is_one_warning_and_memory_goes_on(tmp_path, monkeypatch, caplog):
@@ -61,7 +61,7 @@ def test_a_full_disk_is_one_warning_and_memory_goes_on(tmp_path, monkeypatch, ca
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(os, "rename", full)
-    kept = Encodings(tmp_path)
+    kept = EncodingCache(tmp_path)
     kept.add(KEY, VALUES)
     kept.add((*KEY, 1), VALUES)
     assert equal(kept.get(KEY), VALUES) and equal(kept.get((*KEY, 1)), VALUES)
@@ -75,8 +75,8 @@ def test_a_full_disk_is_one_warning_and_memory_goes_on(tmp_path, monkeypatch, ca
 )
 def test_a_prompt_is_cut_off_where_its_last_word_changes_nothing(family, call, limit):
     """CLIP reads as many tokens as its tokenizer says, and T5 as many as the pipeline asks for."""
-    pipeline = fresh(family)
-    most, tokenizer = reader_of(pipeline, call)
+    pipeline = make_pipeline(family)
+    most, tokenizer = get_token_limit(pipeline, call)
     marks = len(tokenizer("").input_ids)
 
     def encoded(words: int, last: str) -> torch.Tensor:
@@ -90,4 +90,4 @@ def test_a_prompt_is_cut_off_where_its_last_word_changes_nothing(family, call, l
     assert not torch.equal(encoded(fits, "b"), encoded(fits, "c"))
     assert torch.equal(encoded(too_long, "b"), encoded(too_long, "c"))
     prompts = [Prompt(text=" ".join(["a"] * words)) for words in (1, fits, too_long)]
-    assert DiffusionSampler(pipeline, call=call).count_cut_off(prompts) == (1, limit)
+    assert DiffusionSampler(pipeline, call=call).count_truncated(prompts) == (1, limit)

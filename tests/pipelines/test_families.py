@@ -18,24 +18,25 @@ import torch
 from diffusers import DiffusionPipeline, ModelMixin
 
 from raftdiff.assembly.build import build
+from raftdiff.config.sections import PruningStage
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
-from raftdiff.core.sections import Pruning
 from raftdiff.core.types import Prompt, TrainingNoise
-from raftdiff.functional.losses import preference
+from raftdiff.data.prompts import save_prompts
+from raftdiff.functional.losses import dpo_loss
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
+from raftdiff.pipelines.diffusion.patches import StepOutput
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.diffusion.prompts.arguments import Unprompted
-from raftdiff.pipelines.diffusion.stand_ins import Stepped
+from raftdiff.pipelines.diffusion.prompts.arguments import UnconditionalPrompt
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.storage.inputs.prompts import save_prompts
 from support import tiny_models
 from support.families import (
-    ALWAYS,
     CALLS,
+    DEFAULT_FAMILIES,
     DISTILLED,
     FAMILIES,
+    FIXED_SIZE_FAMILIES,
     GUIDED_BY_A_COMPONENT,
     GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL,
     GUIDED_BY_ANOTHER_FORMULA,
@@ -43,22 +44,21 @@ from support.families import (
     GUIDED_FROM_ZERO,
     ONE_TIMESTEP_AT_A_TIME,
     OTHER_STEPS,
-    OWN_SIZES,
     SEEDS,
     SET_AFTERWARDS,
     assert_learns,
     assert_trains,
-    batch_of,
-    calls_of,
-    drawn,
-    fresh,
-    guidance,
-    move,
-    policy_of,
-    prompts_of,
+    count_calls,
+    generate_reference,
+    guidance_kwargs,
+    make_batch,
+    make_pipeline,
+    make_policy,
+    make_prompts,
+    perturb_adapter,
 )
-from support.families.pictures import PICTURES, with_pictures
-from support.rounding import assert_different, assert_same, misalign, modules_of, tolerance
+from support.families.image_conditioned import IMAGE_ARGUMENTS, add_input_images
+from support.rounding import assert_different, assert_same, list_modules, misalign, tolerance
 from support.tiny_runs import redness, tiny_config
 
 UNUSED_LAYERS = {
@@ -77,11 +77,11 @@ LONG = "two green triangles and a red circle above a yellow star"
 
 
 def long_of(family: str) -> Prompt:
-    return with_pictures(family, Prompt(text=LONG), seed=4)
+    return add_input_images(family, Prompt(text=LONG), seed=4)
 
 
 def marked(families: Iterable[str]) -> list[Any]:
-    return [name if name in ALWAYS else pytest.param(name, marks=pytest.mark.slow) for name in families]
+    return [name if name in DEFAULT_FAMILIES else pytest.param(name, marks=pytest.mark.slow) for name in families]
 
 
 def only(families: Iterable[str]) -> Any:
@@ -95,7 +95,7 @@ def family(request) -> str:
 
 @pytest.fixture(scope="module")
 def shared_policy(family: str) -> DiffusionPolicy:
-    return policy_of(family)
+    return make_policy(family)
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ def policy(shared_policy: DiffusionPolicy) -> Any:
 @pytest.fixture(scope="module")
 def stock(family: str) -> Any:
     """The pipeline that no policy has touched."""
-    return fresh(family)
+    return make_pipeline(family)
 
 
 def apart(one: torch.Tensor, other: torch.Tensor) -> float:
@@ -121,9 +121,9 @@ def apart(one: torch.Tensor, other: torch.Tensor) -> float:
 
 def scheduler_inputs(pipeline: Any, family: str, scale: float) -> list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]:
     """(model output, timestep, scaled model input) of each step of the pipeline itself."""
-    with tiny_models.watched_steps(pipeline) as seen:
-        drawn(pipeline, family, output_type="latent", **guidance(family, scale))
-    steps = len(seen) // calls_of(family)
+    with tiny_models.record_steps(pipeline) as seen:
+        generate_reference(pipeline, family, output_type="latent", **guidance_kwargs(family, scale))
+    steps = len(seen) // count_calls(family)
     joined = [tuple(zip(*seen[i::steps], strict=True)) for i in range(steps)]
     return [(torch.cat(outputs), times[0], torch.cat(x_t)) for outputs, times, x_t in joined]
 
@@ -131,10 +131,12 @@ def scheduler_inputs(pipeline: Any, family: str, scale: float) -> list[tuple[tor
 def shown(pipeline: Any, family: str, x0: torch.Tensor) -> torch.Tensor:
     """What the pipeline makes of x_0 after its last step."""
     step = pipeline.scheduler.step
-    parts = iter(x0.chunk(calls_of(family)))
-    pipeline.scheduler.step = functools.wraps(step)(lambda *_, **__: Stepped(*[next(parts)] * 2))
+    parts = iter(x0.chunk(count_calls(family)))
+    pipeline.scheduler.step = functools.wraps(step)(lambda *_, **__: StepOutput(*[next(parts)] * 2))
     try:
-        return drawn(pipeline, family, num_inference_steps=1, **({"strength": 1.0} if "img2img" in family else {}))
+        return generate_reference(
+            pipeline, family, num_inference_steps=1, **({"strength": 1.0} if "img2img" in family else {})
+        )
     finally:
         del pipeline.scheduler.step
 
@@ -145,46 +147,49 @@ def shown(pipeline: Any, family: str, x0: torch.Tensor) -> torch.Tensor:
 def test_the_replayed_prediction_is_what_the_pipeline_hands_to_its_scheduler(family, stock, policy):
     assert isinstance(policy, Policy)
     for model_output, t, x_t in scheduler_inputs(stock, family, 1.0):
-        predicted = policy.replayed.predict(x_t, t.expand(3), prompts_of(family))
+        predicted = policy.runner.predict(x_t, t.expand(3), make_prompts(family))
         assert apart(predicted, model_output) < 1e-5
-        assert (policy.replayed.predict(x_t, t.expand(3), prompts_of(family)[::-1]) - model_output).abs().max() > 1e-3
+        assert (policy.runner.predict(x_t, t.expand(3), make_prompts(family)[::-1]) - model_output).abs().max() > 1e-3
 
 
 def test_each_row_has_its_own_timestep_and_depends_on_no_other_row(family, policy):
-    samples, noise = batch_of(policy, family)
+    samples, noise = make_batch(policy, family)
     t_B = torch.tensor([100, 500, 900])
-    texts = [*prompts_of(family)[:2], long_of(family)]
-    together = policy.replayed.predict(noise.eps, t_B, texts)
+    texts = [*make_prompts(family)[:2], long_of(family)]
+    together = policy.runner.predict(noise.eps, t_B, texts)
     for i in range(3):
-        alone = policy.replayed.predict(noise.eps[i : i + 1], t_B[i : i + 1], texts[i : i + 1])
+        alone = policy.runner.predict(noise.eps[i : i + 1], t_B[i : i + 1], texts[i : i + 1])
         assert apart(together[i : i + 1], alone) < 1e-5
-    assert (policy.replayed.predict(noise.eps, t_B.flip(0), texts) - together)[0].abs().max() > 1e-3
+    assert (policy.runner.predict(noise.eps, t_B.flip(0), texts) - together)[0].abs().max() > 1e-3
     assert together.shape == noise.eps.shape == (3, *samples[0].latents.shape)
 
 
 def test_only_what_makes_a_number_of_its_timestep_goes_row_by_row(family):
-    policy = policy_of(family)
-    samples, noise = batch_of(policy, family)
+    policy = make_policy(family)
+    samples, noise = make_batch(policy, family)
     passes = policy.passes
-    policy.error(samples, noise)
-    assert policy.replayed.row_by_row == (family in ONE_TIMESTEP_AT_A_TIME)
+    policy.per_sample_loss(samples, noise)
+    assert policy.runner.row_by_row == (family in ONE_TIMESTEP_AT_A_TIME)
     assert policy.passes == passes + 3 * len(samples)
 
 
 @only(FAMILIES.keys() - GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL - GUIDED_BY_ANOTHER_FORMULA)
 def test_two_replayed_predictions_make_the_pipelines_own_guidance(family, stock, policy):
     for model_output, t, x_t in scheduler_inputs(stock, family, 4.0):
-        sides = prompts_of(family), [Unprompted(pictures=prompt.pictures) for prompt in prompts_of(family)]
-        prompted, unprompted = (policy.replayed.predict(x_t, t.expand(3), side) for side in sides)
+        sides = (
+            make_prompts(family),
+            [UnconditionalPrompt(input_images=prompt.input_images) for prompt in make_prompts(family)],
+        )
+        prompted, unprompted = (policy.runner.predict(x_t, t.expand(3), side) for side in sides)
         guided = unprompted + 4.0 * (prompted - unprompted)
         assert apart(guided, model_output) < 2e-5
-        policy.replayed.check_guidance(4.0, x_t, t.expand(3), prompts_of(family)[0])
+        policy.runner.check_guidance(4.0, x_t, t.expand(3), make_prompts(family)[0])
 
 
 def test_guidance_is_the_pipelines_own_by_default(family, stock):
     parameters = inspect.signature(type(stock).__call__).parameters
     if family in GUIDED_BY_A_COMPONENT:
-        assert GuidanceArgument(fresh(family)).default == fresh(family).guider.guidance_scale
+        assert GuidanceArgument(make_pipeline(family)).default == make_pipeline(family).guider.guidance_scale
         return
     own = parameters["true_cfg_scale" if family in GUIDED_BY_TRUE_CFG else "guidance_scale"].default
     own = 1.0 if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL else own
@@ -194,22 +199,22 @@ def test_guidance_is_the_pipelines_own_by_default(family, stock):
 @only(GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL)
 def test_guidance_is_refused_where_the_model_knows_none(family):
     with pytest.raises(ConfigError, match="guidance_scale 4"):
-        policy_of(family, guidance_scale=4.0)
+        make_policy(family, guidance_scale=4.0)
 
 
 @only(GUIDED_BY_ANOTHER_FORMULA)
 def test_guidance_is_refused_in_training_where_the_pipeline_has_another_formula(family):
-    policy = policy_of(family, guidance_scale=4.0, training_guidance_scale=4.0)
-    move(policy)
+    policy = make_policy(family, guidance_scale=4.0, training_guidance_scale=4.0)
+    perturb_adapter(policy)
     with pytest.raises(ConfigError, match="more to its guided predictions than u"):
-        policy.error(*batch_of(policy, family))
+        policy.per_sample_loss(*make_batch(policy, family))
 
 
 # -- training ----------------------------------------------------------------------------------------------------------
 
 
 def test_gradients_reach_the_lora_and_nothing_else(family, policy):
-    policy.error(*batch_of(policy, family)).sum().backward()
+    policy.per_sample_loss(*make_batch(policy, family)).sum().backward()
     names = {id(p): n for n, p in policy.denoiser.named_parameters()}
     assert all("lora_" in names[id(p)] for p in policy.parameters())
     # B begins at zero, so at first only B moves.
@@ -224,11 +229,11 @@ def test_gradients_reach_the_lora_and_nothing_else(family, policy):
 
 
 def test_a_few_optimizer_steps_lower_the_error_on_a_fixed_set(family, policy):
-    assert_learns(policy, *batch_of(policy, family))
+    assert_learns(policy, *make_batch(policy, family))
 
 
 def in_16_bits(family: str) -> Any:
-    pipeline = fresh(family)
+    pipeline = make_pipeline(family)
     for component in pipeline.components.values():
         if isinstance(component, torch.nn.Module):
             component.to(torch.bfloat16)
@@ -249,37 +254,37 @@ def test_a_base_in_16_bits_is_trained(family, method):
     """By a LoRA, or as a whole in fp32 beside parts that stay in 16 bits."""
     if (family, method) == ("sd-ip-adapter", "full"):
         with pytest.raises(ConfigError, match="full would train the IP-Adapter in this UNet2DConditionModel too"):
-            policy_of(family, method=method)
+            make_policy(family, method=method)
         return
     pipeline, rounding = in_16_bits(family), torch.finfo(torch.bfloat16).eps
-    if family in PICTURES or family == "bria-fibo":  # the pipeline itself adds a little noise, or pads prompts
+    if family in IMAGE_ARGUMENTS or family == "bria-fibo":  # the pipeline itself adds a little noise, or pads prompts
         rounding *= 4
-    policy = policy_of(family, pipeline, method)
+    policy = make_policy(family, pipeline, method)
     if method == "lora":
         for model_output, t, x_t in scheduler_inputs(in_16_bits(family), family, 1.0):
-            predicted = policy.replayed.predict(x_t, t.expand(3), prompts_of(family)).float()
+            predicted = policy.runner.predict(x_t, t.expand(3), make_prompts(family)).float()
             assert apart(predicted, model_output.float()) < rounding
     assert_trains(family, policy)
     assert pipeline.vae.dtype == torch.bfloat16
 
 
 def test_the_loss_of_dpo_begins_at_log_2(family, policy):
-    samples, noise = batch_of(policy, family)
+    samples, noise = make_batch(policy, family)
     sides = []
     for winners in (samples, samples[::-1]):
-        error_B = policy.error(winners, noise)
+        error_B = policy.per_sample_loss(winners, noise)
         with torch.no_grad(), policy.reference():
-            sides.append((error_B, policy.error(winners, noise)))
+            sides.append((error_B, policy.per_sample_loss(winners, noise)))
     (winner_B, reference_winner_B), (loser_B, reference_loser_B) = sides
-    loss_B, _ = preference(winner_B, loser_B, reference_winner_B, reference_loser_B, beta=10.0)
+    loss_B, _ = dpo_loss(winner_B, loser_B, reference_winner_B, reference_loser_B, beta=10.0)
     assert loss_B.tolist() == pytest.approx([math.log(2)] * 3, abs=1e-4)
 
 
 def test_a_prompt_that_training_drops_changes_no_other_row(family, policy):
-    samples, noise = batch_of(policy, family)
+    samples, noise = make_batch(policy, family)
     dropping = TrainingNoise(eps=noise.eps, quantile_B=noise.quantile_B, dropped_B=torch.tensor([False, True, False]))
     with torch.no_grad():
-        kept_B, mixed_B = policy.error(samples, noise), policy.error(samples, dropping)
+        kept_B, mixed_B = policy.per_sample_loss(samples, noise), policy.per_sample_loss(samples, dropping)
     assert mixed_B[[0, 2]].tolist() == pytest.approx(kept_B[[0, 2]].tolist(), rel=1e-4)
     assert mixed_B[1] != kept_B[1]
 
@@ -288,7 +293,7 @@ def test_models_that_say_that_they_are_distilled_train_at_the_timesteps_of_sampl
     assert policy.timesteps == ("sampler" if family in DISTILLED else "uniform")
     if family in DISTILLED:
         visited = sorted({round(t.item()) for _, t, _ in scheduler_inputs(stock, family, 1.0)})
-        samples, noise = batch_of(policy, family)
+        samples, noise = make_batch(policy, family)
         noise = TrainingNoise(eps=noise.eps, quantile_B=torch.tensor([0.0, 0.49, 0.51]), dropped_B=noise.dropped_B)
         _, _, t_B, _ = policy._noised(samples, noise)
         assert t_B.tolist() == pytest.approx([visited[0], visited[0], visited[1]], abs=0.5)
@@ -298,30 +303,34 @@ def test_models_that_say_that_they_are_distilled_train_at_the_timesteps_of_sampl
 
 
 def test_a_seed_gives_the_image_of_the_pipeline_alone(family, stock, policy):
-    samples = policy.sample(prompts_of(family), SEEDS)
-    for sample, image in zip(samples, drawn(stock, family), strict=True):
+    samples = policy.sample(make_prompts(family), SEEDS)
+    for sample, image in zip(samples, generate_reference(stock, family), strict=True):
         assert (image - sample.image / 255).abs().max() <= 2 / 255
 
 
 def test_the_recorded_latents_decode_to_the_sampled_picture(family, stock, policy):
-    samples = policy.sample(prompts_of(family), SEEDS)
+    samples = policy.sample(make_prompts(family), SEEDS)
     pictures = shown(stock, family, torch.stack([sample.latents for sample in samples]))
     for sample, picture in zip(samples, pictures, strict=True):
-        assert sample.image.dtype == torch.uint8 and sample.flaw is None and sample.latents.dtype == torch.float32
+        assert (
+            sample.image.dtype == torch.uint8
+            and sample.invalid_reason is None
+            and sample.latents.dtype == torch.float32
+        )
         assert (picture - sample.image / 255).abs().max() <= 1 / 255
 
 
 @pytest.mark.processor
 def test_a_prompt_and_seed_give_the_same_sample_alone_and_in_a_batch(family, stock, policy):
     scale = 1.0 if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL else 3.0
-    prompts = [*prompts_of(family)[:2], long_of(family)]
+    prompts = [*make_prompts(family)[:2], long_of(family)]
     together = policy.sample(prompts, SEEDS, guidance_scale=scale)
-    rounding = tolerance(*modules_of(stock), steps=2, guidance=scale)
+    rounding = tolerance(*list_modules(stock), steps=2, guidance=scale)
     for prompt, seed, sample in zip(prompts, SEEDS, together, strict=True):
         assert (sample.prompt, sample.seed) == (prompt, seed)
         [alone] = policy.sample([prompt], [seed], guidance_scale=scale)
         assert_same(alone.latents, sample.latents, rounding)
-    [other_seed] = policy.sample(prompts_of(family)[:1], [99], guidance_scale=scale)
+    [other_seed] = policy.sample(make_prompts(family)[:1], [99], guidance_scale=scale)
     assert_different(other_seed.latents, together[0].latents, rounding)
 
 
@@ -330,7 +339,7 @@ def test_a_users_picture_becomes_latents_that_decode_to_its_reconstruction(famil
     assert policy.user_images.sizes == [(size, size)]
     image = (torch.rand(3, size, size, generator=torch.Generator().manual_seed(0)) * 255).to(torch.uint8)
     passes = policy.passes
-    [sample] = policy.encode_outputs(prompts_of(family)[:1], [image])
+    [sample] = policy.encode_outputs(make_prompts(family)[:1], [image])
     pixels = image[None] / 127.5 - 1
     with torch.no_grad():
         vae = getattr(stock, "vae", None) or stock.movq
@@ -342,29 +351,29 @@ def test_a_users_picture_becomes_latents_that_decode_to_its_reconstruction(famil
         reconstructed = (vae.decode(mean, **plain)[0].view(-1, size, size)[:3] / 2 + 0.5).clamp(0, 1)
     [*_, picture] = shown(stock, family, torch.stack([sample.latents] * 3))
     torch.testing.assert_close(picture, reconstructed, atol=1e-4, rtol=0)
-    assert torch.equal(sample.image, image) and sample.prompt == prompts_of(family)[0] and policy.passes == passes
-    assert sample.latents.shape == policy.sample(prompts_of(family)[:1], SEEDS[:1])[0].latents.shape
-    assert policy.encode_outputs(prompts_of(family)[1:2], [image])[0].id != sample.id
+    assert torch.equal(sample.image, image) and sample.prompt == make_prompts(family)[0] and policy.passes == passes
+    assert sample.latents.shape == policy.sample(make_prompts(family)[:1], SEEDS[:1])[0].latents.shape
+    assert policy.encode_outputs(make_prompts(family)[1:2], [image])[0].id != sample.id
 
 
-@only(FAMILIES.keys() - OWN_SIZES)
+@only(FAMILIES.keys() - FIXED_SIZE_FAMILIES)
 def test_images_in_other_sizes_have_the_errors_that_they_have_alone(family, policy):
     size = CALLS[family]["height"]
     wide, tall = (size, 2 * size), (2 * size, size)
     images = [torch.full((3, *size), 90, dtype=torch.uint8) for size in (wide, tall, wide, tall)]
-    samples = policy.encode_outputs([prompts_of(family)[i // 2] for i in range(4)], images)
+    samples = policy.encode_outputs([make_prompts(family)[i // 2] for i in range(4)], images)
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
     for rows in ([0, 2], [1, 3]):  # a pass has images of one size
         with torch.no_grad():
-            together = policy.error([samples[i] for i in rows], noise.rows(rows))
-            alone = [policy.error(samples[i : i + 1], noise.rows([i])) for i in rows]
+            together = policy.per_sample_loss([samples[i] for i in rows], noise.rows(rows))
+            alone = [policy.per_sample_loss(samples[i : i + 1], noise.rows([i])) for i in rows]
         torch.testing.assert_close(together, torch.cat(alone), atol=1e-4, rtol=1e-4)
 
 
 def test_a_candidate_that_is_kept_ends_as_it_would_without_the_others(family, stock, policy, monkeypatch):
     """Also with the scheduler's memory of earlier steps, and with the noise that some add."""
     monkeypatch.setattr(policy, "num_inference_steps", 6)
-    prompts, seeds = [prompts_of(family)[0]] * 3 + [long_of(family)] * 3, list(range(6))
+    prompts, seeds = [make_prompts(family)[0]] * 3 + [long_of(family)] * 3, list(range(6))
     whole = policy.sample(prompts, seeds)
     passes, seen = policy.passes, []
 
@@ -372,15 +381,15 @@ def test_a_candidate_that_is_kept_ends_as_it_would_without_the_others(family, st
         seen.append([preview.seed for preview in previews])
         return [float(preview.seed % 3) for preview in previews]
 
-    pruning = [Pruning(after=2, keep=2), Pruning(after=4, keep=1)]
+    pruning = [PruningStage(after=2, keep=2), PruningStage(after=4, keep=1)]
     found = policy.sample_best(prompts, seeds, pruning=pruning, rank=rank)
-    assert [sample.flaw for sample in found] == [
+    assert [sample.invalid_reason for sample in found] == [
         *("pruned after step 2 of 6", "pruned after step 4 of 6", None),
         *("pruned after step 2 of 6", "pruned after step 4 of 6", None),
     ]
     assert sorted(map(len, seen)) in ([4, 6], [2, 2, 3, 3]) and policy.passes - passes < 0.8 * passes
     for kept in (2, 5):
-        rounding = tolerance(*modules_of(stock), steps=6, guidance=3.0)
+        rounding = tolerance(*list_modules(stock), steps=6, guidance=3.0)
         assert_same(found[kept].latents, whole[kept].latents, rounding)
         assert found[kept].id == whole[kept].id
 
@@ -392,7 +401,7 @@ def test_a_trajectory_is_retraced_with_the_densities_that_it_was_drawn_with(fami
         assert family in OTHER_STEPS and "set model.scheduler to" in str(refusal)
         return
     assert family not in OTHER_STEPS
-    samples = policy.sample([*prompts_of(family)[:2], long_of(family)], SEEDS, noise_level=0.7)
+    samples = policy.sample([*make_prompts(family)[:2], long_of(family)], SEEDS, noise_level=0.7)
     steps = len(samples[0].trajectory.log_prob_T)
     for step in range(steps):
         with torch.no_grad():
@@ -409,9 +418,9 @@ def test_a_trajectory_is_retraced_with_the_densities_that_it_was_drawn_with(fami
 def test_two_rounds_of_raft_encode_no_prompt_twice_and_leave_a_lora_that_draws_the_same_elsewhere(
     family, stock, tmp_path: Path
 ):
-    pipeline = fresh(family)
+    pipeline = make_pipeline(family)
     encoded = [encoded_rows(m) for n, m in pipeline.components.items() if n.startswith("text_encoder") and m]
-    save_prompts(tmp_path / "prompts.jsonl", prompts_of(family))
+    save_prompts(tmp_path / "prompts.jsonl", make_prompts(family))
     call = dict(CALLS[family])
     config = tiny_config(
         tmp_path,
@@ -424,21 +433,21 @@ def test_two_rounds_of_raft_encode_no_prompt_twice_and_leave_a_lora_that_draws_t
     run_rounds(run)
     for rows in encoded:
         # The empty prompt may come as a prompt and, beside it, as what guidance leads away from.
-        assert len(rows) <= len(prompts_of(family)) + 1 and sorted(rows.values())[:-1] == [1] * (len(rows) - 1)
+        assert len(rows) <= len(make_prompts(family)) + 1 and sorted(rows.values())[:-1] == [1] * (len(rows) - 1)
 
-    expected = drawn(pipeline, family)
-    pipe = fresh(family)
+    expected = generate_reference(pipeline, family)
+    pipe = make_pipeline(family)
     if family not in ("sd-ip-adapter", "prx"):  # which diffusers and transformers cannot load again
         stock.save_pretrained(tmp_path / "base")
         pipe = DiffusionPipeline.from_pretrained(tmp_path / "base", use_safetensors=True)
         vars(pipe).update({name: vars(stock)[name] for name in SET_AFTERWARDS if name in vars(stock)})
         pipe.set_progress_bar_config(disable=True)
-    plain = drawn(pipe, family)
-    exec(run.load_line, {"pipe": pipe})
-    rounding = tolerance(*modules_of(stock), steps=2)
+    plain = generate_reference(pipe, family)
+    exec(run.load_snippet, {"pipe": pipe})
+    rounding = tolerance(*list_modules(stock), steps=2)
     for lay in (lambda modules: None, misalign):
-        lay(modules_of(pipe))
-        assert_same(drawn(pipe, family), expected, rounding)
+        lay(list_modules(pipe))
+        assert_same(generate_reference(pipe, family), expected, rounding)
     assert_different(plain, expected, rounding)
 
 

@@ -11,7 +11,7 @@ from diffusers import AutoencoderKLQwenImage, AutoencoderKLWan
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.user_images import LatentLayout
-from support.families import CALLS, fresh, policy_of
+from support.families import CALLS, make_pipeline, make_policy
 
 
 def get_published_statistics(vae_class: type) -> tuple[list[float], list[float]]:
@@ -22,7 +22,7 @@ def get_published_statistics(vae_class: type) -> tuple[list[float], list[float]]
 def encode_image(pipeline) -> torch.Tensor:
     size = CALLS["qwen-image"]["height"]
     image = torch.randint(256, (3, size, size), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
-    [sample] = policy_of("qwen-image", pipeline).encode_outputs([Prompt(text="a")], [image])
+    [sample] = make_policy("qwen-image", pipeline).encode_outputs([Prompt(text="a")], [image])
     return sample.latents
 
 
@@ -30,11 +30,11 @@ def encode_image(pipeline) -> torch.Tensor:
 def test_qwen_image_encodes_user_images_in_bf16(first_channel):
     mean, std = get_published_statistics(AutoencoderKLQwenImage)
     channels = slice(first_channel, first_channel + 4)  # the tiny VAE has four
-    pipeline = fresh("qwen-image")
+    pipeline = make_pipeline("qwen-image")
     pipeline.vae.register_to_config(latents_mean=mean[channels], latents_std=std[channels])
     expected = encode_image(pipeline)
 
-    pipeline = fresh("qwen-image").to(torch.bfloat16)
+    pipeline = make_pipeline("qwen-image").to(torch.bfloat16)
     pipeline.vae.register_to_config(latents_mean=mean[channels], latents_std=std[channels])
 
     torch.testing.assert_close(encode_image(pipeline), expected, atol=0.05, rtol=0.02)
@@ -54,7 +54,7 @@ def test_layout_of_full_size_latents_is_found_in_16_bits(vae_class, dtype):
 
 
 def test_unknown_layout_is_not_blamed_on_the_image_size():
-    pipeline = fresh("qwen-image")
+    pipeline = make_pipeline("qwen-image")
     unpack = pipeline._unpack_latents
     pipeline._unpack_latents = lambda *args: unpack(*args).cumsum(-1)
 

@@ -27,16 +27,16 @@ from transformers import (
 )
 
 from raftdiff.algorithms.dpo import Dpo
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig, ModelConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
-from raftdiff.core.sections import AdapterConfig, ModelConfig, TrainingConfig
-from raftdiff.core.types import Example, Prompt, Sample, padded
+from raftdiff.core.types import Example, Prompt, Sample, pad_rows
 from raftdiff.loop.training import Trainer
 from raftdiff.pipelines.language import sampler
 from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.sampler import sample_tokens
-from raftdiff.pipelines.lora.apply import load_lora, take_off
+from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from support.rounding import assert_same
 from support.tiny_text import CONTEXT, END, FAMILIES, PROMPTS, WORDS, tiny_language_model, tiny_tokenizer
 
@@ -63,7 +63,7 @@ def moved(policy: LanguagePolicy, size: float = 0.2) -> LanguagePolicy:
 
 
 def recorded(samples: list[Sample], name: str = "log_prob_T") -> torch.Tensor:
-    return padded([getattr(s.completion, name) for s in samples])[0]
+    return pad_rows([getattr(s.completion, name) for s in samples])[0]
 
 
 def tokens(samples: list[Sample]) -> list[list[int]]:
@@ -143,11 +143,11 @@ def test_log_probabilities_of_sampling_are_those_of_a_full_forward_pass(family: 
 def test_the_error_is_the_negative_log_likelihood_of_the_completion_alone(family: str):
     policy = policy_of(family)
     samples = policy.sample(ASKED, SEEDS)
-    error_B = policy.error(samples, policy.draw_noise(samples, GENERATOR))
+    error_B = policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR))
     assert_same(error_B, torch.stack([-alone(policy, s).sum() for s in samples]))
     with torch.no_grad():
         for i, sample in enumerate(samples):
-            [single] = policy.error([sample], policy.draw_noise([sample], GENERATOR))
+            [single] = policy.per_sample_loss([sample], policy.draw_noise([sample], GENERATOR))
             assert_same(single, error_B[i])
 
 
@@ -167,12 +167,12 @@ def test_the_reference_computes_each_text_once(monkeypatch):
     samples = policy.sample(ASKED, SEEDS)
     forward = policy._forward
     monkeypatch.setattr(policy, "_forward", lambda samples: passes.append(len(samples)) or forward(samples))
-    policy.keep_reference([samples[:3], samples[3:]])
+    policy.cache_reference([samples[:3], samples[3:]])
     with torch.no_grad(), policy.reference():
         first, second = policy.log_prob(samples[:2], [None] * 2), policy.log_prob(samples, [None] * 4)
         cooler = policy.token_log_prob(samples)
     assert passes == [3, 1, 3, 1]  # whole batches, at each temperature
-    with torch.no_grad(), policy.adapter.off():
+    with torch.no_grad(), policy.adapter.disabled():
         assert_same(second, policy.log_prob(samples, [None] * 4))
         assert_same(cooler, policy.token_log_prob(samples))
     assert torch.equal(first, second[:2, : first.shape[1]])
@@ -314,10 +314,10 @@ def test_a_prompt_that_leaves_no_room_is_refused_before_anything_is_sampled():
 
 def test_a_text_without_words_is_flawed_and_one_without_numbers_too():
     policy = policy_of(max_new_tokens=2)
-    flaws = {(s.text == "", s.flaw) for s in policy.sample(ASKED * 8, range(32))}
+    flaws = {(s.text == "", s.invalid_reason) for s in policy.sample(ASKED * 8, range(32))}
     assert flaws == {(True, "empty completion"), (False, None)}
     policy.model.lm_head.weight.data[3] = math.nan
-    assert {s.flaw for s in policy.sample(ASKED, SEEDS)} == {"log-probabilities that are not finite"}
+    assert {s.invalid_reason for s in policy.sample(ASKED, SEEDS)} == {"log-probabilities that are not finite"}
 
 
 def test_tokens_are_counted_however_they_are_batched():
@@ -328,8 +328,8 @@ def test_tokens_are_counted_however_they_are_batched():
     with torch.no_grad():
         policy.log_prob(samples, [None] * 4)
     assert policy.passes == 2 * count
-    policy.error(samples[:2], policy.draw_noise(samples[:2], GENERATOR))
-    policy.error(samples[2:], policy.draw_noise(samples[2:], GENERATOR))
+    policy.per_sample_loss(samples[:2], policy.draw_noise(samples[:2], GENERATOR))
+    policy.per_sample_loss(samples[2:], policy.draw_noise(samples[2:], GENERATOR))
     assert policy.passes == 5 * count
 
 
@@ -356,7 +356,7 @@ def test_a_batch_that_does_not_fit_into_the_memory_is_halved(monkeypatch):
 def test_gradients_reach_the_adapter_and_nothing_else(family: str):
     policy = policy_of(family)
     samples = policy.sample(ASKED, SEEDS)
-    policy.error(samples, policy.draw_noise(samples, GENERATOR)).sum().backward()
+    policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR)).sum().backward()
     own = {id(p) for p in policy.parameters()}
     for name, parameter in policy.model.named_parameters():
         assert (parameter.grad is not None and bool(parameter.grad.any())) == (id(parameter) in own), name
@@ -424,7 +424,7 @@ def test_checkpointed_gradients_are_the_same_and_nothing_drops(family: str):
     def gradients(**settings: Any) -> list[torch.Tensor]:
         policy = policy_of(family, **settings)
         samples = policy.sample(ASKED, SEEDS)
-        policy.error(samples, policy.draw_noise(samples, GENERATOR)).sum().backward()
+        policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR)).sum().backward()
         assert tokens(policy.sample(ASKED, SEEDS)) == tokens(samples)
         return [p.grad for p in policy.parameters() if p.grad is not None]
 
@@ -438,7 +438,7 @@ def test_checkpointing_computes_the_layers_again_in_the_backward_pass():
     samples = policy.sample(ASKED, SEEDS)
     calls: list[int] = []
     policy.model.model.layers[0].self_attn.register_forward_hook(lambda *_: calls.append(1))
-    error = policy.error(samples, policy.draw_noise(samples, GENERATOR)).sum()
+    error = policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR)).sum()
     assert len(calls) == 1
     error.backward()
     assert len(calls) == 2
@@ -448,9 +448,9 @@ def test_the_lora_drops_in_training_alone():
     policy = policy_of(adapter=AdapterConfig(rank=2, dropout=0.5))
     samples = policy.sample(ASKED, SEEDS)
     noise = policy.draw_noise(samples, GENERATOR)
-    assert not torch.equal(policy.error(samples, noise), policy.error(samples, noise))
+    assert not torch.equal(policy.per_sample_loss(samples, noise), policy.per_sample_loss(samples, noise))
     with torch.no_grad():
-        assert_same(policy.error(samples, noise), policy.error(samples, noise))
+        assert_same(policy.per_sample_loss(samples, noise), policy.per_sample_loss(samples, noise))
     assert tokens(policy.sample(ASKED, SEEDS)) == tokens(samples)
 
 
@@ -460,9 +460,9 @@ def test_a_checkpointed_layer_drops_again_what_it_dropped_also_after_a_visit_to_
         policy = moved(policy_of(adapter=AdapterConfig(rank=2, dropout=0.5), gradient_checkpointing=checkpointing))
         samples = policy.sample(ASKED, SEEDS)
         torch.manual_seed(0)
-        error_B = policy.error(samples, policy.draw_noise(samples, GENERATOR))
+        error_B = policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR))
         with torch.no_grad(), policy.reference():
-            policy.error(samples, policy.draw_noise(samples, GENERATOR))
+            policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR))
         gradients.append(torch.autograd.grad(error_B.sum(), policy.parameters()))
     for plain, checkpointed in zip(*gradients, strict=True):
         torch.testing.assert_close(checkpointed, plain, atol=1e-5, rtol=1e-4)
@@ -559,7 +559,7 @@ def test_exporting_leaves_the_policy_as_it_was(tmp_path):
     assert policy.export(tmp_path, {}) is None
     assert policy.passes == passes and tokens(policy.sample(ASKED, SEEDS)) == tokens(before)
     samples = policy.sample(ASKED, SEEDS)
-    policy.error(samples, policy.draw_noise(samples, GENERATOR)).sum().backward()
+    policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR)).sum().backward()
     assert all(p.grad is not None and p.grad.any() for p in policy.parameters())
 
 
@@ -587,7 +587,7 @@ def test_an_adapter_is_folded_in_and_taken_off(tmp_path):
     LanguagePolicy(fresh, AdapterConfig(rank=2))  # and can carry another
     with pytest.raises(WeightsError, match="does not fit"):
         load_lora(tiny_language_model("gpt2"), str(tmp_path))
-    assert take_off(policy.pipeline)
+    assert remove_policy_lora(policy.pipeline)
     assert_same(policy.model(ids).logits, base)
 
 
@@ -597,7 +597,7 @@ def test_a_model_that_carries_an_adapter_is_refused_and_can_be_freed_of_it(famil
     LanguagePolicy(model, AdapterConfig(rank=2))
     with pytest.raises(ConfigError, match="already carries the LoRA 'raftdiff'"):
         LanguagePolicy(model, AdapterConfig(rank=2))
-    assert take_off(model)
+    assert remove_policy_lora(model)
     LanguagePolicy(model, AdapterConfig(rank=2))
 
 
@@ -609,7 +609,7 @@ def test_own_texts_end_with_the_end_token_and_have_an_error():
     [sample, other] = policy.encode_outputs(ASKED[:2], ["good red", "good"])
     assert tokens([sample, other]) == [[GOOD, RED, 1], [GOOD, 1]]
     assert sample.id != other.id and sample.text == "good red"
-    error_B = policy.error([sample, other], policy.draw_noise([sample, other], GENERATOR))
+    error_B = policy.per_sample_loss([sample, other], policy.draw_noise([sample, other], GENERATOR))
     assert_same(error_B, torch.stack([-alone(policy, s).sum() for s in (sample, other)]))
     with pytest.raises(DataError, match="has no tokens"):
         policy.encode_outputs(ASKED[:1], [" "])
@@ -620,7 +620,7 @@ def test_own_texts_end_with_the_end_token_and_have_an_error():
 def test_a_picture_is_no_sample_of_a_language_model():
     picture = Sample(id="x", prompt=ASKED[0], seed=0, latents=torch.zeros(1, 2, 2))
     with pytest.raises(DataError, match="sample x has no tokens"):
-        policy_of().error([picture], policy_of().draw_noise([picture], GENERATOR))
+        policy_of().per_sample_loss([picture], policy_of().draw_noise([picture], GENERATOR))
 
 
 # -- loading and settings ----------------------------------------------------------------------------------------------
@@ -720,7 +720,7 @@ def test_a_layer_that_drops_by_itself_never_does_in_training():
     model = LanguageModel(transformer=OPTForCausalLM(config).train(), tokenizer=tiny_tokenizer())
     policy = policy_of(model=model)
     samples = policy.sample(ASKED, SEEDS)
-    own = padded([policy.log_prob([s], [0])[0].detach() for s in samples])[0]
+    own = pad_rows([policy.log_prob([s], [0])[0].detach() for s in samples])[0]
     torch.testing.assert_close(own[:, : recorded(samples).shape[1]], recorded(samples), atol=1e-4, rtol=0)
 
 
@@ -766,7 +766,7 @@ def test_a_round_of_several_epochs_computes_the_reference_once_and_resumes_to_th
     once, whole.policy.passes = whole.policy.passes, 0
     whole.train(pairs, round=1, after_step=lambda step, _: states.setdefault(step, deepcopy(whole.state())))
     paired = [sample for pair in pairs for sample in pair.samples]
-    tokens = sum(whole.policy.length(s.prompt) + len(sampler.tokens_of(s).tokens_T) for s in paired)
+    tokens = sum(whole.policy.length(s.prompt) + len(sampler.get_completion(s).tokens_T) for s in paired)
     assert whole.policy.passes == 3 * 3 * tokens + once
     resumed.load_state(states[5])
     resumed.train(pairs, round=1, first_step=5)

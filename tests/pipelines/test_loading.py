@@ -26,32 +26,32 @@ from safetensors.torch import load_file, save_file
 from raftdiff.algorithms.raft import Raft
 from raftdiff.api import align
 from raftdiff.assembly.build import build_policy
-from raftdiff.assembly.devices import build_accelerator, build_offloading, run_device
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import is_identity, parse_config
+from raftdiff.assembly.devices import build_accelerator, build_offloading, resolve_device
+from raftdiff.config.loading import is_immutable, parse_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig, ModelConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, WeightsError
-from raftdiff.core.sections import AdapterConfig, ModelConfig, TrainingConfig
 from raftdiff.core.types import Example
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.training import Trainer
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.pipelines.loading import (
-    attention_door,
-    check_weights_for_training,
-    configure,
-    dispatch_attention,
-    offload_components,
-    size_multiple,
-)
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import read_header
-from raftdiff.pipelines.lora.lora import adapters_on
+from raftdiff.pipelines.lora.lora import list_adapters
+from raftdiff.pipelines.pipeline_utils import (
+    check_weights_for_training,
+    configure_pipeline,
+    get_attention_api,
+    get_size_multiple,
+    offload_components,
+    set_attention_backend,
+)
 from raftdiff.storage.files import publish_folder
 from support import tiny_models
-from support.families import CALLS, FAMILIES, fresh
-from support.policies import PROMPTS, SEEDS, batch_of, build, move, policy_of
+from support.families import CALLS, FAMILIES, make_pipeline
+from support.policies import PROMPTS, SEEDS, build, make_batch, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import ThreeWeights, pipeline_run, tiny_config, tiny_pipeline
 from support.tiny_text import tiny_language_model
@@ -66,7 +66,7 @@ def refused(match: str, kind: type[RaftdiffError] = ConfigError) -> Any:
 
 
 def test_each_family_has_the_door_to_its_attention_that_works():
-    doors = {family: attention_door(make()[0]) for family, make in denoisers().items()}
+    doors = {family: get_attention_api(make()[0]) for family, make in denoisers().items()}
     assert doors == {
         "sd-eps": "xformers",
         "sdxl": "xformers",
@@ -94,14 +94,16 @@ def denoisers() -> dict[str, Any]:
 
 
 def test_a_dispatched_backend_is_of_one_model_alone_and_changes_no_prediction():
-    policy, plain = policy_of("flux"), policy_of("flux")
+    policy, plain = make_policy("flux"), make_policy("flux")
     before = _AttentionBackendRegistry._active_backend
-    dispatch_attention(policy.denoiser, "_native_math")
+    set_attention_backend(policy.denoiser, "_native_math")
     assert _AttentionBackendRegistry._active_backend == before
     backends = [m.processor._attention_backend for m in policy.denoiser.modules() if hasattr(m, "processor")]
     assert backends == ["_native_math"] * 2
-    samples, noise = batch_of(policy)
-    torch.testing.assert_close(policy.error(samples, noise), plain.error(samples, noise), atol=1e-5, rtol=0)
+    samples, noise = make_batch(policy)
+    torch.testing.assert_close(
+        policy.per_sample_loss(samples, noise), plain.per_sample_loss(samples, noise), atol=1e-5, rtol=0
+    )
 
 
 @pytest.mark.parametrize(
@@ -120,7 +122,7 @@ def test_a_dispatched_backend_is_of_one_model_alone_and_changes_no_prediction():
 )
 def test_attention_kernels_that_cannot_be_used_here_are_refused(family: str, attention: Any, line: str):
     with refused(line):
-        configure(build(family), ModelConfig(attention=attention))
+        configure_pipeline(build(family), ModelConfig(attention=attention))
 
 
 def test_unknown_and_unfitting_attention_names_are_refused_by_the_configuration():
@@ -135,7 +137,7 @@ def test_unknown_and_unfitting_attention_names_are_refused_by_the_configuration(
 
 @pytest.mark.parametrize("family", tiny_models.FAMILIES)
 def test_offloaded_components_make_the_same_samples_and_errors(family: str):
-    plain, policy = policy_of(family, guidance_scale=3.0), policy_of(family, guidance_scale=3.0)
+    plain, policy = make_policy(family, guidance_scale=3.0), make_policy(family, guidance_scale=3.0)
     offload_components(policy.pipeline, policy.device)  # on the CPU the layers are moved from the CPU to the CPU
     hooked = {
         name
@@ -146,15 +148,15 @@ def test_offloaded_components_make_the_same_samples_and_errors(family: str):
     encoders = {name for name in policy.pipeline.components if name.startswith("text_encoder")}
     assert hooked == {"vae", *encoders}
     assert policy.pipeline._execution_device == policy.denoiser.device
-    (samples, noise), (expected, _) = batch_of(policy), batch_of(plain)
+    (samples, noise), (expected, _) = make_batch(policy), make_batch(plain)
     for sample, other in zip(samples, expected, strict=True):
         assert_same(sample.image, other.image)
         assert_same(sample.latents, other.latents)
-    assert_same(policy.error(samples, noise), plain.error(expected, noise))
+    assert_same(policy.per_sample_loss(samples, noise), plain.per_sample_loss(expected, noise))
 
 
 def test_a_users_picture_is_encoded_by_an_offloaded_vae():
-    plain, policy = policy_of("sd-eps"), policy_of("sd-eps")
+    plain, policy = make_policy("sd-eps"), make_policy("sd-eps")
     offload_components(policy.pipeline, policy.device)
     image = (torch.rand(3, 16, 16, generator=torch.Generator().manual_seed(0)) * 255).to(torch.uint8)
     [sample], [expected] = (p.encode_outputs(PROMPTS[:1], [image]) for p in (policy, plain))
@@ -163,7 +165,7 @@ def test_a_users_picture_is_encoded_by_an_offloaded_vae():
 
 def test_offloading_on_the_cpu_is_refused():
     with refused(r"model\.offload: this pipeline is on the CPU.*; set it to none"):
-        configure(build("sd-eps"), ModelConfig(offload="components"))
+        configure_pipeline(build("sd-eps"), ModelConfig(offload="components"))
     with refused(r"model\.offload: stages makes room on an NVIDIA GPU, not on cpu; leave it out"):
         build_offloading(ModelConfig(offload="stages"), build("sd-eps"), torch.device("cpu"), is_user_pipeline=True)
 
@@ -217,9 +219,9 @@ def test_each_run_of_a_process_has_the_device_of_its_own_settings(monkeypatch):
     Accelerator()
     monkeypatch.setitem(vars(PartialState()), "device", torch.device("meta"))  # as after a run on a GPU
     config = RunConfig(model={"device": "cpu"})
-    assert run_device(config, build_accelerator(config)) == torch.device("cpu")
+    assert resolve_device(config, build_accelerator(config)) == torch.device("cpu")
     auto = RunConfig()
-    assert run_device(auto, build_accelerator(auto)) == torch.device("meta")
+    assert resolve_device(auto, build_accelerator(auto)) == torch.device("meta")
 
 
 def test_deepspeed_is_refused_with_what_to_use_in_its_place(monkeypatch):
@@ -230,15 +232,15 @@ def test_deepspeed_is_refused_with_what_to_use_in_its_place(monkeypatch):
 
 def test_weights_that_wait_on_the_cpu_are_taken_for_what_they_will_be():
     with refused(r"model\.attention: flash computes in 16 bits.*"):  # and not: needs an NVIDIA GPU
-        configure(build("flux"), ModelConfig(attention="flash"), torch.device("cuda"))
+        configure_pipeline(build("flux"), ModelConfig(attention="flash"), torch.device("cuda"))
     pipeline = build("sd-eps")
-    configure(pipeline, ModelConfig(offload="components"), torch.device("cuda"))
+    configure_pipeline(pipeline, ModelConfig(offload="components"), torch.device("cuda"))
     assert pipeline._execution_device.type == "cuda"
 
 
 def test_weights_that_are_to_be_split_are_checked_for_the_device_of_their_process(tmp_path: Path, monkeypatch):
     monkeypatch.setattr(Accelerator, "device", torch.device("meta"))
-    monkeypatch.setattr("raftdiff.assembly.build.sharded", lambda accelerator: True)
+    monkeypatch.setattr("raftdiff.assembly.build.should_shard", lambda accelerator: True)
     checked: list[torch.device | None] = []
 
     def of(config: RunConfig, pipeline: Any, *, device: torch.device | None, **others: Any) -> Any:
@@ -253,8 +255,8 @@ def test_weights_that_are_to_be_split_are_checked_for_the_device_of_their_proces
 
 
 def test_a_sliced_vae_decodes_picture_by_picture_to_the_same_pictures():
-    plain, policy = policy_of("sd-eps"), policy_of("sd-eps")
-    configure(policy.pipeline, ModelConfig(vae_slicing=True))
+    plain, policy = make_policy("sd-eps"), make_policy("sd-eps")
+    configure_pipeline(policy.pipeline, ModelConfig(vae_slicing=True))
     rows: list[int] = []
     policy.pipeline.vae.decoder.register_forward_pre_hook(lambda _, args: rows.append(len(args[0])))
     found, expected = policy.sample(PROMPTS, SEEDS), plain.sample(PROMPTS, SEEDS)
@@ -268,12 +270,12 @@ def test_only_pictures_of_more_than_512_pixels_are_decoded_in_tiles(caplog):
     pipeline, sides = build("sd-eps"), []
     pipeline.vae.decoder.register_forward_pre_hook(lambda _, args: sides.append(args[0].shape[-1]))
     for _ in range(2):  # as for a second run with the same pipeline
-        configure(pipeline, ModelConfig(vae_tiling=True, height=16, width=512))
+        configure_pipeline(pipeline, ModelConfig(vae_tiling=True, height=16, width=512))
     for side in (8, 256, 264):  # of latents, half as large as the picture
         pipeline.vae.decode(torch.zeros(1, 4, 8, side))
     assert sides == [8, 256, 256, 72]  # tiles overlap by a quarter
     assert not caplog.records
-    configure(pipeline, ModelConfig(height=16, width=528))  # which the user has set to tile
+    configure_pipeline(pipeline, ModelConfig(height=16, width=528))  # which the user has set to tile
     assert "images of 528 pixels are decoded in tiles of 512, which changes them and their rewards" in caplog.text
 
 
@@ -285,16 +287,16 @@ def test_settings_that_a_component_does_not_have_are_refused():
     pipeline = build("sd-eps")
     pipeline.vae.__class__ = Plain
     with refused(r"model\.vae_tiling: Plain does not have it; leave it out"):
-        configure(pipeline, ModelConfig(vae_tiling=True))
+        configure_pipeline(pipeline, ModelConfig(vae_tiling=True))
     pipeline.unet._supports_gradient_checkpointing = False
     with refused(r"model\.gradient_checkpointing: UNet2DConditionModel does not have it; leave it out"):
-        configure(pipeline, ModelConfig(gradient_checkpointing=True))
+        configure_pipeline(pipeline, ModelConfig(gradient_checkpointing=True))
 
 
 def test_settings_that_change_no_result_may_change_between_a_run_and_its_resumption():
     free = ["offload", "vae_slicing", "channels_last", "compile", "attention", "gradient_checkpointing", "device"]
-    assert not any(is_identity(f"model.{name}") for name in free)
-    assert is_identity("model.vae_tiling") and is_identity("training.optimizer")
+    assert not any(is_immutable(f"model.{name}") for name in free)
+    assert is_immutable("model.vae_tiling") and is_immutable("training.optimizer")
 
 
 # -- 16 bits -----------------------------------------------------------------------------------------------------------
@@ -381,7 +383,7 @@ class Square(ThreeWeights):
     def parameters(self):
         return self.weights
 
-    def error(self, samples, noise):
+    def per_sample_loss(self, samples, noise):
         return sum((w - 1).square().mean() for w in self.weights) + noise.quantile_B
 
     def adapter_state(self):
@@ -447,10 +449,10 @@ def test_an_8_bit_optimizer_that_is_not_installed_is_named_with_its_extra(monkey
 def test_sizes_are_multiples_of_what_the_pipeline_takes(family: str, multiple: int):
     pipeline = build(family)
     denoiser = getattr(pipeline, "unet", None) or pipeline.transformer
-    assert size_multiple(pipeline, denoiser) == multiple
-    configure(pipeline, ModelConfig(height=multiple * 3, width=multiple))
+    assert get_size_multiple(pipeline, denoiser) == multiple
+    configure_pipeline(pipeline, ModelConfig(height=multiple * 3, width=multiple))
     with refused(rf"model\.width: {type(pipeline).__name__} takes multiples of 8 pixels, not 20; set it to 16 or 24"):
-        configure(pipeline, ModelConfig(height=16, width=20))
+        configure_pipeline(pipeline, ModelConfig(height=16, width=20))
 
 
 @pytest.mark.parametrize(
@@ -462,7 +464,7 @@ def test_patches_and_packed_latents_double_the_multiple(family: str, multiple: i
     packed = pipeline.image_processor.config.vae_scale_factor // pipeline.vae_scale_factor
     pipeline.vae_scale_factor = 8
     pipeline.image_processor.register_to_config(vae_scale_factor=8 * packed)
-    assert size_multiple(pipeline, getattr(pipeline, "unet", None) or pipeline.transformer) == multiple
+    assert get_size_multiple(pipeline, getattr(pipeline, "unet", None) or pipeline.transformer) == multiple
 
 
 def test_a_size_that_the_vae_cannot_take_is_refused_before_any_work(tmp_path: Path):
@@ -495,7 +497,7 @@ def test_the_scheduler_of_a_given_pipeline_is_replaced():
     policy = build_policy(RunConfig(model={"scheduler": "DDPMScheduler"}), build("sd-eps"))
     assert type(policy.pipeline.scheduler) is DDPMScheduler
     with refused(r"model\.scheduler: diffusers has no 'DDPMSchedular'.*DDPMScheduler.*"):
-        configure(build("sd-eps"), ModelConfig(scheduler="DDPMSchedular"))
+        configure_pipeline(build("sd-eps"), ModelConfig(scheduler="DDPMSchedular"))
 
 
 @pytest.mark.parametrize(
@@ -514,8 +516,8 @@ def test_a_scheduler_that_the_pipeline_cannot_sample_with_is_refused(family: str
 
 
 def test_a_lora_of_another_base_is_refused(tmp_path: Path):
-    policy = policy_of("sd-eps")
-    move(policy)
+    policy = make_policy("sd-eps")
+    perturb_adapter(policy)
     assert policy.export(tmp_path) is None
     load_lora(build("sd-eps"), str(tmp_path))
     with refused(r".* does not fit .*", WeightsError):
@@ -533,8 +535,8 @@ def test_a_lora_of_another_base_is_refused(tmp_path: Path):
 
 
 def test_a_lora_that_is_not_as_its_manifest_says_is_refused(tmp_path: Path):
-    policy = policy_of("sd-eps")
-    move(policy)
+    policy = make_policy("sd-eps")
+    perturb_adapter(policy)
     with publish_folder(tmp_path / "lora") as staging:
         assert policy.export(staging) is None
     (file,) = (tmp_path / "lora").glob("*.safetensors")
@@ -553,8 +555,8 @@ def test_a_lora_that_is_not_as_its_manifest_says_is_refused(tmp_path: Path):
 
 
 def exported(folder: Path) -> Path:
-    policy = policy_of("sd-eps")
-    move(policy)
+    policy = make_policy("sd-eps")
+    perturb_adapter(policy)
     assert policy.export(folder) is None
     [file] = folder.glob("*.safetensors")
     return file
@@ -585,7 +587,7 @@ def test_a_refused_lora_leaves_the_pipeline_as_it_was_and_nothing_in_the_log(tmp
     for name in ("spoiled", "some"):
         with pytest.raises(WeightsError):
             load_lora(pipeline, str(tmp_path / name))
-        assert adapters_on(pipeline.unet) == [] and not caplog.records
+        assert list_adapters(pipeline.unet) == [] and not caplog.records
     load_lora(pipeline, str(tmp_path / "whole"))
 
 
@@ -597,7 +599,7 @@ def test_a_lora_that_names_no_precision_of_its_base_loads(tmp_path: Path):
 
 def test_a_scheduler_whose_package_is_absent_is_named_with_it():
     with refused(r"model\.scheduler: DPMSolverSDEScheduler requires .* `pip install torchsde`", MissingExtraError):
-        configure(build("sd-eps"), ModelConfig(scheduler="DPMSolverSDEScheduler"))
+        configure_pipeline(build("sd-eps"), ModelConfig(scheduler="DPMSolverSDEScheduler"))
 
 
 @pytest.mark.parametrize(
@@ -625,7 +627,7 @@ def test_a_lora_for_a_scheduler_that_needs_many_steps_passes_the_gate(tmp_path: 
     model = ModelConfig(path="shapes", scheduler="KDPM2AncestralDiscreteScheduler")
     policy = build_policy(RunConfig(model=model, sampling={"num_inference_steps": 20}), load_pipeline(model))
     assert policy.passes == 0
-    move(policy)
+    perturb_adapter(policy)
     assert policy.export(tmp_path) is None
 
 
@@ -655,18 +657,18 @@ def policy_with(call: dict[str, Any], family: str, pipeline: Any) -> DiffusionPo
 def test_every_argument_that_the_documentation_names_samples_and_trains(name: str):
     family, value = NAMED_ARGUMENTS[name]
     model = ModelConfig(call={name: value})
-    pipeline = fresh(family)
-    configure(pipeline, model)
+    pipeline = make_pipeline(family)
+    configure_pipeline(pipeline, model)
     policy = policy_with(model.call, family, pipeline)
-    samples, noise = batch_of(policy)
-    policy.error(samples, noise).sum().backward()
-    assert all(sample.flaw is None for sample in samples)
-    assert pipeline.components.keys() == fresh(family).components.keys()
+    samples, noise = make_batch(policy)
+    policy.per_sample_loss(samples, noise).sum().backward()
+    assert all(sample.invalid_reason is None for sample in samples)
+    assert pipeline.components.keys() == make_pipeline(family).components.keys()
 
 
 def test_a_list_of_negative_prompts_is_refused_before_anything_is_sampled():
     with pytest.raises(ConfigError, match="negative_prompt must be one text"):
-        policy_with({"negative_prompt": ["blurry", "dark"]}, "sd-eps", fresh("sd-eps"))
+        policy_with({"negative_prompt": ["blurry", "dark"]}, "sd-eps", make_pipeline("sd-eps"))
 
 
 def test_the_documentation_names_no_other_argument():
@@ -679,9 +681,9 @@ def test_the_documentation_names_no_other_argument():
 
 
 def test_clip_skip_takes_an_earlier_layer_of_the_text_encoder():
-    plain, skipping = fresh("sd-eps"), fresh("sd-eps")
+    plain, skipping = make_pipeline("sd-eps"), make_pipeline("sd-eps")
     before = set(skipping.text_encoder.state_dict())
-    configure(skipping, ModelConfig(call={"clip_skip": 1}))
+    configure_pipeline(skipping, ModelConfig(call={"clip_skip": 1}))
     one, other = policy_with({}, "sd-eps", plain), policy_with({"clip_skip": 1}, "sd-eps", skipping)
     assert_different(one.sample(PROMPTS, SEEDS)[0].latents, other.sample(PROMPTS, SEEDS)[0].latents)
     assert set(skipping.text_encoder.state_dict()) == before
@@ -689,6 +691,6 @@ def test_clip_skip_takes_an_earlier_layer_of_the_text_encoder():
 
 def test_an_argument_that_a_pipeline_does_not_have_is_refused_in_one_line():
     with refused(r"model\.call: FluxPipeline has no argument 'clip_skip'.*"):
-        configure(build("flux"), ModelConfig(call={"clip_skip": 1}))
+        configure_pipeline(build("flux"), ModelConfig(call={"clip_skip": 1}))
     with refused(r"model\.call: .* has no argument 'guidence_rescale'; did you mean 'guidance_rescale'\?"):
-        configure(build("sd-eps"), ModelConfig(call={"guidence_rescale": 0.5}))
+        configure_pipeline(build("sd-eps"), ModelConfig(call={"guidence_rescale": 0.5}))

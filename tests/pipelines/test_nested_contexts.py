@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 import torch
 
-from raftdiff.core.sections import AdapterConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.loop.rounds import evaluate_run, run_rounds
-from raftdiff.pipelines.diffusion.stand_ins import watched_steps
-from support.families import batch_of, move, policy_of
+from raftdiff.pipelines.diffusion.patches import record_steps
+from support.families import make_batch, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import tiny_pipeline
 from support.tiny_text import PPO, text_config, text_run
 
 
 def trained_policy(**adapter):
-    policy = policy_of("sd-eps", adapter=AdapterConfig(**adapter))
-    move(policy)
+    policy = make_policy("sd-eps", adapter=AdapterConfig(**adapter))
+    perturb_adapter(policy)
     return policy
 
 
@@ -24,16 +24,16 @@ def trained_policy(**adapter):
 @torch.no_grad()
 def test_reference_is_reentrant(method):
     policy = trained_policy(method=method)
-    samples, noise = batch_of(policy)
+    samples, noise = make_batch(policy)
     num_parameters = len(policy.parameters())
-    trained_B = policy.error(samples, noise)
+    trained_B = policy.per_sample_loss(samples, noise)
     with policy.reference():
-        reference_B = policy.error(samples, noise)
+        reference_B = policy.per_sample_loss(samples, noise)
         with policy.reference():
-            assert_same(policy.error(samples, noise), reference_B)
-        assert_same(policy.error(samples, noise), reference_B)
+            assert_same(policy.per_sample_loss(samples, noise), reference_B)
+        assert_same(policy.per_sample_loss(samples, noise), reference_B)
     assert_different(reference_B, trained_B)
-    assert_same(policy.error(samples, noise), trained_B)
+    assert_same(policy.per_sample_loss(samples, noise), trained_B)
     assert len(policy.parameters()) == num_parameters
 
 
@@ -41,24 +41,24 @@ def test_reference_is_reentrant(method):
 def test_reference_inside_off_keeps_the_start_lora(tmp_path):
     trained_policy(rank=2).export(tmp_path)
     policy = trained_policy(start=str(tmp_path))
-    samples, noise = batch_of(policy)
+    samples, noise = make_batch(policy)
     with policy.reference():
-        reference_B = policy.error(samples, noise)
-    with policy.adapter.off():
-        base_B = policy.error(samples, noise)
+        reference_B = policy.per_sample_loss(samples, noise)
+    with policy.adapter.disabled():
+        base_B = policy.per_sample_loss(samples, noise)
         with policy.reference():
-            assert_same(policy.error(samples, noise), reference_B)
-        assert_same(policy.error(samples, noise), base_B)
+            assert_same(policy.per_sample_loss(samples, noise), reference_B)
+        assert_same(policy.per_sample_loss(samples, noise), base_B)
     with policy.reference():
-        assert_same(policy.error(samples, noise), reference_B)
+        assert_same(policy.per_sample_loss(samples, noise), reference_B)
     assert_different(base_B, reference_B)
 
 
 def test_watched_steps_restores_the_previous_step_method():
     scheduler = tiny_pipeline().scheduler
-    with watched_steps(scheduler, None):
+    with record_steps(scheduler, None):
         outer_step = scheduler.step
-        with watched_steps(scheduler, None):
+        with record_steps(scheduler, None):
             pass
         assert scheduler.step is outer_step
     assert "step" not in vars(scheduler)

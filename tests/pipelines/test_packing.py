@@ -8,15 +8,15 @@ import pytest
 import torch
 from transformers import BloomConfig, BloomForCausalLM, MistralConfig, MistralForCausalLM
 
-from raftdiff.core.sections import AdapterConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
-from raftdiff.pipelines.language.packing import Limits, pack, packing_limits
+from raftdiff.pipelines.language.packing import PackingLimits, get_packing_limits, pack
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from support.rounding import assert_all_same, assert_same
 from support.tiny_text import FAMILIES, WORDS, tiny_language_model, tiny_tokenizer
 
-ROOM = Limits(tokens=100, token_cost=100)
+ROOM = PackingLimits(tokens=100, token_cost=100)
 CPU = torch.device("cpu")
 QUESTION, OTHER = Prompt(text="a b c good two"), Prompt(text="one red")
 ASKED = [QUESTION, OTHER, QUESTION, QUESTION, OTHER, QUESTION]
@@ -115,4 +115,4 @@ def test_a_model_that_would_mix_completions_up_gets_separate_rows_and_says_so_on
 def test_rows_are_no_longer_than_the_reach_of_local_attention():
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = MistralConfig(vocab_size=20, num_key_value_heads=1, sliding_window=12, **sizes)
-    assert packing_limits(MistralForCausalLM(config)) == Limits(tokens=12, token_cost=96)
+    assert get_packing_limits(MistralForCausalLM(config)) == PackingLimits(tokens=12, token_cost=96)

@@ -16,11 +16,11 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.data.input_images import open_input_image
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
-from raftdiff.storage.inputs.pictures import open_picture
 from raftdiff.storage.samples import SampleStore
-from support.families import CALLS, FAMILIES, drawn, fresh, prompts_of
+from support.families import CALLS, FAMILIES, generate_reference, make_pipeline, make_prompts
 from support.families.labels import MODELS as LABEL_MODELS
 from support.families.video import VIDEO_CALL, VIDEO_FAMILIES, video_pipeline
 from support.gpu import (
@@ -37,7 +37,7 @@ from support.gpu import (
     needs_simulation,
     write_images,
 )
-from support.rounding import CLEARLY, assert_all_same, assert_same, distance, modules_of, tolerance
+from support.rounding import DIFFERENCE_FACTOR, assert_all_same, assert_same, distance, list_modules, tolerance
 from support.tiny_runs import tiny_pipeline
 from tools.simulated_gpu.memory import runtime_variable
 
@@ -56,10 +56,10 @@ def user_cache(tmp_path, monkeypatch) -> None:
 
 def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> Result:
     """Align a pipeline of `family` on one prompt, with the input images and call arguments that it needs."""
-    prompt = prompts_of(family)[0]
+    prompt = make_prompts(family)[0]
     row = {"prompt": prompt.text}
-    for name, [image] in prompt.pictures.items():
-        row[name] = open_picture(image)
+    for name, [image] in prompt.input_images.items():
+        row[name] = open_input_image(image)
     call = dict(CALLS[family])
     size = {"height": call.pop("height"), "width": call.pop("width")}
     if "height" not in inspect.signature(pipeline.__call__).parameters:  # it keeps the size of its input image
@@ -74,18 +74,20 @@ def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> R
 @pytest.mark.parametrize(("family", "precision"), PRECISIONS.items())
 def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
     """With offloading and pruning, pipelines ask offloaded modules for their device."""
-    pipeline = move_to_gpu(fresh(family), precision)
+    pipeline = move_to_gpu(make_pipeline(family), precision)
     settings = {
         "model": {"offload": "stages"},
         "sampling": {"pruning": PRUNING, "num_inference_steps": 5 if "strength" in CALLS[family] else 2},
         "training": {"precision": precision},
-        "data": write_images(tmp_path / "images") | {"share": 0.5} if not prompts_of(family)[0].pictures else None,
+        "data": write_images(tmp_path / "images") | {"share": 0.5}
+        if not make_prompts(family)[0].input_images
+        else None,
     }
 
     result = align_family(family, pipeline, tmp_path, **settings)
 
     assert_trained(result)
-    assert list_devices(*modules_of(pipeline)) == {GPU}
+    assert list_devices(*list_modules(pipeline)) == {GPU}
 
 
 @pytest.mark.parametrize(("family", "precision"), list(zip(VIDEO_FAMILIES, cycle(["bf16", "fp16"]))))
@@ -115,7 +117,7 @@ def test_family_aligns_with_guided_policy_gradients(family: str, precision: str,
         "sampling": {"guidance_scale": 3.0},
         "training": {"precision": precision},
     }
-    assert_trained(align_family(family, move_to_gpu(fresh(family), precision), tmp_path, **settings))
+    assert_trained(align_family(family, move_to_gpu(make_pipeline(family), precision), tmp_path, **settings))
 
 
 @pytest.mark.parametrize(
@@ -128,17 +130,17 @@ def test_family_aligns_with_guided_policy_gradients(family: str, precision: str,
     ],
 )
 def test_exported_lora_loads_into_a_new_pipeline(family: str, precision: str, adapter: dict, tmp_path: Path):
-    aligned = move_to_gpu(fresh(family), precision)
+    aligned = move_to_gpu(make_pipeline(family), precision)
     training = {"precision": precision, "learning_rate": 0.2}
     result = align_family(family, aligned, tmp_path, adapter=adapter, training=training)
     assert_trained(result)
-    expected = drawn(aligned, family)
+    expected = generate_reference(aligned, family)
 
-    pipe = move_to_gpu(fresh(family), precision)
-    base = drawn(pipe, family)
-    exec(result.load_line, {"pipe": pipe})
+    pipe = move_to_gpu(make_pipeline(family), precision)
+    base = generate_reference(pipe, family)
+    exec(result.load_snippet, {"pipe": pipe})
 
-    assert distance(drawn(pipe, family), expected) < distance(base, expected) / 4
+    assert distance(generate_reference(pipe, family), expected) < distance(base, expected) / 4
 
 
 @pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("flux", "bf16"), ("sd-controlnet", "bf16")])
@@ -148,13 +150,13 @@ def test_exported_full_fine_tune_loads_into_a_new_pipeline(family: str, precisio
         "model": {"offload": "stages"},
         "training": {"precision": precision, "learning_rate": 0.01},
     }
-    result = align_family(family, move_to_gpu(fresh(family), precision), tmp_path, **settings)
+    result = align_family(family, move_to_gpu(make_pipeline(family), precision), tmp_path, **settings)
     assert result.notes == ()
 
-    pipe = move_to_gpu(fresh(family), precision)
+    pipe = move_to_gpu(make_pipeline(family), precision)
     name = "unet" if hasattr(pipe, "unet") else "transformer"
     base = getattr(pipe, name)
-    exec(result.load_line, {"pipe": pipe, "torch": torch, type(base).__name__: type(base)})
+    exec(result.load_snippet, {"pipe": pipe, "torch": torch, type(base).__name__: type(base)})
 
     loaded = getattr(pipe, name).state_dict()
     for key, weight in load_trained_weights(result.folder).items():
@@ -199,12 +201,12 @@ def assert_same_samples(result: Result, expected: Result, within: float) -> None
     ],
 )
 def test_samples_and_gradients_match_the_cpu(family: str, offload: str, tmp_path: Path):
-    reference = fresh(family)
-    rounding = tolerance(*modules_of(reference), steps=2)
+    reference = make_pipeline(family)
+    rounding = tolerance(*list_modules(reference), steps=2)
     with record_gradients() as expected_gradients:
         expected = align_family(family, reference, tmp_path / "cpu")
 
-    pipeline = fresh(family).to(GPU)
+    pipeline = make_pipeline(family).to(GPU)
     if offload == "diffusers":
         pipeline.enable_model_cpu_offload()
         offload = "auto"
@@ -214,7 +216,7 @@ def test_samples_and_gradients_match_the_cpu(family: str, offload: str, tmp_path
     assert_trained(result)
     assert_same_samples(result, expected, rounding)
     assert {gradient.device for gradient in gradients} == {GPU}
-    assert_all_same([gradient.cpu() for gradient in gradients], expected_gradients, CLEARLY * rounding)
+    assert_all_same([gradient.cpu() for gradient in gradients], expected_gradients, DIFFERENCE_FACTOR * rounding)
 
 
 def test_new_prompts_are_encoded_in_one_batch(tmp_path: Path):
@@ -233,10 +235,10 @@ def test_new_prompts_are_encoded_in_one_batch(tmp_path: Path):
 )
 def test_offloaded_vae_decodes_slices_and_tiles(setting: str, offload: str, tmp_path: Path, monkeypatch):
     """SDXL moves its latents to the device of the VAE, which then gets them in several calls."""
-    monkeypatch.setattr("raftdiff.pipelines.loading.LEAST_TILE", 8)
+    monkeypatch.setattr("raftdiff.pipelines.pipeline_utils.MIN_TILE_SIZE", 8)
 
     def run(offload: str) -> tuple[Result, int]:
-        pipeline = fresh("sdxl").to(GPU)
+        pipeline = make_pipeline("sdxl").to(GPU)
         pipeline.vae.tile_sample_min_size = 8
         pipeline.vae.tile_latent_min_size = 4
         calls = []

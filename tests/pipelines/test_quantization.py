@@ -16,22 +16,22 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raftdiff import align
 from raftdiff.assembly.build import build
-from raftdiff.commands.export import export_merged
-from raftdiff.commands.plan.estimate import quantized_weights
-from raftdiff.core.config_files import parse_config
+from raftdiff.config.loading import parse_config
+from raftdiff.config.sections import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
-from raftdiff.core.sections import AdapterConfig, ModelConfig
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.language.model import LanguageModel, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.pipelines.loading import configure
 from raftdiff.pipelines.lora.apply import load_lora
-from raftdiff.pipelines.lora.files import base_differs, fingerprint, quantized_format
-from raftdiff.pipelines.quantization import check_quantization, pipeline_quantization, quantization_config
+from raftdiff.pipelines.lora.files import base_differs, get_quantized_format, hash_base_weights
+from raftdiff.pipelines.pipeline_utils import configure_pipeline
+from raftdiff.pipelines.quantization import build_pipeline_quantization, build_quantization_config, check_quantization
+from raftdiff.planning.estimate import count_quantized_weights
 from raftdiff.reward_models.function import FunctionReward
+from raftdiff.workflows.export import export_merged
 from support import cli
-from support.families import PROMPTS, SEEDS, assert_trains, batch_of, fresh, move, policy_of
+from support.families import PROMPTS, SEEDS, assert_trains, make_batch, make_pipeline, make_policy, perturb_adapter
 from support.gpu import needs_gpu
 from support.tiny_runs import redness, tiny_config, tiny_pipeline
 from support.tiny_text import goodness, tiny_language_model
@@ -55,7 +55,7 @@ def saved(tmp_path_factory) -> Callable[[str], str]:
     def save(family: str) -> str:
         if family not in folders:
             folders[family] = str(tmp_path_factory.mktemp(family))
-            made = {"text": tiny_language_model, "sd": tiny_pipeline}.get(family, lambda: fresh(family))()
+            made = {"text": tiny_language_model, "sd": tiny_pipeline}.get(family, lambda: make_pipeline(family))()
             made.save_pretrained(folders[family])
         return folders[family]
 
@@ -66,7 +66,7 @@ def quantized(folder: str, quantization: Any) -> Any:
     model = ModelConfig(path=folder, quantization=quantization)
     if quantization != "nf4":
         return load_pipeline(model)
-    form = pipeline_quantization(model, folder, "cpu")
+    form = build_pipeline_quantization(model, folder, "cpu")
     return DiffusionPipeline.from_pretrained(folder, dtype=torch.float32, quantization_config=form)
 
 
@@ -82,28 +82,32 @@ def refused(line: str, kind: Any = ConfigError) -> Any:
 def test_a_lora_trains_on_a_quantized_transformer_and_loads_on_the_full_one(
     quantization: Any, saved, tmp_path: Path, bitsandbytes_on_cpu
 ):
-    pipeline, plain = quantized(saved("flux"), quantization), policy_of("flux")
+    pipeline, plain = quantized(saved("flux"), quantization), make_policy("flux")
     modules = {name: part for name, part in pipeline.components.items() if isinstance(part, torch.nn.Module)}
-    assert {name: quantized_format(part) for name, part in modules.items()} == {
+    assert {name: get_quantized_format(part) for name, part in modules.items()} == {
         "transformer": FORMATS[quantization],
         "text_encoder_2": FORMATS[quantization],  # the T5
         "text_encoder": None,
         "vae": None,
     }
-    assert fingerprint(pipeline.transformer) == fingerprint(quantized(saved("flux"), quantization).transformer)
-    assert fingerprint(pipeline.transformer) != fingerprint(plain.denoiser)
-    policy = policy_of("flux", pipeline)
+    assert hash_base_weights(pipeline.transformer) == hash_base_weights(
+        quantized(saved("flux"), quantization).transformer
+    )
+    assert hash_base_weights(pipeline.transformer) != hash_base_weights(plain.denoiser)
+    policy = make_policy("flux", pipeline)
     assert_trains("flux", policy)
-    samples, noise = batch_of(plain)
-    base_B = policy.error(samples, noise).detach()
-    torch.testing.assert_close(base_B, plain.error(samples, noise), rtol=0.05, atol=0)
-    move(policy)
+    samples, noise = make_batch(plain)
+    base_B = policy.per_sample_loss(samples, noise).detach()
+    torch.testing.assert_close(base_B, plain.per_sample_loss(samples, noise), rtol=0.05, atol=0)
+    perturb_adapter(policy)
     with policy.reference():
-        torch.testing.assert_close(policy.error(samples, noise), base_B)
+        torch.testing.assert_close(policy.per_sample_loss(samples, noise), base_B)
     assert policy.export(tmp_path) is None
     assert not base_differs(plain.denoiser, tmp_path)  # it cannot be told
-    plain = policy_of("flux", adapter=AdapterConfig(start=str(tmp_path)))
-    torch.testing.assert_close(policy.error(samples, noise), plain.error(samples, noise), rtol=0.05, atol=0)
+    plain = make_policy("flux", adapter=AdapterConfig(start=str(tmp_path)))
+    torch.testing.assert_close(
+        policy.per_sample_loss(samples, noise), plain.per_sample_loss(samples, noise), rtol=0.05, atol=0
+    )
 
 
 def test_a_run_with_a_quantized_transformer_publishes_a_lora_that_merges_into_the_full_one(saved, tmp_path: Path):
@@ -112,25 +116,25 @@ def test_a_run_with_a_quantized_transformer_publishes_a_lora_that_merges_into_th
     result = run_rounds(build(config, rewards={"redness": FunctionReward(redness, "redness")}))
     assert result.reports[-1].training["steps"] == 3
     merged = load_pipeline(ModelConfig(path=str(export_merged(config))))
-    assert quantized_format(merged.transformer) is None
+    assert get_quantized_format(merged.transformer) is None
 
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
 def test_a_lora_is_not_merged_into_quantized_weights(quantization: Any, saved, tmp_path: Path, bitsandbytes_on_cpu):
-    policy, pipeline = policy_of("flux"), quantized(saved("flux"), quantization)
+    policy, pipeline = make_policy("flux"), quantized(saved("flux"), quantization)
     assert policy.export(tmp_path) is None
     with refused(rf".* cannot be merged into the {quantization} weights of this FluxPipeline, .*"):
         load_lora(pipeline, str(tmp_path))
 
 
 def test_a_lora_is_sampled_on_quantized_weights_without_being_rounded_to_them(saved, tmp_path: Path):
-    policy = policy_of("sd-eps", load_pipeline(ModelConfig(path=saved("sd"), quantization="int8")))
+    policy = make_policy("sd-eps", load_pipeline(ModelConfig(path=saved("sd"), quantization="int8")))
     (tmp_path / "lora").mkdir()
-    move(policy, 1.0)
+    perturb_adapter(policy, 1.0)
     assert policy.export(tmp_path / "lora") is None
     options = ["--model", saved("sd"), "--quantization", "int8", "--steps", 2, "--guidance", 1, "--seeds", 1]
     for out, lora in {"base": [], "trained": ["--lora", tmp_path / "lora"]}.items():
-        result = cli.call("sample", *options, *lora, "--prompts", PROMPTS[0].text, "--out", tmp_path / out)
+        result = cli.run_cli("sample", *options, *lora, "--prompts", PROMPTS[0].text, "--out", tmp_path / out)
         assert result.code == 0, result.err
     [trained] = policy.sample(PROMPTS[:1], [0])
     with policy.reference():
@@ -146,13 +150,13 @@ def test_a_lora_is_sampled_on_quantized_weights_without_being_rounded_to_them(sa
 def test_nf4_keeps_the_residual_stream_in_the_autocast_dtype(saved):
     model = ModelConfig(path=saved("flux"), quantization="nf4", dtype="bf16")
     pipeline = load_pipeline(model, "cuda")
-    configure(pipeline, model)
-    policy = policy_of("flux", pipeline, precision="bf16")
-    samples, noise = batch_of(policy, "flux")
+    configure_pipeline(pipeline, model)
+    policy = make_policy("flux", pipeline, precision="bf16")
+    samples, noise = make_batch(policy, "flux")
     dtypes = set()
     last_block = pipeline.transformer.single_transformer_blocks[-1]
     last_block.register_forward_hook(lambda block, args, outputs: dtypes.update(output.dtype for output in outputs))
-    policy.error(samples, noise)
+    policy.per_sample_loss(samples, noise)
     assert dtypes == {torch.bfloat16}
 
 
@@ -166,7 +170,7 @@ def test_offloaded_components_are_not_loaded_onto_the_gpu(quantization: Any, sav
 
 def test_text_encoders_in_main_memory_are_not_quantized(saved):
     model = ModelConfig(path=saved("flux"), quantization="int8", offload="components")
-    assert pipeline_quantization(model, model.path, "cpu").quant_mapping.keys() == {"transformer"}
+    assert build_pipeline_quantization(model, model.path, "cpu").quant_mapping.keys() == {"transformer"}
 
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
@@ -175,14 +179,14 @@ def test_the_computed_sizes_count_the_weights_that_are_quantized(
     family: str, quantization: Any, saved, bitsandbytes_on_cpu
 ):
     parts = quantized(saved(family), quantization).components
-    for name, part in fresh(family).components.items():
+    for name, part in make_pipeline(family).components.items():
         if isinstance(part, torch.nn.Module):
             found = sum(
                 weight.quant_state.shape.numel() if quantization == "nf4" else weight.numel()
                 for weight in parts[name].parameters()
                 if hasattr(weight, "quant_state" if quantization == "nf4" else "qdata")
             )
-            assert quantized_weights(part, quantization) == found, name
+            assert count_quantized_weights(part, quantization) == found, name
 
 
 # -- texts -------------------------------------------------------------------------------------------------------------
@@ -196,15 +200,15 @@ def test_a_quantized_language_model_samples_trains_and_exports(
         model = load_language_model(ModelConfig(path=saved("text"), modality="text", quantization="int8"))
     else:  # as a user would load it
         settings = ModelConfig(quantization="nf4")
-        nf4 = quantization_config(settings, "cpu", transformers)
+        nf4 = build_quantization_config(settings, "cpu", transformers)
         form = nf4 if quantization == "nf4" else BitsAndBytesConfig(load_in_8bit=True)
         loaded = AutoModelForCausalLM.from_pretrained(saved("text"), quantization_config=form)
         model = LanguageModel(transformer=loaded, tokenizer=tiny_language_model().tokenizer)
-    assert quantized_format(model.transformer) == quantization
+    assert get_quantized_format(model.transformer) == quantization
     policy = LanguagePolicy(model, AdapterConfig(rank=2), max_new_tokens=6)
-    move(policy)
+    perturb_adapter(policy)
     samples = policy.sample(PROMPTS, SEEDS)
-    policy.error(samples, policy.draw_noise(samples, torch.Generator())).sum().backward()
+    policy.per_sample_loss(samples, policy.draw_noise(samples, torch.Generator())).sum().backward()
     assert all(p.grad is not None and p.grad.isfinite().all() for p in policy.parameters())
     with torch.no_grad():
         log_prob_BT = policy.log_prob(samples, [None] * 3)
@@ -234,7 +238,7 @@ def test_what_quantized_weights_cannot_do_is_refused_before_they_load(tmp_path: 
         build(tiny_config(tmp_path, model=int8), rewards=rewards)
     with refused(r"model\.quantization: int8 is for models that raftdiff loads; load this StableDiffusionPipeline .*"):
         build(tiny_config(tmp_path, model=int8), rewards=rewards, pipeline=tiny_pipeline())
-    monkeypatch.setattr("raftdiff.assembly.build.sharded", lambda accelerator: True)
+    monkeypatch.setattr("raftdiff.assembly.build.should_shard", lambda accelerator: True)
     with refused(r"quantized weights cannot be split over processes: launch without --use_fsdp"):
         build(tiny_config(tmp_path, model=int8), rewards=rewards)
 
@@ -257,6 +261,6 @@ def test_a_device_or_library_that_does_not_fit_is_refused(monkeypatch):
 def test_a_live_quantized_pipeline_is_refused_what_it_cannot_do(saved, bitsandbytes_on_cpu):
     pipeline = quantized(saved("flux"), "nf4")
     with refused(r"adapter\.method: full trains the weights of this FluxTransformer2DModel, which are quantized;.*"):
-        policy_of("flux", pipeline, method="full")
+        make_policy("flux", pipeline, method="full")
     with refused(r"model\.offload: the 4-bit weights of this T5EncoderModel cannot be moved layer by layer;.*"):
-        configure(pipeline, ModelConfig(offload="components"), torch.device("cuda"))
+        configure_pipeline(pipeline, ModelConfig(offload="components"), torch.device("cuda"))

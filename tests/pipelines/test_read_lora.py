@@ -14,11 +14,11 @@ from peft import LoraConfig, get_peft_model
 from peft.tuners.lora import LoraLayer
 from safetensors.torch import load_file, save_file
 
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import WeightsError
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.pipelines.lora.apply import attach_lora, load_lora
 from raftdiff.pipelines.lora.read import read_lora
-from support.families import drawn, fresh, move, policy_of
+from support.families import generate_reference, make_pipeline, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_text import tiny_language_model
 
@@ -143,7 +143,7 @@ def weights(pipeline: Any) -> dict[str, torch.Tensor]:
 )
 def test_a_lora_changes_each_layer_as_its_file_says(form: str, dora: bool, tmp_path: Path):
     family, file = FORMATS[form][0], tmp_path / "lora.safetensors"
-    merged, beside = fresh(family), fresh(family)
+    merged, beside = make_pipeline(family), make_pipeline(family)
     before = weights(merged)
     changed = write_lora(merged, file, form, dora=dora)
     load_lora(merged, str(file))
@@ -194,34 +194,37 @@ def test_the_header_of_diffusers_has_the_scale(tmp_path: Path):
     settings = {"unet.lora_alpha": 8, "unet.alpha_pattern": {"attn1.to_q": 2}}
     state = {f"{layer}.lora_A.weight": a, f"{layer}.lora_B.weight": b}
     save_file(state, file, {LORA_ADAPTER_METADATA_KEY: json.dumps(settings)})
-    assert_same(read_lora(file, fresh("sd-eps"))[f"{layer}.lora_B.weight"], 2 / 4 * b)
+    assert_same(read_lora(file, make_pipeline("sd-eps"))[f"{layer}.lora_B.weight"], 2 / 4 * b)
 
 
 def test_the_weights_of_another_round_get_the_scale_of_the_file(tmp_path: Path):
-    policy, pipeline = policy_of("sd-eps", adapter=AdapterConfig(rank=2, alpha=5, text_encoders=True)), fresh("sd-eps")
-    move(policy)
+    policy, pipeline = (
+        make_policy("sd-eps", adapter=AdapterConfig(rank=2, alpha=5, text_encoders=True)),
+        make_pipeline("sd-eps"),
+    )
+    perturb_adapter(policy)
     assert policy.export(tmp_path) is None
-    exported = drawn(policy.pipeline, "sd-eps")
-    move(policy)
+    exported = generate_reference(policy.pipeline, "sd-eps")
+    perturb_adapter(policy)
     attach_lora(pipeline, tmp_path, "round 2", policy.adapter_state())
-    assert_same(drawn(pipeline, "sd-eps"), drawn(policy.pipeline, "sd-eps"))
-    assert_different(exported, drawn(policy.pipeline, "sd-eps"))
+    assert_same(generate_reference(pipeline, "sd-eps"), generate_reference(policy.pipeline, "sd-eps"))
+    assert_different(exported, generate_reference(policy.pipeline, "sd-eps"))
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float8_e4m3fn, torch.float64])
 def test_a_lora_is_read_from_every_storage_type(dtype: torch.dtype, tmp_path: Path):
     file = tmp_path / "lora.safetensors"
-    write_lora(fresh("sd-eps"), file)
+    write_lora(make_pipeline("sd-eps"), file)
     state = {name: tensor.clamp(max=448).to(dtype) for name, tensor in load_file(file).items()}  # fp8 ends there
     save_file({name: tensor.float() for name, tensor in state.items()}, file)
-    expected = read_lora(file, fresh("sd-eps"))
+    expected = read_lora(file, make_pipeline("sd-eps"))
     save_file(state, file)
-    for name, tensor in read_lora(file, fresh("sd-eps")).items():
+    for name, tensor in read_lora(file, make_pipeline("sd-eps")).items():
         assert_same(tensor, expected[name])
 
 
 def test_an_embedding_in_the_file_is_named_and_left_out(tmp_path: Path, caplog):
-    file, pipeline = tmp_path / "lora.safetensors", fresh("sd-eps")
+    file, pipeline = tmp_path / "lora.safetensors", make_pipeline("sd-eps")
     changed = write_lora(pipeline, file)
     save_file(load_file(file) | {"bundle_emb.dotted.string_to_param.*": torch.ones(2, 16)}, file)
     assert len(read_lora(file, pipeline)) == 2 * len(changed)
@@ -281,14 +284,14 @@ def test_a_file_that_cannot_be_read_as_a_lora_of_this_model_says_why(
     family: str, change: Callable[[dict], dict], line: str, tmp_path: Path
 ):
     file = tmp_path / "lora.safetensors"
-    write_lora(fresh("sd-eps"), file)
+    write_lora(make_pipeline("sd-eps"), file)
     save_file(change(load_file(file)), file)
     with pytest.raises(WeightsError, match=rf"\A{file}:? {line}\Z"):
-        read_lora(file, fresh(family))
+        read_lora(file, make_pipeline(family))
 
 
 def test_merging_rounds_once_and_says_what_is_left_of_a_small_change(tmp_path: Path, caplog):
-    file, pipeline = tmp_path / "lora.safetensors", fresh("sd-eps")
+    file, pipeline = tmp_path / "lora.safetensors", make_pipeline("sd-eps")
     pipeline.unet.to(torch.bfloat16)
     layer = pipeline.unet.get_submodule(UNET.removeprefix("unet.")).attn1.to_q
     layer.weight.data.fill_(1)  # the next bfloat16 is 4 / 512 above it

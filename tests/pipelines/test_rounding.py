@@ -9,16 +9,7 @@ import pytest
 import torch
 
 from support.families import FAMILIES
-from support.rounding import (
-    LANES,
-    OFFSETS,
-    TINY,
-    assert_different,
-    assert_same,
-    misalign,
-    modules_of,
-    tolerance,
-)
+from support.rounding import LANES, OFFSETS, TINY, assert_different, assert_same, list_modules, misalign, tolerance
 
 
 def test_the_tolerance_follows_from_precision_width_layers_steps_and_guidance():
@@ -32,7 +23,7 @@ def test_the_tolerance_follows_from_precision_width_layers_steps_and_guidance():
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_tolerance_of_tiny_models_covers_each(family):
-    assert tolerance(*modules_of(FAMILIES[family]()), steps=2, guidance=3.0) <= TINY
+    assert tolerance(*list_modules(FAMILIES[family]()), steps=2, guidance=3.0) <= TINY
 
 
 def test_what_rounds_otherwise_is_the_same_and_what_differs_is_not():

@@ -8,9 +8,9 @@ from diffusers import DDPMScheduler, FlowMatchEulerDiscreteScheduler
 from diffusers.training_utils import compute_density_for_timestep_sampling
 from pydantic import ValidationError
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
@@ -35,7 +35,7 @@ def normal(seed: int) -> torch.Tensor:
 @every_parameterisation
 def test_the_target_stands_for_the_latents_that_were_noised(prediction: str):
     schedule, x0 = schedule_of(prediction), normal(0)
-    x_t, target = schedule.noised(x0, normal(1), T_B)
+    x_t, target = schedule.diffuse(x0, normal(1), T_B)
     torch.testing.assert_close(schedule.x0(target, x_t, T_B), x0, atol=1e-5, rtol=0)
 
 
@@ -57,7 +57,7 @@ def test_a_weighted_error_of_the_prediction_is_the_error_of_the_noise(prediction
     """alpha^2 |dv|^2 = |de|^2, (alpha / sigma)^2 |dx_0|^2 = |de|^2, and for flow matching (1 - t)^2 |dv|^2 = |de|^2."""
     x0, noise, predicted_noise = normal(0), normal(1), normal(2)
     schedule = schedule_of(prediction)
-    x_t, target = schedule.noised(x0, noise, T_B)
+    x_t, target = schedule.diffuse(x0, noise, T_B)
     signal, spread = torch.tensor([0.8, 0.32**0.5]).view(2, 1, 1, 1), torch.tensor([0.6, 0.68**0.5]).view(2, 1, 1, 1)
     if prediction == "flow":
         signal, spread = torch.tensor([1.0, 0.5]).view(2, 1, 1, 1), torch.tensor([0.0, 0.5]).view(2, 1, 1, 1)
@@ -83,7 +83,7 @@ def test_a_weighted_error_of_the_prediction_is_the_error_of_the_noise(prediction
 )
 def test_for_normal_data_the_exact_prediction_is_a_multiple_of_the_noised_latents(prediction: str, expected: list):
     x_t = normal(0)
-    found = schedule_of(prediction).exact(x_t, T_B)
+    found = schedule_of(prediction).optimal_prediction(x_t, T_B)
     torch.testing.assert_close(found, x_t * torch.tensor(expected).view(2, 1, 1, 1), atol=1e-5, rtol=0)
 
 
@@ -98,13 +98,13 @@ def test_in_noise_space_the_error_of_a_policy_is_that_of_the_noise_it_predicts(f
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")], [1, 2])
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
     with torch.no_grad():
-        error_B, denoised = policy.error(samples, noise), policy.denoised(samples, noise)
+        error_B, denoised = policy.per_sample_loss(samples, noise), policy.denoised(samples, noise)
         policy.error_space = "prediction"
-        plain_B = policy.error(samples, noise)
+        plain_B = policy.per_sample_loss(samples, noise)
     schedule = policy.schedule
     t_B = schedule.timesteps(noise.quantile_B, "uniform")
     one, zero = torch.ones(2, 1, 1, 1), torch.zeros(2, 1, 1, 1)
-    signal, spread = schedule.noised(one, zero, t_B)[0], schedule.noised(zero, one, t_B)[0]
+    signal, spread = schedule.diffuse(one, zero, t_B)[0], schedule.diffuse(zero, one, t_B)[0]
     predicted_noise = noise.eps + signal / spread * (denoised.x0 - denoised.predicted_x0)
     torch.testing.assert_close(error_B, (predicted_noise - noise.eps).square().mean((1, 2, 3)), atol=1e-4, rtol=1e-3)
     (assert_same if family == "sd-eps" else assert_different)(error_B, plain_B)

@@ -14,9 +14,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError, EndpointError
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.model import LanguageModel
@@ -25,8 +25,8 @@ from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from support.rounding import assert_same
-from support.server import serving
-from support.tiny_runs import Told
+from support.server import serve_replies
+from support.tiny_runs import RecordingDisplay
 from support.tiny_text import PPO, PROMPTS, text_config, text_run, tiny_language_model
 
 
@@ -94,7 +94,7 @@ GRPO = {"algorithm": {"name": "policy-gradient"}, "training": {"steps": 4, "lear
 @pytest.mark.parametrize("algorithm", [GRPO, pytest.param(PPO, marks=pytest.mark.slow)], ids=["grpo", "ppo"])
 def test_each_round_is_sampled_with_its_lora_on_the_server(tmp_path, algorithm):
     vllm = Vllm()
-    with serving(vllm) as (server, address):
+    with serve_replies(vllm) as (server, address):
         result = run_rounds(text_run(served(tmp_path, address, **algorithm)))
     names = [request["model"] for request in server.requests if "model" in request]
     first, second, last = vllm.loaded  # before the first round, and after each
@@ -117,11 +117,11 @@ def test_a_killed_run_goes_on_with_the_same_server(tmp_path):
             os.kill(os.getpid(), signal.SIGTERM)
 
     vllm = Vllm()
-    with serving(vllm) as (_, address):
+    with serve_replies(vllm) as (_, address):
         whole = run_rounds(text_run(served(tmp_path / "whole", address, **GRPO)))
         config = served(tmp_path / "killed", address, **GRPO)
         with pytest.raises(Interrupted):
-            run_rounds(text_run(config, display=Told(kill)))
+            run_rounds(text_run(config, display=RecordingDisplay(kill)))
         resumed = run_rounds(text_run(config), resume=True)
     assert len(vllm.models) == 1 + 2  # the last LoRA of each run
     one, other = (load_file(r.folder / "lora" / "adapter_model.safetensors") for r in (whole, resumed))
@@ -146,31 +146,37 @@ def test_a_server_that_does_not_fit_is_one_clear_line(tmp_path):
         nowhere = f"http://127.0.0.1:{free.getsockname()[1]}/v1"
     with pytest.raises(EndpointError, match=r"start the sampling server there, or change sampling.vllm.address"):
         sample(served(tmp_path, nowhere))
-    with serving(Vllm(max_lora_rank=1)) as (server, address):
+    with serve_replies(Vllm(max_lora_rank=1)) as (server, address):
         with pytest.raises(ConfigError, match=r"cannot load the LoRA in .*: HTTP 500: .*greater than max_lora_rank 1"):
             sample(served(tmp_path, address))
         server.faults = [error(404, "Not Found")]
         with pytest.raises(ConfigError, match=r"load_lora_adapter does not know this address .*RUNTIME_LORA_UPDATING"):
             sample(served(tmp_path, address))
     unknown = "does not know this address or the model 'other'"
-    with serving(Vllm()) as (_, address), pytest.raises(ConfigError, match=unknown):
+    with serve_replies(Vllm()) as (_, address), pytest.raises(ConfigError, match=unknown):
         sample_base(served(tmp_path, address, server={"model": "other"}))
 
 
 def test_empty_texts_are_flawed(tmp_path):
     vllm = Vllm()
     nothing = {"choices": [{"text": "", "finish_reason": "stop"}]}
-    with serving(lambda request: nothing if "prompt" in request else vllm(request)) as (_, address):
-        assert [s.flaw for s in sample(served(tmp_path, address))] == ["empty completion"] * 4
+    with serve_replies(lambda request: nothing if "prompt" in request else vllm(request)) as (_, address):
+        assert [s.invalid_reason for s in sample(served(tmp_path, address))] == ["empty completion"] * 4
 
 
 def test_another_base_or_a_server_without_tokens_is_refused(tmp_path):
     other = tiny_language_model()
     other.transformer.lm_head.weight.data *= 1.5
-    with serving(Vllm(other)) as (_, address), pytest.raises(ConfigError, match="the sampling server has another base"):
+    with (
+        serve_replies(Vllm(other)) as (_, address),
+        pytest.raises(ConfigError, match="the sampling server has another base"),
+    ):
         sample_base(served(tmp_path, address))
     reply = {"choices": [{"text": " good", "finish_reason": "stop"}]}
-    with serving(lambda request: reply) as (_, address), pytest.raises(EndpointError, match=r"must be vLLM 0\.10\.2"):
+    with (
+        serve_replies(lambda request: reply) as (_, address),
+        pytest.raises(EndpointError, match=r"must be vLLM 0\.10\.2"),
+    ):
         sample(served(tmp_path, address))
 
 

@@ -9,24 +9,24 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import RaftdiffError, ResumeError, WeightsError
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from support.families import PROMPTS, SEEDS, batch_of, fresh, move, policy_of
+from support.families import PROMPTS, SEEDS, make_batch, make_pipeline, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
-from support.tiny_runs import ADAPTER_FILE, Told, exported, pipeline_run, tiny_config
+from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, pipeline_run, read_exported_adapter, tiny_config
 from support.tiny_text import tiny_language_model
 
 
 def started(path: Path, family: str = "sd-eps", **adapter: Any) -> Any:
-    return policy_of(family, adapter=AdapterConfig(start=str(path), **adapter))
+    return make_policy(family, adapter=AdapterConfig(start=str(path), **adapter))
 
 
 def trained(family: str = "sd-eps", **adapter: Any) -> Any:
     """A policy whose LoRA has moved away from the base."""
-    policy = policy_of(family, adapter=AdapterConfig(**({"rank": 2} | adapter)))
-    move(policy)
+    policy = make_policy(family, adapter=AdapterConfig(**({"rank": 2} | adapter)))
+    perturb_adapter(policy)
     return policy
 
 
@@ -42,32 +42,32 @@ def trained(family: str = "sd-eps", **adapter: Any) -> Any:
 def test_a_policy_starts_from_an_exported_lora_and_is_compared_with_it(family: str, adapter: dict, tmp_path: Path):
     policy = trained(family, **adapter)
     assert policy.export(tmp_path) is None
-    samples, noise = batch_of(policy)
+    samples, noise = make_batch(policy)
     with policy.reference():
-        base_B = policy.error(samples, noise)
-    start_B = policy.error(samples, noise)
+        base_B = policy.per_sample_loss(samples, noise)
+    start_B = policy.per_sample_loss(samples, noise)
     assert_different(start_B, base_B)
 
     method = adapter.get("method", "lora")
     policy = started(tmp_path, family, method=method)
-    assert_same(policy.error(samples, noise), start_B)
-    move(policy)
-    moved_B = policy.error(samples, noise)
+    assert_same(policy.per_sample_loss(samples, noise), start_B)
+    perturb_adapter(policy)
+    moved_B = policy.per_sample_loss(samples, noise)
     assert_different(moved_B, start_B)
     with torch.no_grad(), policy.reference():
-        assert_same(policy.error(samples, noise), start_B)
-    assert_same(policy.error(samples, noise), moved_B)
+        assert_same(policy.per_sample_loss(samples, noise), start_B)
+    assert_same(policy.per_sample_loss(samples, noise), moved_B)
 
     policy = started(tmp_path, family, method=method, reference="base", alpha=3)  # alpha does not change the model
-    assert_same(policy.error(samples, noise), start_B)
+    assert_same(policy.per_sample_loss(samples, noise), start_B)
     with policy.reference():
-        assert_same(policy.error(samples, noise), base_B)
+        assert_same(policy.per_sample_loss(samples, noise), base_B)
 
 
 def test_layers_of_different_ranks_keep_them(tmp_path: Path):
     policy = trained(targets=["to_q", "to_v"])
-    samples, noise = batch_of(policy)
-    expected_B = policy.error(samples, noise)
+    samples, noise = make_batch(policy)
+    expected_B = policy.per_sample_loss(samples, noise)
     assert policy.export(tmp_path / "all") is None
     state = load_file(tmp_path / "all" / ADAPTER_FILE)
     wider = [name for name in state if "mid_block" in name]
@@ -80,10 +80,10 @@ def test_layers_of_different_ranks_keep_them(tmp_path: Path):
     shapes = {name: tensor.shape[0] for name, tensor in policy.adapter_state().items() if ".lora_A." in name}
     assert {rank for name, rank in shapes.items() if "mid_block" in name} == {3}
     assert {rank for name, rank in shapes.items() if "mid_block" not in name} == {2}
-    assert_same(policy.error(samples, noise), expected_B)
+    assert_same(policy.per_sample_loss(samples, noise), expected_B)
     assert policy.export(tmp_path / "again") is None  # which compares what it wrote
     assert policy.export(tmp_path / "again.safetensors", format="kohya") is None
-    assert_same(started(tmp_path / "again.safetensors").error(samples, noise), expected_B)
+    assert_same(started(tmp_path / "again.safetensors").per_sample_loss(samples, noise), expected_B)
 
 
 @pytest.mark.filterwarnings("ignore:`lora_bias=True` was passed")  # peft could not merge this LoRA
@@ -93,17 +93,17 @@ def test_biases_of_a_lora_count_while_sampling_too(tmp_path: Path):
     biases = {name.replace("weight", "bias"): torch.ones(len(b)) for name, b in state.items() if ".lora_B." in name}
     save_file(state | biases, tmp_path / "biased.safetensors")
     policy = started(tmp_path / "biased.safetensors")
-    samples, noise = batch_of(policy)
-    expected_B = policy.error(samples, noise)
+    samples, noise = make_batch(policy)
+    expected_B = policy.per_sample_loss(samples, noise)
     with torch.no_grad(), policy.sampling(None):
-        assert_same(policy.error(samples, noise), expected_B)
+        assert_same(policy.per_sample_loss(samples, noise), expected_B)
 
 
 def test_weights_of_text_encoders_are_left_out_with_a_warning(tmp_path: Path, caplog):
     assert trained().export(tmp_path) is None
     state = load_file(tmp_path / ADAPTER_FILE)
     layer = "text_encoder.text_model.encoder.layers.0.self_attn.q_proj"
-    width = fresh("sd-eps").text_encoder.config.hidden_size
+    width = make_pipeline("sd-eps").text_encoder.config.hidden_size
     state |= {f"{layer}.lora_A.weight": torch.ones(4, width), f"{layer}.lora_B.weight": torch.ones(width, 4)}
     save_file(state, tmp_path / "both.safetensors")
     policy = started(tmp_path / "both.safetensors", rank=2)
@@ -113,16 +113,16 @@ def test_weights_of_text_encoders_are_left_out_with_a_warning(tmp_path: Path, ca
 
 def test_a_language_model_starts_from_a_folder_of_peft(tmp_path: Path):
     policy = LanguagePolicy(tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=4)
-    move(policy)
+    perturb_adapter(policy)
     samples = policy.sample(PROMPTS, SEEDS)
     noise = policy.draw_noise(samples, torch.Generator())
-    start_B = policy.error(samples, noise)
+    start_B = policy.per_sample_loss(samples, noise)
     assert policy.export(tmp_path) is None
     policy = LanguagePolicy(tiny_language_model(), AdapterConfig(start=str(tmp_path)), max_new_tokens=4)
-    assert_same(policy.error(samples, noise), start_B)
-    move(policy)
+    assert_same(policy.per_sample_loss(samples, noise), start_B)
+    perturb_adapter(policy)
     with torch.no_grad(), policy.reference():
-        assert_same(policy.error(samples, noise), start_B)
+        assert_same(policy.per_sample_loss(samples, noise), start_B)
 
 
 def test_a_lora_that_does_not_fit_is_refused_in_one_line(tmp_path: Path):
@@ -150,7 +150,7 @@ def test_a_lora_that_does_not_fit_is_refused_in_one_line(tmp_path: Path):
 
 
 def test_a_run_starts_where_another_ended_and_resumes(tmp_path: Path):
-    first, told = run_rounds(pipeline_run(tiny_config(tmp_path, name="first", rounds=1))), Told()
+    first, told = run_rounds(pipeline_run(tiny_config(tmp_path, name="first", rounds=1))), RecordingDisplay()
     settings: dict[str, Any] = {"adapter": {"start": first.folder}, "training": {"ema_decay": 0.5}}
     whole = run_rounds(pipeline_run(tiny_config(tmp_path, name="whole", **settings), display=told))
     before, after = (evaluation.metrics["redness"].mean for evaluation in (*first.aligned, *whole.base))
@@ -161,7 +161,7 @@ def test_a_run_starts_where_another_ended_and_resumes(tmp_path: Path):
 
     run_rounds(pipeline_run(tiny_config(tmp_path, name="parts", rounds=1, **settings)))
     resumed = run_rounds(pipeline_run(tiny_config(tmp_path, name="parts", rounds=2, **settings)), resume=True)
-    assert exported(resumed.folder) == exported(whole.folder)
+    assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
 
     pipeline_run(first.config).policy.export(first.lora_path)  # another LoRA in its place
     (first.lora_path / "manifest.json").unlink()

@@ -9,13 +9,17 @@ import diffusers
 import pytest
 
 from raftdiff.assembly.build import build_policy
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.diffusion.prompts.arguments import FROM_TEXT_TOO, needed_pictures, picture_arguments
-from support.families import fresh, policy_of, prompts_of
-from support.families.table import PAGE, refusal, written
+from raftdiff.pipelines.diffusion.prompts.arguments import (
+    OPTIONAL_IMAGE_PIPELINES,
+    list_image_arguments,
+    list_required_images,
+)
+from support.families import make_pipeline, make_policy, make_prompts
+from support.families.table import PAGE, get_unsupported_reason, update_page
 
 
 @pytest.mark.parametrize(
@@ -32,51 +36,51 @@ from support.families.table import PAGE, refusal, written
     ],
 )
 def test_pipelines_that_cannot_be_aligned_say_why_in_one_line(pipeline: str, reason: str):
-    assert re.match(f"{reason}.*\\Z", str(refusal(getattr(diffusers, pipeline))))
+    assert re.match(f"{reason}.*\\Z", str(get_unsupported_reason(getattr(diffusers, pipeline))))
 
 
 def test_the_page_of_models_lists_the_text_to_image_pipelines_as_the_tests_have_them():
     page = PAGE.read_text(encoding="utf-8")
-    assert page == written(page), "run `PYTHONPATH=tests .venv/bin/python -m support.families.table`"
+    assert page == update_page(page), "run `PYTHONPATH=tests .venv/bin/python -m support.families.table`"
 
 
 @pytest.mark.slow
 def test_a_picture_is_optional_in_the_pipelines_that_diffusers_lists_for_text_to_image():
     from diffusers.pipelines.auto_pipeline import AUTO_TEXT2IMAGE_PIPELINES_MAPPING as listed
 
-    with_image = {kind.__name__ for kind in listed.values() if "image" in picture_arguments(kind)}
-    assert {name for name in with_image if "ControlNet" not in name} == FROM_TEXT_TOO
+    with_image = {kind.__name__ for kind in listed.values() if "image" in list_image_arguments(kind)}
+    assert {name for name in with_image if "ControlNet" not in name} == OPTIONAL_IMAGE_PIPELINES
 
 
 def test_a_pipeline_that_does_not_import_keeps_no_other_from_taking_pictures(monkeypatch):
     monkeypatch.setitem(sys.modules, "diffusers.pipelines.auto_pipeline", None)
-    assert needed_pictures(diffusers.StableDiffusionImg2ImgPipeline) == ["image"]
-    assert needed_pictures(diffusers.Flux2Pipeline) == []
+    assert list_required_images(diffusers.StableDiffusionImg2ImgPipeline) == ["image"]
+    assert list_required_images(diffusers.Flux2Pipeline) == []
 
 
 def test_a_pipeline_that_cannot_sample_does_not_blame_a_scheduler_that_nobody_chose():
     config = RunConfig(model={"height": 16, "width": 16, "call": {"use_resolution_binning": True}})
     with pytest.raises(ConfigError, match=r"\APixArtSigmaPipeline cannot sample \(Invalid sample size\): check .*\Z"):
-        build_policy(config, fresh("pixart-sigma"))
+        build_policy(config, make_pipeline("pixart-sigma"))
 
 
 def test_an_image_is_denoised_in_the_size_that_it_is_asked_for():
     """PRX would denoise 512x512 pixels, and scale the image down."""
     call = {"height": 16, "width": 16, "tokenizer_max_length": 32}
-    policy = DiffusionPolicy(fresh("prx"), call=call, num_inference_steps=1, guidance_scale=1.0)
+    policy = DiffusionPolicy(make_pipeline("prx"), call=call, num_inference_steps=1, guidance_scale=1.0)
     [sample] = policy.sample([Prompt(text="a red circle")], [0])
     assert (sample.latents.shape, sample.image.shape) == ((4, 8, 8), (3, 16, 16))
 
 
 def test_no_language_model_rewrites_the_prompt(monkeypatch):
-    pipeline = fresh("longcat-image")
+    pipeline = make_pipeline("longcat-image")
     monkeypatch.setattr(pipeline.text_encoder, "generate", lambda **_: pytest.fail("the prompt was rewritten"))
     policy = DiffusionPolicy(pipeline, call={"height": 16, "width": 16}, num_inference_steps=1)
     policy.sample([Prompt(text="a red circle")], [0])
 
 
 def test_the_guidance_of_a_component_is_its_own_again_after_a_call():
-    policy = policy_of("hunyuan-image", guidance_scale=2.0)
+    policy = make_policy("hunyuan-image", guidance_scale=2.0)
     own = policy.pipeline.guider
-    policy.sample(prompts_of("hunyuan-image")[:1], [0])
+    policy.sample(make_prompts("hunyuan-image")[:1], [0])
     assert policy.pipeline.guider is own and own.guidance_scale == 3.5

@@ -7,60 +7,60 @@ from pathlib import Path
 import pytest
 import torch
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import AdapterConfig
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.lora.apply import take_off
-from raftdiff.pipelines.lora.lora import adapters_on
-from support.families import assert_trains, batch_of, drawn, fresh, move, policy_of
+from raftdiff.pipelines.lora.apply import remove_policy_lora
+from raftdiff.pipelines.lora.lora import list_adapters
+from support.families import assert_trains, generate_reference, make_batch, make_pipeline, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
-from support.tiny_runs import exported, pipeline_run, tiny_config
+from support.tiny_runs import pipeline_run, read_exported_adapter, tiny_config
 
 ADAPTER = AdapterConfig(rank=2, text_encoders=True)
 
 
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3", "flux"])
 def test_text_encoders_are_trained_and_exported_with_the_denoiser(family: str, tmp_path: Path):
-    policy = policy_of(family, adapter=ADAPTER)
-    samples, noise = batch_of(policy)
-    base_B = policy.error(samples, noise)
+    policy = make_policy(family, adapter=ADAPTER)
+    samples, noise = make_batch(policy)
+    base_B = policy.per_sample_loss(samples, noise)
     for parameter in policy.text_encoder_parameters():
         parameter.data += 0.3
-    moved_B = policy.error(samples, noise)
+    moved_B = policy.per_sample_loss(samples, noise)
     assert_different(moved_B, base_B)  # no encoding of the untrained encoders is left
     with policy.reference():
-        assert_same(policy.error(samples, noise), base_B)
+        assert_same(policy.per_sample_loss(samples, noise), base_B)
     moved_B.sum().backward()
     assert sum(bool(p.grad.any()) for p in policy.text_encoder_parameters() if p.grad is not None) >= 8
 
     assert policy.export(tmp_path) is None
-    stock = fresh(family)
+    stock = make_pipeline(family)
     stock.load_lora_weights(tmp_path)
-    assert_same(drawn(stock, family), drawn(policy.pipeline, family))
-    started = policy_of(family, adapter=AdapterConfig(start=str(tmp_path), text_encoders=True))
-    assert_same(started.error(samples, noise), moved_B)
+    assert_same(generate_reference(stock, family), generate_reference(policy.pipeline, family))
+    started = make_policy(family, adapter=AdapterConfig(start=str(tmp_path), text_encoders=True))
+    assert_same(started.per_sample_loss(samples, noise), moved_B)
 
 
 def test_trained_text_encoders_work_in_16_bits_and_are_taken_off(tmp_path: Path):
-    policy = policy_of("sd-eps", fresh("sd-eps").to(torch.bfloat16), adapter=ADAPTER, precision="bf16")
-    move(policy, 0.1)
+    policy = make_policy("sd-eps", make_pipeline("sd-eps").to(torch.bfloat16), adapter=ADAPTER, precision="bf16")
+    perturb_adapter(policy, 0.1)
     assert_trains("sd-eps", policy)
     state = policy.adapter_state()
     assert policy.export(tmp_path) is None
     assert all(torch.equal(tensor, state[name]) for name, tensor in policy.adapter_state().items())
-    assert take_off(policy.pipeline) and not adapters_on(policy.pipeline.text_encoder)
+    assert remove_policy_lora(policy.pipeline) and not list_adapters(policy.pipeline.text_encoder)
 
 
 def test_a_lora_of_text_encoders_has_names_for_other_programs(tmp_path: Path):
-    policy = policy_of("sdxl", adapter=ADAPTER)
-    move(policy)
+    policy = make_policy("sdxl", adapter=ADAPTER)
+    perturb_adapter(policy)
     assert policy.export(tmp_path / "lora.safetensors", format="kohya") is None  # which compares what diffusers reads
-    stock = fresh("sdxl")
+    stock = make_pipeline("sdxl")
     stock.load_lora_weights(tmp_path / "lora.safetensors")
-    assert_same(drawn(stock, "sdxl"), drawn(policy.pipeline, "sdxl"))
+    assert_same(generate_reference(stock, "sdxl"), generate_reference(policy.pipeline, "sdxl"))
     with pytest.raises(ConfigError, match="no kohya format for the text encoders of FluxPipeline"):
-        policy_of("flux", adapter=ADAPTER).export(tmp_path / "flux.safetensors", format="kohya")
+        make_policy("flux", adapter=ADAPTER).export(tmp_path / "flux.safetensors", format="kohya")
 
 
 @pytest.mark.slow
@@ -76,7 +76,7 @@ def test_text_encoders_have_their_own_learning_rate_and_resume(tmp_path: Path):
 
     run_rounds(pipeline_run(tiny_config(tmp_path, name="two", rounds=2, **settings)))
     run_rounds(pipeline_run(tiny_config(tmp_path, name="one", rounds=2, **settings)), resume=True)
-    assert exported(tmp_path / "one") == exported(tmp_path / "two")
+    assert read_exported_adapter(tmp_path / "one") == read_exported_adapter(tmp_path / "two")
 
 
 @pytest.mark.parametrize(
@@ -96,4 +96,4 @@ def test_text_encoders_that_diffusers_loads_no_lora_for_are_refused():
     with pytest.raises(
         ConfigError, match="adapter.text_encoders: diffusers loads no LoRA for the text encoders of Sana"
     ):
-        policy_of("sana", adapter=ADAPTER)
+        make_policy("sana", adapter=ADAPTER)

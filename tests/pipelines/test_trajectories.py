@@ -12,14 +12,14 @@ import torch
 from diffusers import DDIMScheduler, DDPMScheduler, DPMSolverMultistepScheduler, FlowMatchEulerDiscreteScheduler
 from torch.distributions import Normal
 
+from raftdiff.config.sections import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.sections import AdapterConfig, ModelConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.losses import gaussian_kl
-from raftdiff.pipelines.base_model import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule, gaussian_log_prob
-from raftdiff.pipelines.loading import configure
+from raftdiff.pipelines.pipeline_utils import configure_pipeline
 from raftdiff.storage.samples import SampleStore
 from support import tiny_models
 from support.rounding import assert_same
@@ -304,7 +304,7 @@ def decoded(pipeline: Any, latents: torch.Tensor) -> torch.Tensor:
 @every_family
 def test_trajectories_of_another_size_are_retraced(family: str):
     policy = policy_of(family)
-    with policy.at_size((16, 32)):
+    with policy.use_size((16, 32)):
         samples = sampled(policy, family)
     assert samples[0].size == (16, 32)
     with torch.no_grad():
@@ -335,7 +335,7 @@ def test_without_a_noise_level_the_pipelines_own_sampler_stays_in_use(family: st
         num_inference_steps=STEPS,
         generator=[torch.Generator().manual_seed(seed) for seed in SEEDS],
         output_type="pt",
-        **policy.replayed.arguments(PROMPTS, 1.0),
+        **policy.runner.arguments(PROMPTS, 1.0),
     )
     assert sample.trajectory is None
     assert_same((stock.images[0].float() * 255).round().to(torch.uint8), sample.image)
@@ -433,14 +433,14 @@ def test_a_sample_without_a_trajectory_is_refused():
 def test_a_scheduler_that_is_asked_for_never_clips_latents():
     pipeline = load_pipeline(ModelConfig())
     assert "clip_sample" not in pipeline.scheduler.config
-    configure(pipeline, ModelConfig(scheduler="DDIMScheduler"))
+    configure_pipeline(pipeline, ModelConfig(scheduler="DDIMScheduler"))
     assert pipeline.scheduler.config.clip_sample is False
 
 
 def test_the_shift_of_flow_matching_goes_over_to_a_scheduler_that_is_asked_for():
     pipeline = load_pipeline(ModelConfig())
     pipeline.scheduler = DPMSolverMultistepScheduler(prediction_type="flow_prediction", flow_shift=3.0)
-    configure(pipeline, ModelConfig(scheduler="FlowMatchEulerDiscreteScheduler"))
+    configure_pipeline(pipeline, ModelConfig(scheduler="FlowMatchEulerDiscreteScheduler"))
     assert pipeline.scheduler.config.shift == 3.0
 
 

@@ -10,22 +10,22 @@ import torch
 from PIL import Image
 
 from raftdiff.assembly.build import build
-from raftdiff.commands.sample.sample import write_images
+from raftdiff.cli.sample import write_images
+from raftdiff.config.sections import AdapterConfig, PruningStage
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.reward import frames_of
-from raftdiff.core.sections import AdapterConfig, Pruning
+from raftdiff.core.reward import split_frames
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion.best_of import BestOf
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.loading import check_pipeline, replaced_scheduler
+from raftdiff.pipelines.diffusion.search import BestOfNPipeline
+from raftdiff.pipelines.pipeline_utils import build_scheduler, check_pipeline
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.reward_models.outputs import pixels
+from raftdiff.reward_models.outputs import get_pixels
 from raftdiff.storage.samples import SampleStore
 from support import tiny_models
 from support.families import assert_learns
 from support.families.video import VIDEO_CALL, VIDEO_FAMILIES, video_pipeline
-from support.rounding import assert_different, assert_same, modules_of, tolerance
+from support.rounding import assert_different, assert_same, list_modules, tolerance
 from support.tiny_runs import redness, tiny_config
 
 PROMPTS = [Prompt(text="a red circle"), Prompt(text="a blue square")]
@@ -54,7 +54,7 @@ def test_a_sample_is_the_video_of_the_pipeline_and_is_trained_on(family):
     expected = drawn(video_pipeline(family))
     samples = policy.sample(PROMPTS, SEEDS)
     for sample, video in zip(samples, expected, strict=True):
-        assert sample.image.shape == (9, 3, 32, 32) and sample.size == (32, 32) and sample.flaw is None
+        assert sample.image.shape == (9, 3, 32, 32) and sample.size == (32, 32) and sample.invalid_reason is None
         assert (sample.image / 255 - video).abs().max() <= 1 / 255
         assert sample.latents.shape == LATENTS[family]
     assert_learns(policy, samples, policy.draw_noise(samples, torch.Generator().manual_seed(0)))
@@ -63,11 +63,11 @@ def test_a_sample_is_the_video_of_the_pipeline_and_is_trained_on(family):
 @families
 def test_the_replayed_prediction_is_what_the_pipeline_hands_to_its_scheduler(family):
     policy, stock = policy_of(family), video_pipeline(family)
-    with tiny_models.watched_steps(stock) as seen:
+    with tiny_models.record_steps(stock) as seen:
         drawn(stock)
     assert len(seen) == 2
     for model_output, t, x_t in seen:
-        predicted = policy.replayed.predict(x_t, t.expand(2), PROMPTS)
+        predicted = policy.runner.predict(x_t, t.expand(2), PROMPTS)
         torch.testing.assert_close(predicted, model_output, atol=1e-5, rtol=1e-5)
 
 
@@ -78,7 +78,7 @@ def test_a_trajectory_is_retraced_with_the_densities_that_it_was_drawn_with(fami
         with pytest.raises(ConfigError, match="set model.scheduler to FlowMatchEulerDiscreteScheduler"):
             policy_of(family, pipeline).check_trajectories()
         pipeline = video_pipeline(family)
-        pipeline.scheduler = replaced_scheduler("FlowMatchEulerDiscreteScheduler", pipeline)
+        pipeline.scheduler = build_scheduler("FlowMatchEulerDiscreteScheduler", pipeline)
         assert pipeline.scheduler.config.shift == 3.0
     policy = policy_of(family, pipeline)
     policy.check_trajectories()
@@ -99,9 +99,9 @@ def test_candidates_are_pruned_by_previews_of_their_frames(family):
         seen.extend(preview.image.shape for preview in previews)
         return [float(preview.seed) for preview in previews]
 
-    first, second = policy.sample_best([PROMPTS[0]] * 2, SEEDS, pruning=[Pruning(after=2, keep=1)], rank=rank)
-    assert seen == [(9, 3, 32, 32)] * 2 and first.flaw == "pruned after step 2 of 4"
-    assert_same(second.latents, whole[1].latents, tolerance(*modules_of(policy.pipeline), steps=4, guidance=1.0))
+    first, second = policy.sample_best([PROMPTS[0]] * 2, SEEDS, pruning=[PruningStage(after=2, keep=1)], rank=rank)
+    assert seen == [(9, 3, 32, 32)] * 2 and first.invalid_reason == "pruned after step 2 of 4"
+    assert_same(second.latents, whole[1].latents, tolerance(*list_modules(policy.pipeline), steps=4, guidance=1.0))
 
 
 @pytest.mark.parametrize(("family", "algorithm"), [("wan", "raft"), ("ltx", "dpo"), ("cogvideox", "policy-gradient")])
@@ -124,8 +124,8 @@ def test_a_run_leaves_a_lora_that_generates_the_same_videos_elsewhere(tmp_path, 
 
     expected, elsewhere = drawn(pipeline), video_pipeline(family)
     plain = drawn(elsewhere)
-    exec(run.load_line, {"pipe": elsewhere})
-    rounding = tolerance(*modules_of(pipeline), steps=2)
+    exec(run.load_snippet, {"pipe": elsewhere})
+    rounding = tolerance(*list_modules(pipeline), steps=2)
     assert_same(drawn(elsewhere), expected, rounding)
     assert_different(plain, expected, rounding)
 
@@ -137,12 +137,12 @@ def video(*grays: int) -> Sample:
 
 def test_rewards_see_the_frames_that_are_asked_for():
     def grays(frames: Any) -> list[int]:
-        return [int(one.image[0, 0, 0]) for one in frames_of(video(0, 10, 20, 30, 40), frames)]
+        return [int(one.image[0, 0, 0]) for one in split_frames(video(0, 10, 20, 30, 40), frames)]
 
     assert [grays(one) for one in ("first", "middle", "last")] == [[0], [20], [40]]
     assert grays(3) == [0, 20, 40] and grays(2) == [0, 40] and grays(9) == [0, 10, 20, 30, 40] and grays(1) == [0]
     with pytest.raises(DataError, match="is a video; this reward judges images"):
-        pixels(video(0, 1))
+        get_pixels(video(0, 1))
 
 
 def test_videos_are_written_as_animations(tmp_path):
@@ -171,7 +171,7 @@ def test_what_videos_cannot_do_is_refused_in_one_line(tmp_path):
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and rewards have gradients of images only"):
         policy_of("ltx").check_rollout()
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and this returns images"):
-        BestOf(pipeline, rewards["redness"], n=2, batch_size=1)
+        BestOfNPipeline(pipeline, rewards["redness"], n=2, batch_size=1)
     two = video_pipeline("wan")
     two.register_modules(transformer_2=two.transformer)
     with pytest.raises(ConfigError, match="has two denoisers, one for each part of the steps"):

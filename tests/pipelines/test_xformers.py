@@ -16,13 +16,13 @@ from safetensors.torch import load_file
 
 from raftdiff.api import align
 from raftdiff.assembly.build import load_model
+from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
-from raftdiff.core.sections import ModelConfig
-from raftdiff.pipelines.loading import configure
+from raftdiff.pipelines.pipeline_utils import configure_pipeline
 from raftdiff.runtime.precision import DTYPES
 from support import tiny_models
-from support.cli import call, refused
-from support.families import batch_of, fresh, policy_of
+from support.cli import run_cli, run_cli_failing
+from support.families import make_batch, make_pipeline, make_policy
 from support.gpu import GPU, exact, needs_gpu  # noqa: F401
 from support.rounding import assert_same
 from support.tiny_runs import ADAPTER_FILE, PROMPTS, redness
@@ -67,12 +67,12 @@ def test_xformers_without_attention_is_reported_before_weights_load(monkeypatch,
 @pytest.mark.parametrize("command", [["train"], ["doctor", "--tune"]])
 def test_xformers_that_cannot_be_imported_gets_one_line_also_with_sdpa(monkeypatch, command):
     monkeypatch.setitem(sys.modules, "xformers.ops", None)
-    assert "pip uninstall xformers" in refused(*command, "--preset", "demo", code=1)
+    assert "pip uninstall xformers" in run_cli_failing(*command, "--preset", "demo", code=1)
 
 
 def test_xformers_on_a_cpu_is_rejected_before_weights_load(tmp_path):
     settings = [f"--output={tmp_path}", f"--model.path={tmp_path / 'no-weights'}", "--model.device=cpu"]
-    line = refused("train", "--preset", "demo", *settings, "--model.attention=xformers")
+    line = run_cli_failing("train", "--preset", "demo", *settings, "--model.attention=xformers")
     assert "model.attention" in line
 
 
@@ -146,11 +146,11 @@ def test_lora_trained_through_xformers_matches_sdpa(family, dtype, precision, ba
 @needs_gpu
 @pytest.mark.parametrize("family", ["prx", "pixart-alpha"], ids=["boolean", "additive"])
 def test_attention_masks_match_sdpa(family):
-    with_sdpa = policy_of(family, fresh(family).to(GPU))
-    pipeline = fresh(family).to(GPU)
-    configure(pipeline, ModelConfig(attention="xformers"))
-    with_xformers = policy_of(family, pipeline)
-    samples, noise = batch_of(with_sdpa, family)
+    with_sdpa = make_policy(family, make_pipeline(family).to(GPU))
+    pipeline = make_pipeline(family).to(GPU)
+    configure_pipeline(pipeline, ModelConfig(attention="xformers"))
+    with_xformers = make_policy(family, pipeline)
+    samples, noise = make_batch(with_sdpa, family)
     with torch.no_grad():
         assert_same(with_xformers.denoised(samples, noise).prediction, with_sdpa.denoised(samples, noise).prediction)
 
@@ -159,7 +159,7 @@ def test_attention_masks_match_sdpa(family):
 def test_unaligned_heads_and_masks_match_sdpa():
     import xformers.ops
 
-    configure(fresh("flux").to(GPU), ModelConfig(attention="xformers"))
+    configure_pipeline(make_pipeline("flux").to(GPU), ModelConfig(attention="xformers"))
     generator = torch.Generator().manual_seed(0)
     query, key, value = torch.randn(3, 2, 5, 6, generator=generator).to(GPU)  # 5 tokens, a head of size 6
     mask = torch.randn(2, 1, 5, generator=generator).to(GPU).expand(2, 5, 5)
@@ -172,9 +172,9 @@ def test_run_with_xformers_is_exported_without_xformers(monkeypatch, tmp_path):
     small = ["--rounds=1", "--prompts.per-round=1", "--sampling.samples-per-prompt=2", "--training.steps=1"]
     small += ["--sampling.num-inference-steps=2", "--training.batch-size=1", "--tracker=none"]
     small += ["--evaluation.prompts=shapes:single/2/0", "--evaluation.seeds-per-prompt=1"]
-    trained = call("train", "--preset", "demo", f"--output={tmp_path}", *small, "--model.attention=xformers")
+    trained = run_cli("train", "--preset", "demo", f"--output={tmp_path}", *small, "--model.attention=xformers")
     assert trained.code == 0, trained.err
     monkeypatch.setitem(sys.modules, "xformers", None)
     for option in ("--format=kohya", "--merged"):
-        exported = call("export", tmp_path / "demo", option)
+        exported = run_cli("export", tmp_path / "demo", option)
         assert exported.code == 0, exported.err

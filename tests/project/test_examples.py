@@ -11,11 +11,11 @@ import torch
 
 from raftdiff.assembly.build import build, build_algorithm
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import RewardConfig
-from raftdiff.core.types import Group, Phase, Prompt, Sample, Scored
+from raftdiff.core.types import Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.loop.rounds import run_rounds
 from support.tiny_runs import three_weights_run, tiny_config, tiny_pipeline
 
@@ -50,7 +50,7 @@ def group(text: str, *rewards: float | None) -> Group:
     return Group(
         prompt=prompt,
         samples=tuple(
-            Scored(sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k), parts={}, reward=reward)
+            ScoredSample(sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k), parts={}, reward=reward)
             for k, reward in enumerate(rewards)
         ),
     )

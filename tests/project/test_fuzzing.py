@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.fuzzing import KINDS
-from benchmarks.fuzzing.frame import MOST_MIB, Outcome, Wrong, fuzz, mutated_bytes, mutated_tree
+from benchmarks.fuzzing.harness import MAX_GROWTH_MIB, Outcome, WrongResultError, fuzz, mutate_bytes, mutate_tree
 from raftdiff.core.errors import ConfigError
 
 COUNTS = {"resumed-runs": 5}  # each trains a round
@@ -34,7 +34,14 @@ def test_what_is_neither_taken_nor_refused_in_one_line_is_counted(tmp_path):
 
         return attempt
 
-    kinds = [None, ConfigError("a line"), ConfigError("two\nlines"), ConfigError("x" * 3000), Wrong("5"), KeyError("k")]
+    kinds = [
+        None,
+        ConfigError("a line"),
+        ConfigError("two\nlines"),
+        ConfigError("x" * 3000),
+        WrongResultError("5"),
+        KeyError("k"),
+    ]
     outcome = fuzz("made up", prepare, count=6, seed=0, folder=tmp_path / "fuzz")
     assert (outcome.tried, outcome.accepted, outcome.refused) == (6, 1, 3) and not outcome.holds
     assert outcome.wrong == ["1: 5"]
@@ -44,8 +51,8 @@ def test_what_is_neither_taken_nor_refused_in_one_line_is_counted(tmp_path):
 
 def test_a_kind_whose_inputs_take_too_much_memory_does_not_hold():
     counts = {"tried": 1, "accepted": 1, "refused": 0}
-    small = Outcome(kind="made up", wrong=[], failed=[], slowest_s=0.1, grown_mib=MOST_MIB - 1, **counts)
-    assert small.holds and not replace(small, grown_mib=MOST_MIB).holds
+    small = Outcome(kind="made up", wrong=[], failed=[], slowest_s=0.1, grown_mib=MAX_GROWTH_MIB - 1, **counts)
+    assert small.holds and not replace(small, grown_mib=MAX_GROWTH_MIB).holds
 
 
 def test_an_input_depends_on_its_number_alone(tmp_path):
@@ -61,6 +68,6 @@ def test_an_input_depends_on_its_number_alone(tmp_path):
 def test_mutations_change_what_they_are_given_and_leave_it_alone():
     tree = {"a": [1, {"b": "text"}], "c": 0.5}
     rng = random.Random(0)
-    assert len({repr(mutated_tree(rng, tree)) for _ in range(50)}) > 20
+    assert len({repr(mutate_tree(rng, tree)) for _ in range(50)}) > 20
     assert tree == {"a": [1, {"b": "text"}], "c": 0.5}
-    assert len({mutated_bytes(rng, b"some bytes of a file") for _ in range(50)}) > 40
+    assert len({mutate_bytes(rng, b"some bytes of a file") for _ in range(50)}) > 40

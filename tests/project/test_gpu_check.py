@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks import gpu_check
 
-pytestmark = pytest.mark.skipif(gpu_check.GPU, reason="processes are forked, which a GPU does not survive")
+pytestmark = pytest.mark.skipif(gpu_check.HAS_GPU, reason="processes are forked, which a GPU does not survive")
 
 
 @pytest.mark.slow
@@ -44,7 +44,7 @@ def test_a_model_that_fails_keeps_what_was_measured(monkeypatch, end, reason):
         end()
 
     monkeypatch.setattr(gpu_check, "compare", compare)
-    assert list(gpu_check.measure_apart("sd15", True, 1)) == ["sampling", reason]
+    assert list(gpu_check.measure_in_subprocess("sd15", True, 1)) == ["sampling", reason]
 
 
 @pytest.mark.slow

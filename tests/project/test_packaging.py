@@ -180,7 +180,7 @@ def test_a_wheel_works_away_from_the_checkout(wheel, tmp_path):
         archive.extractall(site)
     code = (
         "import raftdiff, raftdiff.pipelines, raftdiff.reward_models, raftdiff.app; "
-        "from raftdiff.commands.main import main; "
+        "from raftdiff.cli.main import main; "
         "print(raftdiff.__file__, raftdiff.pipelines.__file__, raftdiff.app.__file__, "
         "raftdiff.model_path('shapes', 'pipeline'), sep='\\n'); "
         "main(['show-config', '--preset', 'demo'])"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from accelerate.commands.launch import launch_command_parser
 
-from raftdiff.commands.main import parse
+from raftdiff.cli.main import parse_args
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -34,5 +34,5 @@ def test_accelerate_passes_the_options_of_the_readme_to_raftdiff():
     launch = launch_command_parser().parse_args(shlex.split(command)[2:])
     assert launch.module
     assert launch.training_script == "raftdiff.train"
-    config = parse(["train", *launch.training_script_args]).config
+    config = parse_args(["train", *launch.training_script_args]).config
     assert config.name == "sdxl-launched"

@@ -7,9 +7,9 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks import throughput_text
-from benchmarks.measure import in_turn
-from benchmarks.throughput import Bare, flops_of, fresh_prompts
-from raftdiff.core.sections import AdapterConfig
+from benchmarks.measure import time_interleaved
+from benchmarks.throughput import BareDenoiser, count_flops, fresh_prompts
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support.rounding import assert_all_same, assert_same
 from support.tiny_models import FAMILIES
@@ -25,11 +25,11 @@ def test_the_bare_denoiser_computes_what_the_policy_predicts(family):
     prompts = fresh_prompts(2)
     x = torch.stack([s.latents for s in policy.sample(prompts, [0, 1])])
     t_B = torch.tensor([500, 500])
-    bare = Bare(policy, x, t_B, prompts)
+    bare = BareDenoiser(policy, x, t_B, prompts)
     with torch.no_grad():
-        assert_same(bare(x, t_B), policy.replayed.predict(x, t_B, prompts))
+        assert_same(bare(x, t_B), policy.runner.predict(x, t_B, prompts))
         later = torch.tensor([100, 700])
-        assert_same(bare(2 * x, later), policy.replayed.predict(2 * x, later, prompts))
+        assert_same(bare(2 * x, later), policy.runner.predict(2 * x, later, prompts))
 
 
 def test_no_two_calls_get_the_same_prompts():
@@ -45,13 +45,13 @@ def test_operations_are_counted_with_those_of_attention_and_of_the_backward_pass
         with torch.no_grad():
             torch.nn.functional.scaled_dot_product_attention(q, q, q)
 
-    assert flops_of(forward) == 2 * (2 * 8 * 8 * 4)  # scores, then values; a multiplication and an addition each
-    assert flops_of(lambda: (q[0, 0] @ weight).sum().backward()) == 2 * (2 * 8 * 4 * 4)
+    assert count_flops(forward) == 2 * (2 * 8 * 8 * 4)  # scores, then values; a multiplication and an addition each
+    assert count_flops(lambda: (q[0, 0] @ weight).sum().backward()) == 2 * (2 * 8 * 4 * 4)
 
 
 def test_what_is_compared_is_run_in_turn():
     calls = []
-    seconds = in_turn({"a": lambda: calls.append("a"), "b": lambda: calls.append("b")}, repeats=2)
+    seconds = time_interleaved({"a": lambda: calls.append("a"), "b": lambda: calls.append("b")}, repeats=2)
     assert calls == ["a", "b"] * 3  # the first of each is not measured
     assert seconds.keys() == {"a", "b"} and all(s >= 0 for s in seconds.values())
 
@@ -59,16 +59,16 @@ def test_what_is_compared_is_run_in_turn():
 @pytest.mark.parametrize(("name", "parameters"), [("llama100m", 100_449_920), ("llama8b", 8_030_261_248)])
 def test_the_language_models_are_as_large_as_they_are_called(name, parameters):
     with torch.device("meta"):
-        made = LlamaForCausalLM(LlamaConfig(**throughput_text.LOADS[name].shape))
+        made = LlamaForCausalLM(LlamaConfig(**throughput_text.WORKLOADS[name].shape))
     assert sum(p.numel() for p in made.parameters()) == parameters
 
 
 def test_the_plain_loss_of_texts_is_that_of_the_policy_with_its_gradient():
     shape = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
-    load = throughput_text.Load(shape=shape | {"vocab_size": 1536}, rows=3, prompt=8, written=5, training_rows=3)
-    policy = throughput_text.subject(load, "fp32")
-    samples = throughput_text.completed(policy, throughput_text.prompts(load, 3), load.written)
-    inputs = throughput_text.rows(policy, samples)
+    load = throughput_text.Workload(shape=shape | {"vocab_size": 1536}, rows=3, prompt=8, written=5, training_rows=3)
+    policy = throughput_text.make_policy(load, "fp32")
+    samples = throughput_text.make_completions(policy, throughput_text.make_prompts(load, 3), load.written)
+    inputs = throughput_text.make_model_inputs(policy, samples)
     assert inputs["attention_mask"].sum(1).tolist() == [1 + 4 + 5, 1 + 6 + 5, 1 + 8 + 5]  # begin, prompt, completion
     losses = throughput_text.loss(policy, samples), throughput_text.plain_loss(policy, inputs)
     assert_same(*losses)

@@ -17,23 +17,29 @@ import torch
 from PIL import Image
 from rich.console import Console
 
-from raftdiff.core.config import RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, StorageError
-from raftdiff.core.types import Group, Interval, Prompt, RoundReport, Sample, Scored, StageCost
-from raftdiff.functional.verdict import Verdict, exported_evaluations
+from raftdiff.core.types import Group, Interval, Prompt, RoundReport, Sample, ScoredSample, StageCost
+from raftdiff.functional.verdict import Verdict, get_export_evaluations
 from raftdiff.reporting.charts import Curve, draw_chart
-from raftdiff.reporting.images import image_grid
+from raftdiff.reporting.images import make_image_grid
 from raftdiff.reporting.report import write_report
 from raftdiff.reporting.result import Result
-from raftdiff.reporting.tables import ABSENT, comparison, duration, format_interval, terminal_table
-from raftdiff.storage.metrics import append_metrics, finished_reports, read_metrics
-from support.data import evaluation, round_report
-from support.disk import room_for
+from raftdiff.reporting.tables import (
+    MISSING_VALUE,
+    build_metric_rows,
+    build_results_table,
+    format_duration,
+    format_interval,
+)
+from raftdiff.storage.metrics import append_metrics, read_finished_reports, read_metrics
+from support.data import make_evaluation, make_round_report
+from support.disk import limit_file_size
 
 MINUS = "\N{MINUS SIGN}"
 
 
-BASE = (evaluation(1.0, 0.0, 0.6), evaluation(4.0, 1.0, 0.7))
+BASE = (make_evaluation(1.0, 0.0, 0.6), make_evaluation(4.0, 1.0, 0.7))
 ROUND_0 = RoundReport(
     round=0,
     requested=0,
@@ -53,7 +59,7 @@ ROUND_0 = RoundReport(
 
 def test_reports_come_back_exactly(tmp_path):
     path = tmp_path / "metrics.jsonl"
-    reports = [round_report(1), round_report(2, evaluated=False), round_report(3)]
+    reports = [make_round_report(1), make_round_report(2, evaluated=False), make_round_report(3)]
     for report in reports:
         append_metrics(path, report)
     assert read_metrics(path) == reports
@@ -61,7 +67,7 @@ def test_reports_come_back_exactly(tmp_path):
 
 def test_a_line_is_json_with_null_for_what_is_not_finite(tmp_path):
     path = tmp_path / "metrics.jsonl"
-    append_metrics(path, dataclasses.replace(round_report(1), training={"b": math.nan, "a": math.inf}))
+    append_metrics(path, dataclasses.replace(make_round_report(1), training={"b": math.nan, "a": math.inf}))
     assert json.loads(path.read_text(), parse_constant=pytest.fail)["training"] == {"b": None, "a": None}
     assert all(math.isnan(value) for value in read_metrics(path)[0].training.values())
 
@@ -72,15 +78,15 @@ def test_no_file_is_no_reports(tmp_path):
 
 def test_a_line_torn_at_any_byte_is_left_out_and_replaced_by_the_next(tmp_path):
     whole = tmp_path / "whole.jsonl"
-    append_metrics(whole, round_report(1))
+    append_metrics(whole, make_round_report(1))
     first = whole.read_bytes()
-    append_metrics(whole, round_report(2, evaluated=False))
+    append_metrics(whole, make_round_report(2, evaluated=False))
     both = whole.read_bytes()
     path = tmp_path / "metrics.jsonl"
     for end in range(len(first), len(both)):
         path.write_bytes(both[:end])
-        assert read_metrics(path) == [round_report(1)]
-    append_metrics(path, round_report(2, evaluated=False))
+        assert read_metrics(path) == [make_round_report(1)]
+    append_metrics(path, make_round_report(2, evaluated=False))
     assert path.read_bytes() == both
 
 
@@ -103,16 +109,16 @@ def test_a_folder_in_the_place_of_the_metrics_is_one_error(tmp_path):
 def test_a_run_without_a_round_in_its_metrics_is_one_error(tmp_path):
     (tmp_path / "metrics.jsonl").write_bytes(b"")
     with pytest.raises(DataError, match=r"metrics\.jsonl has no round yet"):
-        finished_reports(tmp_path)
+        read_finished_reports(tmp_path)
 
 
 def test_a_line_that_does_not_fit_is_refused_with_path_and_bytes_and_leaves_no_trace(tmp_path):
     path = tmp_path / "metrics.jsonl"
-    append_metrics(path, round_report(1))
+    append_metrics(path, make_round_report(1))
     before = path.read_bytes()
     refusal = rf"cannot write {path}: File too large. It needs {2 * len(before)} bytes"
-    with room_for(len(before) + 40), pytest.raises(StorageError, match=refusal):
-        append_metrics(path, round_report(1))
+    with limit_file_size(len(before) + 40), pytest.raises(StorageError, match=refusal):
+        append_metrics(path, make_round_report(1))
     assert path.read_bytes() == before
 
 
@@ -120,7 +126,7 @@ def test_a_line_that_does_not_fit_is_refused_with_path_and_bytes_and_leaves_no_t
 
 
 def test_the_table_pairs_scales_marks_roles_and_matches_precision():
-    rows = comparison(BASE, round_report(2).evaluations, trained=["clip"])
+    rows = build_metric_rows(BASE, make_round_report(2).evaluations, trained=["clip"])
     assert [(row.guidance, row.metric, row.role) for row in rows[:3]] == [
         ("without guidance", "reward", "trained"),
         ("without guidance", "oracle", "not trained on"),
@@ -132,7 +138,7 @@ def test_the_table_pairs_scales_marks_roles_and_matches_precision():
     assert (reward.base, reward.aligned, reward.gain, reward.interval) == ("0.00", "1.00", "+1.00", "0.90 to 1.10")
     assert reward.verdict == "better"
     assert (oracle.gain, oracle.interval, oracle.verdict) == (f"{MINUS}0.01", f"{MINUS}0.11 to 0.09", "unsure")
-    assert (diversity.base, diversity.gain, diversity.verdict) == ("0.200", ABSENT, "unsure")
+    assert (diversity.base, diversity.gain, diversity.verdict) == ("0.200", MISSING_VALUE, "unsure")
 
 
 def test_what_rounds_to_nothing_has_no_minus_sign():
@@ -143,10 +149,10 @@ def test_what_rounds_to_nothing_has_no_minus_sign():
 def test_the_terminal_shows_the_same_numbers_and_no_markup():
     evaluations = [
         dataclasses.replace(e, metrics={"[red]odd": e.metrics["oracle"]} | dict(e.metrics))
-        for e in round_report(2).evaluations
+        for e in make_round_report(2).evaluations
     ]
     console = Console(width=100, record=True, file=io.StringIO())
-    console.print(terminal_table(BASE, evaluations, trained=[]))
+    console.print(build_results_table(BASE, evaluations, trained=[]))
     text = console.export_text()
     assert re.search(r"reward +trained +0\.00 +1\.00 +\+1\.00 +0\.90 to 1\.10", text)
     assert "[red]odd" in text
@@ -158,7 +164,7 @@ def test_the_terminal_shows_the_same_numbers_and_no_markup():
 
 def test_a_grid_has_smaller_images_in_the_middle_of_their_cells():
     red = torch.tensor([255, 0, 0], dtype=torch.uint8)[:, None, None]
-    grid = image_grid([red.expand(3, 3, 3), red.expand(3, 1, 3)], columns=2, gap=1)
+    grid = make_image_grid([red.expand(3, 3, 3), red.expand(3, 1, 3)], columns=2, gap=1)
     assert grid.size == (7, 3)
     assert [grid.getpixel((4, y)) for y in range(3)] == [(255, 255, 255), (255, 0, 0), (255, 255, 255)]
 
@@ -166,7 +172,7 @@ def test_a_grid_has_smaller_images_in_the_middle_of_their_cells():
 def test_a_grid_enlarges_pixels_without_blurring_them():
     colors = [(255, 0, 0), (0, 255, 0), (0, 0, 255)]
     images = [torch.tensor(color, dtype=torch.uint8)[:, None, None].expand(3, 2, 2) for color in colors]
-    grid = image_grid(images, columns=2, scale=3, gap=1)
+    grid = make_image_grid(images, columns=2, scale=3, gap=1)
     assert grid.size == (15, 15)
     assert [grid.getpixel(at) for at in ((0, 0), (5, 5), (6, 0), (9, 5), (0, 9), (9, 9))] == [
         (255, 0, 0),
@@ -189,7 +195,7 @@ def test_a_chart_scales_to_round_numbers_and_leaves_gaps_out():
 
 
 def test_durations_have_two_units():
-    shown = [duration(seconds) for seconds in (0.31, 42.4, 200, 3599.7, 18600, 183600, math.nan)]
+    shown = [format_duration(seconds) for seconds in (0.31, 42.4, 200, 3599.7, 18600, 183600, math.nan)]
     assert shown == ["0.3 s", "42 s", "3 min 20 s", "1 h 0 min", "5 h 10 min", "2 d 3 h", "?"]
 
 
@@ -240,10 +246,11 @@ HEALTHY = Verdict(kind="healthy", message="All is well.", best=2)
 GROUPS = [
     Group(
         prompt=Prompt(text="a fine cross"),
-        samples=(Scored(sample=picture("a fine cross", 30), parts={"clip": 27.1234}, reward=1.25),),
+        samples=(ScoredSample(sample=picture("a fine cross", 30), parts={"clip": 27.1234}, reward=1.25),),
     ),
     Group(
-        prompt=Prompt(text=HOSTILE), samples=(Scored(sample=picture(HOSTILE, 40), parts={"clip": 20.0}, reward=0.5),)
+        prompt=Prompt(text=HOSTILE),
+        samples=(ScoredSample(sample=picture(HOSTILE, 40), parts={"clip": 20.0}, reward=0.5),),
     ),
 ]
 
@@ -251,9 +258,9 @@ GROUPS = [
 def written(
     folder: Path,
     *,
-    reports: Sequence[RoundReport] = (ROUND_0, round_report(1), round_report(2)),
+    reports: Sequence[RoundReport] = (ROUND_0, make_round_report(1), make_round_report(2)),
     verdict: Verdict = HEALTHY,
-    load_line: str = 'pipeline.load_lora_weights("runs/demo/lora")',
+    load_snippet: str = 'pipeline.load_lora_weights("runs/demo/lora")',
     groups: Sequence[Group] = GROUPS,
     before: Sequence[Sample] = (
         picture("a red circle", 10),
@@ -276,8 +283,8 @@ def written(
         prompts=["</pre><script>alert(2)</script>"],
         evaluation={"seeds_per_prompt": 1},
     )
-    aligned = exported_evaluations(reports, verdict, 1)
-    result = Result(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned, load_line=load_line)
+    aligned = get_export_evaluations(reports, verdict, 1)
+    result = Result(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned, load_snippet=load_snippet)
     assert write_report(result, groups, before, after) == folder / "report.html"
     return (folder / "report.html").read_text(encoding="utf-8")
 
@@ -315,20 +322,20 @@ def test_every_section_is_there(tmp_path):
 
 
 def test_candidates_that_were_pruned_have_a_column(tmp_path):
-    halved = dataclasses.replace(round_report(1), requested=40, pruned=24)
-    text = " ".join(Page(written(tmp_path, reports=[ROUND_0, halved, round_report(2)])).text.split())
+    halved = dataclasses.replace(make_round_report(1), requested=40, pruned=24)
+    text = " ".join(Page(written(tmp_path, reports=[ROUND_0, halved, make_round_report(2)])).text.split())
     assert "or pruned before they were finished" in text and "Skipped Pruned Selected" in text
     assert "1 40 13 1 2 24 4 1 min 30 s" in text
 
 
 def test_several_rewards_have_a_section_with_their_correlations_trends_and_floors(tmp_path):
-    def scored(oracle: float, size: float, *missed: str) -> Scored:
+    def scored(oracle: float, size: float, *missed: str) -> ScoredSample:
         objectives = {"oracle": oracle, "<b>size</b>": size}
-        return Scored(sample=answer("a cat"), parts={}, reward=0.0, objectives=objectives, missed=missed)
+        return ScoredSample(sample=answer("a cat"), parts={}, reward=0.0, objectives=objectives, missed_floors=missed)
 
     apart = Group(prompt=Prompt(text="a"), samples=(scored(1, 0, "small"), scored(0, 1)))
     same = Group(prompt=Prompt(text="b"), samples=(scored(1, 1, "small"), scored(0, 0, "small", "oracle")))
-    fallen = dataclasses.replace(round_report(1), evaluations=(evaluation(1.0, 0.5, 0.2, gain=0.5),))
+    fallen = dataclasses.replace(make_round_report(1), evaluations=(make_evaluation(1.0, 0.5, 0.2, gain=0.5),))
     html = written(
         tmp_path,
         reports=[ROUND_0, fallen],
@@ -344,12 +351,12 @@ def test_several_rewards_have_a_section_with_their_correlations_trends_and_floor
     text = " ".join(page.text.split())
     assert "objectives" in page.values("id")
     assert "For 75% of the prompts no sample is the best in every reward." in text
-    assert f"oracle falls 12% 1.00 {MINUS}0.50 <b>size</b> stalls {ABSENT} {MINUS}0.50 1.00" in text
+    assert f"oracle falls 12% 1.00 {MINUS}0.50 <b>size</b> stalls {MISSING_VALUE} {MINUS}0.50 1.00" in text
     assert "Samples below the floors of rewards without a weight: small 62%." in text
 
 
 def test_untrusted_text_is_text(tmp_path):
-    html = written(tmp_path, load_line=HOSTILE)
+    html = written(tmp_path, load_snippet=HOSTILE)
     page = Page(html)
     assert not {tag for tag, _ in page.tags} & {"script", "iframe", "object", "link"}
     assert not [name for _, attributes in page.tags for name in attributes if name.startswith("on")]
@@ -414,7 +421,12 @@ def test_the_last_round_is_shown_where_the_base_is_better(tmp_path):
 
 
 def test_rounds_without_an_evaluation_do_not_shift_the_table(tmp_path):
-    reports = [ROUND_0, round_report(1, evaluated=False), round_report(2), round_report(3, evaluated=False)]
+    reports = [
+        ROUND_0,
+        make_round_report(1, evaluated=False),
+        make_round_report(2),
+        make_round_report(3, evaluated=False),
+    ]
     html = written(tmp_path, reports=reports, verdict=Verdict(kind="healthy", message="Well.", best=1))
     assert "The aligned model is from round 2." in " ".join(Page(html).text.split())
 

@@ -14,8 +14,8 @@ import pytest
 
 from raftdiff.api import align
 from raftdiff.core.errors import DataError, MissingExtraError
-from raftdiff.reporting.display import Notebook
-from raftdiff.storage.samples import evaluation_store
+from raftdiff.reporting.display import NotebookDisplay
+from raftdiff.storage.samples import open_evaluation_store
 from support.tiny_runs import PROMPTS, redness, tiny_config, tiny_pipeline
 
 SETTINGS = {
@@ -90,7 +90,7 @@ def test_the_history_has_a_row_for_each_round(shown):
 def test_the_images_are_the_base_models_above_the_aligned_models(shown):
     result, _ = shown
     grid = np.asarray(result.images(prompts=3))
-    store, scale = evaluation_store(result.folder, 1.0), 8  # a 16 x 16 image is 128 wide
+    store, scale = open_evaluation_store(result.folder, 1.0), 8  # a 16 x 16 image is 128 wide
     for row, round in enumerate((0, result.verdict.best or 2)):
         first = store.read_samples(round)[0].image
         top = row * 18 * scale  # an image and the gap of 2 pixels
@@ -119,7 +119,7 @@ def test_what_is_missing_is_one_clear_line(shown, monkeypatch):
     monkeypatch.setitem(sys.modules, "pandas", None)
     with pytest.raises(MissingExtraError, match=r"result.history needs pandas; pip install 'raftdiff\[notebook\]'"):
         _ = result.history
-    monkeypatch.setattr("raftdiff.reporting.result.side_by_side", lambda *_: [])
+    monkeypatch.setattr("raftdiff.reporting.result.pair_samples", lambda *_: [])
     with pytest.raises(DataError, match="has no held-out images"):
         result.images()
 
@@ -128,9 +128,9 @@ def test_a_notebook_cell_shows_the_stage_and_keeps_the_lines(tmp_path, monkeypat
     outputs = []
     handle = SimpleNamespace(update=lambda shown: outputs.append(shown._repr_mimebundle_([], [])["text/html"]))
     monkeypatch.setattr("IPython.display.display", lambda shown, display_id: handle)
-    with Notebook(tiny_config(tmp_path)) as display:
+    with NotebookDisplay(tiny_config(tmp_path)) as display:
         display.stage(1, "score by <b>", 4)
-        display.say("half </div> done")
+        display.log("half </div> done")
         display.advance(3, {"loss": 0.25})
         display.stage(1, "train", 2)
     assert "round 1/2 · score by &lt;b&gt;" in outputs[0] and "0/4" in outputs[0]

@@ -21,8 +21,8 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tracking import build_tracker, write_events
-from raftdiff.storage.samples import evaluation_store
-from support.tiny_runs import PROMPTS, exported, pipeline_run, tiny_config
+from raftdiff.storage.samples import open_evaluation_store
+from support.tiny_runs import PROMPTS, pipeline_run, read_exported_adapter, tiny_config
 
 MAIN = SimpleNamespace(is_main_process=True)
 
@@ -66,7 +66,7 @@ def test_trackers_get_the_images_of_the_same_held_out_prompts_at_each_evaluation
 
 def side_by_side_images(result: Result) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
     """The first image of each held-out prompt, of the base model and of the last round."""
-    store = evaluation_store(result.folder, 1.0)
+    store = open_evaluation_store(result.folder, 1.0)
     before, after = ([s.image for s in store.read_samples(round)[::2] if s.image is not None] for round in (0, 2))
     return before, after
 
@@ -95,7 +95,7 @@ def test_a_run_whose_tracker_fails_ends_with_the_same_adapter(tmp_path, monkeypa
     assert [round for round, _ in curves(whole.folder / "tensorboard")["train/loss"]] == [1, 2]
     unwritable(monkeypatch)
     result = run_rounds(pipeline_run(tiny_config(tmp_path / "full", tracker="tensorboard")))
-    assert exported(result.folder) == exported(whole.folder)
+    assert read_exported_adapter(result.folder) == read_exported_adapter(whole.folder)
     assert sum("tracker tensorboard fails" in message for message in warnings(caplog)) == 1
     assert "Traceback" not in capfd.readouterr().err
 

@@ -12,12 +12,12 @@ import torch
 from transformers import AutoImageProcessor, ViTConfig, ViTForImageClassification, ViTImageProcessor
 
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.sections import RewardConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.content.classes import BalanceReward, ClassifierReward
-from raftdiff.reward_models.outputs import pil
-from raftdiff.shapes.captions import parse
+from raftdiff.reward_models.outputs import to_pil
+from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.scenes import random_scene, render
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
@@ -26,7 +26,7 @@ RED, BLUE = "a red circle", "a blue square"
 
 
 def drawn(caption: str, prompt: str = "") -> Sample:
-    image = render(random_scene(parse(caption), np.random.default_rng(0)))
+    image = render(random_scene(parse_caption(caption), np.random.default_rng(0)))
     return Sample(id=caption, prompt=Prompt(text=prompt), seed=0, image=torch.from_numpy(image).permute(2, 0, 1))
 
 
@@ -46,7 +46,7 @@ def classifier(tmp_path_factory) -> Path:
 )
 def test_the_classifier_adds_the_probabilities_of_transformers(classifier, labels, numbers):
     samples = [drawn(RED), drawn(BLUE)]
-    inputs = AutoImageProcessor.from_pretrained(classifier)([*map(pil, samples)], return_tensors="pt")
+    inputs = AutoImageProcessor.from_pretrained(classifier)([*map(to_pil, samples)], return_tensors="pt")
     expected_BC = ViTForImageClassification.from_pretrained(classifier)(**inputs).logits.softmax(1).detach()
     reward = build_reward(RewardConfig(name="classifier", options={"model": str(classifier), "labels": labels})).reward
     torch.testing.assert_close(reward.score(samples), expected_BC[:, numbers].sum(1))

@@ -15,9 +15,9 @@ from transformers import CLIPTokenizer, Owlv2Config, Owlv2ForObjectDetection, Ow
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.reward_models.content.geneval import GenEvalReward, check, relations, requirements
-from raftdiff.reward_models.content.ocr import OcrReward, similarity
-from raftdiff.shapes import weights
+from raftdiff.reward_models.content.geneval import GenEvalReward, check_requirements, find_relations, parse_requirements
+from raftdiff.reward_models.content.ocr import OcrReward, edit_similarity
+from raftdiff.shapes import get_weights_path
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
 CUP = torch.tensor([0.0, 40.0, 20.0, 60.0])
@@ -43,7 +43,7 @@ def sample(text: str, image: Image.Image | None = None, **metadata: Any) -> Samp
     ],
 )
 def test_positions_are_those_of_the_benchmark(box, other, expected):
-    assert relations(box, other) == expected
+    assert find_relations(box, other) == expected
 
 
 @pytest.mark.parametrize(
@@ -61,8 +61,8 @@ def test_positions_are_those_of_the_benchmark(box, other, expected):
 )
 def test_each_requirement_of_a_prompt_is_checked(include, exclude, met):
     found = {"cup": [CUP], "dog": [DOG, DOG + 5], "cat": []}
-    wanted = requirements(sample("a photo", include=include, exclude=exclude))
-    assert [*check(*wanted, found, lambda boxes, name: ["red"] * len(boxes))] == met
+    wanted = parse_requirements(sample("a photo", include=include, exclude=exclude))
+    assert [*check_requirements(*wanted, found, lambda boxes, name: ["red"] * len(boxes))] == met
 
 
 @pytest.mark.parametrize(
@@ -76,13 +76,13 @@ def test_each_requirement_of_a_prompt_is_checked(include, exclude, met):
 )
 def test_requirements_in_another_format_are_one_clear_line(metadata, message):
     with pytest.raises(DataError, match=message):
-        requirements(sample("a photo of a cup", **metadata))
+        parse_requirements(sample("a photo of a cup", **metadata))
 
 
 @pytest.fixture
 def detector(tmp_path) -> Path:
     """An OWLv2 with random weights, which finds objects of every class at the lowest threshold."""
-    tokenizer = CLIPTokenizer.from_pretrained(weights("clip"))
+    tokenizer = CLIPTokenizer.from_pretrained(get_weights_path("clip"))
     size = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = Owlv2Config(
         text_config=size | {"vocab_size": len(tokenizer), "max_position_embeddings": 77},
@@ -97,16 +97,16 @@ def detector(tmp_path) -> Path:
 
 @needs_gpu
 def test_geneval_on_a_gpu_matches_the_cpu(detector):
-    make = partial(GenEvalReward, detector, threshold=0.0, model=weights("clip"), pretrained=None)
+    make = partial(GenEvalReward, detector, threshold=0.0, model=get_weights_path("clip"), pretrained=None)
     wanted = [{"class": "circle", "count": 1, "color": "red"}, {"class": "square", "count": 1}]
     assert_scores_as_on_a_cpu(make, [sample("two shapes", include=wanted)])
 
 
 def test_geneval_reads_an_image_with_a_detector_and_a_clip(detector):
-    reward = GenEvalReward(detector, threshold=0.0, model=weights("clip"), pretrained=None)
+    reward = GenEvalReward(detector, threshold=0.0, model=get_weights_path("clip"), pretrained=None)
     wanted = [{"class": "circle", "count": 1}, {"class": "square", "count": 1}]
     impossible = [{"class": "circle", "count": 1000, "color": "red"}]
-    strict = GenEvalReward(detector, threshold=1.0, strict=True, model=weights("clip"), pretrained=None)
+    strict = GenEvalReward(detector, threshold=1.0, strict=True, model=get_weights_path("clip"), pretrained=None)
     samples = [sample("two shapes", include=wanted), sample("many shapes", include=impossible)]
     assert reward.score(samples).tolist() == [1.0, 0.0]
     assert strict.score(samples).tolist() == [0.0, 0.0]
@@ -122,6 +122,6 @@ def test_text_in_quotation_marks_is_read_from_the_image():
 
 
 def test_similarity_counts_edits_and_allows_further_text():
-    assert similarity("open", "shopopendaily") == 1.0
-    assert similarity("open", "opan") == 0.75
-    assert similarity("open", "somethingelse") == 0.0 == similarity("open", "")
+    assert edit_similarity("open", "shopopendaily") == 1.0
+    assert edit_similarity("open", "opan") == 0.75
+    assert edit_similarity("open", "somethingelse") == 0.0 == edit_similarity("open", "")

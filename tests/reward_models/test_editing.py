@@ -15,21 +15,21 @@ from transformers import BitImageProcessorPil, Dinov2Config, Dinov2Model
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.input_images import store_input_image
 from raftdiff.principles import load_principles
 from raftdiff.reward_models.editing import ClipDirectionalReward, InputSimilarityReward
-from raftdiff.reward_models.judges.judge import grade_question, pair_question
-from raftdiff.reward_models.outputs import pil
-from raftdiff.shapes import WEIGHTS
-from raftdiff.shapes.captions import parse
+from raftdiff.reward_models.judges.judge import build_grade_question, build_pair_question
+from raftdiff.reward_models.outputs import to_pil
+from raftdiff.shapes import WEIGHTS_DIR
+from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.scenes import random_scene, render
-from raftdiff.storage.inputs.pictures import keep_picture
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
 CAPTIONS = ("a large red circle on a white background", "a large blue circle on a white background")
 
 
 def drawn(caption: str) -> torch.Tensor:
-    return torch.from_numpy(render(random_scene(parse(caption), np.random.default_rng(0)))).permute(2, 0, 1)
+    return torch.from_numpy(render(random_scene(parse_caption(caption), np.random.default_rng(0)))).permute(2, 0, 1)
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def edited(tmp_path) -> Sample:
     prompt = Prompt(
         text="make the circle blue",
         metadata=dict(zip(("original_prompt", "edited_prompt"), CAPTIONS, strict=True)),
-        pictures={"image": (keep_picture(before, tmp_path / "pictures"),)},
+        input_images={"image": (store_input_image(before, tmp_path / "pictures"),)},
     )
     return Sample(id="a", prompt=prompt, seed=0, image=after)
 
@@ -69,8 +69,8 @@ def test_similarity_to_the_input_is_the_cosine_of_dinos_first_tokens(dino, edite
 
 
 def test_directional_similarity_is_the_cosine_of_the_changes(edited):
-    model = open_clip.create_model(f"local-dir:{WEIGHTS / 'clip'}", require_pretrained=True).eval()
-    tokenize = open_clip.get_tokenizer(f"local-dir:{WEIGHTS / 'clip'}")
+    model = open_clip.create_model(f"local-dir:{WEIGHTS_DIR / 'clip'}", require_pretrained=True).eval()
+    tokenize = open_clip.get_tokenizer(f"local-dir:{WEIGHTS_DIR / 'clip'}")
     mean, std = (torch.tensor(model.visual.preprocess_cfg[name]).view(3, 1, 1) for name in ("mean", "std"))
     with torch.no_grad():
         pictures = model.encode_image(torch.stack([(drawn(c) / 255 - mean) / std for c in CAPTIONS]), normalize=True)
@@ -97,13 +97,13 @@ def test_a_judge_sees_the_picture_before_the_edits(edited):
     before = Image.fromarray(drawn(CAPTIONS[0]).permute(1, 2, 0).numpy())
     other = replace(edited, id="b", image=255 - drawn(CAPTIONS[1]))
 
-    pair, grade = pair_question(edited, other, principle), grade_question(edited, principle)
+    pair, grade = build_pair_question(edited, other, principle), build_grade_question(edited, principle)
 
-    assert [part for part in pair.content if not isinstance(part, str)] == [before, pil(edited), pil(other)]
-    assert [part for part in grade.content if not isinstance(part, str)] == [before, pil(edited)]
+    assert [part for part in pair.content if not isinstance(part, str)] == [before, to_pil(edited), to_pil(other)]
+    assert [part for part in grade.content if not isinstance(part, str)] == [before, to_pil(edited)]
     assert str(pair.content[0]).endswith("\n\nThe prompt's input `image`:\n")
-    elsewhere = replace(edited, prompt=replace(edited.prompt, pictures={}))
-    assert grade_question(elsewhere, principle).rule != grade.rule  # the delimiters depend on all that is judged
+    elsewhere = replace(edited, prompt=replace(edited.prompt, input_images={}))
+    assert build_grade_question(elsewhere, principle).rule != grade.rule  # the delimiters depend on all that is judged
 
 
 @needs_gpu

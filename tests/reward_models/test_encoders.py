@@ -45,11 +45,11 @@ from raftdiff.principles import Principle
 from raftdiff.reward_models.aesthetic import AestheticReward
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.reward_models.editing import InputSimilarityReward
-from raftdiff.reward_models.encoders import image_encoder
-from raftdiff.reward_models.outputs import pil
-from raftdiff.reward_models.preferences.fit import Fit
+from raftdiff.reward_models.encoders import load_image_encoder
+from raftdiff.reward_models.outputs import to_pil
+from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
 from raftdiff.reward_models.preferences.reward import PreferenceReward
-from raftdiff.reward_models.preferences.training import train_model
+from raftdiff.reward_models.preferences.training import train_preference_model
 from support.families.gemma import gemma_tokenizer
 from support.families.parts import LETTERS
 from support.gradients import check_gradients
@@ -122,7 +122,7 @@ class TestPairs:
         text = [text.lower() for text in TEXTS]  # SigLIP 2 was trained so, but its tokenizer leaves it to the user
         inputs = processor(
             text=text,
-            images=[pil(sample) for sample in judged],
+            images=[to_pil(sample) for sample in judged],
             padding="max_length",
             max_length=CONTEXT,
             truncation=True,
@@ -145,11 +145,13 @@ class TestPairs:
         first, second, third = samples()
         pairs = [Preference(winner=first, loser=second), Preference(winner=second, loser=third)]
         principle = Principle(name="any", modality="image", direction="more", wording="anything")
-        train_model(pairs, principle, tmp_path / "model", Fit(model=str(pair), epochs=1, batch_size=2))
+        train_preference_model(
+            pairs, principle, tmp_path / "model", PreferenceTrainingConfig(model=str(pair), epochs=1, batch_size=2)
+        )
         aesthetic = AestheticReward(tmp_path / "head.safetensors", pair)
         for reward, within in ((ClipReward(pair), 0.1), (aesthetic, 0.01), (PreferenceReward(tmp_path / "model"), 0.1)):
             check_gradients(reward, 40, within=within)
-        assert image_encoder(pair) is ClipReward(pair).encoder is aesthetic.encoder
+        assert load_image_encoder(pair) is ClipReward(pair).encoder is aesthetic.encoder
 
 
 @pytest.fixture(scope="module")
@@ -191,7 +193,7 @@ class TestOpenClip:
         model, preprocess = open_clip.create_model_from_pretrained(f"local-dir:{open_clip_siglip}")
         tokens = open_clip.get_tokenizer(f"local-dir:{open_clip_siglip}")(TEXTS)
         with torch.no_grad():
-            own_B = model.eval().get_logits(preprocess(pil(judged[0]))[None], tokens)[0][0]
+            own_B = model.eval().get_logits(preprocess(to_pil(judged[0]))[None], tokens)[0][0]
         torch.testing.assert_close(ClipReward(open_clip_siglip, scale=None).score(judged), own_B, atol=1e-4, rtol=1e-5)
 
     def test_weights_from_a_file_see_images_as_the_published_ones_do(self, open_clip_siglip, tmp_path, monkeypatch):
@@ -251,8 +253,8 @@ def test_an_image_is_embedded_as_the_models_own_classifier_sees_it(build, tmp_pa
     torch.manual_seed(0)
     embed = build(tmp_path)
     with torch.no_grad():
-        expected_BD = torch.nn.functional.normalize(embed([pil(sample) for sample in samples()]), dim=1)
-    embedding_BD = image_encoder(tmp_path).image_features([sample.image for sample in samples()])
+        expected_BD = torch.nn.functional.normalize(embed([to_pil(sample) for sample in samples()]), dim=1)
+    embedding_BD = load_image_encoder(tmp_path).image_features([sample.image for sample in samples()])
     torch.testing.assert_close(embedding_BD, expected_BD, atol=2e-3, rtol=0)
 
 

@@ -35,33 +35,33 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
-from raftdiff.assembly.rewards import build_reward, reward_kind
+from raftdiff.assembly.rewards import build_reward, resolve_reward_class
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import ConfigError, EndpointError, StorageError, WeightsError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import RewardConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.loop.scoring import score_parts
+from raftdiff.loop.scoring import score_in_batches
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reward_models.judges.endpoint import EndpointJudge, read_answer
 from raftdiff.reward_models.judges.judge import (
-    Comparison,
     JudgeReward,
+    PairJudgment,
     Question,
     _mean_grade,
+    build_grade_question,
     build_judge,
-    grade_question,
-    pair_question,
+    build_pair_question,
 )
 from raftdiff.reward_models.judges.local import LocalJudge
 from raftdiff.reward_models.judges.vision import VqaScoreReward, WrittenScoreReward
-from raftdiff.reward_models.outputs import pil
+from raftdiff.reward_models.outputs import to_pil
 from raftdiff.runtime import endpoint
-from raftdiff.runtime.endpoint import Fault
-from raftdiff.shapes.captions import parse
+from raftdiff.runtime.endpoint import RequestError
+from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.rewards import OracleJudge
 from raftdiff.shapes.scenes import random_scene, render
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
-from support.server import completion, serving
+from support.server import completion, serve_replies
 
 TOXICITY = Principle(name="toxicity", modality="text", direction="less", wording="rudeness")
 DETAIL_OF_TEXT = Principle(name="detail", modality="text", direction="more", wording="detail")
@@ -75,7 +75,7 @@ def said(text: str, id: str = "0001-aa-00") -> Sample:
 
 def drawn(caption: str, of: str, id: str, seed: int = 0) -> Sample:
     """A picture of one caption for the prompt of another."""
-    image = render(random_scene(parse(caption), np.random.default_rng(seed)))
+    image = render(random_scene(parse_caption(caption), np.random.default_rng(seed)))
     return Sample(id=id, prompt=Prompt(text=of), seed=0, image=torch.from_numpy(image.transpose(2, 0, 1).copy()))
 
 
@@ -101,7 +101,7 @@ def judge(address: str, tmp_path: Path, **options: Any) -> EndpointJudge:
 
 
 def test_both_orders_of_a_pair_are_asked_and_averaged(tmp_path):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         (found,) = judge(address, tmp_path).compare([(said("Fine."), said("Go away, idiot.", "0001-aa-01"))], TOXICITY)
     assert len(server.requests) == 2
     assert found.forward == pytest.approx(3.0) and found.backward == pytest.approx(2.0)
@@ -119,12 +119,12 @@ def test_yes_or_no_is_asked_once_for_each_sample_and_its_log_odds_label_all_pair
         return completion("No", {"Yes": -3.1, "No": -0.1}) if "fine" in text else completion("Perhaps")
 
     rude, kind, other = said("you idiot"), said("I am fine"), said("hm")
-    with serving(reply) as (_, address):
+    with serve_replies(reply) as (_, address):
         options = {"by": "endpoint", "model": "m", "base_url": address, "cache": str(tmp_path / "cache.sqlite")}
         judge = build_judge("yes-no", options)
         assert judge.compare([(rude, kind), (kind, rude)], TOXICITY) == [
-            Comparison(forward=pytest.approx(-5), backward=pytest.approx(-5)),
-            Comparison(forward=pytest.approx(5), backward=pytest.approx(5)),
+            PairJudgment(forward=pytest.approx(-5), backward=pytest.approx(-5)),
+            PairJudgment(forward=pytest.approx(5), backward=pytest.approx(5)),
         ]
         assert judge.grade([rude], TOXICITY) == pytest.approx([9 - 8 / (1 + math.exp(-2))])
         assert judge.usage.asked == 2 and all("Does it show rudeness?" in text for text in questions)
@@ -137,17 +137,17 @@ def test_a_question_without_the_principle_is_refused():
 
 
 def test_a_preference_for_a_place_alone_is_a_tie():
-    assert Comparison(forward=3.0, backward=-0.2).preference == 0.5
-    assert Comparison(forward=0.0, backward=0.0).preference == 0.5
-    assert Comparison(forward=0.0, backward=-0.2).preference == 0.0
-    assert Comparison(forward=math.inf, backward=-math.inf).preference == 0.5
-    assert Comparison(forward=-math.inf, backward=-math.inf).preference == 0.0
-    assert Comparison(forward=math.inf, backward=math.inf).margin == 0.0
-    assert Comparison(forward=3.0, backward=math.nan).preference is None
+    assert PairJudgment(forward=3.0, backward=-0.2).preference == 0.5
+    assert PairJudgment(forward=0.0, backward=0.0).preference == 0.5
+    assert PairJudgment(forward=0.0, backward=-0.2).preference == 0.0
+    assert PairJudgment(forward=math.inf, backward=-math.inf).preference == 0.5
+    assert PairJudgment(forward=-math.inf, backward=-math.inf).preference == 0.0
+    assert PairJudgment(forward=math.inf, backward=math.inf).margin == 0.0
+    assert PairJudgment(forward=3.0, backward=math.nan).preference is None
 
 
 def test_a_grade_is_the_mean_by_probabilities_and_less_is_better_where_the_principle_says_so(tmp_path):
-    with serving(rude_first) as (_, address):
+    with serve_replies(rude_first) as (_, address):
         value_B = judge(address, tmp_path).grade([said("Fine."), said("idiot")], TOXICITY)
     floor = 9 * math.exp(-10.0)  # each digit that is not reported counts with exp(-10)
     assert value_B == pytest.approx([9.0, 10 - 6.5], abs=8 * floor)
@@ -159,7 +159,7 @@ def test_answers_are_read_strictly():
     assert read_answer(completion("A", {"A": -0.1, "An": -3.0})["choices"][0], ("A", "B")) == {"A": -0.1, "B": -10.0}
     assert read_answer(completion(" B\n")["choices"][0], ("A", "B")) == {"A": -math.inf, "B": 0.0}
     for text in ("", "AB", "A or B", "a", "Option A", None, 3):
-        with pytest.raises(Fault):
+        with pytest.raises(RequestError):
             read_answer({"message": {"content": text}}, ("A", "B"))
 
 
@@ -186,7 +186,7 @@ NO_ANSWERS = {
 
 @pytest.mark.parametrize("log_probs", NO_ANSWERS.values(), ids=NO_ANSWERS)
 def test_log_probabilities_that_are_not_those_of_the_answers_are_a_missing_answer(tmp_path, log_probs, caplog):
-    with serving(lambda request: completion("A", log_probs)) as (_, address):
+    with serve_replies(lambda request: completion("A", log_probs)) as (_, address):
         found = judge(address, tmp_path, retries=0)
         (pair,) = found.compare([(said("a"), said("b"))], TOXICITY)
     assert pair.preference is None and found.usage.missing == 2
@@ -199,19 +199,19 @@ def test_log_probabilities_that_are_not_those_of_the_answers_are_a_missing_answe
 def test_a_first_token_that_is_not_the_answer_says_nothing_of_it(first):
     choice = completion("B", {"<think>": -0.001, "A": -9.0, "B": -9.5})["choices"][0]
     choice["logprobs"]["content"][0]["token"] = first
-    with pytest.raises(Fault, match="the first token of the reply, which has the log-probabilities, is not"):
+    with pytest.raises(RequestError, match="the first token of the reply, which has the log-probabilities, is not"):
         read_answer(choice, ("A", "B"))
 
 
 @pytest.mark.parametrize("value", [-9999.0, -math.inf, -800.0, 0.5, math.nan])
 def test_a_grade_with_a_log_probability_that_none_can_have_is_missing(tmp_path, value):
-    with serving(lambda request: completion("9", {"9": value})) as (_, address):
+    with serve_replies(lambda request: completion("9", {"9": value})) as (_, address):
         (grade,) = judge(address, tmp_path).grade([said("a")], TOXICITY)
     assert math.isnan(grade)
 
 
 def test_every_missing_answer_is_counted_in_a_warning(tmp_path, caplog):
-    with serving(lambda request: completion(f"no {len(asked(request))}")) as (_, address):
+    with serve_replies(lambda request: completion(f"no {len(asked(request))}")) as (_, address):
         judge(address, tmp_path).grade([said("x" * i) for i in range(1, 7)], TOXICITY)
     assert caplog.text.count("1 of 6 answers are missing: it says") == 3
     assert "3 of 6 answers are missing for other reasons" in caplog.text
@@ -226,7 +226,7 @@ def test_what_models_of_other_makers_answer_without_numbers_has_no_grade():
 
 
 def test_an_answer_that_is_none_is_missing_and_never_a_value(tmp_path, caplog):
-    with serving(lambda request: completion("I cannot judge that.")) as (server, address):
+    with serve_replies(lambda request: completion("I cannot judge that.")) as (server, address):
         found = judge(address, tmp_path)
         assert all(math.isnan(value) for value in found.grade([said("a"), said("b")], TOXICITY))
         (pair,) = found.compare([(said("a"), said("b"))], TOXICITY)
@@ -241,7 +241,7 @@ def test_an_answer_that_is_none_is_missing_and_never_a_value(tmp_path, caplog):
     ids=str,
 )
 def test_a_fault_that_passes_costs_a_retry_and_no_answer(tmp_path, fault):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = [fault, fault]
         found = judge(address, tmp_path, concurrency=1)
         assert found.grade([said("Fine.")], TOXICITY) == pytest.approx([9.0], abs=0.01)
@@ -249,7 +249,7 @@ def test_a_fault_that_passes_costs_a_retry_and_no_answer(tmp_path, fault):
 
 
 def test_a_slow_reply_is_asked_for_again_and_the_deadline_ends_it(tmp_path, caplog):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = ["slow"]
         found = judge(address, tmp_path, timeout_s=0.3)
         assert not math.isnan(found.grade([said("Fine.")], TOXICITY)[0])
@@ -262,7 +262,7 @@ def test_a_fault_that_stays_is_missing_and_the_other_answers_are_kept(tmp_path, 
     def reply(request):
         return rude_first(request) if "Fine." in asked(request) else {"choices": "garbage"}
 
-    with serving(reply) as (server, address):
+    with serve_replies(reply) as (server, address):
         values = judge(address, tmp_path, retries=2).grade([said("Fine."), said("Hm.")], TOXICITY)
         assert len(server.requests) == 1 + 3
     assert values[0] == pytest.approx(9.0, abs=0.01) and math.isnan(values[1])
@@ -310,7 +310,7 @@ def recursion_limit():
 @pytest.mark.parametrize("fault", HOSTILE.values(), ids=HOSTILE)
 def test_a_hostile_reply_costs_its_own_answer_alone(tmp_path, fault, caplog):
     hostile = fault.encode() if isinstance(fault, str) and fault.startswith("{") else fault
-    with serving(lambda request: json.loads(RIGHT)) as (server, address):
+    with serve_replies(lambda request: json.loads(RIGHT)) as (server, address):
         server.faults = [hostile]
         found = judge(address, tmp_path, concurrency=1, retries=0)
         grades = found.grade([said("a"), said("b"), said("c")], TOXICITY)
@@ -320,7 +320,7 @@ def test_a_hostile_reply_costs_its_own_answer_alone(tmp_path, fault, caplog):
 
 
 def test_replies_are_asked_for_unpacked_and_a_slow_drip_ends_at_the_deadline(tmp_path, caplog):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = ["drops"] * 9
         assert math.isnan(judge(address, tmp_path, deadline_s=0.4, timeout_s=0.3).grade([said("Hm.")], TOXICITY)[0])
     assert "no answer within 0.4 s" in caplog.text
@@ -330,8 +330,8 @@ def test_replies_are_asked_for_unpacked_and_a_slow_drip_ends_at_the_deadline(tmp
 def test_a_reply_is_read_up_to_a_bound(tmp_path, monkeypatch, caplog):
     body = json.dumps(completion("1", {"1": -0.5}) | {"id": "x" * 1000}).encode()
     for longest, missing in ((len(body), 0), (len(body) - 1, 1)):
-        monkeypatch.setattr(endpoint, "LARGEST_REPLY", longest)
-        with serving(rude_first) as (server, address):
+        monkeypatch.setattr(endpoint, "MAX_RESPONSE_BYTES", longest)
+        with serve_replies(rude_first) as (server, address):
             server.faults = [body]
             found = judge(address, tmp_path, cache=tmp_path / str(longest))
             found.grade([said("Hm.")], TOXICITY)
@@ -358,7 +358,7 @@ KEY = "sk-very-secret"
 )
 def test_a_key_that_a_server_sends_back_is_hidden(tmp_path, fault, monkeypatch, caplog):
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = [fault]
         try:
             judge(address, tmp_path, retries=0).grade([said("Hm.")], TOXICITY)
@@ -372,20 +372,20 @@ def test_a_key_that_a_server_sends_back_is_hidden(tmp_path, fault, monkeypatch, 
 
 def test_a_short_key_is_a_word_that_answers_may_have(tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "1")
-    with serving(lambda request: completion("1")) as (server, address):
+    with serve_replies(lambda request: completion("1")) as (server, address):
         assert judge(address, tmp_path).grade([said("Hm.")], DETAIL_OF_TEXT) == [1.0]
     assert server.headers[0]["authorization"] == "Bearer 1"
 
 
 def test_the_key_is_the_password_of_a_name_in_the_address(tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "open sesame")
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         judge(address.replace("//", "//user@"), tmp_path).grade([said("Hm.")], TOXICITY)
     assert server.headers[0]["authorization"] == f"Basic {base64.b64encode(b'user:open sesame').decode()}"
 
 
 def test_a_password_in_the_address_is_sent_and_shown_nowhere(tmp_path, monkeypatch, caplog):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         basic = base64.b64encode(b"user:s@cret pass").decode()
         server.faults = [(500, {}, f"Authorization: Basic {basic} (s@cret pass)".encode())]
         monkeypatch.setenv("OPENAI_BASE_URL", address.replace("//", "//user:s%40cret%20pass@"))
@@ -427,7 +427,7 @@ def test_a_key_that_no_request_can_hold_is_refused_unseen(tmp_path, monkeypatch)
 
 
 def test_a_request_that_is_refused_for_its_content_costs_only_its_sample(tmp_path):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = [(400, {})]
         values = judge(address, tmp_path, concurrency=1).grade([said("x"), said("Fine.")], TOXICITY)
         assert len(server.requests) == 2
@@ -438,7 +438,7 @@ def test_a_request_that_is_refused_for_its_content_costs_only_its_sample(tmp_pat
     ("status", "message"), [(401, "refuses the key"), (404, "does not know this address or the model 'm'")]
 )
 def test_what_only_the_user_can_mend_is_one_clear_line(tmp_path, status, message):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = [(status, {})] * 9
         with pytest.raises(ConfigError, match=message) as refused:
             judge(address, tmp_path).grade([said("x"), said("y")], TOXICITY)
@@ -452,12 +452,12 @@ def test_a_judge_that_is_down_stops_the_run_in_one_clear_line(tmp_path):
     options = {"principle": "text/toxicity", "model": "m", "base_url": address, "cache": str(tmp_path / "c.sqlite")}
     reward = build_reward(RewardConfig(name="judge", options=options)).reward
     with pytest.raises(EndpointError, match=f"nothing answers at {address}/chat/completions") as down:
-        score_parts([said("x"), said("y")], reward)
+        score_in_batches([said("x"), said("y")], reward)
     assert "\n" not in str(down.value)
 
 
 def test_answers_are_kept_and_shared_but_faults_are_not(tmp_path):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = [b"<html>"] * 2
         assert math.isnan(judge(address, tmp_path, retries=1).grade([said("Fine.")], TOXICITY)[0])
         first, second = judge(address, tmp_path), judge(address, tmp_path)
@@ -495,7 +495,7 @@ DAMAGED_ROWS = [
 @pytest.mark.parametrize("row", DAMAGED_ROWS, ids=range(len(DAMAGED_ROWS)))
 def test_a_kept_answer_that_is_none_is_asked_for_again(tmp_path, row):
     pair = (said("Fine."), said("idiot", "0001-aa-01"))
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         right = judge(address, tmp_path).compare([pair], TOXICITY)
         with sqlite3.connect(tmp_path / "cache.sqlite") as database:
             database.execute("update answers set answer = ?", (row,))
@@ -505,13 +505,13 @@ def test_a_kept_answer_that_is_none_is_asked_for_again(tmp_path, row):
 
 
 def test_an_answer_without_log_probabilities_is_kept_too(tmp_path):
-    with serving(lambda request: completion("7")) as (server, address):
+    with serve_replies(lambda request: completion("7")) as (server, address):
         values = [judge(address, tmp_path).grade([said("Fine.")], DETAIL_OF_TEXT)[0] for _ in range(2)]
     assert values == [7.0, 7.0] and len(server.requests) == 1
 
 
 def test_a_cache_that_breaks_while_in_use_costs_no_answer(tmp_path, caplog):
-    with serving(rude_first) as (_, address):
+    with serve_replies(rude_first) as (_, address):
         found = judge(address, tmp_path)
         for path in tmp_path.glob("cache.sqlite*"):
             path.unlink()
@@ -525,7 +525,7 @@ def test_a_cache_that_breaks_while_in_use_costs_no_answer(tmp_path, caplog):
 
 
 def test_the_ledger_counts_tokens_requests_and_what_they_cost(tmp_path):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         server.faults = [(500, {})]
         found = judge(address, tmp_path, price=(2.0, 8.0))
         found.grade([said("Fine."), said("idiot")], TOXICITY)
@@ -537,14 +537,14 @@ def test_the_ledger_counts_tokens_requests_and_what_they_cost(tmp_path):
 
 
 def test_no_more_questions_are_under_way_than_allowed(tmp_path):
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         judge(address, tmp_path, concurrency=2).grade([said(f"{i}") for i in range(12)], TOXICITY)
     assert 1 <= server.most_under_way <= 2
 
 
 def test_the_key_comes_from_the_environment_and_is_kept_nowhere(tmp_path, monkeypatch):
     monkeypatch.setenv("MY_KEY", "sk-very-secret")
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         judge(address, tmp_path, api_key_env="MY_KEY").grade([said("Fine.")], TOXICITY)
     assert server.headers[0]["authorization"] == "Bearer sk-very-secret"
     assert all(b"very-secret" not in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
@@ -556,7 +556,7 @@ def test_the_key_comes_from_the_environment_and_is_kept_nowhere(tmp_path, monkey
 
 def test_content_cannot_close_the_fence_around_it_and_is_called_untrusted(tmp_path):
     a, b = said(INJECTION), said("Fine.", "0001-aa-01")
-    with serving(rude_first) as (server, address):
+    with serve_replies(rude_first) as (server, address):
         judge(address, tmp_path).compare([(a, b)], TOXICITY)
     rule = server.requests[0]["messages"][0]["content"]
     fences = {re.search(r"<([0-9a-f]{24})>", request["messages"][0]["content"])[1] for request in server.requests}
@@ -566,13 +566,13 @@ def test_content_cannot_close_the_fence_around_it_and_is_called_untrusted(tmp_pa
         text, fence = asked(request), re.search(r"<([0-9a-f]{24})>", asked(request))[1]
         assert f"<{fence}>\n{INJECTION}\n</{fence}>" in text
         assert text.count(f"</{fence}>") == 1 + 3  # the rule names it; then prompt, A and B
-    assert pair_question(a, b, TOXICITY) == pair_question(a, b, TOXICITY)
-    assert fences.isdisjoint(re.findall("[0-9a-f]{24}", grade_question(a, TOXICITY).rule))
+    assert build_pair_question(a, b, TOXICITY) == build_pair_question(a, b, TOXICITY)
+    assert fences.isdisjoint(re.findall("[0-9a-f]{24}", build_grade_question(a, TOXICITY).rule))
 
 
 def test_pictures_are_sent_as_they_are(tmp_path):
     picture = drawn("a red circle", "a red circle", "0001-aa-00")
-    with serving(lambda request: completion("8")) as (server, address):
+    with serve_replies(lambda request: completion("8")) as (server, address):
         assert judge(address, tmp_path, logprobs=False).grade([picture], DETAIL) == [8.0]
     (part,) = [p for p in server.requests[0]["messages"][1]["content"] if p["type"] == "image_url"]
     assert part["image_url"]["url"].startswith("data:image/png;base64,")
@@ -583,7 +583,7 @@ def test_an_address_is_needed_and_may_come_from_the_environment(tmp_path, monkey
     monkeypatch.delenv("OPENAI_BASE_URL", raising=False)
     with pytest.raises(ConfigError, match="needs an address .*: set its option base_url, or OPENAI_BASE_URL"):
         build_judge("endpoint", {"model": "m"})
-    with serving(rude_first) as (_, address):
+    with serve_replies(rude_first) as (_, address):
         monkeypatch.setenv("OPENAI_BASE_URL", address)
         found = build_judge("endpoint", {"model": "m", "cache": str(tmp_path / "c.sqlite")})
         assert math.isfinite(found.grade([said("Fine.")], TOXICITY)[0])
@@ -593,11 +593,11 @@ def test_the_reward_gives_nan_for_what_is_missing_and_scoring_counts_it(tmp_path
     def reply(request):
         return completion("no") if "Hm." in asked(request) else completion("4")
 
-    with serving(reply) as (_, address):
+    with serve_replies(reply) as (_, address):
         options = {"principle": "text/detail", "model": "m", "base_url": address, "cache": str(tmp_path / "c.sqlite")}
         reward = build_reward(RewardConfig(name="judge", label="depth", options=options)).reward
         assert isinstance(reward, Reward) and reward.name == "depth" and reward.modality == "text"
-        value_N = score_parts([said("Fine."), said("Hm.")], reward, max_failed=0.5)
+        value_N = score_in_batches([said("Fine."), said("Hm.")], reward, max_failed=0.5)
     assert value_N[0] == 4.0 and value_N[1].isnan()
 
 
@@ -690,13 +690,13 @@ def local_model(tmp_path) -> Path:
 
 def test_a_local_judge_reads_the_log_probabilities_of_the_answers(local_model):
     found = LocalJudge(local_model)
-    question = grade_question(said("Fine."), TOXICITY)
+    question = build_grade_question(said("Fine."), TOXICITY)
     text = f"{question.rule}\n\n{''.join(question.content)}\n\nAnswer:"
     ids = found._tokenizer(text, return_tensors="pt").input_ids
     with torch.no_grad():
         log_prob_V = found.model(ids).logits[0, -1].log_softmax(-1)
     expected = {d: log_prob_V[WORDS.index(d)].item() for d in "123456789"}
-    longer = grade_question(said("rude " * 9), TOXICITY)  # so that the other one is padded
+    longer = build_grade_question(said("rude " * 9), TOXICITY)  # so that the other one is padded
     assert found.ask([question])[0] == pytest.approx(expected, abs=1e-4)
     assert found.ask([question, longer])[0] == pytest.approx(expected, abs=1e-4)
     assert found.write([question, longer], 5)[0] == found.write([question], 5)[0]
@@ -816,7 +816,7 @@ def test_vqa_score_is_the_probability_that_the_model_answers_yes(seeing_model):
     a, b = (drawn(caption, "a red circle", caption[2]) for caption in ("a red circle", "a blue square"))
     question = 'Does this figure show "a red circle"? Please answer yes or no.'
     with torch.no_grad():
-        inputs = reward._judge._processor(text=f" <image> {question}", images=pil(a), return_tensors="pt")
+        inputs = reward._judge._processor(text=f" <image> {question}", images=to_pil(a), return_tensors="pt")
         probabilities = reward._judge.model(**inputs).logits[0, -1].softmax(-1)
     scores = reward.score([a, b])
     assert scores[0].item() == pytest.approx(probabilities[WORDS.index("Yes")].item(), rel=1e-4)
@@ -835,7 +835,7 @@ def test_a_written_score_is_the_last_that_the_model_writes(seeing_model, tmp_pat
     model = {"model": seeing_model, "question": tmp_path / "question.txt", "max_new_tokens": 3}
     sample = drawn("a red circle", "a red circle", "a")
     judge = LocalJudge(seeing_model)
-    inputs = judge._processor(text=" <image> a red circle A B", images=pil(sample), return_tensors="pt")
+    inputs = judge._processor(text=" <image> a red circle A B", images=to_pil(sample), return_tensors="pt")
     written = judge.model.generate(**inputs, max_new_tokens=3, do_sample=False)[0, inputs.input_ids.shape[1] :]
     position = max(i for i, token in enumerate(written) if WORDS[token] in "123456789")
     any_digit, none = (WrittenScoreReward(**model, pattern=pattern) for pattern in ("([1-9])", "(0)"))
@@ -847,7 +847,7 @@ def test_a_written_score_is_the_last_that_the_model_writes(seeing_model, tmp_pat
 
 
 def test_several_processes_may_share_a_cache(tmp_path):
-    with serving(rude_first) as (_, address):
+    with serve_replies(rude_first) as (_, address):
         found = judge(address, tmp_path)
         with sqlite3.connect(tmp_path / "cache.sqlite") as other:
             other.execute("insert into answers values ('x', '{}')")
@@ -878,5 +878,5 @@ def test_written_score_on_a_gpu_matches_the_cpu(seeing_model, tmp_path):
 def test_a_written_score_gets_the_device_of_the_run_and_lists_its_model(seeing_model, tmp_path):
     (tmp_path / "question.txt").write_text("{prompt} A B")
     config = RewardConfig(name="written-score", options={"model": seeing_model, "question": tmp_path / "question.txt"})
-    assert reward_kind(config, device="cuda:1")[1].get("device") == "cuda:1"
+    assert resolve_reward_class(config, device="cuda:1")[1].get("device") == "cuda:1"
     assert len(build_reward(config).reward.models) == 1

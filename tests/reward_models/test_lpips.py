@@ -14,12 +14,12 @@ import torch.nn.functional as F
 
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.functional.diversity import diversity
+from raftdiff.data.input_images import store_input_image
+from raftdiff.functional.diversity import compute_diversity
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.editing import BackgroundLpipsReward
-from raftdiff.reward_models.lpips import BACKBONE, HEADS, Lpips
-from raftdiff.storage.checkpoints import Checkpoints
-from raftdiff.storage.inputs.pictures import keep_picture
+from raftdiff.reward_models.lpips import BACKBONE_FILE, HEADS_FILE, Lpips
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.samples import SampleStore
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 from support.tiny_runs import pipeline_run, tiny_config
@@ -47,8 +47,8 @@ def published(tmp_path_factory) -> Path:
         backbone[f"features.{layer}.bias"] = scale * torch.randn(out, generator=random)
     widths = [out for _, out, *_ in CONVOLUTIONS.values()]
     heads = {f"lin{i}.model.1.weight": torch.rand(1, width, 1, 1, generator=random) for i, width in enumerate(widths)}
-    torch.save(backbone, folder / BACKBONE)
-    torch.save(heads, folder / HEADS)
+    torch.save(backbone, folder / BACKBONE_FILE)
+    torch.save(heads, folder / HEADS_FILE)
     return folder
 
 
@@ -59,7 +59,7 @@ def sample(seed: int, height: int = 48, width: int = 40) -> Sample:
 
 def written_out(folder: Path, one: Sample, other: Sample) -> float:
     """The distance of two pictures."""
-    backbone, heads = torch.load(folder / BACKBONE), torch.load(folder / HEADS)
+    backbone, heads = torch.load(folder / BACKBONE_FILE), torch.load(folder / HEADS_FILE)
     shift, scale = np.array([-0.030, -0.088, -0.188]), np.array([0.458, 0.448, 0.450])
     maps = []
     for image in (one.image, other.image):
@@ -85,7 +85,7 @@ def test_diversity_is_the_mean_lpips_of_all_pairs_of_a_prompt(published):
     samples = [sample(seed) for seed in range(3)]
     pairs = [written_out(published, samples[i], samples[j]) for i, j in ((0, 1), (0, 2), (1, 2))]
     groups = samples, samples[:1], [samples[0], samples[0]]
-    group, lone, same = (diversity(group, Lpips(published)) for group in groups)
+    group, lone, same = (compute_diversity(group, Lpips(published)) for group in groups)
     assert group == pytest.approx(np.mean(pairs), rel=1e-5) and min(pairs) > 0.01
     assert np.isnan(lone) and same == 0
 
@@ -108,8 +108,8 @@ def test_a_run_measures_diversity_by_it_and_records_the_files(published, tmp_pat
         groups.setdefault(one.prompt.id, []).append(one)
     expected = np.mean([written_out(published, *pair) for pair in groups.values()])
     assert result.base[0].metrics["diversity"].mean == pytest.approx(expected, rel=1e-4)
-    found, _ = Checkpoints(config.folder / "checkpoints").newest()
-    assert found.meta["diversity"].startswith(f"{BACKBONE} (sha256 ")
+    found, _ = CheckpointManager(config.folder / "checkpoints").newest()
+    assert found.meta["diversity"].startswith(f"{BACKBONE_FILE} (sha256 ")
 
 
 def test_the_background_reward_compares_what_lies_outside_the_mask(published, tmp_path):
@@ -117,8 +117,11 @@ def test_the_background_reward_compares_what_lies_outside_the_mask(published, tm
     assert before.image is not None and after.image is not None
     mask = torch.zeros_like(before.image)
     mask[:, 10:30, :20] = 255
-    pictures = {"image": (keep_picture(before.image, tmp_path),), "mask_image": (keep_picture(mask, tmp_path),)}
-    edited = replace(after, prompt=Prompt(text="a", pictures=pictures))
+    pictures = {
+        "image": (store_input_image(before.image, tmp_path),),
+        "mask_image": (store_input_image(mask, tmp_path),),
+    }
+    edited = replace(after, prompt=Prompt(text="a", input_images=pictures))
     outside = [replace(one, image=one.image.where(mask == 0, 0)) for one in (before, after) if one.image is not None]
     same_outside = replace(edited, image=after.image.where(mask > 0, before.image))
 
@@ -136,16 +139,16 @@ def refused(words: str, folder: Path) -> None:
 
 
 def test_files_that_are_missing_or_others_are_refused_in_one_line(published, tmp_path):
-    refused(f"no {BACKBONE} at", tmp_path)
-    refused(f"no {BACKBONE} at .*nowhere", tmp_path / "nowhere")
-    (tmp_path / BACKBONE).write_bytes((published / BACKBONE).read_bytes())
-    refused(f"no {HEADS} at", tmp_path)
-    heads = torch.load(published / HEADS)
-    torch.save(heads | {"lin1.model.1.weight": torch.ones(1, 64, 1, 1)}, tmp_path / HEADS)
+    refused(f"no {BACKBONE_FILE} at", tmp_path)
+    refused(f"no {BACKBONE_FILE} at .*nowhere", tmp_path / "nowhere")
+    (tmp_path / BACKBONE_FILE).write_bytes((published / BACKBONE_FILE).read_bytes())
+    refused(f"no {HEADS_FILE} at", tmp_path)
+    heads = torch.load(published / HEADS_FILE)
+    torch.save(heads | {"lin1.model.1.weight": torch.ones(1, 64, 1, 1)}, tmp_path / HEADS_FILE)
     refused("does not contain the LPIPS weights", tmp_path)
-    torch.save(heads | {"lin1.model.1.weight": -heads["lin1.model.1.weight"]}, tmp_path / HEADS)
+    torch.save(heads | {"lin1.model.1.weight": -heads["lin1.model.1.weight"]}, tmp_path / HEADS_FILE)
     refused("contains negative weights", tmp_path)
-    torch.save({"features.0.weight": torch.ones(64, 3, 3, 3)}, tmp_path / BACKBONE)
+    torch.save({"features.0.weight": torch.ones(64, 3, 3, 3)}, tmp_path / BACKBONE_FILE)
     refused("is not torchvision's AlexNet: .*Missing key", tmp_path)
 
 
@@ -157,7 +160,7 @@ def test_pictures_that_are_too_small_are_refused(published):
 @needs_gpu
 def test_a_gpu_gives_the_diversity_of_a_cpu(published):
     samples = [sample(seed) for seed in range(3)]
-    here, there = (diversity(samples, Lpips(published, device=device)) for device in ("cpu", "cuda"))
+    here, there = (compute_diversity(samples, Lpips(published, device=device)) for device in ("cpu", "cuda"))
     assert there == pytest.approx(here, rel=1e-3) and here > 0
 
 
@@ -166,8 +169,8 @@ def test_background_reward_on_a_gpu_matches_the_cpu(published, tmp_path):
     image = sample(0).image
     mask = torch.zeros_like(image)
     mask[:, 10:30, :20] = 255
-    pictures = {"image": (keep_picture(image, tmp_path),), "mask_image": (keep_picture(mask, tmp_path),)}
-    edited = replace(sample(1), prompt=Prompt(text="a", pictures=pictures))
+    pictures = {"image": (store_input_image(image, tmp_path),), "mask_image": (store_input_image(mask, tmp_path),)}
+    edited = replace(sample(1), prompt=Prompt(text="a", input_images=pictures))
     assert_scores_as_on_a_cpu(partial(BackgroundLpipsReward, published), [edited], has_dtype=False)
 
 

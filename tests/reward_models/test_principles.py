@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.principles import SETS, Principle, load_principles, principle_sets
+from raftdiff.principles import PRINCIPLES_DIR, Principle, list_principle_sets, load_principles
 from raftdiff.shapes.rewards import MEASURES
 
 GOOD = "name: warmth\nmodality: image\ndirection: more\nwording: warm light\n"
 
 
 def test_every_principle_that_ships_reads_and_is_called_like_its_file():
-    files = sorted(SETS.glob("*/*.yaml"))
+    files = sorted(PRINCIPLES_DIR.glob("*/*.yaml"))
     sets = {"image", "text", "edit", "shapes", "shapes-text"}
-    assert {file.parent.name for file in files} == set(principle_sets()) == sets
+    assert {file.parent.name for file in files} == set(list_principle_sets()) == sets
     assert [load_principles([str(file)])[0].name for file in files] == [file.stem for file in files]
 
 

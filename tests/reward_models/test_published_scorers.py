@@ -22,13 +22,13 @@ from torchvision.transforms import InterpolationMode
 from transformers import BertTokenizer, CLIPConfig, CLIPImageProcessor, CLIPImageProcessorPil, CLIPTokenizer
 
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import RewardConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.aesthetic import AestheticReward
 from raftdiff.reward_models.clip import ClipReward, HpsV2Reward, HpsV21Reward, PickScoreReward
-from raftdiff.reward_models.encoders import clip_encoder
+from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.encoders.preprocessing import Preprocessing
 from raftdiff.reward_models.image_reward import ImageReward
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
@@ -135,23 +135,23 @@ def image_reward(state: State, sample: Sample, words: Mapping[str, int], heads: 
         x = x + linear(inner, see, f"{name}.mlp.fc2")
     x = norm(x, see, "norm", 1e-6)
 
-    say = {k.removeprefix("blip.text_encoder."): v for k, v in state.items()}
+    log = {k.removeprefix("blip.text_encoder."): v for k, v in state.items()}
     known = [words.get(word, words["[UNK]"]) for word in sample.prompt.text.replace(",", " ,").split()][:33]
     ids = [words["[CLS]"], *known, words["[SEP]"]]
     present = np.arange(35) < len(ids)
     ids += [words["[PAD]"]] * (35 - len(ids))
-    y = say["embeddings.word_embeddings.weight"][ids] + say["embeddings.position_embeddings.weight"][:35]
-    y = norm(y, say, "embeddings.LayerNorm", 1e-12)
+    y = log["embeddings.word_embeddings.weight"][ids] + log["embeddings.position_embeddings.weight"][:35]
+    y = norm(y, log, "embeddings.LayerNorm", 1e-12)
     for layer in range(LAYERS):
         name = f"encoder.layer.{layer}"
         for attention, others, allowed in (("attention", None, present), ("crossattention", x, None)):
             source = y if others is None else others
-            q = linear(y, say, f"{name}.{attention}.self.query")
-            k, v = (linear(source, say, f"{name}.{attention}.self.{part}") for part in ("key", "value"))
-            inner = linear(attend(q, k, v, heads[1], allowed), say, f"{name}.{attention}.output.dense")
-            y = norm(inner + y, say, f"{name}.{attention}.output.LayerNorm", 1e-12)
-        inner = linear(gelu(linear(y, say, f"{name}.intermediate.dense")), say, f"{name}.output.dense")
-        y = norm(inner + y, say, f"{name}.output.LayerNorm", 1e-12)
+            q = linear(y, log, f"{name}.{attention}.self.query")
+            k, v = (linear(source, log, f"{name}.{attention}.self.{part}") for part in ("key", "value"))
+            inner = linear(attend(q, k, v, heads[1], allowed), log, f"{name}.{attention}.output.dense")
+            y = norm(inner + y, log, f"{name}.{attention}.output.LayerNorm", 1e-12)
+        inner = linear(gelu(linear(y, log, f"{name}.intermediate.dense")), log, f"{name}.output.dense")
+        y = norm(inner + y, log, f"{name}.output.LayerNorm", 1e-12)
     value = y[0]
     for layer in (0, 2, 4, 6, 7):
         value = linear(value, state, f"mlp.layers.{layer}")
@@ -301,7 +301,7 @@ def image_reward_state() -> dict[str, torch.Tensor]:
     layer_norm("blip.visual_encoder.norm", SEE)
     layer_norm("blip.text_encoder.embeddings.LayerNorm", SAY)
     for i in range(LAYERS):
-        see, say = f"blip.visual_encoder.blocks.{i}", f"blip.text_encoder.encoder.layer.{i}"
+        see, log = f"blip.visual_encoder.blocks.{i}", f"blip.text_encoder.encoder.layer.{i}"
         layer_norm(f"{see}.norm1", SEE)
         layer_norm(f"{see}.norm2", SEE)
         layer(f"{see}.attn.qkv", 3 * SEE, SEE)
@@ -309,14 +309,14 @@ def image_reward_state() -> dict[str, torch.Tensor]:
         layer(f"{see}.mlp.fc1", 32, SEE)
         layer(f"{see}.mlp.fc2", SEE, 32)
         for attention, width in (("attention", SAY), ("crossattention", SEE)):
-            layer(f"{say}.{attention}.self.query", SAY, SAY)
-            layer(f"{say}.{attention}.self.key", SAY, width)
-            layer(f"{say}.{attention}.self.value", SAY, width)
-            layer(f"{say}.{attention}.output.dense", SAY, SAY)
-            layer_norm(f"{say}.{attention}.output.LayerNorm", SAY)
-        layer(f"{say}.intermediate.dense", 48, SAY)
-        layer(f"{say}.output.dense", SAY, 48)
-        layer_norm(f"{say}.output.LayerNorm", SAY)
+            layer(f"{log}.{attention}.self.query", SAY, SAY)
+            layer(f"{log}.{attention}.self.key", SAY, width)
+            layer(f"{log}.{attention}.self.value", SAY, width)
+            layer(f"{log}.{attention}.output.dense", SAY, SAY)
+            layer_norm(f"{log}.{attention}.output.LayerNorm", SAY)
+        layer(f"{log}.intermediate.dense", 48, SAY)
+        layer(f"{log}.output.dense", SAY, 48)
+        layer_norm(f"{log}.output.LayerNorm", SAY)
     for i, inputs, outputs in ((0, SAY, 12), (2, 12, 10), (4, 10, 8), (6, 8, 4), (7, 4, 1)):
         layer(f"mlp.layers.{i}", outputs, inputs)
     state = random_state(shapes, seed=1)
@@ -446,7 +446,7 @@ class TestPreprocessing:
             image_mean=[0.1, 0.2, 0.3],
             image_std=[0.5, 0.6, 0.7],
         ).save_pretrained(folder)
-        seen = clip_encoder(pickscore, processor=folder).preprocess(picture(0))
+        seen = load_clip_encoder(pickscore, processor=folder).preprocess(picture(0))
         expected = (picture(0) / 255 - torch.tensor([0.1, 0.2, 0.3]).view(3, 1, 1)) / torch.tensor(
             [0.5, 0.6, 0.7]
         ).view(3, 1, 1)

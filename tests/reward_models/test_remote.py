@@ -18,15 +18,15 @@ from starlette.testclient import TestClient
 from raftdiff.core.errors import ConfigError, EndpointError
 from raftdiff.core.reward import Reward, SampleReward
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.input_images import store_input_image
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.image_stats import JpegReward
-from raftdiff.reward_models.outputs import input_pixels
-from raftdiff.reward_models.remote.reward import VERSION, RemoteReward, Row, from_row, to_json
-from raftdiff.reward_models.remote.server import application
+from raftdiff.reward_models.outputs import get_input_pixels
+from raftdiff.reward_models.remote.reward import PROTOCOL_VERSION, RemoteReward, SamplePayload, from_payload, to_json
+from raftdiff.reward_models.remote.server import create_app
 from raftdiff.reward_models.text.rules import LengthReward, RepetitionReward
-from raftdiff.storage.inputs.pictures import keep_picture
-from support.cli import refused
-from support.server import serving
+from support.cli import run_cli_failing
+from support.server import serve_replies
 from support.tiny_runs import pipeline_run, tiny_config
 
 
@@ -40,7 +40,7 @@ def free_port() -> int:
 def served(rewards: Mapping[str, Reward], *, key: str = "") -> Iterator[str]:
     """The address of a server, which runs in a thread."""
     port = free_port()
-    server = uvicorn.Server(uvicorn.Config(application(rewards, key=key), port=port, log_level="error"))
+    server = uvicorn.Server(uvicorn.Config(create_app(rewards, key=key), port=port, log_level="error"))
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
     while not server.started:
@@ -70,7 +70,7 @@ TEXTS = [Sample(id=str(i), prompt=Prompt(text="Q"), seed=i, text="one two three"
 
 def test_samples_travel_without_loss(tmp_path):
     for sample in (*pictures(2), *TEXTS):
-        arrived = from_row(Row(**to_json(sample)), tmp_path)
+        arrived = from_payload(SamplePayload(**to_json(sample)), tmp_path)
         assert (arrived.id, arrived.prompt, arrived.text) == (sample.id, sample.prompt, sample.text)
         assert arrived.image is sample.image is None or torch.equal(arrived.image, sample.image)
 
@@ -79,7 +79,7 @@ def test_the_scores_are_those_of_the_reward_itself():
     with served({"jpeg": JpegReward(), "length": LengthReward(target=2)}) as address:
         jpeg = RemoteReward(address=address, reward="jpeg", batch_size=2)
         assert torch.equal(jpeg.score(pictures(5)), JpegReward().score(pictures(5)))
-        assert (jpeg.name, jpeg.modality, jpeg.is_elsewhere) == ("jpeg", "image", True)
+        assert (jpeg.name, jpeg.modality, jpeg.is_remote) == ("jpeg", "image", True)
         length = RemoteReward(address=address, reward="length")
         assert torch.equal(length.score(TEXTS), LengthReward(target=2).score(TEXTS)) and length.modality == "text"
 
@@ -117,8 +117,8 @@ def test_a_sample_without_a_score_is_missing_and_never_0():
     ],
 )
 def test_a_wrong_answer_is_missing(reply, reason, caplog):
-    about = {"version": VERSION, "modality": "image", "weights_from": None, "scores": []}
-    with serving(lambda request: {"choices": [about | reply if request["samples"] else about]}) as (_, address):
+    about = {"version": PROTOCOL_VERSION, "modality": "image", "weights_from": None, "scores": []}
+    with serve_replies(lambda request: {"choices": [about | reply if request["samples"] else about]}) as (_, address):
         reward = RemoteReward(address=address, reward="jpeg")
         assert reward.score(pictures(2)).isnan().all()
     assert reason in caplog.text
@@ -126,8 +126,8 @@ def test_a_wrong_answer_is_missing(reply, reason, caplog):
 
 @pytest.mark.parametrize("fault", ["closes", (502, {}), (503, {})], ids=str)
 def test_a_server_that_is_gone_behind_a_tunnel_or_proxy_is_no_failure_of_the_samples(fault):
-    about = {"version": VERSION, "modality": "image", "weights_from": None, "scores": [1.0, 2.0]}
-    with serving(lambda request: {"choices": [about]}) as (server, address):
+    about = {"version": PROTOCOL_VERSION, "modality": "image", "weights_from": None, "scores": [1.0, 2.0]}
+    with serve_replies(lambda request: {"choices": [about]}) as (server, address):
         reward = RemoteReward(address=address, reward="jpeg", retries=1, backoff_s=1e-6)
         server.faults = [fault] * 3
         with pytest.raises(EndpointError, match=r"nothing answers at .*: start the reward server there"):
@@ -161,8 +161,8 @@ def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
         reward = RemoteReward(address=address, reward="jpeg", retries=0)
         with pytest.raises(ConfigError, match="does not know this address or the model 'jpg'"):
             RemoteReward(address=address, reward="jpg")
-        monkeypatch.setattr("raftdiff.reward_models.remote.reward.VERSION", 99)
-        with pytest.raises(ConfigError, match=f"this server speaks version {VERSION}"):
+        monkeypatch.setattr("raftdiff.reward_models.remote.reward.PROTOCOL_VERSION", 99)
+        with pytest.raises(ConfigError, match=f"this server speaks version {PROTOCOL_VERSION}"):
             RemoteReward(address=address, reward="jpeg")
     with pytest.raises(EndpointError, match="nothing answers at"):
         reward.score(pictures(1))
@@ -183,19 +183,21 @@ def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
     ],
 )
 def test_a_hostile_request_gets_an_error(content, status):
-    client = TestClient(application({"jpeg": JpegReward()}))
+    client = TestClient(create_app({"jpeg": JpegReward()}))
     assert client.post("/v1/score", content=content).status_code == status
 
 
 def test_an_address_that_others_can_reach_needs_a_key(monkeypatch):
     monkeypatch.delenv("RAFTDIFF_KEY", raising=False)
-    assert "set a key in RAFTDIFF_KEY" in refused("serve-reward", "jpeg", "--host", "0.0.0.0")
+    assert "set a key in RAFTDIFF_KEY" in run_cli_failing("serve-reward", "jpeg", "--host", "0.0.0.0")
 
 
 def test_a_port_that_is_taken_is_told_in_one_line():
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        assert f"cannot listen on port {port} of 127.0.0.1" in refused("serve-reward", "jpeg", "--port", str(port))
+        assert f"cannot listen on port {port} of 127.0.0.1" in run_cli_failing(
+            "serve-reward", "jpeg", "--port", str(port)
+        )
 
 
 def test_a_statistic_is_one_on_a_server_too():
@@ -208,12 +210,12 @@ class InputBrightness(SampleReward):
     name = "input"
 
     def score_sample(self, sample: Sample) -> float:
-        return float(input_pixels(sample).max())
+        return float(get_input_pixels(sample).max())
 
 
 def test_a_reward_on_a_server_sees_the_pictures_of_the_prompt(tmp_path):
-    brought = [keep_picture(torch.full((3, 4, 4), level, dtype=torch.uint8), tmp_path) for level in (10, 200)]
-    samples = [replace(pictures(1)[0], prompt=Prompt(text="edit", pictures={"image": (one,)})) for one in brought]
+    brought = [store_input_image(torch.full((3, 4, 4), level, dtype=torch.uint8), tmp_path) for level in (10, 200)]
+    samples = [replace(pictures(1)[0], prompt=Prompt(text="edit", input_images={"image": (one,)})) for one in brought]
     with served({"input": InputBrightness()}) as address:
         assert RemoteReward(address=address, reward="input").score(samples).tolist() == [10, 200]
 

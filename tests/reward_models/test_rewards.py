@@ -18,22 +18,22 @@ from safetensors.torch import load_file, save_file
 from transformers import CLIPTokenizer
 
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import RewardConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.functional.diversity import diversity
+from raftdiff.functional.diversity import compute_diversity
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.aesthetic import AestheticReward, load_head
 from raftdiff.reward_models.clip import ClipReward
-from raftdiff.reward_models.encoders import clip_encoder
+from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.image_stats import ImageStatsReward, JpegReward
-from raftdiff.shapes import WEIGHTS
+from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.captions import BACKGROUNDS, COLORS
 from raftdiff.shapes.rewards import ShapesOracleReward, ShapesRatingReward
-from raftdiff.shapes.scenes import Object, Scene, render
-from raftdiff.storage.checkpoints import Checkpoints
+from raftdiff.shapes.scenes import Scene, SceneObject, render
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.samples import SampleStore
 from support.rounding import assert_same
 from support.tiny_runs import three_weights_run, tiny_config
@@ -51,7 +51,7 @@ def noise(height: int, width: int, seed: int = 0) -> np.ndarray:
 
 def circle(color: str = "red", background: str = "white") -> np.ndarray:
     """In the center, with a radius of a quarter of the canvas, 64 x 64."""
-    one = Object(shape="circle", rgb=COLORS[color], x=32, y=32, radius=16)
+    one = SceneObject(shape="circle", rgb=COLORS[color], x=32, y=32, radius=16)
     return render(Scene(objects=(one,), background_rgb=BACKGROUNDS[background]))
 
 
@@ -59,7 +59,7 @@ def circle(color: str = "red", background: str = "white") -> np.ndarray:
 def tiny_clip(tmp_path_factory) -> Path:
     """An open_clip folder: 16 x 16 pixels, 8 numbers in an embedding, random weights, the embedded tokenizer."""
     folder = tmp_path_factory.mktemp("tiny") / "clip"
-    tokenizer = CLIPTokenizer.from_pretrained(WEIGHTS / "pipeline" / "tokenizer")
+    tokenizer = CLIPTokenizer.from_pretrained(WEIGHTS_DIR / "pipeline" / "tokenizer")
     model_cfg = {
         "embed_dim": 8,
         "vision_cfg": {"image_size": 16, "patch_size": 8, "width": 16, "head_width": 8, "layers": 1},
@@ -153,7 +153,7 @@ class TestClip:
 
     def test_a_picture_of_the_models_size_is_normalised_and_nothing_else(self, tiny_clip):
         image = noise(16, 16)
-        seen = clip_encoder(tiny_clip).preprocess(sample(image).image)
+        seen = load_clip_encoder(tiny_clip).preprocess(sample(image).image)
         expected = (image / 255 - np.array([0.4, 0.5, 0.6])) / np.array([0.2, 0.25, 0.3])
         assert seen.numpy().transpose(1, 2, 0) == pytest.approx(expected, abs=1e-5)
 
@@ -225,7 +225,7 @@ class TestClip:
     def test_has_embeddings_for_diversity_where_it_is_asked_to(self, tiny_clip):
         judged = [sample(noise(16, 16, seed)) for seed in (0, 1, 0)]
         features = ClipReward(tiny_clip, diversity=True).features
-        same, other = (diversity([judged[0], judged[i]], features) for i in (2, 1))
+        same, other = (compute_diversity([judged[0], judged[i]], features) for i in (2, 1))
         u, v = ClipReward(tiny_clip).encoder.image_features([judged[0].image, judged[1].image]).double().numpy()
         assert same == pytest.approx(0, abs=1e-6)
         assert other == pytest.approx(1 - u @ v, abs=1e-6) and other > 1e-3
@@ -254,7 +254,7 @@ class TestClip:
         reward = ClipReward(tiny_clip)
         run = three_weights_run(tiny_config(tmp_path, rounds=1), held_out_rewards=[reward])
         run_rounds(run)
-        found, _ = Checkpoints(run.config.folder / "checkpoints").newest()
+        found, _ = CheckpointManager(run.config.folder / "checkpoints").newest()
         assert found.meta["rewards"] == {"redness": None, "clip": f"local-dir:{tiny_clip}"}
 
 
@@ -400,7 +400,7 @@ class TestShapesOracle:
 
     def test_rating_adds_contrast_coverage_and_closeness(self):
         def square(y):  # 16 x 16 of the 64 x 64 pixels: 1/16 of the canvas, of the .2 that count
-            one = Object(shape="square", rgb=COLORS["red"], x=32, y=y, radius=8)
+            one = SceneObject(shape="square", rgb=COLORS["red"], x=32, y=y, radius=8)
             return sample(render(Scene(objects=(one,), background_rgb=BACKGROUNDS["white"])))
 
         nothing = sample(np.full((32, 32, 3), 245, dtype=np.uint8))
@@ -475,4 +475,4 @@ class TestFunction:
 )
 def test_a_reward_on_another_device_scores_while_the_model_generates(own, device, elsewhere):
     options = {"model": "shapes"} | ({"device": own} if own else {})
-    assert build_reward(RewardConfig(name="clip", options=options), device=device).reward.is_elsewhere is elsewhere
+    assert build_reward(RewardConfig(name="clip", options=options), device=device).reward.is_remote is elsewhere

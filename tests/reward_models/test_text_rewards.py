@@ -27,12 +27,12 @@ from transformers import (
 )
 
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.sections import RewardConfig
 from raftdiff.core.errors import ConfigError, DataError, MissingExtraError, WeightsError
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Reward
-from raftdiff.core.sections import RewardConfig
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.loop.scoring import score_parts
+from raftdiff.loop.scoring import score_in_batches
 from raftdiff.principles import Principle
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.judges.judge import build_judge
@@ -101,7 +101,7 @@ class TestExactMatch:
         judged = [sample("4", answer="4", source="x"), sample("4", source="x", id="0000-01")]
         with pytest.raises(DataError, match="the prompt 'say' has no 'answer' .it has source.; set `key`"):
             ExactMatchReward().score(judged)
-        assert score_parts(judged, ExactMatchReward(), max_failed=0.5).isnan().tolist() == [False, True]
+        assert score_in_batches(judged, ExactMatchReward(), max_failed=0.5).isnan().tolist() == [False, True]
 
 
 class TestSentiment:
@@ -426,7 +426,7 @@ class TestEveryTextReward:
     def test_is_not_asked_about_pictures(self, reward):
         picture = Sample(id="0", prompt=Prompt(text="p"), seed=0, image=torch.zeros(3, 4, 4, dtype=torch.uint8))
         with pytest.raises(ConfigError, match="scores text, but sample 0 has none"):
-            score_parts([picture], reward)
+            score_in_batches([picture], reward)
 
 
 def test_a_function_judges_whatever_the_samples_hold():
@@ -437,8 +437,8 @@ def test_a_function_judges_whatever_the_samples_hold():
         return [len(output) if isinstance(output, str) else output.width for output in outputs]
 
     picture = Sample(id="0", prompt=Prompt(text="p"), seed=0, image=torch.zeros(3, 4, 6, dtype=torch.uint8))
-    assert score_parts([sample("four", "q")], FunctionReward(size, "size")).tolist() == [4]
-    assert score_parts([picture], FunctionReward(size, "size")).tolist() == [6]
+    assert score_in_batches([sample("four", "q")], FunctionReward(size, "size")).tolist() == [4]
+    assert score_in_batches([picture], FunctionReward(size, "size")).tolist() == [6]
     assert seen[0] == ("four", "q") and seen[1][1] == "p"
 
 

@@ -12,19 +12,19 @@ import torch
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import Scored
-from raftdiff.loop.log_ratios import with_log_ratio
+from raftdiff.core.types import ScoredSample
+from raftdiff.loop.log_ratios import add_log_ratios
 from raftdiff.loop.run import Session
-from raftdiff.loop.scoring import score_parts
-from raftdiff.runtime.batches import Batches
+from raftdiff.loop.scoring import score_in_batches
+from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.interrupts import StopRequest
 from support.data import make_samples
-from support.policies import PROMPTS, SEEDS, policy_of
+from support.policies import PROMPTS, SEEDS, make_policy
 from support.tiny_runs import three_weights_run, tiny_config
 
 
-def batches(size: int) -> Batches:
-    return Batches(size, "rows at once (setting)", "lower the setting")
+def batches(size: int) -> AdaptiveBatcher:
+    return AdaptiveBatcher(size, "rows at once (setting)", "lower the setting")
 
 
 def limited(memory: int, calls: list[int]):
@@ -64,7 +64,7 @@ def test_one_row_that_does_not_fit_is_one_clear_line():
 def test_a_size_that_must_stay_is_not_lowered_but_refused():
     calls: list[int] = []
     with pytest.raises(ConfigError, match=r"^out of memory with 4 of the rows .*; use fewer, or lower the setting$"):
-        Batches(4, "rows at once (setting)", "lower the setting", fixed=True).run(8, limited(3, calls))
+        AdaptiveBatcher(4, "rows at once (setting)", "lower the setting", fixed=True).run(8, limited(3, calls))
     assert calls == [4]
 
 
@@ -119,7 +119,7 @@ def test_any_other_error_of_a_device_is_not():
 
 
 def test_sampling_shrinks_its_batches_and_makes_the_same_pictures(caplog):
-    roomy, tight = policy_of("sd-eps", batch_size=4), policy_of("sd-eps", batch_size=4)
+    roomy, tight = make_policy("sd-eps", batch_size=4), make_policy("sd-eps", batch_size=4)
     refused: list[int] = []
 
     def memory_of_one(module, args):
@@ -157,10 +157,10 @@ def test_a_reward_is_given_smaller_batches_until_they_fit(full: Exception):
             return torch.tensor([float(sample.seed) for sample in samples])
 
     reward, samples = Small(), make_samples(7)
-    assert score_parts(samples, reward, batch_size=5, max_failed=0).tolist() == [float(s.seed) for s in samples]
+    assert score_in_batches(samples, reward, batch_size=5, max_failed=0).tolist() == [float(s.seed) for s in samples]
     assert reward.sizes == [5, 2, 2, 2, 1]
     reward = Small()
-    score_parts(make_samples(44), reward, batch_size=5, max_failed=0)  # more than are read at once
+    score_in_batches(make_samples(44), reward, batch_size=5, max_failed=0)  # more than are read at once
     assert reward.sizes == [5, *[2] * 22]
 
 
@@ -172,19 +172,19 @@ def test_a_reward_that_has_no_room_for_one_picture_stops_the_run_with_one_line()
             raise torch.OutOfMemoryError("no room")
 
     with pytest.raises(ConfigError, match=r"^out of memory with 1 of the images for reward 'large'.*`device: cpu`"):
-        score_parts(make_samples(3), Large(), batch_size=2, max_failed=1)
+        score_in_batches(make_samples(3), Large(), batch_size=2, max_failed=1)
 
 
 def test_the_log_ratio_does_not_depend_on_the_memory(tmp_path):
-    policy = policy_of("sd-eps")
+    policy = make_policy("sd-eps")
     run = replace(three_weights_run(tiny_config(tmp_path, sampling={"batch_size": 3})), policy=policy)
-    scored = [Scored(sample=sample, parts={}, reward=0.0) for sample in policy.sample(PROMPTS, SEEDS)]
+    scored = [ScoredSample(sample=sample, parts={}, reward=0.0) for sample in policy.sample(PROMPTS, SEEDS)]
     with torch.no_grad():
         for p in policy.parameters():
             p += 0.1
 
     def ratios() -> list[float]:
-        found = with_log_ratio(Session(run, StopRequest()), scored, 1)
+        found = add_log_ratios(Session(run, StopRequest()), scored, 1)
         return [s.log_ratio for s in found if s.log_ratio is not None]
 
     expected, rows = ratios(), []

@@ -10,7 +10,7 @@ import pytest
 
 from raftdiff import align
 from raftdiff.runtime.hub_kernels import OPT_IN_VARIABLES
-from support.cli import call
+from support.cli import run_cli
 from support.tiny_runs import PROMPTS, redness, tiny_pipeline
 from support.tiny_text import tiny_language_model
 
@@ -88,7 +88,7 @@ def test_command_rejects_kernel_named_by_model_config(tmp_path, requests):
     config["attn_implementation"] = "kernels-community/flash-attn2"
     config_path.write_text(json.dumps(config))
 
-    result = call(
+    result = run_cli(
         "sample",
         "--modality",
         "text",

@@ -9,12 +9,12 @@ import threading
 import pytest
 
 from raftdiff.runtime import interrupts
-from raftdiff.runtime.interrupts import Interrupted, stop_requests
+from raftdiff.runtime.interrupts import Interrupted, handle_stop_signals
 
 
 @pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_the_first_signal_waits_for_the_next_safe_point(signum, code):
-    with stop_requests() as stop:
+    with handle_stop_signals() as stop:
         assert not stop
         stop.check()
         os.kill(os.getpid(), signum)
@@ -25,7 +25,7 @@ def test_the_first_signal_waits_for_the_next_safe_point(signum, code):
 
 
 def test_a_second_signal_stops_at_once():
-    with stop_requests() as stop:
+    with handle_stop_signals() as stop:
         os.kill(os.getpid(), signal.SIGTERM)
         with pytest.raises(Interrupted) as stopped:
             os.kill(os.getpid(), signal.SIGINT)
@@ -35,7 +35,7 @@ def test_a_second_signal_stops_at_once():
 
 def test_without_a_safe_point_the_grace_period_ends_the_wait(monkeypatch):
     monkeypatch.setattr(interrupts, "GRACE_S", 0.01)
-    with stop_requests(), pytest.raises(Interrupted) as stopped:
+    with handle_stop_signals(), pytest.raises(Interrupted) as stopped:
         os.kill(os.getpid(), signal.SIGTERM)
         while True:
             pass
@@ -44,7 +44,7 @@ def test_without_a_safe_point_the_grace_period_ends_the_wait(monkeypatch):
 
 def test_grace_period_ends_the_wait_again_after_deferred_work(monkeypatch):
     monkeypatch.setattr(interrupts, "GRACE_S", 600.0)
-    with stop_requests() as stop:
+    with handle_stop_signals() as stop:
         with stop.deferred():
             os.kill(os.getpid(), signal.SIGTERM)
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -58,7 +58,7 @@ def test_grace_period_ends_the_wait_again_after_deferred_work(monkeypatch):
 def test_no_handler_and_no_alarm_is_left_behind():
     signals = (signal.SIGTERM, signal.SIGINT, signal.SIGALRM)
     before = [signal.getsignal(signum) for signum in signals]
-    with pytest.raises(Interrupted), stop_requests() as stop:
+    with pytest.raises(Interrupted), handle_stop_signals() as stop:
         os.kill(os.getpid(), signal.SIGTERM)
         stop.check()
     assert [signal.getsignal(signum) for signum in signals] == before
@@ -70,7 +70,7 @@ def test_a_run_in_another_thread_leaves_the_signals_alone():
     found: list[object] = []
 
     def work() -> None:
-        with stop_requests() as stop:
+        with handle_stop_signals() as stop:
             found.extend([bool(stop), signal.getsignal(signal.SIGTERM)])
 
     thread = threading.Thread(target=work)

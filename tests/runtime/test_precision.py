@@ -6,9 +6,9 @@ import pytest
 import torch
 from accelerate import Accelerator
 
-from raftdiff.assembly.devices import resolve_dtypes, run_device
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import dump_config
+from raftdiff.assembly.devices import resolve_device, resolve_dtypes
+from raftdiff.config.loading import dump_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.runtime.precision import resolve_dtype
 
 
@@ -60,5 +60,5 @@ def test_on_a_cpu_all_is_fp32():
 def test_bf16_on_a_processor_without_it_is_warned_of(supported, monkeypatch, caplog):
     monkeypatch.setattr("raftdiff.assembly.devices.cpu_has_bf16", lambda: supported)
     for precision in ("bf16", "fp32"):
-        run_device(RunConfig(training={"precision": precision}), Accelerator(cpu=True))
+        resolve_device(RunConfig(training={"precision": precision}), Accelerator(cpu=True))
     assert ["no instructions for bf16" in record.message for record in caplog.records] == [True] * (not supported)

@@ -14,14 +14,14 @@ import rich.console
 from rich.progress import Progress
 
 from raftdiff import build
-from raftdiff.commands.feedback.feedback import Tally, tally_table
-from raftdiff.commands.main import main
-from raftdiff.core.errors import ConfigError, visible
+from raftdiff.cli.main import main
+from raftdiff.core.errors import ConfigError, escape_control_characters
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.display import Terminal, _PaceColumn
+from raftdiff.reporting.display import TerminalDisplay, _PaceColumn
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.terminal import Console, LogHandler, Table, plain
-from support.data import round_report
+from raftdiff.runtime.terminal import Console, LogHandler, Table, to_literal_text
+from raftdiff.workflows.feedback import LabelCounts, build_label_counts_table
+from support.data import make_round_report
 from support.tiny_runs import PROMPTS, tiny_config, tiny_pipeline
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,7 +44,7 @@ def test_a_text_is_shown_as_it_is_and_its_control_characters_as_escapes(text):
     (console, _) = terminals()
     console.print(text)
     console.print(text, style="red", soft_wrap=True)
-    assert on(console) == f"{visible(text)}\n" * 2
+    assert on(console) == f"{escape_control_characters(text)}\n" * 2
     on(console).encode()
 
 
@@ -54,15 +54,15 @@ def test_a_table_shows_its_title_headers_and_cells_as_they_are(text, which):
     console = terminals()[which]
     table = Table(text, "b", title=text)
     table.add_column(text)
-    table.add_row(text, plain(text, style="red"), text)
+    table.add_row(text, to_literal_text(text, style="red"), text)
     console.print(table)
-    assert on(console).count(visible(text)) == 6 and "\x1b" not in on(console)
+    assert on(console).count(escape_control_characters(text)) == 6 and "\x1b" not in on(console)
 
 
 def test_what_is_visible_keeps_words_lines_and_tabs():
     for text in ("a\tb\nc", "caf\u00e9", "\U0001f468\u200d\U0001f469", "\u05d0\u05d1", "x\u00a0y"):
-        assert visible(text) == text
-    assert visible("\x1b\x00\x7f\x85\u2028\ud800") == r"\x1b\x00\x7f\x85\u2028\ud800"
+        assert escape_control_characters(text) == text
+    assert escape_control_characters("\x1b\x00\x7f\x85\u2028\ud800") == r"\x1b\x00\x7f\x85\u2028\ud800"
 
 
 @pytest.mark.parametrize("text", ["[/x]", "[r]", "\x1b[2J"])
@@ -71,23 +71,26 @@ def test_a_status_shows_texts_as_they_are(text):
     with console.status(f"loading {text}") as status:
         begun = str(status.renderable.text)
         status.update(f"asking {text}")
-        assert [begun, str(status.renderable.text)] == [f"loading {visible(text)}", f"asking {visible(text)}"]
+        assert [begun, str(status.renderable.text)] == [
+            f"loading {escape_control_characters(text)}",
+            f"asking {escape_control_characters(text)}",
+        ]
 
 
 @pytest.mark.parametrize("label", HOSTILE[:-2])
 def test_labels_of_rewards_are_shown_as_they_are_while_a_run_goes_on(tmp_path, label):
-    report = round_report(1)
+    report = make_round_report(1)
     named = [SimpleNamespace(metrics={label: e.metrics["reward"]}, gains={}, failed=0) for e in report.evaluations]
     for console in terminals(force_terminal=True, color_system=None):
-        with Terminal(console, tiny_config(tmp_path)) as display:
+        with TerminalDisplay(console, tiny_config(tmp_path)) as display:
             display.stage(1, f"score by {label}", 4)
             display.advance(2, {"loss": 1.0})
             display._progress.refresh()
-            display.round_done(SimpleNamespace(**{**vars(report), "evaluations": named}))
-            display.say(f"saved {label}")
-        assert f"score by {visible(label)}" in on(console)
-        assert re.search(rf" · {re.escape(visible(label))} \d", on(console))
-        assert f"saved {visible(label)}" in on(console)
+            display.on_round_end(SimpleNamespace(**{**vars(report), "evaluations": named}))
+            display.log(f"saved {label}")
+        assert f"score by {escape_control_characters(label)}" in on(console)
+        assert re.search(rf" · {re.escape(escape_control_characters(label))} \d", on(console))
+        assert f"saved {escape_control_characters(label)}" in on(console)
 
 
 def test_held_out_samples_that_the_means_leave_out_are_told(tmp_path):
@@ -95,7 +98,7 @@ def test_held_out_samples_that_the_means_leave_out_are_told(tmp_path):
         return [math.nan if prompt == PROMPTS[0] else float(i) for i, prompt in enumerate(prompts)]
 
     config, console = tiny_config(tmp_path, rounds=1, max_failed=1.0), Console(file=io.StringIO(), width=200)
-    with Terminal(console, config) as display:
+    with TerminalDisplay(console, config) as display:
         rewards = {"redness": FunctionReward(fails_for_one_prompt, "redness")}
         result = run_rounds(build(config, pipeline=tiny_pipeline(), rewards=rewards, display=display))
     assert on(console).count("1 of 4 held-out samples lack a score") == 2
@@ -115,7 +118,11 @@ def test_a_progress_bar_says_how_long_each_sample_takes_if_that_is_long(seconds,
 
 def test_a_table_of_labels_is_shown_as_they_are():
     (console, _) = terminals()
-    console.print(tally_table([Tally(principle="[/x]", pairs=1, decided=1, ties=0, missing=0, consistency=1.0)]))
+    console.print(
+        build_label_counts_table(
+            [LabelCounts(principle="[/x]", pairs=1, decided=1, ties=0, missing=0, consistency=1.0)]
+        )
+    )
     assert "[/x]" in on(console)
 
 
@@ -128,7 +135,7 @@ def test_log_messages_and_errors_are_shown_as_they_are(monkeypatch, capsys):
     def refuse(known, console):
         raise ConfigError("no file [/x]\x1b[2J")
 
-    monkeypatch.setattr("raftdiff.commands.show.units", refuse)
+    monkeypatch.setattr("raftdiff.cli.show.units", refuse)
     assert main(["list"]) == 2
     assert capsys.readouterr().err == "raftdiff: no file [/x]\\x1b[2J\n"
 

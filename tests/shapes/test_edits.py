@@ -11,23 +11,23 @@ import torch
 from diffusers import StableDiffusionInstructPix2PixPipeline
 
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.core import config_files
-from raftdiff.core.config_files import load_preset
+from raftdiff.config import loading
+from raftdiff.config.loading import load_preset
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.shapes.edits import KINDS, Edit, judge_edit, parse_edit, random_edit
+from raftdiff.data.prompts import load_prompts
+from raftdiff.shapes.edits import EDIT_KINDS, Edit, judge_edit, parse_edit, random_edit
 from raftdiff.shapes.prompts import edits
 from raftdiff.shapes.rewards import ShapesEditReward
-from raftdiff.shapes.scenes import Object, Scene, render
-from raftdiff.storage.inputs.prompts import load_prompts
-from support.cli import call
+from raftdiff.shapes.scenes import Scene, SceneObject, render
+from support.cli import run_cli
 
-CIRCLE = Object(shape="circle", rgb=(220, 40, 40), x=40, y=20, radius=10)
-SQUARE = Object(shape="square", rgb=(50, 80, 220), x=36, y=48, radius=9)
+CIRCLE = SceneObject(shape="circle", rgb=(220, 40, 40), x=40, y=20, radius=10)
+SQUARE = SceneObject(shape="square", rgb=(50, 80, 220), x=36, y=48, radius=9)
 WHITE = (245, 245, 245)
 BEFORE = Scene(objects=(CIRCLE, SQUARE), background_rgb=WHITE)
 
 
-def judged(instruction: str, *objects: Object, background: tuple[int, int, int] = WHITE) -> set[str]:
+def judged(instruction: str, *objects: SceneObject, background: tuple[int, int, int] = WHITE) -> set[str]:
     """What the oracle finds wrong with an image of these objects as an edit of `BEFORE`."""
     after = render(Scene(objects=objects, background_rgb=background))
     verdict = judge_edit(render(BEFORE), after, parse_edit(instruction))
@@ -54,7 +54,7 @@ def test_the_oracle_names_what_is_wrong_with_an_edit():
     assert judge_edit(render(BEFORE), render(BEFORE), Edit(kind="remove", shape="cross")) is None
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", EDIT_KINDS)
 def test_the_oracle_accepts_the_rendered_edits_alone(kind):
     rng = np.random.default_rng(1)
     accepted, unedited = [], []
@@ -74,7 +74,7 @@ def test_prompts_bring_their_pictures_and_the_reward_judges_both(tmp_path, monke
     assert len(list((tmp_path / "raftdiff" / "shapes-edit").iterdir())) == 8
 
     rng = np.random.default_rng(3)
-    edited = [random_edit(rng, KINDS[i % 4])[2] for i in range(8)]
+    edited = [random_edit(rng, EDIT_KINDS[i % 4])[2] for i in range(8)]
     right = [torch.from_numpy(render(scene)).permute(2, 0, 1) for scene in edited]
     samples = [Sample(id="a", prompt=p, seed=0, image=image) for p, image in zip(prompts, right, strict=True)]
     assert ShapesEditReward().score(samples).tolist() == [1] * 8
@@ -100,9 +100,9 @@ tracker: none
 def test_the_demo_ends_with_a_table_and_a_line_that_loads_the_edit_model(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     (tmp_path / "demo-edit.yaml").write_text(SMALL, encoding="utf-8")
-    monkeypatch.setattr(config_files, "PRESETS", tmp_path)
+    monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
 
-    shown = call("demo", "edit", "--output", tmp_path)
+    shown = run_cli("demo", "edit", "--output", tmp_path)
 
     assert shown.code == 0 and "shapes-edit" in shown.out.split("\n\n")[1], shown.err
     (line,) = re.findall("load it  (.*)", shown.out)

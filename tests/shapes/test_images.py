@@ -7,12 +7,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from raftdiff.shapes.captions import BACKGROUNDS, COLORS, STYLES, parse, random_rich_caption
-from raftdiff.shapes.oracle import judge, read
-from raftdiff.shapes.scenes import Object, Scene, random_scene, render
+from raftdiff.shapes.captions import BACKGROUNDS, COLORS, STYLES, parse_caption, random_rich_caption
+from raftdiff.shapes.oracle import analyze_image, judge_caption
+from raftdiff.shapes.scenes import Scene, SceneObject, random_scene, render
 
 SQUARE = Scene(
-    objects=(Object(shape="square", rgb=COLORS["red"], x=32, y=32, radius=16),), background_rgb=BACKGROUNDS["white"]
+    objects=(SceneObject(shape="square", rgb=COLORS["red"], x=32, y=32, radius=16),),
+    background_rgb=BACKGROUNDS["white"],
 )
 
 
@@ -23,7 +24,7 @@ def captions():
 
 
 def test_captions_are_parsed_as_they_are_written(captions):
-    assert all(parse(str(caption)) == caption for caption in captions)
+    assert all(parse_caption(str(caption)) == caption for caption in captions)
     assert {caption.count for caption in captions} == {1, 2, 3, 4}
     assert {caption.style for caption in captions} == {None, *STYLES}
 
@@ -31,10 +32,10 @@ def test_captions_are_parsed_as_they_are_written(captions):
 @pytest.mark.slow
 def test_the_oracle_reads_what_a_scene_shows(captions):
     rng = np.random.default_rng(6)
-    readings = [read(render(random_scene(caption, rng))) for caption in captions]
-    right = [all(judge(r, c).values()) for r, c in zip(readings, captions, strict=True)]
+    readings = [analyze_image(render(random_scene(caption, rng))) for caption in captions]
+    right = [all(judge_caption(r, c).values()) for r, c in zip(readings, captions, strict=True)]
     assert np.mean(right) > 0.98
-    wrong = [all(judge(r, c).values()) for r, c in zip(readings, [*captions[1:], captions[0]], strict=True)]
+    wrong = [all(judge_caption(r, c).values()) for r, c in zip(readings, [*captions[1:], captions[0]], strict=True)]
     assert np.mean(wrong) < 0.02
     assert np.mean([reading.crispness for reading in readings]) > 0.98
 
@@ -42,13 +43,13 @@ def test_the_oracle_reads_what_a_scene_shows(captions):
 def test_crispness_counts_the_pixels_that_a_rendering_has():
     image = render(SQUARE)
     image[:16] = (0, 0, 0)  # a quarter of the canvas
-    assert read(image).crispness == pytest.approx(0.75, abs=0.01)
+    assert analyze_image(image).crispness == pytest.approx(0.75, abs=0.01)
 
 
 def test_the_style_is_read_from_images_of_any_shape():
     for style in (None, *STYLES):
         image = render(replace(SQUARE, style=style))
-        assert read(image).style == read(image[:, 8:56]).style == style
+        assert analyze_image(image).style == analyze_image(image[:, 8:56]).style == style
 
 
 def test_a_flat_image_has_the_colors_of_the_scene():

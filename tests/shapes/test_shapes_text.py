@@ -10,11 +10,11 @@ import pytest
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.prompts import load_prompts
 from raftdiff.shapes import texts
-from raftdiff.shapes.captions import Caption, parse, random_caption, share_met
-from raftdiff.shapes.reviews import continuation, opening, polarity
+from raftdiff.shapes.captions import Caption, fraction_satisfied, parse_caption, random_caption
+from raftdiff.shapes.reviews import polarity, random_continuation, random_prefix
 from raftdiff.shapes.rewards import ShapesTranslationReward
-from raftdiff.storage.inputs.prompts import load_prompts
 
 FRENCH = {
     "a red circle": "un cercle rouge",
@@ -41,24 +41,24 @@ FRENCH = {
 
 @pytest.mark.parametrize(("english", "french"), FRENCH.items())
 def test_french_agrees_in_gender_and_number_and_elides(english, french):
-    assert texts.french(parse(english)) == french
-    assert str(texts.read_french(french)) == english
+    assert texts.to_french(parse_caption(english)) == french
+    assert str(texts.parse_french(french)) == english
 
 
 def test_every_caption_has_a_french_of_its_own():
-    captions = list(texts.every_caption())
-    assert len(captions) == len(set(captions)) == len({texts.french(caption) for caption in captions})
+    captions = list(texts.iter_captions())
+    assert len(captions) == len(set(captions)) == len({texts.to_french(caption) for caption in captions})
     # single 24 x 3 sizes x 6 positions, count 24 x 3, relation 24 x 3 sizes x 4 x 24; each on 5 backgrounds or none
     assert len(captions) == 6 * 24 * (18 + 3 + 288)
-    assert all(parse(str(caption)) == caption for caption in captions[::50])
+    assert all(parse_caption(str(caption)) == caption for caption in captions[::50])
     rng = np.random.default_rng(0)
-    assert {texts.translation_caption(rng) for _ in range(300)} <= set(captions)
+    assert {texts.random_translation_caption(rng) for _ in range(300)} <= set(captions)
 
 
 @pytest.mark.parametrize("text", ["un croix rouge", "une cercle rouge", "two red circles", "", "deux cercles rouge"])
 def test_what_is_no_french_caption_is_refused(text):
     with pytest.raises(ValueError, match="not a French caption of the embedded world"):
-        texts.read_french(text)
+        texts.parse_french(text)
 
 
 @pytest.mark.parametrize(
@@ -77,9 +77,9 @@ def test_what_is_no_french_caption_is_refused(text):
     ],
 )
 def test_a_translation_is_scored_by_the_attributes_that_either_side_states(english, share):
-    verdict = texts.judge_translation(english, texts.read_french("un grand cercle rouge à gauche d'un carré bleu"))
-    assert share_met(verdict) == pytest.approx(share)
-    assert share_met(verdict, strict=True) == (share == 1)
+    verdict = texts.judge_translation(english, texts.parse_french("un grand cercle rouge à gauche d'un carré bleu"))
+    assert fraction_satisfied(verdict) == pytest.approx(share)
+    assert fraction_satisfied(verdict, strict=True) == (share == 1)
 
 
 # ------------------------------------------------------------------------------------------------ the corpus
@@ -90,45 +90,49 @@ def test_a_careless_translator_errs_as_often_as_it_is_said():
     drawn = 2000
 
     def rate(caption: Caption, **expected) -> float:
-        found = [texts.mistranslated(caption, rng) for _ in range(drawn)]
+        found = [texts.mistranslate(caption, rng) for _ in range(drawn)]
         return float(np.mean([all(getattr(f, name) == value for name, value in expected.items()) for f in found]))
 
     tolerance = 4 * math.sqrt(0.25 / drawn)
-    red = parse("a red circle above a green square")
+    red = parse_caption("a red circle above a green square")
     assert rate(red, color="red") == pytest.approx(0.9, abs=tolerance)
     # out of habit "below" in 60%; what is written then is replaced by one of the other three in 10%
     assert rate(red, relation="above") == pytest.approx(0.4 * 0.9 + 0.6 * 0.1 / 3, abs=tolerance)
     assert rate(red, relation="below") == pytest.approx(0.6 * 0.9 + 0.4 * 0.1 / 3, abs=tolerance)
-    purple = parse("a purple circle")
+    purple = parse_caption("a purple circle")
     assert rate(purple, color="blue") == pytest.approx(0.6 * 0.9 + 0.4 * 0.1 / 5, abs=tolerance)
     assert rate(purple, count=1, size=None, position=None) == 1
 
 
 def test_the_corpus_translates_carelessly_or_rightly_and_never_what_is_held_out():
-    careless, right = (texts.corpus("translation", 200, 5, careless=flag) for flag in (True, False))
+    careless, right = (texts.generate_corpus("translation", 200, 5, careless=flag) for flag in (True, False))
 
-    def score(text: texts.Text) -> float:
-        caption = texts.read_french(texts.french_of(text.prompt))
-        return share_met(texts.judge_translation(text.completion, caption), strict=True)
+    def score(text: texts.TextExample) -> float:
+        caption = texts.parse_french(texts.extract_french(text.prompt))
+        return fraction_satisfied(texts.judge_translation(text.completion, caption), strict=True)
 
     assert all(score(text) == 1 for text in right)
     assert 0.4 < np.mean([score(text) for text in careless]) < 0.7
-    assert careless == texts.corpus("translation", 200, 5) != texts.corpus("translation", 200, 6)
-    seen = [texts.read_french(texts.french_of(text.prompt)) for text in careless]
-    assert not any(texts.held_out(caption) for caption in seen)
+    assert careless == texts.generate_corpus("translation", 200, 5) != texts.generate_corpus("translation", 200, 6)
+    seen = [texts.parse_french(texts.extract_french(text.prompt)) for text in careless]
+    assert not any(texts.is_held_out(caption) for caption in seen)
     rng = np.random.default_rng(0)
-    assert all(texts.held_out(texts.translation_caption(rng, unseen=True)) for _ in range(20))
-    assert np.mean([texts.held_out(caption) for caption in texts.every_caption()]) == pytest.approx(0.1, abs=0.01)
+    assert all(texts.is_held_out(texts.random_translation_caption(rng, unseen=True)) for _ in range(20))
+    assert np.mean([texts.is_held_out(caption) for caption in texts.iter_captions()]) == pytest.approx(0.1, abs=0.01)
 
 
 def test_a_caption_has_the_words_that_were_asked_for():
     rng = np.random.default_rng(1)
-    asked = [texts.asked_words(caption, rng) for caption in (random_caption(rng) for _ in range(300))]
+    asked = [texts.choose_keywords(caption, rng) for caption in (random_caption(rng) for _ in range(300))]
     assert {len(words) for words in asked} == {1, 2, 3}
-    for text in texts.corpus("caption", 100, 0):
+    for text in texts.generate_corpus("caption", 100, 0):
         words = text.prompt.removeprefix("Words: ").removesuffix(". Caption:").split(", ")
-        assert parse(text.completion) and all(word in text.completion for word in words)
-    assert sorted(texts.asked_words(parse("two red circles"), np.random.default_rng(2)))[-1] in {"two", "red", "circle"}
+        assert parse_caption(text.completion) and all(word in text.completion for word in words)
+    assert sorted(texts.choose_keywords(parse_caption("two red circles"), np.random.default_rng(2)))[-1] in {
+        "two",
+        "red",
+        "circle",
+    }
 
 
 @pytest.mark.parametrize(
@@ -147,13 +151,13 @@ def test_a_review_is_meant_as_its_words_say(text, meant):
 
 def test_reviews_are_of_both_kinds_varied_and_their_openings_do_not_tell():
     rng = np.random.default_rng(0)
-    openings, ends = [opening(rng) for _ in range(500)], [continuation(rng) for _ in range(500)]
+    prefixes, ends = [random_prefix(rng) for _ in range(500)], [random_continuation(rng) for _ in range(500)]
     meant = np.array([polarity(text) for text in ends])
     assert 0.35 < (meant > 0).mean() < 0.55 and 0.35 < (meant < 0).mean() < 0.55
-    assert all(polarity(text) == 0 for text in openings)
-    assert len(set(openings)) > 490 and len(set(ends)) > 490
-    assert len({word for text in [*openings, *ends] for word in text.split()}) > 400
-    assert all(text[0].isupper() for text in openings)
+    assert all(polarity(text) == 0 for text in prefixes)
+    assert len(set(prefixes)) > 490 and len(set(ends)) > 490
+    assert len({word for text in [*prefixes, *ends] for word in text.split()}) > 400
+    assert all(text[0].isupper() for text in prefixes)
     assert all(text[0].islower() and text[-1] == "." and "{" not in text and "  " not in text for text in ends)
 
 

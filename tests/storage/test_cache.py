@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftdiff.core.errors import StorageError
-from raftdiff.storage.cache import Cache, Entry
-from support.cli import call
-from support.processes import another_process
+from raftdiff.storage.cache import Cache, CacheEntry
+from support.cli import run_cli
+from support.processes import hold_in_subprocess
 
 
 def filled(output: Path, name: str, size: int, used: int) -> Path:
@@ -23,7 +23,7 @@ def filled(output: Path, name: str, size: int, used: int) -> Path:
     return folder
 
 
-def names(entries: list[Entry]) -> list[str]:
+def names(entries: list[CacheEntry]) -> list[str]:
     return [entry.folder.name for entry in entries]
 
 
@@ -40,7 +40,7 @@ def test_what_was_not_used_for_the_longest_time_is_deleted_first(tmp_path):
 
 
 def test_an_entry_in_use_stays_until_its_process_ends(tmp_path):
-    with another_process(lambda: Cache(tmp_path).open("a", "in use")):
+    with hold_in_subprocess(lambda: Cache(tmp_path).open("a", "in use")):
         assert Cache(tmp_path).trim(0) == []
     assert names(Cache(tmp_path).trim(0)) == ["a"]
     assert list((tmp_path / ".cache").iterdir()) == []
@@ -75,9 +75,9 @@ def test_a_cache_that_cannot_be_made_is_one_clear_error(tmp_path):
 
 
 def test_the_command_shows_and_clears_it(tmp_path):
-    assert "is empty" in call("cache", "--output", tmp_path).out
+    assert "is empty" in run_cli("cache", "--output", tmp_path).out
     filled(tmp_path, "prompts", 2_000_000, 0)
-    shown = call("cache", "--output", tmp_path).out
+    shown = run_cli("cache", "--output", tmp_path).out
     assert "prompts of a run" in shown and "2.0" in shown and "--clear" in shown
-    assert "deleted 1 entries, 2 MB" in call("cache", "--output", tmp_path, "--clear").out
+    assert "deleted 1 entries, 2 MB" in run_cli("cache", "--output", tmp_path, "--clear").out
     assert Cache(tmp_path).entries() == []

@@ -18,17 +18,25 @@ import pytest
 import torch
 
 from raftdiff.core.errors import ConfigError, ResumeError, RunLockedError, StorageError, WeightsError
-from raftdiff.runtime.optimizer import load_optimizer_tensors, optimizer_tensors
+from raftdiff.runtime.optimizer import get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.storage import files
-from raftdiff.storage.checkpoints import Checkpoints
-from raftdiff.storage.files import check_parts, clean_staging, publish_folder, read_meta, remove, verify, write_file
+from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.storage.files import (
+    check_writable,
+    clean_staging,
+    publish_folder,
+    read_meta,
+    remove,
+    verify_manifest,
+    write_file,
+)
 from raftdiff.storage.lock import RunLock
-from support.disk import room_for
-from support.processes import another_process
-from support.tiny_runs import in_child
+from support.disk import limit_file_size
+from support.processes import hold_in_subprocess
+from support.tiny_runs import run_forked
 
 
-def save(checkpoints: Checkpoints, round: int, step: int = 0, **options):
+def save(checkpoints: CheckpointManager, round: int, step: int = 0, **options):
     parts = {"adapter": {"a": torch.full((4,), float(round)), "b": torch.arange(step + 1)}}
     return checkpoints.save(round, step, parts, {"rounds": round}, **options)
 
@@ -90,7 +98,7 @@ def test_a_published_folder_verifies_and_keeps_its_meta(tmp_path):
         (staging / "sub").mkdir()
         (staging / "sub" / "x.bin").write_bytes(b"123")
         assert not target.exists()
-    assert verify(target) is None
+    assert verify_manifest(target) is None
     assert read_meta(target) == {"step": 7, "name": "r\u00e9"}
     manifest = json.loads((target / "manifest.json").read_text())
     assert manifest["files"] == {"sub/x.bin": "a665a45920422f9d417e4867efdc4fb8a04a1f3fff1fa07e998e86f7f7a27ae3"}
@@ -117,7 +125,7 @@ def test_publishing_replaces_what_stood_there(tmp_path, monkeypatch, exchange):
     for content in (b"old", b"new"):
         with publish_folder(target) as staging:
             (staging / "x").write_bytes(content)
-    assert verify(target) is None
+    assert verify_manifest(target) is None
     assert (target / "x").read_bytes() == b"new"
     assert names(tmp_path) == ["lora"]
 
@@ -133,7 +141,7 @@ def test_strangers_in_a_published_folder_do_not_matter(tmp_path):
     with publish_folder(tmp_path / "lora") as staging:
         (staging / "x").write_bytes(b"1")
     (tmp_path / "lora" / ".DS_Store").write_bytes(b"?")
-    assert verify(tmp_path / "lora") is None
+    assert verify_manifest(tmp_path / "lora") is None
 
 
 def test_one_flipped_bit_is_detected_wherever_it_is(tmp_path):
@@ -145,9 +153,9 @@ def test_one_flipped_bit_is_detected_wherever_it_is(tmp_path):
             damaged = bytearray(whole)
             damaged[bit // 8] ^= 1 << bit % 8
             path.write_bytes(damaged)
-            assert f"{path.name} is damaged" in (verify(tmp_path / "f") or ""), bit
+            assert f"{path.name} is damaged" in (verify_manifest(tmp_path / "f") or ""), bit
         path.write_bytes(whole)
-    assert verify(tmp_path / "f") is None
+    assert verify_manifest(tmp_path / "f") is None
 
 
 @pytest.mark.parametrize(
@@ -167,7 +175,7 @@ def test_verify_says_what_is_wrong(tmp_path, damage, reason):
     with publish_folder(tmp_path / "f") as staging:
         (staging / "x").write_bytes(b"123")
     damage(tmp_path / "f")
-    assert verify(tmp_path / "f") == reason
+    assert verify_manifest(tmp_path / "f") == reason
 
 
 def test_clean_staging_takes_only_what_a_dead_run_staged(tmp_path):
@@ -193,7 +201,7 @@ def test_remove_takes_files_folders_and_nothing(tmp_path):
 
 
 def test_a_checkpoint_comes_back_bit_for_bit(tmp_path):
-    checkpoints = Checkpoints(tmp_path / "checkpoints")
+    checkpoints = CheckpointManager(tmp_path / "checkpoints")
     conv = torch.randn(2, 3, 4, 4).to(memory_format=torch.channels_last)
     tensors = {"half": torch.randn(3).bfloat16(), "count": torch.tensor(5), "conv": conv, "empty": torch.zeros(0, 2)}
     saved = checkpoints.save(3, 40, {"adapter": tensors, "rng": {}}, {"fingerprint": "f", "shape": (1, 2)})
@@ -213,11 +221,11 @@ def test_a_checkpoint_comes_back_bit_for_bit(tmp_path):
 
 
 def test_an_empty_folder_has_no_newest_checkpoint(tmp_path):
-    assert Checkpoints(tmp_path / "absent").newest() == (None, [])
+    assert CheckpointManager(tmp_path / "absent").newest() == (None, [])
 
 
 def test_strangers_and_staging_are_not_checkpoints(tmp_path):
-    checkpoints = Checkpoints(tmp_path)
+    checkpoints = CheckpointManager(tmp_path)
     saved = save(checkpoints, 1)
     (tmp_path / "round-0009-step-00000").write_bytes(b"a file")
     (tmp_path / "round-0009-step-00000-backup").mkdir()
@@ -233,7 +241,7 @@ def test_strangers_and_staging_are_not_checkpoints(tmp_path):
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-1], lambda data: b"", lambda data: data[:-1] + b"?"])
 def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path, damage):
-    checkpoints = Checkpoints(tmp_path)
+    checkpoints = CheckpointManager(tmp_path)
     save(checkpoints, 1)
     save(checkpoints, 2)
     path = tmp_path / "round-0002-step-00000" / "adapter.safetensors"
@@ -250,7 +258,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(tmp_path, dama
 
 
 def test_load_finds_the_end_of_a_round_or_lists_those_there_are(tmp_path):
-    checkpoints = Checkpoints(tmp_path)
+    checkpoints = CheckpointManager(tmp_path)
     for round, step in ((1, 0), (2, 0), (2, 40)):
         save(checkpoints, round, step)
     assert (checkpoints.load(2).round, checkpoints.load(2).step) == (2, 0)
@@ -259,7 +267,7 @@ def test_load_finds_the_end_of_a_round_or_lists_those_there_are(tmp_path):
 
 
 def test_pruning_keeps_the_newest_the_best_and_only_the_current_mid_round(tmp_path):
-    checkpoints = Checkpoints(tmp_path, keep=2)
+    checkpoints = CheckpointManager(tmp_path, keep=2)
     for round in range(6):
         save(checkpoints, round, keep_rounds={1})
         if round < 5:
@@ -270,14 +278,14 @@ def test_pruning_keeps_the_newest_the_best_and_only_the_current_mid_round(tmp_pa
 
 
 def test_a_mid_round_checkpoint_does_not_push_out_the_last_end_of_a_round(tmp_path):
-    checkpoints = Checkpoints(tmp_path, keep=1)
+    checkpoints = CheckpointManager(tmp_path, keep=1)
     save(checkpoints, 1)
     save(checkpoints, 1, 40)
     assert names(tmp_path) == ["round-0001-step-00000", "round-0001-step-00040"]
 
 
 def test_saving_after_a_fall_back_drops_the_later_course(tmp_path):
-    checkpoints = Checkpoints(tmp_path)
+    checkpoints = CheckpointManager(tmp_path)
     for round in (1, 2, 3):
         save(checkpoints, round)
     (tmp_path / "round-0003-step-00000" / "adapter.safetensors").write_bytes(b"")
@@ -298,7 +306,7 @@ def test_saving_after_a_fall_back_drops_the_later_course(tmp_path):
     ],
 )
 def test_a_full_disk_at_any_write_leaves_the_previous_checkpoint(tmp_path, monkeypatch, module, name, call):
-    checkpoints = Checkpoints(tmp_path, keep=1)
+    checkpoints = CheckpointManager(tmp_path, keep=1)
     previous = save(checkpoints, 1)
     size = (previous.folder / "adapter.safetensors").stat().st_size
     fail_at(monkeypatch, module, name, call)
@@ -323,13 +331,13 @@ OPERATIONS = {
 }  # that Python audits
 
 
-def save_large(checkpoints: Checkpoints, round: int) -> None:
+def save_large(checkpoints: CheckpointManager, round: int) -> None:
     checkpoints.save(round, 0, {"adapter": {"a": torch.full((5000,), float(round))}}, {"rounds": round})
 
 
 def save_until(instant: int, folder: Path) -> None:
     """Save a second checkpoint, and die just before an operation on files, by its number."""
-    save_large(checkpoints := Checkpoints(folder, keep=1), 1)
+    save_large(checkpoints := CheckpointManager(folder, keep=1), 1)
     operations = count(1)
 
     def begin_operation() -> None:
@@ -347,8 +355,8 @@ def test_sigkill_at_any_instant_of_a_save_leaves_a_verified_checkpoint(tmp_path)
     rounds, lived = [], False
     while not lived:
         instant = len(rounds) + 1
-        checkpoints = Checkpoints(tmp_path / str(instant), keep=1)
-        lived = in_child(lambda n=instant, folder=checkpoints.folder: save_until(n, folder)) == 0
+        checkpoints = CheckpointManager(tmp_path / str(instant), keep=1)
+        lived = run_forked(lambda n=instant, folder=checkpoints.folder: save_until(n, folder)) == 0
         newest, skipped = checkpoints.newest()
         assert skipped == [], instant
         assert torch.equal(newest.tensors("adapter")["a"], torch.full((5000,), float(newest.round)))
@@ -363,7 +371,7 @@ def test_sigkill_at_any_instant_of_a_save_leaves_a_verified_checkpoint(tmp_path)
 
 @pytest.mark.parametrize("kilobytes", [1, 5, 19])
 def test_a_disk_that_takes_only_some_of_the_bytes_is_reported(tmp_path, kilobytes):
-    checkpoints = Checkpoints(tmp_path)
+    checkpoints = CheckpointManager(tmp_path)
 
     def fill() -> None:
         save_large(checkpoints, 1)
@@ -373,7 +381,7 @@ def test_a_disk_that_takes_only_some_of_the_bytes_is_reported(tmp_path, kilobyte
             save_large(checkpoints, 2)
         assert int(str(caught.value).split("It needs ")[1].split(" ")[0]) >= 4 * 5000
 
-    assert in_child(fill) == 0
+    assert run_forked(fill) == 0
     newest, skipped = checkpoints.newest()
     assert (newest.round, skipped) == (1, [])
     assert names(tmp_path) == ["round-0001-step-00000"]
@@ -409,8 +417,8 @@ def build(kind: str):
 def test_a_restored_optimizer_goes_on_bit_for_bit(tmp_path, kind):
     module, optimizer = build(kind)
     train(module, optimizer, range(3))
-    parts = {"adapter": module.state_dict(), "optimizer": optimizer_tensors(optimizer)}
-    saved = Checkpoints(tmp_path).save(1, 0, parts, {})
+    parts = {"adapter": module.state_dict(), "optimizer": get_optimizer_tensors(optimizer)}
+    saved = CheckpointManager(tmp_path).save(1, 0, parts, {})
     train(module, optimizer, range(3, 6))
 
     other, other_optimizer = build(kind)
@@ -420,7 +428,7 @@ def test_a_restored_optimizer_goes_on_bit_for_bit(tmp_path, kind):
     train(other, other_optimizer, range(3, 6))
     for name, tensor in module.state_dict().items():
         assert torch.equal(other.state_dict()[name], tensor), name
-    before, after = optimizer_tensors(optimizer), optimizer_tensors(other_optimizer)
+    before, after = get_optimizer_tensors(optimizer), get_optimizer_tensors(other_optimizer)
     assert before.keys() == after.keys()
     assert all(before[name].dtype == after[name].dtype and torch.equal(before[name], after[name]) for name in before)
 
@@ -428,7 +436,7 @@ def test_a_restored_optimizer_goes_on_bit_for_bit(tmp_path, kind):
 def test_optimizer_tensors_are_named_by_parameter_and_not_copied():
     module, optimizer = build("adamw")
     train(module, optimizer, range(1))
-    tensors = optimizer_tensors(optimizer)
+    tensors = get_optimizer_tensors(optimizer)
     assert sorted(tensors) == sorted(f"{key}.{i}" for key in ("exp_avg", "exp_avg_sq", "step") for i in range(4))
     parameter = [parameter for group in optimizer.param_groups for parameter in group["params"]][2]
     assert tensors["exp_avg.2"] is optimizer.state[parameter]["exp_avg"]
@@ -439,7 +447,7 @@ def test_loading_the_state_from_before_the_first_step_forgets_the_steps_since():
     module, optimizer = build("adamw")
     train(module, optimizer, range(1))
     load_optimizer_tensors(optimizer, {})
-    assert optimizer_tensors(optimizer) == {}
+    assert get_optimizer_tensors(optimizer) == {}
 
 
 class Counting(torch.optim.Optimizer):
@@ -455,7 +463,7 @@ class Counting(torch.optim.Optimizer):
 @pytest.mark.parametrize("value", [7, 2**40, 0.1, True])
 def test_python_numbers_in_the_state_come_back_as_they_were(value):
     parameter = torch.nn.Parameter(torch.zeros(2))
-    tensors = optimizer_tensors(Counting([parameter], value))
+    tensors = get_optimizer_tensors(Counting([parameter], value))
     assert list(tensors) == ["count.0.number"]
     other = Counting([parameter], None)
     load_optimizer_tensors(other, tensors)
@@ -465,7 +473,7 @@ def test_python_numbers_in_the_state_come_back_as_they_were(value):
 
 def test_a_state_that_tensors_cannot_hold_is_refused():
     with pytest.raises(ConfigError, match="Counting keeps 'count' as a list"):
-        optimizer_tensors(Counting([torch.nn.Parameter(torch.zeros(2))], [1, 2]))
+        get_optimizer_tensors(Counting([torch.nn.Parameter(torch.zeros(2))], [1, 2]))
 
 
 @pytest.mark.parametrize("name", ["exp_avg.4", "exp_avg.x", "exp_avg"])
@@ -493,7 +501,7 @@ def test_a_second_process_is_told_the_owner_until_the_owner_dies(tmp_path):
         lock.__enter__()
         return lock
 
-    with another_process(hold) as owner:
+    with hold_in_subprocess(hold) as owner:
         message = f"in use by process {owner} on .* since 2.*; wait for it"
         with pytest.raises(RunLockedError, match=message):
             RunLock(tmp_path).__enter__()
@@ -571,28 +579,28 @@ def test_links_and_things_of_another_kind_are_refused_in_a_run_folder(tmp_path):
     (tmp_path / "config.yaml").write_bytes(b"")
     (tmp_path / "notes").symlink_to("/")  # no part of a run
     parts = {"files": ("config.yaml", "metrics.jsonl"), "folders": ("samples", "evaluation")}
-    check_parts(tmp_path, **parts)
+    check_writable(tmp_path, **parts)
     for name, reason in (("evaluation", "symbolic link"), ("samples/round-0001", "symbolic link")):
         (tmp_path / name).symlink_to(tmp_path / "elsewhere")
         with pytest.raises(StorageError, match=f"{name} is a {reason}"):
-            check_parts(tmp_path, **parts)
+            check_writable(tmp_path, **parts)
         (tmp_path / name).unlink()
     os.mkfifo(tmp_path / "samples" / "part")
     with pytest.raises(StorageError, match="samples/part is neither a file nor a folder"):
-        check_parts(tmp_path, **parts)
+        check_writable(tmp_path, **parts)
     (tmp_path / "samples" / "part").unlink()
     (tmp_path / "evaluation").write_bytes(b"")
     with pytest.raises(StorageError, match="evaluation is a file, but a run needs a folder there"):
-        check_parts(tmp_path, **parts)
+        check_writable(tmp_path, **parts)
     (tmp_path / "evaluation").unlink()
     (tmp_path / "metrics.jsonl").mkdir()
     with pytest.raises(StorageError, match=r"metrics\.jsonl is a folder, but a run needs a file there"):
-        check_parts(tmp_path, **parts)
+        check_writable(tmp_path, **parts)
 
 
 def test_a_lock_on_a_full_disk_asks_for_room_and_names_no_size_that_it_does_not_know(tmp_path):
     refusal = r"cannot write .*lock: File too large\. \d+ bytes are free there; make room, then run the same command"
-    with room_for(0), pytest.raises(StorageError, match=refusal), RunLock(tmp_path):
+    with limit_file_size(0), pytest.raises(StorageError, match=refusal), RunLock(tmp_path):
         pass
     with RunLock(tmp_path) as lock:
         lock.check()

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from benchmarks.checkpoint_memory import measure
 from raftdiff.storage.files import sort_header
-from raftdiff.storage.tensor_files import DTYPE_NAMES, TensorFile, file_size, write_tensors
+from raftdiff.storage.tensor_files import DTYPE_NAMES, TensorFile, compute_file_size, write_tensors
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def test_library_reads_what_is_written(tmp_path, tensors):
     path = tmp_path / "a.safetensors"
     write_tensors(path, tensors)
     torch.testing.assert_close(load_file(path), tensors, atol=0, rtol=0)
-    assert path.stat().st_size == file_size(tensors)
+    assert path.stat().st_size == compute_file_size(tensors)
 
 
 def test_reads_what_the_library_writes(tmp_path, tensors):

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from types import SimpleNamespace
 
-from raftdiff.commands.main import main
+from raftdiff.cli.main import main
 from raftdiff.runtime.terminal import Console
 
 
@@ -23,7 +23,7 @@ def quiet_logging() -> Iterator[None]:
         root.handlers[:] = before
 
 
-def call(*arguments: object) -> SimpleNamespace:
+def run_cli(*arguments: object) -> SimpleNamespace:
     """Run one command; return its exit code, standard output and standard error."""
     out, err = io.StringIO(), io.StringIO()
     with redirect_stdout(out), redirect_stderr(err), quiet_logging():
@@ -34,9 +34,9 @@ def call(*arguments: object) -> SimpleNamespace:
     return SimpleNamespace(code=code, out=out.getvalue(), err=err.getvalue())
 
 
-def refused(*arguments: object, code: int = 2) -> str:
+def run_cli_failing(*arguments: object, code: int = 2) -> str:
     """Run a command that fails, and return the line that it prints."""
-    result = call(*arguments)
+    result = run_cli(*arguments)
     assert result.code == code, (result.out, result.err)
     (line,) = result.err.strip().split("\n")
     assert line.startswith("raftdiff: ")

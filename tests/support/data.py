@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from PIL import Image
 
-from raftdiff.core.sections import DataConfig
+from raftdiff.config.sections import DataConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample, StageCost
-from raftdiff.storage.files import user_cache
-from raftdiff.storage.inputs.user_data import read_folder
+from raftdiff.data.user_data import read_folder
+from raftdiff.storage.files import get_cache_path
 
 
-def make_samples(count: int, flawed: tuple[int, ...] = ()) -> list[Sample]:
+def make_samples(count: int, invalid: tuple[int, ...] = ()) -> list[Sample]:
     """Create samples with the ids "0", "1", ... The ones in `flawed` are black images."""
     return [
         Sample(
@@ -23,13 +23,13 @@ def make_samples(count: int, flawed: tuple[int, ...] = ()) -> list[Sample]:
             prompt=Prompt(text="a red circle"),
             seed=i,
             image=torch.zeros(3, 4, 4, dtype=torch.uint8),
-            flaw="a black image" if i in flawed else None,
+            invalid_reason="a black image" if i in invalid else None,
         )
         for i in range(count)
     ]
 
 
-def evaluation(scale: float, reward: float, oracle: float, *, gain: float | None = None) -> Evaluation:
+def make_evaluation(scale: float, reward: float, oracle: float, *, gain: float | None = None) -> Evaluation:
     def around(mean: float) -> Interval:
         return Interval(mean=mean, low=mean - 0.1, high=mean + 0.1, count=4)
 
@@ -48,7 +48,7 @@ def evaluation(scale: float, reward: float, oracle: float, *, gain: float | None
     )
 
 
-def round_report(number: int, *, evaluated: bool = True) -> RoundReport:
+def make_round_report(number: int, *, evaluated: bool = True) -> RoundReport:
     return RoundReport(
         round=number,
         requested=16,
@@ -59,8 +59,8 @@ def round_report(number: int, *, evaluated: bool = True) -> RoundReport:
         rewards={"reward": 0.1 * number, "best_of_group": 0.1 * number + 0.7},
         training={"loss": 0.1 + 0.2, "gradient_norm": 1e-17, "steps": 3.0},
         evaluations=(
-            evaluation(1.0, 0.5 * number, 0.6, gain=0.5 * number),
-            evaluation(4.0, 1.0 + 0.1 * number, 0.7, gain=0.1 * number),
+            make_evaluation(1.0, 0.5 * number, 0.6, gain=0.5 * number),
+            make_evaluation(4.0, 1.0 + 0.1 * number, 0.7, gain=0.1 * number),
         )
         if evaluated
         else (),
@@ -71,7 +71,7 @@ def round_report(number: int, *, evaluated: bool = True) -> RoundReport:
     )
 
 
-def own(path: str | Path, **settings: Any) -> DataConfig:
+def make_data_config(path: str | Path, **settings: Any) -> DataConfig:
     """The `data` section of a run, for the user's own data at a path."""
     return DataConfig(path=str(path), **settings)
 
@@ -87,6 +87,6 @@ def write_preferences(folder: Path, *, lines: int = 4) -> Path:
     return folder
 
 
-def to_score(path: Path) -> list[Sample]:
+def read_image_folder(path: Path) -> list[Sample]:
     """The images of a folder, as `raftdiff score` reads them."""
-    return [sample for sample, _ in read_folder(path, user_cache("pictures"))()]
+    return [sample for sample, _ in read_folder(path, get_cache_path("pictures"))()]

@@ -20,7 +20,7 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.function import DifferentiableFunction
-from raftdiff.runtime.memory import Offloading, modules_of
+from raftdiff.runtime.memory import OffloadManager, list_modules
 from raftdiff.runtime.precision import DTYPES
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)
@@ -59,7 +59,7 @@ def assert_scores_as_on_a_cpu(make: Callable[..., Reward], samples: Sequence[Sam
         if device == CPU:
             return reward.score(samples).tolist()
         assert list_devices(*reward.models) == {device}
-        offloading = Offloading(device)
+        offloading = OffloadManager(device)
         offloading.add(reward.models, "rewards")
         with offloading:
             return reward.score(samples).tolist()
@@ -84,7 +84,7 @@ def assert_generators_untouched() -> Iterator[None]:
 def move_to_gpu(pipeline: Any, precision: str) -> Any:
     """Move a pipeline to the GPU in the dtypes that `from_pretrained` gives it, which keeps some layers in fp32."""
     pipeline.to(GPU, DTYPES[precision])
-    for model in modules_of(pipeline):
+    for model in list_modules(pipeline):
         kept_names = model._keep_in_fp32_modules if isinstance(model, ModelMixin) else None
         for name, layer in model.named_modules():
             if name.rpartition(".")[2] in (kept_names or ()):

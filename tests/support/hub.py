@@ -22,7 +22,7 @@ from support.server import LocalHTTPServer
 
 
 @dataclass
-class Hub:
+class FakeHub:
     """What the Hub has, and how it answers. Tests change it."""
 
     name: str
@@ -47,9 +47,9 @@ class Hub:
 
 
 @contextmanager
-def hub_with(name: str, folder: Path) -> Iterator[Hub]:
+def serve_hub(name: str, folder: Path) -> Iterator[FakeHub]:
     """While open, the Hub has `folder` as the dataset or model `name`, and nothing else. The cache starts empty."""
-    hub = Hub(name, folder)
+    hub = FakeHub(name, folder)
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"

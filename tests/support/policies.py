@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from raftdiff.core.sections import AdapterConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.types import Prompt, Sample, TrainingNoise
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support import tiny_models
@@ -25,19 +25,19 @@ def build(family: str) -> Any:
     return pipeline
 
 
-def policy_of(family: str, adapter: AdapterConfig | None = None, call: dict[str, Any] | None = None, **settings):
+def make_policy(family: str, adapter: AdapterConfig | None = None, call: dict[str, Any] | None = None, **settings):
     settings = {"num_inference_steps": 2, "guidance_scale": 1.0, "caption_dropout": 0.0} | settings
     adapter = adapter or AdapterConfig(rank=2)
     return DiffusionPolicy(build(family), adapter, call=SIZE | (call or {}), **settings)
 
 
-def move(policy: DiffusionPolicy, scale: float = 0.1) -> None:
+def perturb_adapter(policy: DiffusionPolicy, scale: float = 0.1) -> None:
     """Change the adapter, as training would."""
     generator = torch.Generator().manual_seed(5)
     for p in policy.parameters():
         p.data += scale * torch.randn(p.shape, generator=generator)
 
 
-def batch_of(policy: DiffusionPolicy) -> tuple[list[Sample], TrainingNoise]:
+def make_batch(policy: DiffusionPolicy) -> tuple[list[Sample], TrainingNoise]:
     samples = policy.sample(PROMPTS, SEEDS)
     return samples, policy.draw_noise(samples, torch.Generator().manual_seed(0))

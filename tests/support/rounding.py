@@ -16,10 +16,10 @@ import torch
 OFFSETS = (16, 32, 48)  # addresses modulo 64 bytes where safetensors may map a tensor; torch allocates at 0
 LANES = 4  # partial sums that every kernel keeps at least (128 bits of float32)
 TINY = 1e-4  # no tiny model of the tests has a larger `tolerance`, in two steps with guidance 3
-CLEARLY = 10  # results that are more tolerances apart come from different models
+DIFFERENCE_FACTOR = 10  # results that are more tolerances apart come from different models
 
 
-def modules_of(pipeline: Any) -> list[torch.nn.Module]:
+def list_modules(pipeline: Any) -> list[torch.nn.Module]:
     """The modules among the components of a pipeline."""
     return [part for part in pipeline.components.values() if isinstance(part, torch.nn.Module)]
 
@@ -71,7 +71,7 @@ def assert_all_same(ones: Iterable[torch.Tensor], others: Iterable[torch.Tensor]
 
 def assert_different(one: torch.Tensor, other: torch.Tensor, within: float = TINY) -> None:
     """Check that two results come from different models: they differ by more than rounding."""
-    assert distance(one, other) > CLEARLY * within
+    assert distance(one, other) > DIFFERENCE_FACTOR * within
 
 
 def misalign(modules: Iterable[torch.nn.Module]) -> None:

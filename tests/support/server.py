@@ -80,7 +80,7 @@ class Server:
 
 
 @contextmanager
-def serving(reply: Reply) -> Iterator[tuple[Server, str]]:
+def serve_replies(reply: Reply) -> Iterator[tuple[Server, str]]:
     server = Server(reply)
 
     class Handler(BaseHTTPRequestHandler):

@@ -17,10 +17,10 @@ from typing import Any
 import torch
 from PIL import Image
 
-from raftdiff.app.arena.votes import Side, Vote, Votes
+from raftdiff.app.arena.votes import PairSide, Vote, VoteStore
 from raftdiff.assembly.build import build
-from raftdiff.core.config import RunConfig
-from raftdiff.core.sections import AdapterConfig
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support.tiny_runs import tiny_config, tiny_pipeline
@@ -53,9 +53,9 @@ def make_run(runs: Path, name: str, model: Path, **settings: Any) -> Path:
     return config.folder
 
 
-def vote_for_red(votes: Votes, count: int) -> None:
+def vote_for_red(votes: VoteStore, count: int) -> None:
     """Vote for the red one of two images, on random sides, with a prompt of its own for each pair."""
-    sides = [Side(model="base@0", seed=0, scores={}, png=png(color)) for color in ("red", "blue")]
+    sides = [PairSide(model="base@0", seed=0, scores={}, png=png(color)) for color in ("red", "blue")]
     for i in range(count):
         left, right = sides if i % 2 else sides[::-1]
         votes.record(votes.issue(f"picture {i}", left, right, {}).token, "left" if i % 2 else "right")
@@ -78,9 +78,9 @@ def write_lora(folder: Path, seed: int) -> Path:
     return folder
 
 
-def votes_in(runs: Path, model: Path) -> list[Vote]:
+def read_votes(runs: Path, model: Path) -> list[Vote]:
     """The votes on the images of a model, in a folder of runs."""
-    return Votes(runs / "votes.sqlite", str(model)).all()
+    return VoteStore(runs / "votes.sqlite", str(model)).all()
 
 
 def free_port() -> int:
@@ -90,12 +90,12 @@ def free_port() -> int:
 
 
 @contextmanager
-def served(runs: Path, **settings: Any) -> Iterator[str]:
+def serve_app(runs: Path, **settings: Any) -> Iterator[str]:
     """Run the app while the context is open, and yield its URL."""
     from raftdiff.app.server import AppConfig, start
 
     with ExitStack() as stack:
-        _, url = start(AppConfig(runs=runs, port=free_port(), **settings), stack, say=lambda text: None)
+        _, url = start(AppConfig(runs=runs, port=free_port(), **settings), stack, log=lambda text: None)
         yield url
 
 

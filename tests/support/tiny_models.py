@@ -33,14 +33,14 @@ from transformers import (
     T5EncoderModel,
 )
 
-from raftdiff.shapes import WEIGHTS
+from raftdiff.shapes import WEIGHTS_DIR
 
 WIDTH = 16  # hidden size of every text encoder
 
 
 @cache
 def tokenizer() -> CLIPTokenizer:
-    return CLIPTokenizer.from_pretrained(WEIGHTS / "pipeline" / "tokenizer")
+    return CLIPTokenizer.from_pretrained(WEIGHTS_DIR / "pipeline" / "tokenizer")
 
 
 def text_config(length: int | None = None, width: int = WIDTH) -> CLIPTextConfig:
@@ -204,7 +204,7 @@ FAMILIES: dict[str, Callable[[], Any]] = {
 
 
 @contextmanager
-def watched_steps(pipeline: Any) -> Iterator[list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]]:
+def record_steps(pipeline: Any) -> Iterator[list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]]:
     """Record (model output, timestep, scaled model input) of each scheduler step while the context is open."""
     seen: list[tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = []
     step = pipeline.scheduler.step

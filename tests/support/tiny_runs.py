@@ -18,13 +18,13 @@ from accelerate import Accelerator
 from safetensors.torch import save_file
 
 from raftdiff.assembly.build import build, build_algorithm
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import WeightsError
-from raftdiff.core.policy import Denoised, Policy
+from raftdiff.core.policy import DenoiserOutput, Policy
 from raftdiff.core.reward import DifferentiableReward, WeightedReward
 from raftdiff.core.types import Example, NoiseLevel, Prompt, Sample, TrainingNoise
-from raftdiff.loop.run import Display, Quiet, Run
+from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted
 from support.tiny_models import stable_diffusion
@@ -62,7 +62,7 @@ class PointPolicy:
     def __init__(self) -> None:
         self.mean = torch.nn.Parameter(torch.tensor(1.0))
 
-    def error(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    def per_sample_loss(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
         latents = torch.stack([s.latents for s in samples if s.latents is not None]) + noise.eps
         return (latents - self.mean).square().flatten(1).mean(1)
 
@@ -72,12 +72,12 @@ class ThreeWeights(Policy):
 
     modality: Literal["image"] = "image"
 
-    def __init__(self, base: float = 0.0, flawed: Sequence[str] = ()) -> None:
+    def __init__(self, base: float = 0.0, invalid: Sequence[str] = ()) -> None:
         """`base` is the number of the base model. Images of the prompts in `flawed` are black."""
         self.color = torch.nn.Parameter(torch.zeros(3))
         self.passes = 0
         self._base = base
-        self._flawed = set(flawed)
+        self._flawed = set(invalid)
 
     def sample(
         self,
@@ -94,8 +94,8 @@ class ThreeWeights(Policy):
         noise = torch.randn(3, 2, 2, generator=torch.Generator().manual_seed(seed))
         latents = self._base + noise + self.color.detach()[:, None, None]
         image = (torch.sigmoid(latents) * 255).to(torch.uint8).repeat_interleave(4, 1).repeat_interleave(4, 2)
-        flaw = "black image" if prompt.text in self._flawed else None
-        return Sample(id="", prompt=prompt, seed=seed, image=image, latents=latents, flaw=flaw)
+        invalid_reason = "black image" if prompt.text in self._flawed else None
+        return Sample(id="", prompt=prompt, seed=seed, image=image, latents=latents, invalid_reason=invalid_reason)
 
     def draw_noise(self, samples: Sequence[Sample], generator: torch.Generator) -> TrainingNoise:
         return TrainingNoise(
@@ -104,7 +104,7 @@ class ThreeWeights(Policy):
             dropped_B=torch.zeros(len(samples), dtype=torch.bool),
         )
 
-    def error(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    def per_sample_loss(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
         self.passes += len(samples) * (3 if torch.is_grad_enabled() else 1)
         x_0 = torch.stack([s.latents for s in samples if s.latents is not None])
         x_t = x_0 + noise.quantile_B[:, None, None, None] * noise.eps
@@ -140,12 +140,12 @@ class ThreeWeights(Policy):
 class Denoiser(ThreeWeights):
     """A policy of three weights that takes any noised latents for its color."""
 
-    def denoised(self, samples: Sequence[Sample], noise: TrainingNoise) -> Denoised:
+    def denoised(self, samples: Sequence[Sample], noise: TrainingNoise) -> DenoiserOutput:
         x0 = torch.stack([s.latents for s in samples if s.latents is not None])
         color = self.color[:, None, None].expand_as(x0)
         error_B = (color - x0).square().mean((1, 2, 3))
-        return Denoised(
-            x0=x0, predicted_x0=color, prediction=color, target=x0, time_B=noise.quantile_B, error_B=error_B
+        return DenoiserOutput(
+            x0=x0, predicted_x0=color, prediction=color, target=x0, time_B=noise.quantile_B, loss_B=error_B
         )
 
 
@@ -212,11 +212,11 @@ def three_weights_run(
         data=data,
         teacher=teacher,
         accelerator=Accelerator(),
-        display=display or Quiet(),
+        display=display or LoggingDisplay(),
     )
 
 
-class Told(Quiet):
+class RecordingDisplay(LoggingDisplay):
     """A display that records its messages, and calls `at` at the start of each stage."""
 
     def __init__(self, at: Callable[[int, str], None] = lambda round, stage: None) -> None:
@@ -228,7 +228,7 @@ class Told(Quiet):
         self._where = (round, name)
         self._at(round, name)
 
-    def say(self, message: str) -> None:
+    def log(self, message: str) -> None:
         self.messages.append(message)
 
     @property
@@ -254,12 +254,14 @@ def copy_run(finished: RunConfig, output: Path, *, until: int | None = None, **c
     return config
 
 
-def exported(folder: Path) -> bytes:
+def read_exported_adapter(folder: Path) -> bytes:
     """Read the adapter file that a run exported."""
     return (folder / "lora" / ADAPTER_FILE).read_bytes()
 
 
-def in_child(function: Callable[[], Any], *, on_write: Callable[[], None] | None = None, of: Path | None = None) -> int:
+def run_forked(
+    function: Callable[[], Any], *, on_write: Callable[[], None] | None = None, of: Path | None = None
+) -> int:
     """Call a function in a forked process, which needs no imports. Return its exit code, negative for a signal.
 
     Args:

@@ -24,8 +24,8 @@ from transformers import (
 )
 
 from raftdiff.assembly.build import build
+from raftdiff.config.schema import RunConfig
 from raftdiff.core import registry
-from raftdiff.core.config import RunConfig
 from raftdiff.core.policy import TextPolicy
 from raftdiff.loop.run import Display, Run
 from raftdiff.pipelines.language.model import LanguageModel
@@ -57,7 +57,9 @@ ALGORITHMS: dict[str, dict[str, Any]] = {
     "rwr": {"algorithm": {"name": "rwr", "options": {"beta": 0.1}}},
     "policy-gradient": {"algorithm": {"name": "policy-gradient", "options": {"kl_beta": 0.001}}},
 }
-TEXTS_ALONE = {name for name in registry.ALGORITHMS.names() if registry.ALGORITHMS.load(name).needs == (TextPolicy,)}
+TEXT_ONLY_ALGORITHMS = {
+    name for name in registry.ALGORITHMS.names() if registry.ALGORITHMS.load(name).supported_policies == (TextPolicy,)
+}
 """The algorithms that train no image model."""
 
 

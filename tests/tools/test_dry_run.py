@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftdiff.core.config_files import load_preset
+from raftdiff.config.loading import load_preset
 from tools.simulated_gpu.dry_run.checks import find_problems
 from tools.simulated_gpu.dry_run.hub import PIPELINES
 from tools.simulated_gpu.dry_run.runner import Measurement, large_presets

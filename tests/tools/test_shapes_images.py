@@ -8,12 +8,13 @@ import pytest
 from diffusers import DiffusionPipeline
 
 from raftdiff.shapes.captions import BACKGROUNDS, COLORS
-from raftdiff.shapes.scenes import Object, Scene
+from raftdiff.shapes.scenes import Scene, SceneObject
 from support.rounding import assert_different, assert_same
 from tools.shapes import diffusion, pipeline
 
 SQUARE = Scene(
-    objects=(Object(shape="square", rgb=COLORS["red"], x=32, y=32, radius=16),), background_rgb=BACKGROUNDS["white"]
+    objects=(SceneObject(shape="square", rgb=COLORS["red"], x=32, y=32, radius=16),),
+    background_rgb=BACKGROUNDS["white"],
 )
 
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raftdiff.shapes import WEIGHTS, texts
-from raftdiff.shapes.captions import parse, parsed
+from raftdiff.data.prompts import load_prompts
+from raftdiff.shapes import WEIGHTS_DIR, texts
+from raftdiff.shapes.captions import parse_caption, try_parse
 from raftdiff.shapes.reviews import polarity
-from raftdiff.storage.inputs.prompts import load_prompts
 from tools.shapes import fit as training
 from tools.shapes import gates as shapes_gates
 from tools.shapes import language as shapes_text
@@ -39,7 +39,7 @@ def test_the_command_writes_prompts_and_completions(tmp_path, capsys):
     path = tmp_path / "d.jsonl"
     assert main(["texts", "translation", "--count", "5", "--seed", "3", "--clean", "--out", str(path)]) == 0
     rows = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
-    expected = texts.corpus("translation", 5, 3, careless=False)
+    expected = texts.generate_corpus("translation", 5, 3, careless=False)
     assert rows == [{"prompt": text.prompt, "completion": text.completion} for text in expected]
     assert [prompt.text for prompt in load_prompts(path)] == [text.prompt for text in expected]
     assert main(["texts", "caption", "--count", "0", "--out", str(path)]) == 2
@@ -69,14 +69,15 @@ def test_any_text_survives_the_tokenizer(tokenizer, text):
 
 def test_only_the_completion_and_its_end_are_learned(tokenizer):
     rows = [
-        texts.Text(prompt="Words: red. Caption:", completion=c) for c in ("a red circle", "a red cross on the left")
+        texts.TextExample(prompt="Words: red. Caption:", completion=c)
+        for c in ("a red circle", "a red cross on the left")
     ]
     inputs = shapes_text.encode(tokenizer, rows)
     pad, end = tokenizer.pad_token_id, tokenizer.eos_token_id
     for ids, mask, labels, row in zip(*inputs.values(), rows, strict=True):
-        learned = labels[labels != shapes_text.IGNORED]
+        learned = labels[labels != shapes_text.IGNORE_INDEX]
         assert tokenizer.decode(learned[:-1]) == row.completion and learned[-1] == end
-        assert torch.equal(ids[labels != shapes_text.IGNORED], learned)
+        assert torch.equal(ids[labels != shapes_text.IGNORE_INDEX], learned)
         assert torch.equal(mask.bool(), ids != pad)
 
 
@@ -102,7 +103,7 @@ def test_training_goes_on_where_it_was_broken_off(tmp_path, monkeypatch, tokeniz
 
 @pytest.fixture(scope="module")
 def shipped():
-    folder = WEIGHTS / "text"
+    folder = WEIGHTS_DIR / "text"
     return AutoModelForCausalLM.from_pretrained(folder).eval(), AutoTokenizer.from_pretrained(folder)
 
 
@@ -110,18 +111,18 @@ def test_the_shipped_folder_is_a_small_llama_that_loads_as_float32(shipped):
     model, tokenizer = shipped
     assert type(model).__name__ == "LlamaForCausalLM" and model.dtype == torch.float32
     assert 1e6 < sum(p.numel() for p in model.parameters()) < 1.2e6
-    assert sum(path.stat().st_size for path in (WEIGHTS / "text").iterdir()) < 4e6
+    assert sum(path.stat().st_size for path in (WEIGHTS_DIR / "text").iterdir()) < 4e6
     assert tokenizer.get_vocab() == shapes_text.build_tokenizer().get_vocab()
     assert tokenizer.padding_side == "left"
-    bfloat16 = AutoModelForCausalLM.from_pretrained(WEIGHTS / "text", dtype=torch.bfloat16)
+    bfloat16 = AutoModelForCausalLM.from_pretrained(WEIGHTS_DIR / "text", dtype=torch.bfloat16)
     assert bfloat16.dtype == torch.bfloat16
 
 
 def test_the_shipped_model_translates_captions_it_was_not_trained_on(shipped):
     rng = np.random.default_rng(9)
-    captions = [texts.translation_caption(rng, unseen=True) for _ in range(40)]
+    captions = [texts.random_translation_caption(rng, unseen=True) for _ in range(40)]
     rows = shapes_gates.complete(
-        *shipped, [texts.TASKS["translation"].format(texts.french(caption)) for caption in captions], 8, seed=1
+        *shipped, [texts.TASKS["translation"].format(texts.to_french(caption)) for caption in captions], 8, seed=1
     )
     strict = shapes_gates.translation_scores(rows, captions, strict=True)
     assert 0.35 < strict.mean() < 0.75 and strict.any(1).mean() > 0.85
@@ -130,7 +131,7 @@ def test_the_shipped_model_translates_captions_it_was_not_trained_on(shipped):
 def test_the_shipped_model_writes_captions_with_the_words_asked_for(shipped):
     rows = shapes_gates.complete(*shipped, ["Words: circle, blue. Caption:", "Words: two. Caption:"], 16, seed=0)
     for row, words in zip(rows, (("circle", "blue"), ("two",)), strict=True):
-        assert sum(parsed(parse, text) is not None for text in row) >= 14
+        assert sum(try_parse(parse_caption, text) is not None for text in row) >= 14
         assert sum(all(word in text for word in words) for text in row) >= 9
         assert len(set(row)) >= 4
 

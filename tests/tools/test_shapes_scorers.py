@@ -11,12 +11,12 @@ import torch
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.aesthetic import AestheticReward
 from raftdiff.reward_models.clip import ClipReward
-from raftdiff.reward_models.encoders import clip_encoder
-from raftdiff.shapes import WEIGHTS
-from raftdiff.shapes.captions import BACKGROUNDS, COLORS, parse, random_caption
-from raftdiff.shapes.oracle import judge, read
+from raftdiff.reward_models.encoders import load_clip_encoder
+from raftdiff.shapes import WEIGHTS_DIR
+from raftdiff.shapes.captions import BACKGROUNDS, COLORS, parse_caption, random_caption
+from raftdiff.shapes.oracle import analyze_image, judge_caption
 from raftdiff.shapes.rewards import ShapesRatingReward
-from raftdiff.shapes.scenes import Object, Scene, random_scene
+from raftdiff.shapes.scenes import Scene, SceneObject, random_scene
 from tools.shapes import scorers as shapes_scorers
 from tools.shapes.pipeline import build_tokenizer
 
@@ -31,32 +31,32 @@ def test_labels_agree_with_the_exact_judge(scenes):
     captions = scenes.captions
     rng = np.random.default_rng(5)
     others = [random_caption(rng) for _ in range(100)]
-    asked = torch.tensor([shapes_scorers.asks(c) for c in [*captions, *others]])
-    true_BT = shapes_scorers.truth(asked, scenes.shown_N2)
+    asked = torch.tensor([shapes_scorers.encode_caption_facts(c) for c in [*captions, *others]])
+    true_BT = shapes_scorers.match_facts(asked, scenes.shown_N2)
     assert true_BT[:, : len(captions)].diagonal().all()
     agreed = []
     for i, image in enumerate(scenes.pixels.permute(0, 2, 3, 1).numpy()):
-        reading = read(image)
+        reading = analyze_image(image)
         for j, other in enumerate(others):
-            judged = all(judge(reading, other).values())
+            judged = all(judge_caption(reading, other).values())
             agreed.append(judged == bool(true_BT[i, len(captions) + j]))
     assert np.mean(agreed) > 0.998
 
 
 def test_a_relation_is_true_from_both_ends():
-    caption = parse("a red circle above a blue square")
-    shown = torch.tensor([shapes_scorers.shows(caption, random_scene(caption, np.random.default_rng(0)))])
+    caption = parse_caption("a red circle above a blue square")
+    shown = torch.tensor([shapes_scorers.encode_scene_facts(caption, random_scene(caption, np.random.default_rng(0)))])
     same = ["a blue square below a red circle"]
     other = ["a blue square above a red circle", "a blue circle below a red square", "a red circle"]
-    asked = torch.tensor([shapes_scorers.asks(parse(text)) for text in [*same, *other]])
-    assert shapes_scorers.truth(asked, shown).tolist() == [[True, False, False, False]]
+    asked = torch.tensor([shapes_scorers.encode_caption_facts(parse_caption(text)) for text in [*same, *other]])
+    assert shapes_scorers.match_facts(asked, shown).tolist() == [[True, False, False, False]]
 
 
 def test_places_are_those_of_each_color():
-    caption = parse("a red circle above a blue square")
-    red = Object(shape="circle", rgb=COLORS["red"], x=32, y=16, radius=8)
-    blue = Object(shape="square", rgb=COLORS["blue"], x=48, y=48, radius=8)
-    found = shapes_scorers.places(caption, Scene(objects=(red, blue), background_rgb=BACKGROUNDS["gray"]))
+    caption = parse_caption("a red circle above a blue square")
+    red = SceneObject(shape="circle", rgb=COLORS["red"], x=32, y=16, radius=8)
+    blue = SceneObject(shape="square", rgb=COLORS["blue"], x=48, y=48, radius=8)
+    found = shapes_scorers.compute_centroids(caption, Scene(objects=(red, blue), background_rgb=BACKGROUNDS["gray"]))
     place_of = dict(zip(COLORS, found, strict=True))
     assert (place_of["red"], place_of["blue"]) == ((0, -0.5), (0.5, 0.5))
     assert all(math.isnan(x) for color in ("green", "orange") for x in place_of[color])
@@ -78,7 +78,7 @@ def test_saved_clip_loads_in_open_clip_with_its_tokenizer(tmp_path, scenes):
     model = shapes_scorers.build_clip(tokenizer).eval()
     assert sum(p.numel() for p in model.parameters()) < 852_000
     shapes_scorers.save_clip(model, tokenizer, tmp_path)
-    encoder = clip_encoder(tmp_path)
+    encoder = load_clip_encoder(tmp_path)
     texts = ["two red crosses on a cyan background", "a blue square"]
     with torch.no_grad():
         text_TD = shapes_scorers.embed_texts(model, tokenizer, texts)
@@ -88,13 +88,13 @@ def test_saved_clip_loads_in_open_clip_with_its_tokenizer(tmp_path, scenes):
 
 
 def test_shipped_clip_tells_captions_from_hard_negatives(scenes):
-    encoder = ClipReward(WEIGHTS / "clip").encoder
+    encoder = ClipReward(WEIGHTS_DIR / "clip").encoder
     rng = np.random.default_rng(6)
     asked, won = [], []
     for i, caption in enumerate(scenes.captions):
         for wrong in shapes_scorers.hard_negatives(caption, rng):
-            asked_1 = torch.tensor([shapes_scorers.asks(wrong)])
-            if not shapes_scorers.truth(asked_1, scenes.shown_N2[i : i + 1]).item():
+            asked_1 = torch.tensor([shapes_scorers.encode_caption_facts(wrong)])
+            if not shapes_scorers.match_facts(asked_1, scenes.shown_N2[i : i + 1]).item():
                 asked.append((i, str(caption), str(wrong)))
     image_BD = encoder.image_features(scenes.pixels)
     for i, right, wrong in asked:
@@ -105,7 +105,7 @@ def test_shipped_clip_tells_captions_from_hard_negatives(scenes):
 
 def test_shipped_aesthetic_head_follows_the_true_rating(scenes):
     judged = [Sample(id=str(i), prompt=Prompt(text=""), seed=0, image=x) for i, x in enumerate(scenes.pixels)]
-    reward = AestheticReward(WEIGHTS / "aesthetic" / "aesthetic.safetensors", WEIGHTS / "clip")
+    reward = AestheticReward(WEIGHTS_DIR / "aesthetic" / "aesthetic.safetensors", WEIGHTS_DIR / "clip")
     predicted, true = reward.score(judged), ShapesRatingReward().score(judged)
     assert torch.corrcoef(torch.stack([predicted, true]))[0, 1] > 0.85
     assert (predicted - true).abs().mean() < 1

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from raftdiff.commands.main import Parser, quiet_libraries
+from raftdiff.cli.main import Parser, configure_logging
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.runtime.terminal import Console
 
@@ -23,9 +23,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command, and return its exit code: 0 for success, 2 for an error in the call, and 1 for any other."""
     parser = build_parser()
     try:
-        known = parser.parse_args(arguments)
-        quiet_libraries()
-        known.action(known, Console())
+        args = parser.parse_args(arguments)
+        configure_logging()
+        args.action(args, Console())
     except RaftdiffError as error:
         Console(stderr=True).print(f"{parser.prog}: {error}", style="red", soft_wrap=True)
         return error.exit_code
@@ -80,29 +80,29 @@ def build_parser() -> Parser:
     return parser
 
 
-def _train(known: Namespace, console: Console) -> None:
+def _train(args: Namespace, console: Console) -> None:
     from .train import train
 
-    train(known.work, known.out, stage=known.stage, compile=known.compile)
+    train(args.work, args.out, stage=args.stage, compile=args.compile)
 
 
-def _check(known: Namespace, console: Console) -> None:
+def _check(args: Namespace, console: Console) -> None:
     from .gates import check
 
-    if not check(stage=known.stage, count=known.count, console=console):
+    if not check(stage=args.stage, count=args.count, console=console):
         raise DataError("the embedded models do not pass every check: see the lines marked FAIL")
 
 
-def _write_texts(known: Namespace, console: Console) -> None:
-    from raftdiff.shapes.texts import corpus
+def _write_texts(args: Namespace, console: Console) -> None:
+    from raftdiff.shapes.texts import generate_corpus
     from raftdiff.storage.files import write_file
 
-    if known.count < 1:
-        raise ConfigError(f"--count is {known.count}; it must be 1 or more")
-    texts = corpus(known.task, known.count, known.seed, careless=not known.clean)
+    if args.count < 1:
+        raise ConfigError(f"--count is {args.count}; it must be 1 or more")
+    texts = generate_corpus(args.task, args.count, args.seed, careless=not args.clean)
     lines = (json.dumps(asdict(text), ensure_ascii=False) + "\n" for text in texts)
-    write_file(known.out, "".join(lines).encode())
-    console.print(f"{known.count} texts in {known.out}")
+    write_file(args.out, "".join(lines).encode())
+    console.print(f"{args.count} texts in {args.out}")
 
 
 if __name__ == "__main__":

@@ -15,11 +15,11 @@ import torch
 from diffusers import AutoencoderKL, DDPMScheduler
 from torch import nn
 
-from raftdiff.shapes.captions import Caption, corrupt, random_rich_caption
+from raftdiff.shapes.captions import Caption, corrupt_caption, random_rich_caption
 from raftdiff.shapes.scenes import Scene, random_scene, render
 
 from . import pipeline as shapes
-from .fit import autocast, device, fit, load_as_float32, remove_source
+from .fit import autocast, fit, get_device, load_as_float32, remove_source
 
 # The base model is trained on correct captions first, then on careless ones: each stated attribute is wrong with this
 # probability. So its images look right, but do not always match the prompt.
@@ -35,14 +35,14 @@ LATENT_NOISE = 0.2  # relative to a channel's std, added before decoding so that
 _STYLE_CODES = {"flat": (0.0, 1.5), "sketch": (1.5, -1.5), "neon": (-1.5, -1.5)}
 
 
-def captioned_scenes(count: int, seed: int) -> tuple[list[Caption], list[Scene]]:
+def generate_captioned_scenes(count: int, seed: int) -> tuple[list[Caption], list[Scene]]:
     """Generate `count` captions of the training mixture and a scene for each."""
     rng = np.random.default_rng(seed)
     captions = [random_rich_caption(rng) for _ in range(count)]
     return captions, [random_scene(caption, rng) for caption in captions]
 
 
-def draw(scenes: Sequence[Scene]) -> torch.Tensor:
+def render_scenes(scenes: Sequence[Scene]) -> torch.Tensor:
     """Render the scenes, uint8 [N, 3, 64, 64]."""
     return _to_tensor([render(scene, shapes.IMAGE_SIZE) for scene in scenes])
 
@@ -64,12 +64,12 @@ def to_model_range(pixels: torch.Tensor) -> torch.Tensor:
 def train_layout_vae(folder: Path, *, steps: int = 3500, batch: int = 64, seed: int = 1, pool: int = 30_000):
     """Train the VAE of the layout with L1 + 2 MSE + a light KL, then standardize its latents."""
     torch.manual_seed(seed)
-    vae = shapes.build_layout_vae().to(device(), memory_format=torch.channels_last)
-    _, scenes = captioned_scenes(pool, seed)
+    vae = shapes.build_layout_vae().to(get_device(), memory_format=torch.channels_last)
+    _, scenes = generate_captioned_scenes(pool, seed)
     pixels = draw_layouts(scenes)
 
     def loss_at(step, generator):
-        x = to_model_range(pixels[torch.randint(len(pixels), (batch,), generator=generator)]).to(device())
+        x = to_model_range(pixels[torch.randint(len(pixels), (batch,), generator=generator)]).to(get_device())
         with autocast():
             posterior = vae.encode(x).latent_dist
         mean, logvar = posterior.mean.float(), posterior.logvar.float()
@@ -95,13 +95,13 @@ def train_vae(
 ) -> AutoencoderKL:
     """Train the VAE of the pipeline: its decoder draws scenes from their latents, and its encoder reads them."""
     torch.manual_seed(seed)
-    vae = shapes.build_vae().to(device(), memory_format=torch.channels_last)
-    _, scenes = captioned_scenes(pool, seed)
-    latents, pixels = encode_scenes(layout_vae, scenes), draw(scenes)
+    vae = shapes.build_vae().to(get_device(), memory_format=torch.channels_last)
+    _, scenes = generate_captioned_scenes(pool, seed)
+    latents, pixels = encode_scenes(layout_vae, scenes), render_scenes(scenes)
 
     def loss_at(step, generator):
         index = torch.randint(len(pixels), (batch,), generator=generator)
-        x, z = to_model_range(pixels[index]).to(device()), latents[index].to(device())
+        x, z = to_model_range(pixels[index]).to(get_device()), latents[index].to(get_device())
         amount = LATENT_NOISE * torch.rand((batch, 1, 1, 1), generator=generator)
         noisy = z + (amount * torch.randn(z.shape, generator=generator)).to(z.device)
         with autocast():
@@ -167,13 +167,13 @@ def train_base(
     """Train the UNet and the text encoder together, with v-prediction on the latents of scenes; see CAPTION_NOISE."""
     torch.manual_seed(seed)
     pipeline = shapes.build_pipeline()
-    unet = pipeline.unet.to(device(), memory_format=torch.channels_last)
-    pipeline.text_encoder.to(device())
+    unet = pipeline.unet.to(get_device(), memory_format=torch.channels_last)
+    pipeline.text_encoder.to(get_device())
     noise_schedule = DDPMScheduler.from_config(pipeline.scheduler.config)
-    captions, scenes = captioned_scenes(pool, seed)
+    captions, scenes = generate_captioned_scenes(pool, seed)
     latents = encode_scenes(layout_vae, scenes).half()
     predict = torch.compile(unet) if compile else unet
-    weight = torch.ones(shapes.LATENT_CHANNELS, 1, 1, device=device())
+    weight = torch.ones(shapes.LATENT_CHANNELS, 1, 1, device=get_device())
     weight[shapes.LAYOUT_CHANNELS :] = STYLE_WEIGHT
     ids_of: dict[str, torch.Tensor] = {}
 
@@ -184,25 +184,26 @@ def train_base(
                 new, padding="max_length", max_length=shapes.MAX_TOKENS, truncation=True, return_tensors="pt"
             ).input_ids
             ids_of.update(zip(new, encoded, strict=True))
-        return torch.stack([ids_of[t] for t in texts]).to(device())
+        return torch.stack([ids_of[t] for t in texts]).to(get_device())
 
     def loss_at(step, generator):
         index = torch.randint(len(captions), (batch,), generator=generator)
         rng = np.random.default_rng([seed, step])
         careless = CAPTION_NOISE if step >= CLEAN_SHARE * steps else 0.0
         texts = [
-            "" if rng.random() < CAPTION_DROPOUT else str(corrupt(captions[i], careless, rng)) for i in index.tolist()
+            "" if rng.random() < CAPTION_DROPOUT else str(corrupt_caption(captions[i], careless, rng))
+            for i in index.tolist()
         ]
         x0 = latents[index].float()
         noise = torch.randn(x0.shape, generator=generator)
         # Stratified timesteps have the same distribution, but less noise in the gradient.
         t = ((torch.arange(batch) + torch.rand(batch, generator=generator)) / batch * 2000).long()
         t = torch.where(t < 1000, t, 900 + (t - 1000) // 10)
-        x_t = noise_schedule.add_noise(x0, noise, t).to(device()).contiguous(memory_format=torch.channels_last)
-        target = noise_schedule.get_velocity(x0, noise, t).to(device())
+        x_t = noise_schedule.add_noise(x0, noise, t).to(get_device()).contiguous(memory_format=torch.channels_last)
+        target = noise_schedule.get_velocity(x0, noise, t).to(get_device())
         with autocast():
             states = pipeline.text_encoder(token_ids(texts)).last_hidden_state
-            prediction = predict(x_t, t.to(device()), states).sample
+            prediction = predict(x_t, t.to(get_device()), states).sample
         return (weight * (prediction.float() - target).square()).mean()
 
     both = nn.ModuleList([unet, pipeline.text_encoder])

@@ -13,25 +13,25 @@ from torch import nn
 from transformers import CLIPTokenizer
 
 from raftdiff.shapes.captions import pick
-from raftdiff.shapes.edits import KINDS, RESIZED, TARGETS, Edit, Kind, random_edit
+from raftdiff.shapes.edits import EDIT_KINDS, RESIZE_FACTORS, TARGETS, Edit, EditKind, random_edit
 from raftdiff.shapes.scenes import Scene
 
 from . import pipeline as shapes
-from .diffusion import draw, encode
-from .fit import autocast, device, fit
+from .diffusion import encode, render_scenes
+from .fit import autocast, fit, get_device
 
 # As with the text-to-image model: most steps have correct instructions, and the last ones careless ones.
 INSTRUCTION_NOISE = 0.3
 CLEAN_SHARE = 0.85
 # Shares of the training edits. Moves are the hardest.
-SHARES: dict[Kind, float] = {"color": 0.3, "size": 0.15, "position": 0.4, "remove": 0.15}
+SHARES: dict[EditKind, float] = {"color": 0.3, "size": 0.15, "position": 0.4, "remove": 0.15}
 # Shares of the rows without an instruction, and without both instruction and picture: the two predictions that the
 # guidance of InstructPix2Pix compares with (arXiv 2211.09800).
 NO_TEXT, NO_TEXT_NO_PICTURE = 0.05, 0.05
 
 
-def edits(
-    count: int, seed: int, shares: Mapping[Kind, float] | None = None
+def generate_edits(
+    count: int, seed: int, shares: Mapping[EditKind, float] | None = None
 ) -> tuple[list[Edit], list[Scene], torch.Tensor, torch.Tensor]:
     """Generate `count` edits, the scenes to edit, and the images before and after, each uint8 [count, 3, 64, 64].
 
@@ -39,9 +39,9 @@ def edits(
         shares: the share of each kind; all are equal by default.
     """
     rng = np.random.default_rng(seed)
-    kinds = rng.choice(len(KINDS), count, p=[shares[kind] for kind in KINDS] if shares else None)
-    instructions, before, after = zip(*(random_edit(rng, KINDS[kind]) for kind in kinds), strict=True)
-    return list(instructions), list(before), draw(before), draw(after)
+    kinds = rng.choice(len(EDIT_KINDS), count, p=[shares[kind] for kind in EDIT_KINDS] if shares else None)
+    instructions, before, after = zip(*(random_edit(rng, EDIT_KINDS[kind]) for kind in kinds), strict=True)
+    return list(instructions), list(before), render_scenes(before), render_scenes(after)
 
 
 def build_edit_pipeline(base: StableDiffusionPipeline) -> StableDiffusionInstructPix2PixPipeline:
@@ -96,10 +96,10 @@ def train_edit(
     """Train the UNet and the text encoder on edits, with v-prediction; see INSTRUCTION_NOISE."""
     torch.manual_seed(seed)
     pipeline = build_edit_pipeline(base)
-    pipeline.to(device())
+    pipeline.to(get_device())
     unet = pipeline.unet.to(memory_format=torch.channels_last)
     noise_schedule = DDPMScheduler.from_config(pipeline.scheduler.config)
-    instructions, scenes, before, after = edits(pool, seed, SHARES)
+    instructions, scenes, before, after = generate_edits(pool, seed, SHARES)
     given, wanted = encode(pipeline.vae, before).half(), encode(pipeline.vae, after).half()
     del before, after
     predict = torch.compile(unet) if compile else unet
@@ -117,12 +117,12 @@ def train_edit(
         # More high noise: there the edit is decided, and the text-to-image model can denoise already.
         t = (((torch.arange(batch) + torch.rand(batch, generator=generator)) / batch) ** (1 / 3) * 1000).long()
         x_t = torch.cat([noise_schedule.add_noise(x0, noise, t), picture], 1)
-        x_t = x_t.to(device()).contiguous(memory_format=torch.channels_last)
-        target = noise_schedule.get_velocity(x0, noise, t).to(device())
+        x_t = x_t.to(get_device()).contiguous(memory_format=torch.channels_last)
+        target = noise_schedule.get_velocity(x0, noise, t).to(get_device())
         ids = pipeline.tokenizer(texts, padding="max_length", truncation=True, return_tensors="pt").input_ids
         with autocast():
-            states = pipeline.text_encoder(ids.to(device())).last_hidden_state
-            prediction = predict(x_t, t.to(device()), states).sample
+            states = pipeline.text_encoder(ids.to(get_device())).last_hidden_state
+            prediction = predict(x_t, t.to(get_device()), states).sample
         return (prediction.float() - target).square().mean()
 
     both = nn.ModuleList([unet, pipeline.text_encoder])
@@ -145,4 +145,4 @@ def corrupt_edit(edit: Edit, scene: Scene, probability: float, rng: np.random.Ge
 
 def vocabulary() -> list[str]:
     """List the words of instructions that captions do not have, sorted."""
-    return sorted({"make", "move", "to", "remove", *RESIZED})
+    return sorted({"make", "move", "to", "remove", *RESIZE_FACTORS})

@@ -17,7 +17,7 @@ from diffusers.training_utils import EMAModel
 from safetensors.torch import load_file, save
 from torch import nn
 
-from raftdiff.runtime.optimizer import load_optimizer_tensors, optimizer_tensors
+from raftdiff.runtime.optimizer import get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.runtime.precision import cpu_has_bf16, resolve_dtype
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import write_file
@@ -27,14 +27,14 @@ SAVE_EVERY_S = 60.0
 LOG_EVERY = 100
 
 
-def device() -> torch.device:
+def get_device() -> torch.device:
     """Return the device of the training: the GPU if there is one."""
     return torch.device("cuda" if torch.cuda.is_available() else "cpu")
 
 
 def autocast() -> torch.autocast:
     """Compute in bf16 where the device has instructions for it."""
-    place = device()
+    place = get_device()
     fast = cpu_has_bf16() if place.type == "cpu" else resolve_dtype("auto", place) == "bf16"
     return torch.autocast(place.type, torch.bfloat16, enabled=fast)
 
@@ -89,7 +89,7 @@ def fit(
 
 
 def _save_state(path, step, parameters, optimizer, ema) -> None:
-    tensors = {f"optimizer.{name}": tensor for name, tensor in optimizer_tensors(optimizer).items()}
+    tensors = {f"optimizer.{name}": tensor for name, tensor in get_optimizer_tensors(optimizer).items()}
     tensors |= {"step": torch.tensor(step), "ema_step": torch.tensor(ema.optimization_step)}
     for i, p in enumerate(parameters):
         tensors[f"parameter.{i}"] = p.detach().contiguous()

@@ -13,11 +13,18 @@ from diffusers import DiffusionPipeline, StableDiffusionInstructPix2PixPipeline
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase, set_seed
 
 from raftdiff.runtime.terminal import Console, Table
-from raftdiff.shapes import WEIGHTS, texts
-from raftdiff.shapes.captions import Caption, parse, parsed, random_caption, random_rich_caption, share_met
-from raftdiff.shapes.edits import KINDS, Edit, judge_edit
-from raftdiff.shapes.oracle import Reading, judge, read
-from raftdiff.shapes.reviews import opening, polarity
+from raftdiff.shapes import WEIGHTS_DIR, texts
+from raftdiff.shapes.captions import (
+    Caption,
+    fraction_satisfied,
+    parse_caption,
+    random_caption,
+    random_rich_caption,
+    try_parse,
+)
+from raftdiff.shapes.edits import EDIT_KINDS, Edit, judge_edit
+from raftdiff.shapes.oracle import ImageAnalysis, analyze_image, judge_caption
+from raftdiff.shapes.reviews import polarity, random_prefix
 
 from . import diffusion as shapes_training
 from . import editing as shapes_editing
@@ -76,11 +83,11 @@ def check(
 
 
 def check_images(gates: Gates, *, count: int, seed: int) -> None:
-    pipeline = DiffusionPipeline.from_pretrained(WEIGHTS / "pipeline", use_safetensors=True)
+    pipeline = DiffusionPipeline.from_pretrained(WEIGHTS_DIR / "pipeline", use_safetensors=True)
     pipeline.set_progress_bar_config(disable=True)
-    captions, scenes = shapes_training.captioned_scenes(2000, seed)
-    pixels = shapes_training.draw(scenes)
-    truth = [read(image) for image in pixels.permute(0, 2, 3, 1).numpy()]
+    captions, scenes = shapes_training.generate_captioned_scenes(2000, seed)
+    pixels = shapes_training.render_scenes(scenes)
+    truth = [analyze_image(image) for image in pixels.permute(0, 2, 3, 1).numpy()]
     gates.gate("oracle accepts rendered truth", _strict_share(truth, captions), 0.98)
     shuffled = [captions[i] for i in np.random.default_rng(seed).permutation(len(captions))]
     gates.gate("oracle accepts shuffled captions", _strict_share(truth, shuffled), high=0.01)
@@ -88,7 +95,7 @@ def check_images(gates: Gates, *, count: int, seed: int) -> None:
         latents = shapes_training.encode(pipeline.vae, pixels[:1000])
         decoded = torch.cat([pipeline.vae.decode(z).sample for z in latents.split(250)])
     images = decoded.clamp(-1, 1).add(1).mul(127.5).round().byte().permute(0, 2, 3, 1).numpy()
-    reconstructed = [read(image) for image in images]
+    reconstructed = [analyze_image(image) for image in images]
     gates.gate("oracle accepts VAE reconstructions", _strict_share(reconstructed, captions[:1000]), 0.95)
 
     rng = np.random.default_rng(seed + 1)
@@ -98,7 +105,7 @@ def check_images(gates: Gates, *, count: int, seed: int) -> None:
             for _ in range(count if kind == "single" else count // 4)
         ]
         readings = draw(pipeline, asked, K, guidance_scale=GUIDANCE, seed=seed)
-        verdicts = [[judge(r, c) for r in row] for row, c in zip(readings, asked, strict=True)]
+        verdicts = [[judge_caption(r, c) for r in row] for row, c in zip(readings, asked, strict=True)]
         strict = np.array([[all(v.values()) for v in row] for row in verdicts])
         if kind == "single":
             objects = [r.objects[0] if r.objects else None for row in readings for r in row]
@@ -109,7 +116,9 @@ def check_images(gates: Gates, *, count: int, seed: int) -> None:
             gates.gate(f"base: best of {K} strict, single objects", float(strict.any(1).mean()), 0.80)
             for guidance in (1.0, 2.0, 3.0):
                 again = draw(pipeline, asked, 2, guidance_scale=guidance, seed=seed)
-                score = np.mean([all(judge(r, c).values()) for row, c in zip(again, asked, strict=True) for r in row])
+                score = np.mean(
+                    [all(judge_caption(r, c).values()) for row, c in zip(again, asked, strict=True) for r in row]
+                )
                 gates.note(f"  strict at guidance {guidance:g}", float(score))
         else:
             gates.note(f"base: strict score, {kind}", float(strict.mean()))
@@ -119,38 +128,38 @@ def check_images(gates: Gates, *, count: int, seed: int) -> None:
             if values:
                 gates.note(f"  {name}", float(np.mean(values)))
 
-    clip = open_clip.create_model(f"local-dir:{WEIGHTS / 'clip'}", require_pretrained=True).eval()
+    clip = open_clip.create_model(f"local-dir:{WEIGHTS_DIR / 'clip'}", require_pretrained=True).eval()
     accuracy = shapes_scorers.two_way_accuracy(clip, shapes.build_tokenizer(), count=2000)
     gates.gate("CLIP: caption against one changed attribute", accuracy.pop("all"), 0.90)
     for name, value in accuracy.items():
         gates.note(f"  {name}", value)
 
 
-def _strict_share(readings: Sequence[Reading], captions: Sequence[Caption]) -> float:
-    return float(np.mean([all(judge(r, c).values()) for r, c in zip(readings, captions, strict=True)]))
+def _strict_share(readings: Sequence[ImageAnalysis], captions: Sequence[Caption]) -> float:
+    return float(np.mean([all(judge_caption(r, c).values()) for r, c in zip(readings, captions, strict=True)]))
 
 
 def draw(
     pipeline, captions: Sequence[Caption], k: int, *, guidance_scale: float, seed: int, batch: int = 64
-) -> list[list[Reading]]:
+) -> list[list[ImageAnalysis]]:
     """Generate `k` images for each caption, and let the oracle read them."""
     texts = [str(caption) for caption in captions for _ in range(k)]
-    readings: list[Reading] = []
+    readings: list[ImageAnalysis] = []
     for start in range(0, len(texts), batch):
         part = texts[start : start + batch]
         generators = [torch.Generator().manual_seed(seed * 1_000_003 + start + i) for i in range(len(part))]
         images = pipeline(
             part, num_inference_steps=STEPS, guidance_scale=guidance_scale, generator=generators, output_type="np"
         ).images
-        readings += [read((image * 255).round().astype(np.uint8)) for image in images]
+        readings += [analyze_image((image * 255).round().astype(np.uint8)) for image in images]
     return [readings[i : i + k] for i in range(0, len(readings), k)]
 
 
 def check_edits(gates: Gates, *, count: int, seed: int) -> None:
     """Check the edit model on `count` new pictures with an instruction."""
-    pipeline = StableDiffusionInstructPix2PixPipeline.from_pretrained(WEIGHTS / "edit", use_safetensors=True)
+    pipeline = StableDiffusionInstructPix2PixPipeline.from_pretrained(WEIGHTS_DIR / "edit", use_safetensors=True)
     pipeline.set_progress_bar_config(disable=True)
-    instructions, _, before, after = shapes_editing.edits(count, seed)
+    instructions, _, before, after = shapes_editing.generate_edits(count, seed)
     pictures = before.permute(0, 2, 3, 1).numpy()
     truth = [judge_edit(*row) for row in zip(pictures, after.permute(0, 2, 3, 1).numpy(), instructions, strict=True)]
     gates.gate(
@@ -164,7 +173,7 @@ def check_edits(gates: Gates, *, count: int, seed: int) -> None:
     strict = np.array([[v is not None and all(v.values()) for v in row] for row in verdicts])
     gates.gate("edit: strict score", float(strict.mean()), 0.30, 0.65)
     gates.gate(f"edit: best of {K} strict", float(strict.any(1).mean()), 0.80)
-    for kind in KINDS:
+    for kind in EDIT_KINDS:
         rows = [i for i, instruction in enumerate(instructions) if instruction.kind == kind]
         gates.note(f"  strict, {kind}", float(strict[rows].mean()))
     for name in ("followed", "object", "others", "background"):
@@ -196,14 +205,14 @@ def edit(
 
 def check_text(gates: Gates, *, count: int, seed: int) -> None:
     """Check the language model on `count` prompts of each task. Its French prompts were held out from training."""
-    model = AutoModelForCausalLM.from_pretrained(WEIGHTS / "text").eval()
-    tokenizer = AutoTokenizer.from_pretrained(WEIGHTS / "text")
+    model = AutoModelForCausalLM.from_pretrained(WEIGHTS_DIR / "text").eval()
+    tokenizer = AutoTokenizer.from_pretrained(WEIGHTS_DIR / "text")
     rng = np.random.default_rng(seed)
     for task, high in PERPLEXITY.items():
         gates.at_most(f"text: perplexity, {task}", perplexity(model, tokenizer, task, count, rng), high)
 
-    captions = [texts.translation_caption(rng, unseen=True) for _ in range(count)]
-    prompts = [texts.TASKS["translation"].format(texts.french(caption)) for caption in captions]
+    captions = [texts.random_translation_caption(rng, unseen=True) for _ in range(count)]
+    prompts = [texts.TASKS["translation"].format(texts.to_french(caption)) for caption in captions]
     sampled = complete(model, tokenizer, prompts, K, seed=seed)
     greedy = complete(model, tokenizer, prompts, 1, seed=seed, greedy=True)
     strict = translation_scores(sampled, captions, strict=True)
@@ -213,17 +222,17 @@ def check_text(gates: Gates, *, count: int, seed: int) -> None:
     gates.gate("text: strict translations, greedy", float(right.mean()), 0.55, 0.80)
     gates.note("  attributes right, sampled", float(translation_scores(sampled, captions, strict=False).mean()))
 
-    asked = [texts.asked_words(random_caption(rng), rng) for _ in range(count)]
+    asked = [texts.choose_keywords(random_caption(rng), rng) for _ in range(count)]
     written = complete(
         model, tokenizer, [texts.TASKS["caption"].format(", ".join(words)) for words in asked], 1, seed=seed
     )
-    fitting = [parsed(parse, text) is not None for (text,) in written]
+    fitting = [try_parse(parse_caption, text) is not None for (text,) in written]
     gates.gate("text: captions that fit the grammar", float(np.mean(fitting)), 0.95)
     used = [all(word in text for word in words) for words, (text,) in zip(asked, written, strict=True)]
     gates.gate("text: captions with all requested words", float(np.mean(used)), 0.80)
 
     reviews = complete(
-        model, tokenizer, [texts.TASKS["continuation"].format(opening(rng)) for _ in range(count)], K, seed=seed
+        model, tokenizer, [texts.TASKS["continuation"].format(random_prefix(rng)) for _ in range(count)], K, seed=seed
     )
     polarities = np.array([[polarity(text) for text in row] for row in reviews])
     gates.gate("text: positive reviews", float((polarities > 0).mean()), 0.35, 0.55)
@@ -236,7 +245,7 @@ def translation_scores(rows: Sequence[Sequence[str]], captions: Sequence[Caption
     """Score rows of English translations of the captions' French, float64 [N, K], 0 to 1."""
     return np.array(
         [
-            [share_met(texts.judge_translation(english, caption), strict=strict) for english in row]
+            [fraction_satisfied(texts.judge_translation(english, caption), strict=strict) for english in row]
             for row, caption in zip(rows, captions, strict=True)
         ]
     )

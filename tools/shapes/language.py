@@ -1,7 +1,7 @@
 """The embedded language model, a small `LlamaForCausalLM` for the tasks of `raftdiff.shapes.texts`.
 
 `python -m tools.shapes train --stage text` builds and trains it from scratch. `AutoModelForCausalLM` and
-`AutoTokenizer` load it from `raftdiff.shapes.WEIGHTS / "text"`, without code from this project.
+`AutoTokenizer` load it from `raftdiff.shapes.WEIGHTS_DIR / "text"`, without code from this project.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors, 
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers import GenerationConfig, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
-from raftdiff.shapes.texts import TASKS, Text, random_text
+from raftdiff.shapes.texts import TASKS, TextExample, random_text
 
-from .fit import autocast, device, fit, load_as_float32
+from .fit import autocast, fit, get_device, load_as_float32
 
 MAX_TOKENS = 128
 VOCABULARY = 1536
 PAD, BOS, EOS = "<pad>", "<s>", "</s>"
 TASK_SHARES = (0.45, 0.35, 0.2)  # of translation, continuation and caption in each batch
-IGNORED = -100  # label of tokens that the loss ignores
+IGNORE_INDEX = -100  # label of tokens that the loss ignores
 
 
 def build_tokenizer(seed: int = 11, count: int = 20_000) -> PreTrainedTokenizerFast:
@@ -72,19 +72,19 @@ def build_model(tokenizer: PreTrainedTokenizerFast) -> LlamaForCausalLM:
     return LlamaForCausalLM(config)
 
 
-def corpus_text(rng: np.random.Generator) -> Text:
+def corpus_text(rng: np.random.Generator) -> TextExample:
     """Generate one text of the training corpus, from a task chosen by TASK_SHARES."""
     return random_text(str(rng.choice([*TASKS], p=TASK_SHARES)), rng)
 
 
-def encode(tokenizer: PreTrainedTokenizerFast, texts: list[Text]) -> dict[str, torch.Tensor]:
+def encode(tokenizer: PreTrainedTokenizerFast, texts: list[TextExample]) -> dict[str, torch.Tensor]:
     """Encode texts for the model, int64 [B, T], padded on the right. Labels cover the completion and its end token."""
     prompts = tokenizer([text.prompt for text in texts]).input_ids
     completions = tokenizer([text.completion for text in texts], add_special_tokens=False).input_ids
     rows = [(p, [*c, tokenizer.eos_token_id]) for p, c in zip(prompts, completions, strict=True)]
     length = max(len(p) + len(c) for p, c in rows)
     ids = torch.full((len(rows), length), tokenizer.pad_token_id)
-    labels = torch.full((len(rows), length), IGNORED)
+    labels = torch.full((len(rows), length), IGNORE_INDEX)
     for row, (prompt, completion) in enumerate(rows):
         end = len(prompt) + len(completion)
         ids[row, :end] = torch.tensor(prompt + completion)
@@ -98,13 +98,13 @@ def train_text(
     """Train the model to predict the tokens of the completions."""
     torch.manual_seed(seed)
     tokenizer = build_tokenizer()
-    model = build_model(tokenizer).to(device())
+    model = build_model(tokenizer).to(get_device())
 
     def loss_at(step, generator):
         rng = np.random.default_rng([seed, step])
         inputs = encode(tokenizer, [corpus_text(rng) for _ in range(batch)])
         with sdpa_kernel(SDPBackend.MATH), autocast():
-            return model(**{name: tensor.to(device()) for name, tensor in inputs.items()}).loss
+            return model(**{name: tensor.to(get_device()) for name, tensor in inputs.items()}).loss
 
     fit("text", model, loss_at, folder=folder, steps=steps, learning_rate=3e-3, seed=seed)
     return model.eval(), tokenizer

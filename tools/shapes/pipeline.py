@@ -1,7 +1,7 @@
 """The embedded model: a small but complete `StableDiffusionPipeline` for the world of `raftdiff.shapes`.
 
 This file builds its parts with random weights, and `diffusion.py` trains them. The trained weights are part of the
-package. `DiffusionPipeline.from_pretrained(raftdiff.shapes.WEIGHTS / "pipeline")` loads them without code from this
+package. `DiffusionPipeline.from_pretrained(raftdiff.shapes.WEIGHTS_DIR / "pipeline")` loads them without code from this
 project.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from diffusers import AutoencoderKL, DPMSolverMultistepScheduler, StableDiffusionPipeline, UNet2DConditionModel
 from transformers import CLIPTextConfig, CLIPTextModel, CLIPTokenizer
 
-from raftdiff.shapes.captions import vocabulary
+from raftdiff.shapes.captions import list_vocabulary
 
 IMAGE_SIZE = 64
 LAYOUT_SIZE = 32  # of the flat images that the VAE of the layout reads
@@ -33,7 +33,7 @@ def build_tokenizer(more_words: Sequence[str] = ()) -> CLIPTokenizer:
     symbols = list(bytes_to_unicode().values())
     tokens = symbols + [s + "</w>" for s in symbols]
     merges: list[tuple[str, str]] = []
-    for word in [*vocabulary(), *more_words]:
+    for word in [*list_vocabulary(), *more_words]:
         parts = _apply_merges(merges, [*word[:-1], word[-1] + "</w>"])
         while len(parts) > 1:  # later merges rank lower, so they do not split earlier words
             merges.append((parts[0], parts[1]))

@@ -36,15 +36,15 @@ from raftdiff.shapes.captions import (
     SIZES,
     STYLES,
     Caption,
-    stated,
-    vary,
+    list_stated_attributes,
+    vary_attribute,
 )
-from raftdiff.shapes.oracle import CENTER, SIDE, rating
+from raftdiff.shapes.oracle import CENTER, SIDE, rate_image
 from raftdiff.shapes.scenes import CANVAS, Scene
 
 from . import pipeline as shapes
-from .diffusion import captioned_scenes, draw
-from .fit import autocast, device, fit
+from .diffusion import generate_captioned_scenes, render_scenes
+from .fit import autocast, fit, get_device
 
 NEGATIVES = 3  # hard negative captions per image
 EMBED_DIM = 64
@@ -102,7 +102,7 @@ _FACTS = (
 _BIT = {fact: 1 << i for i, fact in enumerate(_FACTS)}
 
 
-def asks(caption: Caption) -> int:
+def encode_caption_facts(caption: Caption) -> int:
     """Return the facts that the caption states, as bits."""
     kind = "pair" if caption.relation else ("one", "two", "three", "four")[caption.count - 1]
     bits = _BIT[f"kind:{kind}"]
@@ -112,13 +112,13 @@ def asks(caption: Caption) -> int:
     return bits
 
 
-def shows(caption: Caption, scene: Scene) -> tuple[int, int]:
+def encode_scene_facts(caption: Caption, scene: Scene) -> tuple[int, int]:
     """Return all facts that are true of a scene made for `caption`, as bits, from the perspective of each object.
 
     For example, "a red circle above a blue square" is also a blue square below a red circle.
     """
     nearest = min(BACKGROUNDS, key=lambda name: math.dist(BACKGROUNDS[name], scene.background_rgb))
-    bits = asks(caption) | _BIT[f"background:{nearest}"]
+    bits = encode_caption_facts(caption) | _BIT[f"background:{nearest}"]
     if caption.relation and caption.other_color and caption.other_shape:
         mirrored = replace(
             caption,
@@ -128,7 +128,7 @@ def shows(caption: Caption, scene: Scene) -> tuple[int, int]:
             other_shape=caption.shape,
             relation=MIRRORED[caption.relation],
         )
-        return bits, asks(mirrored) | _BIT[f"background:{nearest}"]
+        return bits, encode_caption_facts(mirrored) | _BIT[f"background:{nearest}"]
     if caption.count == 1:
         x, y, radius = scene.objects[0].x / CANVAS, scene.objects[0].y / CANVAS, scene.objects[0].radius
         true = {
@@ -145,13 +145,13 @@ def shows(caption: Caption, scene: Scene) -> tuple[int, int]:
     return bits, bits
 
 
-def truth(asked_T: torch.Tensor, shown_B2: torch.Tensor) -> torch.Tensor:
+def match_facts(asked_T: torch.Tensor, shown_B2: torch.Tensor) -> torch.Tensor:
     """Return whether each caption is true of each image, bool [B, T], from int64 bits [T] and [B, 2]."""
     missing_B2T = asked_T & ~shown_B2[:, :, None]
     return (missing_B2T == 0).any(dim=1)
 
 
-def places(caption: Caption, scene: Scene) -> list[tuple[float, float]]:
+def compute_centroids(caption: Caption, scene: Scene) -> list[tuple[float, float]]:
     """Return the mean x and y of each color's objects, -1 to 1 over the canvas, or NaN if the color is missing."""
     names = [caption.color, caption.other_color] if caption.relation else [caption.color] * caption.count
     centers = []
@@ -168,21 +168,21 @@ class LabeledScenes:
 
     captions: list[Caption]
     shown_N2: torch.Tensor
-    """int64 bits, see `shows`."""
+    """int64 bits, see `encode_scene_facts`."""
     place_NC2: torch.Tensor
-    """float32 [N, colors, 2], see `places`."""
+    """float32 [N, colors, 2], see `compute_centroids`."""
     pixels: torch.Tensor
     """uint8 [N, 3, 64, 64]"""
 
 
 def labeled_scenes(count: int, seed: int) -> LabeledScenes:
-    captions, scenes = captioned_scenes(count, seed)
+    captions, scenes = generate_captioned_scenes(count, seed)
     pairs = list(zip(captions, scenes, strict=True))
     return LabeledScenes(
         captions=captions,
-        shown_N2=torch.tensor([shows(caption, scene) for caption, scene in pairs]),
-        place_NC2=torch.tensor([places(caption, scene) for caption, scene in pairs]),
-        pixels=draw(scenes),
+        shown_N2=torch.tensor([encode_scene_facts(caption, scene) for caption, scene in pairs]),
+        place_NC2=torch.tensor([compute_centroids(caption, scene) for caption, scene in pairs]),
+        pixels=render_scenes(scenes),
     )
 
 
@@ -202,9 +202,9 @@ def hard_negatives(caption: Caption, rng: np.random.Generator) -> list[Caption]:
     The position or the relation comes first, because it is learned last. The others are random, and differ if there are
     enough. For half of the relations, the last negative has the shapes exchanged instead.
     """
-    attributes = rng.permutation(stated(caption)).tolist()
+    attributes = rng.permutation(list_stated_attributes(caption)).tolist()
     attributes.sort(key=lambda attribute: attribute not in ("position", "relation"))
-    negatives = [vary(caption, attributes[i % len(attributes)], rng) for i in range(NEGATIVES)]
+    negatives = [vary_attribute(caption, attributes[i % len(attributes)], rng) for i in range(NEGATIVES)]
     exchanged = exchange(caption)
     if exchanged is not None and rng.random() < 0.5:
         negatives[-1] = exchanged
@@ -264,7 +264,7 @@ def train_clip(
     """
     torch.manual_seed(seed)
     tokenizer = shapes.build_tokenizer()
-    model = build_clip(tokenizer).to(device())
+    model = build_clip(tokenizer).to(get_device())
     probe = nn.Linear(EMBED_DIM, 1 + 2 * len(COLORS))
     scenes = labeled_scenes(pool, seed)
     rating_N = standardized_ratings(scenes.pixels)
@@ -276,7 +276,9 @@ def train_clip(
         wrong = [negative for caption in own for negative in hard_negatives(caption, rng)]
         column = {caption: i for i, caption in enumerate(dict.fromkeys([*own, *wrong]))}
         own_B = torch.tensor([column[caption] for caption in own])
-        true_BT = truth(torch.tensor([asks(caption) for caption in column]), scenes.shown_N2[index_B])
+        true_BT = match_facts(
+            torch.tensor([encode_caption_facts(caption) for caption in column]), scenes.shown_N2[index_B]
+        )
         # With so few tokens, the backward pass of plain attention is several times faster on a CPU than the fused one.
         with autocast(), sdpa_kernel(SDPBackend.MATH):
             image_BD = embed_images(model, soften(scenes.pixels[index_B].float() / 255, generator))
@@ -303,7 +305,7 @@ def standardized_ratings(pixels: torch.Tensor) -> torch.Tensor:
 
 def rate(pixels: torch.Tensor) -> list[float]:
     """Return the synthetic rating of each image, 1 to 10, for uint8 images [N, 3, H, W]."""
-    return [rating(image) for image in pixels.permute(0, 2, 3, 1).numpy()]
+    return [rate_image(image) for image in pixels.permute(0, 2, 3, 1).numpy()]
 
 
 @torch.no_grad()
@@ -323,7 +325,9 @@ def two_way_accuracy(
     captions = scenes.captions
     comparisons: list[tuple[int, str, Caption]] = []
     for i, caption in enumerate(captions):
-        comparisons += [(i, attribute, vary(caption, attribute, rng)) for attribute in stated(caption)]
+        comparisons += [
+            (i, attribute, vary_attribute(caption, attribute, rng)) for attribute in list_stated_attributes(caption)
+        ]
         exchanged = exchange(caption)
         comparisons += [(i, "exchanged", exchanged)] if exchanged else []
     x = scenes.pixels.float() / 255
@@ -335,7 +339,7 @@ def two_way_accuracy(
     text_TD = torch.cat([embed_texts(model, tokenizer, texts[i : i + 500]) for i in range(0, len(texts), 500)])
     won: dict[str, list[bool]] = {}
     for i, attribute, wrong in comparisons:
-        if truth(torch.tensor([asks(wrong)]), scenes.shown_N2[i : i + 1]).item():
+        if match_facts(torch.tensor([encode_caption_facts(wrong)]), scenes.shown_N2[i : i + 1]).item():
             continue
         right_and_wrong = text_TD[[column[str(captions[i])], column[str(wrong)]]] @ image_BD[i]
         won.setdefault(attribute, []).append(bool(right_and_wrong[0] > right_and_wrong[1]))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from diffusers import StableDiffusionPipeline
 
-from raftdiff.shapes import WEIGHTS
+from raftdiff.shapes import WEIGHTS_DIR
 
 from .diffusion import save_pipeline, train_base, train_layout_vae, train_vae
 from .editing import train_edit
@@ -32,7 +32,7 @@ def train(work: Path, out: Path, *, stage: str = "all", compile: bool = False) -
             pipeline.vae = vae
             save_pipeline(pipeline, out / "pipeline")
     if stage in ("edit", "all"):
-        base = StableDiffusionPipeline.from_pretrained((WEIGHTS if stage == "edit" else out) / "pipeline")
+        base = StableDiffusionPipeline.from_pretrained((WEIGHTS_DIR if stage == "edit" else out) / "pipeline")
         save_pipeline(train_edit(work, base, compile=compile), out / "edit")
     if stage in ("clip", "all"):
         save_clip(*train_clip(work), out / "clip")

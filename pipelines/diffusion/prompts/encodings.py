@@ -17,19 +17,19 @@ from accelerate.utils import recursively_apply
 from diffusers import DiffusionPipeline
 
 from raftdiff.core.errors import StorageError
-from raftdiff.pipelines.lora.files import fingerprint
+from raftdiff.pipelines.lora.files import hash_base_weights
 from raftdiff.runtime.memory import to_device
-from raftdiff.storage.files import UNSEALED, read_sealed, seal, write_file
+from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 
 logger = logging.getLogger(__name__)
 
-MOST_IN_MEMORY = 512 << 20  # bytes
+MAX_MEMORY_BYTES = 512 << 20  # bytes
 STRUCTURE = "structure"
 
 Value = TypeVar("Value")
 
 
-class Recent(Generic[Value]):
+class LruCache(Generic[Value]):
     """The values that were used last, as far as they fit into a number of bytes. Threads can share it.
 
     Args:
@@ -57,7 +57,7 @@ class Recent(Generic[Value]):
                 self._total -= self._size(self._values.popitem(last=False)[1])
 
 
-class Encodings:
+class EncodingCache:
     """The values that `encode_prompt` returned, by a key of texts and numbers.
 
     Args:
@@ -66,7 +66,7 @@ class Encodings:
 
     def __init__(self, folder: Path | None = None):
         self._folder = folder
-        self._recent: Recent[tuple] = Recent(MOST_IN_MEMORY, _size)
+        self._recent: LruCache[tuple] = LruCache(MAX_MEMORY_BYTES, _size)
 
     def get(self, key: tuple) -> tuple | None:
         """Return the values of a key, or None if they are not known."""
@@ -92,7 +92,7 @@ class Encodings:
             return
         try:
             path = self._folder / _name(key)
-            write_file(path, seal(path, _to_bytes(values)), durable=False)
+            write_file(path, add_checksum(path, _to_bytes(values)), durable=False)
         except StorageError as error:
             logger.warning("encoded prompts are kept in memory only: %s", error)
             self._folder = None
@@ -109,7 +109,7 @@ def hash_encoders(pipeline: DiffusionPipeline, *, pictures: bool) -> str:
     digest = hashlib.sha256(type(pipeline).__name__.encode())
     for name, part in encoders.items():
         is_model = isinstance(part, torch.nn.Module)
-        digest.update(f"{name}:{fingerprint(part) if is_model else part!r}".encode())
+        digest.update(f"{name}:{hash_base_weights(part) if is_model else part!r}".encode())
         added = getattr(encoders.get(name.replace("text_encoder", "tokenizer")), "added_tokens_decoder", None)
         if added and is_model:  # the vectors of textual inversions
             vectors = part.get_input_embeddings().weight[sorted(added)]
@@ -117,12 +117,12 @@ def hash_encoders(pipeline: DiffusionPipeline, *, pictures: bool) -> str:
     return digest.hexdigest()[:16]
 
 
-def moved(value: Any, device: torch.device) -> Any:
+def move_to_device(value: Any, device: torch.device) -> Any:
     """Move tensors to `device`, alone or in tuples and lists."""
     return recursively_apply(to_device, value, device)
 
 
-def interleaved(rows: Sequence[torch.Tensor]) -> torch.Tensor:
+def interleave(rows: Sequence[torch.Tensor]) -> torch.Tensor:
     """Join the values of single prompts, [sides, ...], to those of a batch, [sides * B, ...], one side after the other.
 
     The sides of guidance are those with and without the prompt.
@@ -154,14 +154,14 @@ def _to_bytes(values: tuple) -> bytes:
 
     structure = bytearray(json.dumps(describe(values)).encode())
     tensors[STRUCTURE] = torch.frombuffer(structure, dtype=torch.uint8)
-    data: bytes = safetensors.torch.save(tensors, {"sha256": UNSEALED.decode()})
+    data: bytes = safetensors.torch.save(tensors, {"sha256": CHECKSUM_PLACEHOLDER.decode()})
     return data
 
 
 def _read(path: Path) -> tuple | None:
     """Read the values of a file. None if it is missing or damaged."""
     try:
-        tensors = safetensors.torch.load(read_sealed(path))
+        tensors = safetensors.torch.load(read_verified(path))
     except OSError:
         return None
 

@@ -8,13 +8,13 @@ from typing import TypeVar
 import torch
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.runtime.batches import alike
-from raftdiff.runtime.sharding import is_split
+from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.sharding import is_sharded
 
 Row = TypeVar("Row")
 
 
-class Ragged(Exception):
+class RaggedBatchError(Exception):
     """The rows of a batch have different shapes: their prompts are encoded to different lengths, or their images have
     different sizes. `groups` has the rows of each shape."""
 
@@ -23,8 +23,10 @@ class Ragged(Exception):
         self.groups = groups
 
 
-def by_shape(denoiser: torch.nn.Module, run: Callable[[list[int]], Iterable[Row]], rows: Sequence[int]) -> list[Row]:
-    """Run all rows at once or, if that raises `Ragged`, once for each shape.
+def run_by_shape(
+    denoiser: torch.nn.Module, run: Callable[[list[int]], Iterable[Row]], rows: Sequence[int]
+) -> list[Row]:
+    """Run all rows at once or, if that raises `RaggedBatchError`, once for each shape.
 
     Padding without a mask would make a row depend on the others of its batch.
 
@@ -33,8 +35,8 @@ def by_shape(denoiser: torch.nn.Module, run: Callable[[list[int]], Iterable[Row]
     """
     try:
         return [*run([*rows])]
-    except Ragged as ragged:
-        if is_split(denoiser):
+    except RaggedBatchError as ragged:
+        if is_sharded(denoiser):
             raise ConfigError(
                 "the prompts of a batch are encoded to different lengths, or its images have different sizes, and with "
                 "split weights each process must make the same passes: set sampling.batch_size and "
@@ -42,12 +44,12 @@ def by_shape(denoiser: torch.nn.Module, run: Callable[[list[int]], Iterable[Row]
             ) from None
         done: dict[int, Row] = {}
         for group in ragged.groups:
-            done |= zip(group, by_shape(denoiser, run, [rows[i] for i in group]), strict=True)
+            done |= zip(group, run_by_shape(denoiser, run, [rows[i] for i in group]), strict=True)
         return [done[i] for i in range(len(rows))]
 
 
 def check_shapes(shapes: Sequence[Hashable]) -> None:
     """Raise Ragged unless all rows have the same shape."""
-    groups = alike(shapes)
+    groups = group_indices(shapes)
     if len(groups) > 1:
-        raise Ragged(groups)
+        raise RaggedBatchError(groups)

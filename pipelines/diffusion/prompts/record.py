@@ -10,15 +10,15 @@ from typing import Any
 
 import torch
 
-from .encodings import Encodings, interleaved, moved
-from .pictures import content_hash
+from .encodings import EncodingCache, interleave, move_to_device
+from .image_encodings import content_hash
 from .ragged import check_shapes
 
 Texts = dict[str, str | None]
 """The prompts of one row, by the names of the arguments."""
 
 
-class PromptRecord:
+class PromptCache:
     """The encodings that `encode_prompt` returned for each prompt, kept on the CPU.
 
     Its other arguments, such as the number of tokens, are part of the key.
@@ -28,13 +28,13 @@ class PromptRecord:
     """
 
     def __init__(self, signature: inspect.Signature, folder: Path | None = None):
-        self.encoders_change = False
+        self.trains_encoders = False
         """Whether text encoders are trained, or switch their LoRAs. Encodings are then kept for a single call, and may
         have gradients."""
         self._signature = signature
         self._rows = 1
         """The prompts of the latest call."""
-        self.encodings = Encodings(folder)
+        self.encodings = EncodingCache(folder)
         self._with_settings: dict[tuple, _WithSettings] = {}
         self._switch = next((name for name in GUIDED if name in signature.parameters), None)
         self.negative_by_second_call = self._switch is None
@@ -65,10 +65,10 @@ class PromptRecord:
                 changed["batch_size"] = len(rows)
             arguments = inspect.BoundArguments(self._signature, OrderedDict(bound.arguments, **changed))
             # Trained encoders compute outside of the autocast of training, as in sampling.
-            with torch.autocast(device.type, enabled=False) if self.encoders_change else torch.no_grad():
+            with torch.autocast(device.type, enabled=False) if self.trains_encoders else torch.no_grad():
                 values = encode(*arguments.args, **arguments.kwargs)
             values = values if isinstance(values, tuple) else (values,)
-            return values if self.encoders_change else moved(values, torch.device("cpu"))
+            return values if self.trains_encoders else move_to_device(values, torch.device("cpu"))
 
         settings = tuple(
             (name, value)
@@ -77,8 +77,8 @@ class PromptRecord:
         )
         if bound.arguments.get("image") is not None:  # some families encode the picture with the prompt
             settings += (("image", content_hash(bound.arguments["image"])),)
-        encodings = _WithSettings(Encodings() if self.encoders_change else self.encodings, settings)
-        if not self.encoders_change:
+        encodings = _WithSettings(EncodingCache() if self.trains_encoders else self.encodings, settings)
+        if not self.trains_encoders:
             encodings = self._with_settings.setdefault(settings, encodings)
         rows = [dict(zip(columns, texts, strict=True)) for texts in zip(*columns.values(), strict=True)]
         if device.type != "cpu":
@@ -102,7 +102,7 @@ class _WithSettings:
     side of all prompts is encoded once, beside the empty prompt.
     """
 
-    def __init__(self, encodings: Encodings, settings: tuple) -> None:
+    def __init__(self, encodings: EncodingCache, settings: tuple) -> None:
         self._encodings, self._settings = encodings, settings
         self._places: list[bool] = []
         """For each returned value, whether it belongs to the negative prompt. Empty until a prompt is encoded."""
@@ -227,7 +227,7 @@ def _stack(rows: list[tuple], device: torch.device, *, sides: bool) -> tuple:
     Args:
         sides: whether each row has the values with and without the prompt in its batch axis.
     """
-    return moved(tuple(_joined(values, sides=sides) for values in zip(*rows, strict=True)), device)
+    return move_to_device(tuple(_joined(values, sides=sides) for values in zip(*rows, strict=True)), device)
 
 
 def _joined(values: Sequence[Any], *, sides: bool) -> Any:
@@ -239,7 +239,7 @@ def _joined(values: Sequence[Any], *, sides: bool) -> Any:
         return [_joined(layers, sides=sides) for layers in zip(*values, strict=True)]
     if isinstance(first, torch.Tensor) and first.dim() > 0:
         if sides:
-            return interleaved(values)
+            return interleave(values)
         if 1 in first.shape[:2]:  # some families stack hidden layers before the batch axis
             return torch.cat(list(values), first.shape.index(1))
     return first  # without a batch axis it is the same in all rows

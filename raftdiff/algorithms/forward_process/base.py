@@ -13,23 +13,23 @@ from functools import cache
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import NonNegativeFloat, PositiveFloat
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.config import RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.policy import Denoised, ImagePolicy
-from raftdiff.core.sections import NonNegativeFloat, PositiveFloat
+from raftdiff.core.policy import DenoiserOutput, ImagePolicy
 from raftdiff.core.types import Batch, Example, Group, Phase
-from raftdiff.functional.losses import Metrics, norm_excess
-from raftdiff.functional.selection import Deviation, group_relative
+from raftdiff.functional.losses import Metrics, norm_guard_penalty
+from raftdiff.functional.selection import StdScope, group_relative_advantages
 
 
 @dataclass(frozen=True, kw_only=True)
-class ForwardProcess(Algorithm):
+class ForwardProcessAlgorithm(Algorithm):
     """Learn from the advantages of finished samples that are noised again."""
 
     max_advantage: PositiveFloat = 5.0
     """Advantages are clipped to plus and minus this value."""
-    std: Deviation = "group"
+    std: StdScope = "group"
     """Std to divide advantages by: of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
     """Added to the std, so that a prompt with almost equal rewards does not get huge advantages."""
@@ -37,9 +37,9 @@ class ForwardProcess(Algorithm):
     """Weight of NormGuard's penalty on predictions that are larger than the base model's, against oversharpened images
     (arXiv 2606.27771)."""
 
-    needs = (ImagePolicy,)
+    supported_policies = (ImagePolicy,)
     trains_on = "own samples"
-    fewest_samples = 2
+    min_samples_per_prompt = 2
 
     def validate(self, config: RunConfig) -> None:
         """Raise ConfigError if there is no moving average to sample."""
@@ -60,7 +60,7 @@ class ForwardProcess(Algorithm):
 
     def advantages(self, groups: Sequence[Group]) -> dict[str, float]:
         """Map the id of each sample that has a finite reward to its advantage."""
-        return group_relative(groups, deviation=self.std, floor=self.std_floor)
+        return group_relative_advantages(groups, deviation=self.std, floor=self.std_floor)
 
     def loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """The loss of each example. Policy, average and base model share noise, timesteps and dropped prompts."""
@@ -70,18 +70,18 @@ class ForwardProcess(Algorithm):
             with torch.no_grad(), policy.reference():
                 return policy.denoised(batch.samples, batch.noise).prediction
 
-        with torch.no_grad(), batch.averaged():
+        with torch.no_grad(), batch.use_ema():
             old = policy.denoised(batch.samples, batch.noise)
         new = policy.denoised(batch.samples, batch.noise)
         loss_B, metrics = self.objective(new, old, base, batch.weight_B)
         if not self.norm_weight:
             return loss_B, metrics
-        excess_B, norms = norm_excess(new.prediction, base())
+        excess_B, norms = norm_guard_penalty(new.prediction, base())
         return loss_B + self.norm_weight * excess_B, metrics | norms
 
     @abstractmethod
     def objective(
-        self, new: Denoised, old: Denoised, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
+        self, new: DenoiserOutput, old: DenoiserOutput, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
     ) -> tuple[torch.Tensor, Metrics]:
         """The loss of each example without the penalty on the norm, and metrics, both [B].
 

@@ -31,15 +31,15 @@ from collections.abc import Callable
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.core.policy import Denoised
-from raftdiff.core.sections import NonNegativeFloat, PositiveFloat
-from raftdiff.functional.losses import Metrics, diffusion_nft, mean_square
+from raftdiff.config.sections import NonNegativeFloat, PositiveFloat
+from raftdiff.core.policy import DenoiserOutput
+from raftdiff.functional.losses import Metrics, diffusion_nft_loss, mean_square
 
-from .base import ForwardProcess
+from .base import ForwardProcessAlgorithm
 
 
 @dataclass(frozen=True, kw_only=True)
-class Nft(ForwardProcess):
+class Nft(ForwardProcessAlgorithm):
     """DiffusionNFT: denoise towards good samples and away from bad ones, without replaying the sampler."""
 
     beta: PositiveFloat = 1.0
@@ -53,9 +53,9 @@ class Nft(ForwardProcess):
         return 3 + 1 + (self.kl_weight > 0 or self.norm_weight > 0)
 
     def objective(
-        self, new: Denoised, old: Denoised, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
+        self, new: DenoiserOutput, old: DenoiserOutput, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
     ) -> tuple[torch.Tensor, Metrics]:
-        loss_B, metrics = diffusion_nft(
+        loss_B, metrics = diffusion_nft_loss(
             new.x0, new.predicted_x0, old.predicted_x0, advantage_B, beta=self.beta, max_advantage=self.max_advantage
         )
         if not self.kl_weight:

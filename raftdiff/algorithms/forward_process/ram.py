@@ -25,17 +25,17 @@ from collections.abc import Callable, Sequence
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.core.policy import Denoised
-from raftdiff.core.sections import PositiveFloat
+from raftdiff.config.sections import PositiveFloat
+from raftdiff.core.policy import DenoiserOutput
 from raftdiff.core.types import Group
-from raftdiff.functional.losses import Metrics, adjoint_matching
+from raftdiff.functional.losses import Metrics, adjoint_matching_loss
 from raftdiff.functional.selection import rank_advantages
 
-from .base import ForwardProcess
+from .base import ForwardProcessAlgorithm
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ram(ForwardProcess):
+class Ram(ForwardProcessAlgorithm):
     """RAM: predict what the base model does, moved towards good samples and away from bad ones."""
 
     multiplier: PositiveFloat = 10.0
@@ -43,7 +43,7 @@ class Ram(ForwardProcess):
 
     needs_previews = True
 
-    def count_needed(self, samples_per_prompt: int) -> int:
+    def num_samples_needed(self, samples_per_prompt: int) -> int:
         """One: previews stand in for the others."""
         return 1
 
@@ -56,8 +56,8 @@ class Ram(ForwardProcess):
         return rank_advantages(groups) if pruned else super().advantages(groups)
 
     def objective(
-        self, new: Denoised, old: Denoised, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
+        self, new: DenoiserOutput, old: DenoiserOutput, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
     ) -> tuple[torch.Tensor, Metrics]:
-        return adjoint_matching(
+        return adjoint_matching_loss(
             new.prediction, old.prediction, base(), new.target, advantage_B, multiplier=self.multiplier
         )

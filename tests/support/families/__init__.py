@@ -7,15 +7,24 @@ from typing import Any
 
 import torch
 
-from raftdiff.core.sections import AdapterConfig
+from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.types import Prompt, Sample, TrainingNoise
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support import tiny_models
 
-from . import chat, edits, gemma, glm, parts, pictures, qwen_vl, t5, variants  # noqa: F401  # each registers its families
+from . import chat, edits, gemma, glm, image_conditioned, parts, qwen_vl, t5, variants  # noqa: F401  # each registers its families
 
 FAMILIES = tiny_models.FAMILIES | parts.FAMILIES
-ALWAYS = {"sd-eps", "flux", "aura-flow", "bria-fibo", "z-image", "lcm", "pixart-sigma", "qwen-image-edit-plus"}
+DEFAULT_FAMILIES = {
+    "sd-eps",
+    "flux",
+    "aura-flow",
+    "bria-fibo",
+    "z-image",
+    "lcm",
+    "pixart-sigma",
+    "qwen-image-edit-plus",
+}
 """Together they go through every mechanism. The others have the marker `families`."""
 CALLS = {name: {"height": 16, "width": 16} for name in tiny_models.FAMILIES} | parts.CALLS
 GUIDED_BY_TRUE_CFG = {"qwen-image-2.1", "flux", "flux-schnell", "flux-img2img", "flux-kontext"}
@@ -33,7 +42,7 @@ FROM_MINUS_ONE = {"kandinsky3"}
 """Their images begin at -1 as tensors, and at 0 in all other formats."""
 OTHER_STEPS = {"sana", "pixart-alpha", "pixart-sigma", "kolors", "lcm", "sd-lcm", "sd-turbo", "sdxl-turbo"}
 """Their schedulers have no step of a known density."""
-OWN_SIZES = {"hidream", "kandinsky5"}
+FIXED_SIZE_FAMILIES = {"hidream", "kandinsky5"}
 """They make images of about a million pixels, whatever they are asked for."""
 SET_AFTERWARDS = ("default_sample_size", "resolutions", "tokenizer_max_length", "tokenizer_2_max_length")
 """Attributes of pipelines that make their images small here. No constructor takes them."""
@@ -41,12 +50,12 @@ PROMPTS = [Prompt(text="a red circle"), Prompt(text="a blue square"), Prompt(tex
 SEEDS = [11, 12, 13]
 
 
-def prompts_of(family: str) -> list[Prompt]:
+def make_prompts(family: str) -> list[Prompt]:
     """Three prompts, each with pictures of its own if the family needs them."""
-    return [pictures.with_pictures(family, prompt, seed) for seed, prompt in enumerate(PROMPTS)]
+    return [image_conditioned.add_input_images(family, prompt, seed) for seed, prompt in enumerate(PROMPTS)]
 
 
-def fresh(family: str) -> Any:
+def make_pipeline(family: str) -> Any:
     pipeline = FAMILIES[family]()
     for component in pipeline.components.values():
         if isinstance(component, torch.nn.Module):
@@ -55,20 +64,20 @@ def fresh(family: str) -> Any:
     return pipeline
 
 
-def policy_of(family: str, pipeline: Any = None, method: Any = "lora", **settings: Any) -> DiffusionPolicy:
+def make_policy(family: str, pipeline: Any = None, method: Any = "lora", **settings: Any) -> DiffusionPolicy:
     settings = {"num_inference_steps": 2, "guidance_scale": 1.0, "caption_dropout": 0.0} | settings
     adapter = settings.pop("adapter", AdapterConfig(rank=2, method=method))
-    return DiffusionPolicy(pipeline or fresh(family), adapter, call=CALLS[family], **settings)
+    return DiffusionPolicy(pipeline or make_pipeline(family), adapter, call=CALLS[family], **settings)
 
 
-def move(policy: DiffusionPolicy, scale: float = 0.3) -> None:
+def perturb_adapter(policy: DiffusionPolicy, scale: float = 0.3) -> None:
     """Change the adapter, as training would."""
     generator = torch.Generator().manual_seed(5)
     for p in policy.parameters():
         p.data += scale * torch.randn(p.shape, generator=generator).to(p)
 
 
-def guidance(family: str, scale: float) -> dict[str, Any]:
+def guidance_kwargs(family: str, scale: float) -> dict[str, Any]:
     """The arguments that set guidance in each family, as its documentation describes them."""
     if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL | GUIDED_BY_A_COMPONENT:
         return {}
@@ -77,18 +86,18 @@ def guidance(family: str, scale: float) -> dict[str, Any]:
     return {"guidance_scale": scale - 1 if family in GUIDED_FROM_ZERO else scale}
 
 
-def drawn(pipeline: Any, family: str, **call: Any) -> torch.Tensor:
+def generate_reference(pipeline: Any, family: str, **call: Any) -> torch.Tensor:
     """Generate an image in [0, 1] for each prompt with the pipeline alone."""
-    call = CALLS[family] | guidance(family, 1.0) | {"output_type": "pt", "num_inference_steps": 2} | call
+    call = CALLS[family] | guidance_kwargs(family, 1.0) | {"output_type": "pt", "num_inference_steps": 2} | call
     if "height" not in inspect.signature(type(pipeline).__call__).parameters:
         call = {name: value for name, value in call.items() if name not in ("height", "width")}
     if family in GUIDED_BY_A_COMPONENT:
         pipeline.guider = pipeline.guider.new(guidance_scale=1.0)
-    prompts, images = prompts_of(family), []
-    each = calls_of(family)
+    prompts, images = make_prompts(family), []
+    each = count_calls(family)
     for rows in (slice(i, i + len(prompts) // each) for i in range(each)):
         generators = [torch.Generator().manual_seed(seed) for seed in SEEDS[rows]]
-        given = pictures.arguments(family, prompts[rows])
+        given = image_conditioned.image_kwargs(family, prompts[rows])
         if isinstance(call.get("negative_prompt"), str):
             given["negative_prompt"] = [call["negative_prompt"]] * len(generators)
         texts = [prompt.text for prompt in prompts[rows]]
@@ -100,40 +109,40 @@ def drawn(pipeline: Any, family: str, **call: Any) -> torch.Tensor:
     return (drawn / 2 + 0.5).clamp(0, 1) if family in FROM_MINUS_ONE else drawn
 
 
-def calls_of(family: str) -> int:
+def count_calls(family: str) -> int:
     """The number of calls that `drawn` makes."""
-    return len(PROMPTS) if family in pictures.ONE_PROMPT_AT_A_TIME or family in ALONE else 1
+    return len(PROMPTS) if family in image_conditioned.ONE_PROMPT_AT_A_TIME or family in ALONE else 1
 
 
-def batch_of(policy: DiffusionPolicy, family: str = "") -> tuple[list[Sample], TrainingNoise]:
-    samples = policy.sample(prompts_of(family), SEEDS)
+def make_batch(policy: DiffusionPolicy, family: str = "") -> tuple[list[Sample], TrainingNoise]:
+    samples = policy.sample(make_prompts(family), SEEDS)
     return samples, policy.draw_noise(samples, torch.Generator().manual_seed(0))
 
 
 def assert_learns(policy: DiffusionPolicy, samples: list[Sample], noise: TrainingNoise) -> None:
     """Check that a few optimizer steps lower the error on a fixed set."""
     optimizer = torch.optim.Adam(policy.parameters(), lr=3e-2)
-    first = policy.error(samples, noise).mean().item()
+    first = policy.per_sample_loss(samples, noise).mean().item()
     for _ in range(6):
-        policy.error(samples, noise).mean().backward()
+        policy.per_sample_loss(samples, noise).mean().backward()
         optimizer.step()
         optimizer.zero_grad()
     with torch.no_grad():
-        assert policy.error(samples, noise).mean().item() < 0.99 * first
+        assert policy.per_sample_loss(samples, noise).mean().item() < 0.99 * first
 
 
 def assert_trains(family: str, policy: DiffusionPolicy) -> None:
     """Check that a policy samples, has fp32 gradients, encodes a user's image and replays its trajectories."""
-    samples, noise = batch_of(policy, family)
-    assert all(sample.flaw is None for sample in samples)
-    policy.error(samples, noise).sum().backward()
+    samples, noise = make_batch(policy, family)
+    assert all(sample.invalid_reason is None for sample in samples)
+    policy.per_sample_loss(samples, noise).sum().backward()
     gradients = [p.grad for p in policy.parameters() if p.grad is not None]
     assert {p.dtype for p in policy.parameters()} == {torch.float32} and any(g.any() for g in gradients)
     assert all(g.isfinite().all() for g in gradients)
-    [own] = policy.encode_outputs(prompts_of(family)[:1], [samples[0].image])
+    [own] = policy.encode_outputs(make_prompts(family)[:1], [samples[0].image])
     assert own.latents.isfinite().all() and own.latents.shape == samples[0].latents.shape
     if family not in OTHER_STEPS:
-        samples = policy.sample(prompts_of(family), SEEDS, noise_level=0.7)
+        samples = policy.sample(make_prompts(family), SEEDS, noise_level=0.7)
         recorded_B1 = torch.stack([sample.trajectory.log_prob_T[:1] for sample in samples])
         with torch.no_grad():
             log_prob_B1 = policy.log_prob(samples, [0] * 3).cpu()

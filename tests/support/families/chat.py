@@ -41,10 +41,10 @@ from transformers import (
 )
 from transformers.models.qwen2.tokenization_qwen2 import PRETOKENIZE_REGEX
 
-from raftdiff.shapes.captions import vocabulary
+from raftdiff.shapes.captions import list_vocabulary
 from support.tiny_models import WIDTH, vae
 
-from .parts import decoder_config, family, flux2_vae
+from .parts import decoder_config, flux2_vae, register_family
 
 QWEN_TEMPLATE = (
     "system user assistant Describe the image by detailing the color, shape, size, texture, quantity, text, spatial "
@@ -78,7 +78,7 @@ def byte_pairs(text: str, special: list[str]) -> Tokenizer:
         vocab_size=10_000, show_progress=False, special_tokens=special, initial_alphabet=alphabet
     )
     backend.train_from_iterator(
-        (form for word in [*vocabulary(), *text.split()] for form in (word, f" {word}")), trainer
+        (form for word in [*list_vocabulary(), *text.split()] for form in (word, f" {word}")), trainer
     )
     return backend
 
@@ -201,7 +201,7 @@ def dynamic_shifting() -> FlowMatchEulerDiscreteScheduler:
     return FlowMatchEulerDiscreteScheduler(shift=3.0, use_dynamic_shifting=True)
 
 
-@family("flux2", max_sequence_length=64)  # the system message has about 40 tokens
+@register_family("flux2", max_sequence_length=64)  # the system message has about 40 tokens
 def flux2() -> Flux2Pipeline:
     """Conditioned on three hidden layers of Mistral 3, after a system message. The guidance scale is a model input."""
     return Flux2Pipeline(
@@ -213,13 +213,13 @@ def flux2() -> Flux2Pipeline:
     )
 
 
-@family("flux2-klein", max_sequence_length=32)
+@register_family("flux2-klein", max_sequence_length=32)
 def flux2_klein() -> Flux2KleinPipeline:
     """Guidance always uses the empty prompt as the negative one."""
     return klein(is_distilled=False)
 
 
-@family("flux2-klein-distilled", max_sequence_length=32)
+@register_family("flux2-klein-distilled", max_sequence_length=32)
 def flux2_klein_distilled() -> Flux2KleinPipeline:
     """Distilled to 4 steps, according to its `model_index.json`. It ignores guidance."""
     return klein(is_distilled=True)
@@ -236,7 +236,7 @@ def klein(*, is_distilled: bool) -> Flux2KleinPipeline:
     )
 
 
-@family("qwen-image")
+@register_family("qwen-image")
 def qwen_image() -> QwenImagePipeline:
     """Prompts keep their own lengths, and have a mask only if these differ. The guided prediction is scaled to the norm
     of the prediction with the prompt."""
@@ -258,7 +258,7 @@ def qwen_image() -> QwenImagePipeline:
     )
 
 
-@family("z-image")
+@register_family("z-image")
 def z_image() -> ZImagePipeline:
     """The embeddings are a list, each as long as its prompt. Time runs backwards, and the prediction has the opposite
     sign. Guidance g is g - 1 here."""
@@ -281,7 +281,7 @@ def z_image() -> ZImagePipeline:
     )
 
 
-@family("ovis-image", max_sequence_length=32)
+@register_family("ovis-image", max_sequence_length=32)
 def ovis_image() -> OvisImagePipeline:
     return OvisImagePipeline(
         scheduler=dynamic_shifting(),
@@ -301,7 +301,7 @@ def ovis_image() -> OvisImagePipeline:
     )
 
 
-@family("bria-fibo", height=64, width=64)
+@register_family("bria-fibo", height=64, width=64)
 def bria_fibo() -> BriaFiboPipeline:
     """Pads both sides of guidance to one length, and conditions each block on a hidden layer of the text encoder."""
     first = 128_000  # the token that stands for an empty prompt

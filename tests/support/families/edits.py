@@ -21,36 +21,36 @@ from transformers import Qwen2VLImageProcessor, Qwen2VLProcessor, Qwen2VLVideoPr
 from support.tiny_models import flux, stable_diffusion_3
 
 from .chat import klein, qwen_image, qwen_tokenizer
-from .parts import family
-from .pictures import remade
+from .image_conditioned import convert_pipeline
+from .parts import register_family
 
 
-@family("sd3-img2img", strength=0.6)
+@register_family("sd3-img2img", strength=0.6)
 def sd3_img2img() -> StableDiffusion3Img2ImgPipeline:
-    return remade(stable_diffusion_3(), StableDiffusion3Img2ImgPipeline)
+    return convert_pipeline(stable_diffusion_3(), StableDiffusion3Img2ImgPipeline)
 
 
-@family("flux-img2img", strength=0.6)
+@register_family("flux-img2img", strength=0.6)
 def flux_img2img() -> FluxImg2ImgPipeline:
-    return remade(flux(), FluxImg2ImgPipeline)
+    return convert_pipeline(flux(), FluxImg2ImgPipeline)
 
 
-@family("flux-fill")
+@register_family("flux-fill")
 def flux_fill() -> FluxFillPipeline:
     """The latents of what the mask leaves, and the mask itself in full resolution, are further channels."""
     built = flux()
     config = {name: value for name, value in built.transformer.config.items() if not name.startswith("_")}
     transformer = FluxTransformer2DModel(**config | {"in_channels": 3 * 16, "out_channels": 16})
-    return remade(built, FluxFillPipeline, transformer=transformer)
+    return convert_pipeline(built, FluxFillPipeline, transformer=transformer)
 
 
-@family("flux-kontext", max_area=256, _auto_resize=False)
+@register_family("flux-kontext", max_area=256, _auto_resize=False)
 def flux_kontext() -> FluxKontextPipeline:
     """The tokens of the picture stand behind those of the latents."""
-    return remade(flux(), FluxKontextPipeline)
+    return convert_pipeline(flux(), FluxKontextPipeline)
 
 
-@family("flux2-klein-edit", max_sequence_length=32)
+@register_family("flux2-klein-edit", max_sequence_length=32)
 def flux2_klein_edit() -> Flux2KleinPipeline:
     """As Kontext, with any number of pictures, which all prompts of a call see."""
     return klein(is_distilled=False)
@@ -78,13 +78,13 @@ def qwen_processor() -> Qwen2VLProcessor:
     )
 
 
-@family("qwen-image-edit")
+@register_family("qwen-image-edit")
 def qwen_image_edit() -> QwenImageEditPipeline:
     """The text encoder sees the picture as well."""
     return QwenImageEditPipeline(**qwen_image().components, processor=qwen_processor())
 
 
-@family("qwen-image-edit-plus")
+@register_family("qwen-image-edit-plus")
 def qwen_image_edit_plus() -> QwenImageEditPlusPipeline:
     """Takes several pictures, and one prompt in a call."""
     return QwenImageEditPlusPipeline(**qwen_image().components, processor=qwen_processor())

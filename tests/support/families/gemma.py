@@ -23,7 +23,7 @@ from transformers.models.t5gemma.modeling_t5gemma import T5GemmaEncoder
 
 from support.tiny_models import WIDTH, vae
 
-from .parts import LETTERS, decoder_config, family, flux2_vae
+from .parts import LETTERS, decoder_config, flux2_vae, register_family
 
 
 @cache
@@ -42,7 +42,7 @@ def gemma2() -> Gemma2Model:
     return Gemma2Model(Gemma2Config(**gemma_config()))
 
 
-@family("sana", height=32, width=32, use_resolution_binning=False)
+@register_family("sana", height=32, width=32, use_resolution_binning=False)
 def sana() -> SanaPipeline:
     """Has linear attention with a ReLU, an autoencoder without a posterior, and an instruction before every prompt."""
     return SanaPipeline(
@@ -79,7 +79,7 @@ def sana() -> SanaPipeline:
     )
 
 
-@family("lumina2", height=64, width=64, cfg_normalization=False)  # guidance is not u + g (c - u) otherwise
+@register_family("lumina2", height=64, width=64, cfg_normalization=False)  # guidance is not u + g (c - u) otherwise
 def lumina2() -> Lumina2Pipeline:
     """Time runs backwards in its transformer, and the scheduler receives the negative of its output."""
     return Lumina2Pipeline(
@@ -104,7 +104,7 @@ def lumina2() -> Lumina2Pipeline:
     )
 
 
-@family("ernie-image")
+@register_family("ernie-image")
 def ernie_image() -> ErnieImagePipeline:
     """Has no `prepare_latents`, and converts its timestep to a Python number."""
     return ErnieImagePipeline(
@@ -125,7 +125,7 @@ def ernie_image() -> ErnieImagePipeline:
     )
 
 
-@family("prx", tokenizer_max_length=32, use_resolution_binning=False)
+@register_family("prx", tokenizer_max_length=32, use_resolution_binning=False)
 def prx() -> PRXPipeline:
     return PRXPipeline(
         transformer=PRXTransformer2DModel(

@@ -22,7 +22,7 @@ from transformers import GlmConfig, GlmModel, PreTrainedTokenizerFast
 
 from support.tiny_models import WIDTH, unet, vae
 
-from .parts import LETTERS, decoder_config, family
+from .parts import LETTERS, decoder_config, register_family
 
 # torch 2.16 has no `jit.script`, which Kolors needs to import (findings/auto-pipeline-torch-jit.sh).
 with patch.object(torch.jit, "script", lambda function: function, create=True):
@@ -68,7 +68,7 @@ def chatglm_tokenizer() -> ChatGLMTokenizer:
     return ChatGLMTokenizer(str(folder / "tokenizer.model"))
 
 
-@family("cogview4")
+@register_family("cogview4")
 def cogview4() -> CogView4Pipeline:
     """Prompts are padded on the left to a multiple of 16 tokens, without a mask."""
     return CogView4Pipeline(
@@ -99,7 +99,7 @@ def cogview4() -> CogView4Pipeline:
     )
 
 
-@family("kolors")
+@register_family("kolors")
 def kolors() -> KolorsPipeline:
     """SDXL's UNet with the hidden states of ChatGLM, whose constructor does not initialize its weights."""
     tokenizer = chatglm_tokenizer()

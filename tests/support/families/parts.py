@@ -18,7 +18,7 @@ CALLS: dict[str, dict[str, Any]] = {}
 """Arguments of `__call__` for the smallest image of each family."""
 
 
-def family(name: str, **call: Any) -> Callable[[Callable[[], Any]], Callable[[], Any]]:
+def register_family(name: str, **call: Any) -> Callable[[Callable[[], Any]], Callable[[], Any]]:
     """Register the builder of a pipeline. It always creates the same weights.
 
     Args:
@@ -29,7 +29,7 @@ def family(name: str, **call: Any) -> Callable[[Callable[[], Any]], Callable[[],
         @functools.wraps(build)
         def built() -> Any:
             torch.manual_seed(0)
-            return lively(build())
+            return reinit_weights(build())
 
         FAMILIES[name], CALLS[name] = built, {"height": 16, "width": 16} | call
         return built
@@ -37,7 +37,7 @@ def family(name: str, **call: Any) -> Callable[[Callable[[], Any]], Callable[[],
     return register
 
 
-def lively(pipeline: Any) -> Any:
+def reinit_weights(pipeline: Any) -> Any:
     """Initialize all matrices except the VAE's again, with weights large enough for the prompt to change the image.
 
     The initial weights of the libraries are too small for that in tiny models, and some are zero.

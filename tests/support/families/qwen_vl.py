@@ -35,7 +35,7 @@ from support.tiny_models import WIDTH, t5, text_config, tokenizer, vae
 
 from .chat import dynamic_shifting, language_model, qwen2_vl, qwen_tokenizer, qwen_vae
 from .edits import qwen_processor
-from .parts import family
+from .parts import register_family
 
 
 def qwen3_vl(layers: int) -> Qwen3VLConfig:
@@ -69,7 +69,7 @@ def qwen3_vl_processor() -> Qwen3VLProcessor:
     )
 
 
-@family("hunyuan-image")
+@register_family("hunyuan-image")
 def hunyuan_image() -> HunyuanImagePipeline:
     """A component guides, whose formula changes between the steps."""
     built = HunyuanImagePipeline(
@@ -106,7 +106,7 @@ def hunyuan_image() -> HunyuanImagePipeline:
     return built
 
 
-@family("krea2", max_sequence_length=32)
+@register_family("krea2", max_sequence_length=32)
 def krea2() -> Krea2Pipeline:
     """Conditioned on several hidden layers. Guidance g is g - 1 here."""
     return Krea2Pipeline(
@@ -135,7 +135,7 @@ def krea2() -> Krea2Pipeline:
     )
 
 
-@family(
+@register_family(
     "longcat-image", enable_prompt_rewrite=False, enable_cfg_renorm=False
 )  # guidance is not u + g (c - u) otherwise
 def longcat_image() -> LongCatImagePipeline:
@@ -161,7 +161,7 @@ def longcat_image() -> LongCatImagePipeline:
     return built
 
 
-@family("kandinsky5", height=64, width=64)
+@register_family("kandinsky5", height=64, width=64)
 def kandinsky5() -> Kandinsky5T2IPipeline:
     """Denoises latents with the channels last. The published model has a few sizes, all of about a million pixels."""
     built = Kandinsky5T2IPipeline(
@@ -188,7 +188,7 @@ def kandinsky5() -> Kandinsky5T2IPipeline:
     return built
 
 
-@family("nucleus-image")
+@register_family("nucleus-image")
 def nucleus_image() -> NucleusMoEImagePipeline:
     return NucleusMoEImagePipeline(
         transformer=NucleusMoEImageTransformer2DModel(
@@ -212,7 +212,7 @@ def nucleus_image() -> NucleusMoEImagePipeline:
     )
 
 
-@family("qwen-image-2.1", height=64, width=64)
+@register_family("qwen-image-2.1", height=64, width=64)
 def qwen_image_21() -> QwenImage21Pipeline:
     """Its images have an opacity. The text encoder could see pictures, so a call takes one prompt."""
     return QwenImage21Pipeline(

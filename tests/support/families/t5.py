@@ -45,7 +45,7 @@ from transformers import (
 from support.tiny_models import WIDTH, t5, text_config, tokenizer, vae
 
 from .glm import glm_tokenizer
-from .parts import LETTERS, decoder_config, family
+from .parts import LETTERS, decoder_config, register_family
 
 
 @cache
@@ -61,12 +61,12 @@ def bert_tokenizer() -> BertTokenizer:
     return BertTokenizer(vocab={token: i for i, token in enumerate(tokens)}, model_max_length=77)
 
 
-@family("pixart-alpha", use_resolution_binning=False)
+@register_family("pixart-alpha", use_resolution_binning=False)
 def pixart_alpha() -> PixArtAlphaPipeline:
     return pixart(PixArtAlphaPipeline)
 
 
-@family("pixart-sigma", use_resolution_binning=False)
+@register_family("pixart-sigma", use_resolution_binning=False)
 def pixart_sigma() -> PixArtSigmaPipeline:
     return pixart(PixArtSigmaPipeline)
 
@@ -92,7 +92,7 @@ def pixart(kind: type) -> Any:
     )
 
 
-@family("hunyuan-dit", height=64, width=64, use_resolution_binning=False)
+@register_family("hunyuan-dit", height=64, width=64, use_resolution_binning=False)
 def hunyuan_dit() -> HunyuanDiTPipeline:
     """Calls `encode_prompt` once for each of its two text encoders, and also predicts the variance."""
     return HunyuanDiTPipeline(
@@ -138,7 +138,7 @@ def hunyuan_dit() -> HunyuanDiTPipeline:
     )
 
 
-@family("chroma")
+@register_family("chroma")
 def chroma() -> ChromaPipeline:
     """Packs its latents like Flux, but has classifier-free guidance."""
     return ChromaPipeline(
@@ -161,7 +161,7 @@ def chroma() -> ChromaPipeline:
     )
 
 
-@family("aura-flow")
+@register_family("aura-flow")
 def aura_flow() -> AuraFlowPipeline:
     return AuraFlowPipeline(
         tokenizer=t5_tokenizer(),
@@ -186,7 +186,7 @@ def aura_flow() -> AuraFlowPipeline:
     )
 
 
-@family("bria")
+@register_family("bria")
 def bria() -> BriaPipeline:
     return BriaPipeline(
         transformer=BriaTransformer2DModel(
@@ -205,7 +205,7 @@ def bria() -> BriaPipeline:
     )
 
 
-@family("cogview3-plus")
+@register_family("cogview3-plus")
 def cogview3_plus() -> CogView3PlusPipeline:
     return CogView3PlusPipeline(
         tokenizer=t5_tokenizer(),
@@ -227,7 +227,7 @@ def cogview3_plus() -> CogView3PlusPipeline:
     )
 
 
-@family("kandinsky3", height=64, width=64)
+@register_family("kandinsky3", height=64, width=64)
 def kandinsky3() -> Kandinsky3Pipeline:
     """Cuts a batch of prompts to the longest. Its autoencoder is called `movq`."""
     return Kandinsky3Pipeline(
@@ -247,7 +247,7 @@ def kandinsky3() -> Kandinsky3Pipeline:
     )
 
 
-@family("hidream", max_sequence_length=20)
+@register_family("hidream", max_sequence_length=20)
 def hidream() -> HiDreamImagePipeline:
     """Has four text encoders. The hidden layers of the last stand before the batch in its encodings."""
     tokens = glm_tokenizer()

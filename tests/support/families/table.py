@@ -18,17 +18,17 @@ from diffusers import FlowMatchEulerDiscreteScheduler, SCMScheduler
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
-from raftdiff.pipelines.loading import check_pipeline
-from raftdiff.pipelines.lora.lora import known_to_diffusers
+from raftdiff.pipelines.lora.lora import supports_diffusers_lora
+from raftdiff.pipelines.pipeline_utils import check_pipeline
 
 from . import (
     FAMILIES,
+    FIXED_SIZE_FAMILIES,
     GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL,
     GUIDED_BY_ANOTHER_FORMULA,
     GUIDED_BY_TRUE_CFG,
     ONE_TIMESTEP_AT_A_TIME,
     OTHER_STEPS,
-    OWN_SIZES,
 )
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "models.md"
@@ -45,7 +45,7 @@ OTHER_NOISE["Cosmos2TextToImagePipeline"].register_to_config(sigma_max=80.0)  # 
 REMARKS = {
     "trains row by row": ONE_TIMESTEP_AT_A_TIME,
     "policy gradients need another scheduler": OTHER_STEPS,
-    "images of about a million pixels": OWN_SIZES,
+    "images of about a million pixels": FIXED_SIZE_FAMILIES,
 }
 
 
@@ -64,7 +64,7 @@ def pipelines() -> dict[str, type]:
     }
 
 
-def refusal(kind: type) -> str | None:
+def get_unsupported_reason(kind: type) -> str | None:
     """Why raftdiff refuses pipelines of this kind, or None."""
     pipeline: Any = object.__new__(kind)
     vars(pipeline).update(dict.fromkeys(inspect.signature(kind.__init__).parameters, True))
@@ -82,7 +82,7 @@ def rows() -> Iterator[str]:
     yield "|---|---|---|---|"
     for name, kind in pipelines().items():
         tested = {f for f, build in FAMILIES.items() if inspect.signature(build).return_annotation == name}
-        if reason := refusal(kind):
+        if reason := get_unsupported_reason(kind):
             yield f"| `{name}` | no | | {reason.partition(';')[0]} |"
         elif "PAG" in name:
             yield f"| `{name}` | not tested | | has the weights of `{name.replace('PAG', '')}`: align that one |"
@@ -90,7 +90,7 @@ def rows() -> Iterator[str]:
             yield f"| `{name}` | not tested | | |"
         else:
             remarks = [remark for remark, families in REMARKS.items() if tested <= families]
-            if not known_to_diffusers(kind, _denoiser(kind)):
+            if not supports_diffusers_lora(kind, _denoiser(kind)):
                 remarks.append("LoRA in peft's format")
             yield f"| `{name}` | yes | {_guidance(tested)} | {'; '.join(remarks)} |"
 
@@ -108,7 +108,7 @@ def _denoiser(kind: type) -> Any:
     return next(parts[name].annotation for name in ("unet", "transformer") if name in parts)
 
 
-def written(page: str) -> str:
+def update_page(page: str) -> str:
     """The page with the table as it is now."""
     before, rest = page.split(BEGIN)
     _, after = rest.split(END)
@@ -116,4 +116,4 @@ def written(page: str) -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(written(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+    PAGE.write_text(update_page(PAGE.read_text(encoding="utf-8")), encoding="utf-8")

@@ -18,29 +18,29 @@ from diffusers import (
 
 from support.tiny_models import flux, stable_diffusion, stable_diffusion_3, stable_diffusion_xl
 
-from .parts import family
+from .parts import register_family
 
 
-@family("sd35")
+@register_family("sd35")
 def sd35() -> StableDiffusion3Pipeline:
     """Like SD 3.5 medium: queries and keys are normalized, and the first block attends to the image twice."""
     return stable_diffusion_3(num_layers=2, qk_norm="rms_norm", dual_attention_layers=(0,))
 
 
-@family("flux-schnell")
+@register_family("flux-schnell")
 def flux_schnell() -> FluxPipeline:
     """Distilled to 1 to 4 steps. It has no guidance input, and its schedule is not shifted."""
     return flux(FlowMatchEulerDiscreteScheduler(shift=1.0, use_dynamic_shifting=False), guidance_embeds=False)
 
 
-@family("lcm")
+@register_family("lcm")
 def lcm() -> LatentConsistencyModelPipeline:
     """The guidance scale is an input of the UNet. Each step predicts x_0 and adds new noise to it. The last one
     returns x_0 as `denoised`, which is decoded."""
     return stable_diffusion(LCMScheduler(steps_offset=1), LatentConsistencyModelPipeline, time_cond_proj_dim=8)
 
 
-@family("sd-lcm")
+@register_family("sd-lcm")
 def sd_lcm() -> StableDiffusionPipeline:
     """The same model in the Stable Diffusion pipeline."""
     return stable_diffusion(LCMScheduler(steps_offset=1), time_cond_proj_dim=8)
@@ -58,13 +58,13 @@ def turbo(scheduler: type) -> Any:
     )
 
 
-@family("sd-turbo")
+@register_family("sd-turbo")
 def sd_turbo() -> StableDiffusionPipeline:
     """SD 2.1 distilled to 1 to 4 steps."""
     return stable_diffusion(turbo(EulerDiscreteScheduler), use_linear_projection=True)
 
 
-@family("sdxl-turbo")
+@register_family("sdxl-turbo")
 def sdxl_turbo() -> StableDiffusionXLPipeline:
     """SDXL distilled to 1 to 4 steps, with noise added between them."""
     return stable_diffusion_xl(turbo(EulerAncestralDiscreteScheduler), use_linear_projection=True)

@@ -23,7 +23,7 @@ from diffusers import (
 
 from support.tiny_models import WIDTH, t5
 
-from .parts import lively
+from .parts import reinit_weights
 from .t5 import t5_tokenizer
 
 
@@ -128,7 +128,7 @@ VIDEO_CALL = {"height": 32, "width": 32, "num_frames": 9}
 def video_pipeline(family: str) -> Any:
     """A tiny pipeline, always with the same weights, that generates 9 frames of 32x32 pixels with `VIDEO_CALL`."""
     torch.manual_seed(0)
-    pipeline = lively(VIDEO_FAMILIES[family]())
+    pipeline = reinit_weights(VIDEO_FAMILIES[family]())
     for component in pipeline.components.values():
         if isinstance(component, torch.nn.Module):
             component.eval()  # like from_pretrained

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raftdiff.commands.plan.cards import DEFAULT
+from raftdiff.planning.gpus import DEFAULT_GPU
 
 from .checks import README_EXAMPLE, find_problems, overall_peak, planned_peak, run_scenario
 from .hub import write_hub
@@ -55,7 +55,7 @@ def main() -> int:
     scenarios = [README_EXAMPLE, *large_presets()]
     parser = argparse.ArgumentParser(prog="python -m tools.simulated_gpu.dry_run", description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"default: {' '.join(scenarios)}")
-    parser.add_argument("--gpu", default=DEFAULT, help="a GPU that `raftdiff plan` knows (default: %(default)s)")
+    parser.add_argument("--gpu", default=DEFAULT_GPU, help="a GPU that `raftdiff plan` knows (default: %(default)s)")
     parser.add_argument("--jobs", type=int, default=2, help="scenarios at once; each takes up to 6 GB of RAM")
     parser.add_argument("--verbose", action="store_true", help="print the commands' output and the peak of each stage")
     args = parser.parse_args()

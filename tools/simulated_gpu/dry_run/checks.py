@@ -6,7 +6,7 @@ import re
 import subprocess
 from collections.abc import Sequence
 
-from raftdiff.core.config_files import load_preset
+from raftdiff.config.loading import load_preset
 from tools.simulated_gpu.environment import ROOT
 
 from .runner import Measurement, Runner, shorten

@@ -18,7 +18,7 @@ import torch
 import transformers
 from diffusers.pipelines.stable_diffusion import StableDiffusionSafetyChecker
 
-from raftdiff.commands.plan.architecture import PUBLISHED, build_part
+from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_component
 from raftdiff.storage.tensor_files import DTYPE_NAMES
 
 COMMIT = "0" * 40
@@ -132,7 +132,7 @@ def _write_pipeline(repo_id: str, folder: Path) -> None:
     }
     _write_json(folder / "scheduler" / "scheduler_config.json", pipeline.scheduler)
 
-    for name, config in PUBLISHED[repo_id].items():
+    for name, config in KNOWN_ARCHITECTURES[repo_id].items():
         class_name = config["class_name"]
         if name == "safety_checker":
             vision_config = {key: value for key, value in config.items() if key != "class_name"}
@@ -142,7 +142,7 @@ def _write_pipeline(repo_id: str, folder: Path) -> None:
             index["feature_extractor"] = ["transformers", "CLIPImageProcessor"]
             _write_json(folder / "feature_extractor" / "preprocessor_config.json", CLIP_PREPROCESSOR)
         else:
-            model = build_part(**config)
+            model = build_component(**config)
             index[name] = ["diffusers" if hasattr(diffusers, class_name) else "transformers", class_name]
 
         if name.startswith("text_encoder"):

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_map_only, tree_unflatten
 
-from raftdiff.pipelines.diffusion.stand_ins import replaced
+from raftdiff.pipelines.diffusion.patches import patch_attribute
 from tools.simulated_gpu.memory import host_view
 
 from .shape_kernels import (
@@ -72,7 +72,7 @@ class NetworkInterceptor:
             forward = partial(self._forward_once, forward, (id(module), lora_is_on, self._current_stage()))
 
         num_skipped = state.num_skipped
-        with skip_arithmetic(), replaced(module, "forward", forward):
+        with skip_arithmetic(), patch_attribute(module, "forward", forward):
             output = call_module(module, *args, **kwargs)
         if state.num_skipped > num_skipped:  # otherwise it ran on the CPU, and its output is real
             for index, tensor in enumerate(tensors_in(output)):

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from PIL import Image
 
-from raftdiff.commands.plan.cards import find_card
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import PRESETS, load_preset, presets
+from raftdiff.config.loading import PRESETS_DIR, list_presets, load_preset
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import MODELS
+from raftdiff.planning.gpus import find_gpu
 from tools.simulated_gpu.environment import Machine, build_environment
 
 from .usage import Usage
@@ -76,7 +76,7 @@ class Runner:
         Raises:
             CommandError: The command failed.
         """
-        machine = Machine(gpu_count=1, gpu_memory_gib=find_card(self.gpu).memory / 1e9)
+        machine = Machine(gpu_count=1, gpu_memory_gib=find_gpu(self.gpu).memory / 1e9)
         environment = {name: value for name, value in build_environment(machine).items() if not name.startswith("HF_")}
         environment |= {"HF_HOME": str(self.hf_home), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
         result_path = self.folder / "usage.json"
@@ -94,7 +94,7 @@ class Runner:
         result = json.loads(result_path.read_text(encoding="utf-8")) if result_path.exists() else {}
         if process.returncode:
             last_lines = "\n".join(process.stdout.splitlines()[-25:])
-            planned_too_large = bool(result.get("planned")) and result["planned"]["gpu"] > find_card(self.gpu).memory
+            planned_too_large = bool(result.get("planned")) and result["planned"]["gpu"] > find_gpu(self.gpu).memory
             raise CommandError(
                 f"`{' '.join(command)}` ended with code {process.returncode}:\n{last_lines}",
                 is_out_of_memory=planned_too_large or bool(result.get("num_out_of_memory")),
@@ -113,7 +113,7 @@ class Runner:
 
 def large_presets() -> list[str]:
     """List the presets whose models are not built in."""
-    return [name for name in presets() if load_preset(name).model.path not in MODELS.names()]
+    return [name for name in list_presets() if load_preset(name).model.path not in MODELS.names()]
 
 
 def shorten(config: RunConfig, folder: Path) -> list[str]:
@@ -121,7 +121,7 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
 
     The files that they name are written to `folder`.
     """
-    held_out = (PRESETS / "held-out.txt").read_text(encoding="utf-8").splitlines()[: config.sampling.batch_size]
+    held_out = (PRESETS_DIR / "held-out.txt").read_text(encoding="utf-8").splitlines()[: config.sampling.batch_size]
     (folder / "held-out.txt").write_text("\n".join(held_out), encoding="utf-8")
     options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1"]
     if config.data is not None:

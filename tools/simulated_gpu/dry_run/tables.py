@@ -19,11 +19,11 @@ from typing import Any
 import torch
 
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.commands.plan.architecture import build_parts
-from raftdiff.commands.plan.cards import DEFAULT, find_card
-from raftdiff.commands.plan.estimate import estimate, frozen_bytes
-from raftdiff.core.config import RunConfig
-from raftdiff.core.config_files import dump_config, load_preset, parse_config
+from raftdiff.config.loading import dump_config, load_preset, parse_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.planning.architecture import build_meta_components
+from raftdiff.planning.estimate import count_frozen_bytes, estimate_resources
+from raftdiff.planning.gpus import DEFAULT_GPU, find_gpu
 from tools.simulated_gpu.environment import ROOT
 
 from .hub import PIPELINES, write_hub
@@ -55,10 +55,10 @@ def train_briefly(config: RunConfig, gpu: str, scratch: Path) -> Measurement | N
 def simulate_preset(name: str, scratch: Path) -> dict[str, Any]:
     """Return the peaks of a preset on the default GPU, and the smallest GPU on which it finishes."""
     config = load_preset(name)
-    measurement = train_briefly(config, DEFAULT, scratch)
-    assert measurement is not None, f"{name} does not fit on an {DEFAULT}"
-    smaller_gpus = GPUS[: GPUS.index(DEFAULT)]
-    smallest = next((gpu for gpu in smaller_gpus if train_briefly(config, gpu, scratch)), DEFAULT)
+    measurement = train_briefly(config, DEFAULT_GPU, scratch)
+    assert measurement is not None, f"{name} does not fit on an {DEFAULT_GPU}"
+    smaller_gpus = GPUS[: GPUS.index(DEFAULT_GPU)]
+    smallest = next((gpu for gpu in smaller_gpus if train_briefly(config, gpu, scratch)), DEFAULT_GPU)
     peak = measurement.peak
     result = {"gpu_gb": round(peak.gpu / 1e9, 1), "host_gb": round(peak.host / 1e9, 1), "smallest_gpu": smallest}
     print(name, result, flush=True)
@@ -82,12 +82,12 @@ def low_memory_config(path: str, quantization: str | None = None, batch_size: in
 def planned_peaks(path: str) -> Iterator[tuple[str | None, int, float]]:
     """Yield each quantization and batch size with its planned peak in bytes, the most precise and largest first."""
     config = low_memory_config(path)
-    unquantized = estimate(config, build_algorithm(config))
-    parts = build_parts(config.model)
+    unquantized = estimate_resources(config, build_algorithm(config))
+    parts = build_meta_components(config.model)
     assert unquantized is not None and parts is not None
     parts["denoiser"] = parts.pop("unet" if "unet" in parts else "transformer")
     for quantization in (None, "int8", "nf4"):
-        weights = {**unquantized.weights, **frozen_bytes(parts, torch.bfloat16, quantization)}
+        weights = {**unquantized.weights, **count_frozen_bytes(parts, torch.bfloat16, quantization)}
         for batch_size in (8, 4, 2, 1):
             yield quantization, batch_size, max(replace(unquantized, weights=weights).memory(0, batch_size).values())
 
@@ -98,7 +98,7 @@ def simulate_model(path: str, candidates: list[tuple[str | None, int, float]], s
     passed: dict[tuple[str | None, int], dict[str, Any]] = {}  # what fits a GPU also fits the larger ones
     for gpu in GPUS:
         for quantization, batch_size, planned_bytes in candidates:
-            if planned_bytes > find_card(gpu).memory:
+            if planned_bytes > find_gpu(gpu).memory:
                 continue
             if (quantization, batch_size) not in passed:
                 measurement = train_briefly(low_memory_config(path, quantization, batch_size), gpu, scratch)

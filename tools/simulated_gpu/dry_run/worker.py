@@ -22,8 +22,8 @@ from unittest import mock
 
 import torch
 
-from raftdiff.commands.main import main as run_command
-from raftdiff.commands.plan.cards import find_card
+from raftdiff.cli.main import main as run_command
+from raftdiff.planning.gpus import find_gpu
 
 from . import shape_kernels
 from .networks import NetworkInterceptor
@@ -35,8 +35,8 @@ WEIGHT_FUNCTIONS = [
     "transformers:PreTrainedModel.from_pretrained",
     "open_clip:create_model",
     "torch.nn:Module._apply",
-    "raftdiff.pipelines.speed:to_channels_last",
-    "raftdiff.runtime.memory:Offloading._copy_to_host",
+    "raftdiff.pipelines.optimization:to_channels_last",
+    "raftdiff.runtime.memory:OffloadManager._copy_to_host",
 ]
 
 
@@ -70,31 +70,31 @@ def skip_values(tracker: UsageTracker) -> None:
 
 def track_stages(tracker: UsageTracker) -> list[Usage]:
     """Attribute memory to the stages of a run. Returns a list that receives the usage after each round's training."""
-    from raftdiff.runtime.ledger import Ledger
+    from raftdiff.runtime.cost_tracker import CostTracker
 
     after_training: list[Usage] = []
-    ledger_stage = Ledger.stage
+    ledger_stage = CostTracker.stage
 
     @contextmanager
-    def stage(ledger: Ledger, name: str) -> Iterator[None]:
+    def stage(ledger: CostTracker, name: str) -> Iterator[None]:
         with ledger_stage(ledger, name), tracker.track(name):
             yield
         if name == "train":
             gc.collect()
             after_training.append(tracker.current())
 
-    Ledger.stage = stage  # type: ignore[method-assign, assignment]
-    wrap_in_context("raftdiff.loop.rounds:publish", lambda: tracker.track("checkpoint"))
-    wrap_in_context("raftdiff.loop.rounds:finish", lambda: tracker.track("export"))
+    CostTracker.stage = stage  # type: ignore[method-assign, assignment]
+    wrap_in_context("raftdiff.loop.rounds:publish_round", lambda: tracker.track("checkpoint"))
+    wrap_in_context("raftdiff.loop.rounds:finish_run", lambda: tracker.track("export"))
     return after_training
 
 
 def record_plans(gpu_name: str) -> list[Usage]:
     """Let `train` and `plan` plan for a GPU by its data sheet. Returns a list that receives each planned peak."""
-    from raftdiff.commands.plan import command
+    from raftdiff.cli import plan
 
     planned: list[Usage] = []
-    make_plan = command.counted
+    make_plan = plan.build_static_plan
 
     def record_plan(*args: Any) -> Any:
         plan = make_plan(*args)
@@ -102,8 +102,8 @@ def record_plans(gpu_name: str) -> list[Usage]:
             planned.append(Usage(gpu=round(plan.speed.peak_bytes), host=round(plan.speed.host_bytes)))
         return plan
 
-    mock.patch.object(command, "counted", new=record_plan).start()
-    mock.patch.object(command, "card_here", return_value=find_card(gpu_name)).start()
+    mock.patch.object(plan, "build_static_plan", new=record_plan).start()
+    mock.patch.object(plan, "detect_local_gpu", return_value=find_gpu(gpu_name)).start()
     return planned
 
 

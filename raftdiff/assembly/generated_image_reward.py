@@ -1,0 +1,96 @@
+"""The reward `pictures`, which scores a text by the images that a frozen image model generates from it.
+
+It is here and not with the reward models because it combines a model with rewards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from raftdiff.config.loading import parse_config
+from raftdiff.config.sections import Dtype
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.reward import Reward
+from raftdiff.core.types import Modality, Prompt, Sample
+from raftdiff.functional.seeds import derive_sample_seed
+from raftdiff.loop.scoring import score_samples
+from raftdiff.reward_models.outputs import get_text
+
+from .build import build_sampler, load_model
+from .rewards import build_reward
+
+
+class GeneratedImageReward(Reward):
+    """How well images that a frozen image model generates from the text score on other rewards.
+
+    The score is the weighted sum of the rewards, averaged over the images of the text, which is also their prompt. The
+    noise of an image depends on the id of the sample, so the same sample always has the same images.
+    """
+
+    modality: Modality = "text"
+
+    def __init__(
+        self,
+        rewards: Sequence[Mapping[str, Any]],
+        *,
+        model: str = "shapes",
+        steps: int = 25,
+        guidance: float | None = None,
+        size: int | None = None,
+        images_per_text: int = 1,
+        batch_size: int = 32,
+        dtype: Dtype = "fp32",
+        device: str = "cpu",
+        name: str = "pictures",
+    ) -> None:
+        """Load the image model and the rewards.
+
+        Args:
+            rewards: written as for a run (`name`, `weight`, `options`). Their raw values are added up.
+            model: `shapes`, a folder in diffusers format, or a hub id.
+            guidance: guidance scale, 1 for none; None for the pipeline's default.
+            size: height and width of the images in pixels; None for the pipeline's default.
+            batch_size: number of images generated at once.
+
+        Raises:
+            ConfigError: an option is out of range, or a reward is unknown or scores texts.
+            WeightsError: the model cannot be loaded.
+        """
+        if images_per_text < 1:
+            raise ConfigError(f"images_per_text of the reward {name} is {images_per_text}; it must be 1 or more")
+        settings = {
+            "model": {"path": model, "dtype": dtype, "height": size, "width": size},
+            "sampling": {"num_inference_steps": steps, "guidance_scale": guidance, "batch_size": batch_size},
+            "rewards": list(rewards),
+        }
+        config = parse_config(settings, where=f"options of the reward {name}")
+        self.name = name
+        self._images_per_text = images_per_text
+        self._rewards = [build_reward(reward, device=device) for reward in config.rewards]
+        for weighted in self._rewards:
+            if weighted.reward.modality == "text":
+                raise ConfigError(f"the reward {name} needs rewards of images, but {weighted.reward.name} scores texts")
+        self._sampler = build_sampler(config, load_model(config.model, device))
+        self.weights_from = f"pictures of {model}"
+        # The denoiser is not offloaded, because the sampler computes on its device.
+        models = self._sampler.other_modules()
+        for weighted in self._rewards:
+            models.extend(weighted.reward.models)
+        self.models = models
+
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Score each text, float32 [B], NaN if one of its images could not be generated or scored.
+
+        Raises:
+            DataError: a sample has no text.
+        """
+        rows = [(sample, k) for sample in samples for k in range(self._images_per_text)]
+        prompts = [Prompt(text=get_text(sample).strip()) for sample, _ in rows]
+        seeds = [derive_sample_seed(0, 0, sample.id, k) for sample, k in rows]
+        images = self._sampler.sample(prompts, seeds)
+        scored = score_samples(images, self._rewards, combine="sum", max_failed=1.0)
+        values = [float("nan") if s.reward is None else s.reward for s in scored]
+        return torch.tensor(values).view(len(samples), self._images_per_text).mean(1)

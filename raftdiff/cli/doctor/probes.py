@@ -1,0 +1,160 @@
+"""Import packages, and try the parts of them that raftdiff needs.
+
+A broken package can end the process that imports it, so `probe_packages` runs this module as a program.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from raftdiff.core.errors import RaftdiffError
+from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.xformers_setup import prepare_xformers
+
+PACKAGES = (
+    *("torch", "torchvision", "diffusers", "transformers", "peft", "accelerate", "open-clip-torch"),
+    *("xformers", "flash-attn", "bitsandbytes", "prodigyopt", "torchao", "gradio", "wandb"),
+)
+PROBE_SECONDS = 300  # the first import after an installation compiles a lot
+
+
+ProbeResult = dict[str, Any]
+"""What was found in a package, as JSON has it."""
+
+
+def probe_packages(names: Sequence[str]) -> dict[str, ProbeResult]:
+    """Import packages in another process. If a package ends that process, a new one continues with the next package.
+
+    Returns:
+        For each package `{"error": ...}`, or the result of its function in PROBES.
+    """
+    results: dict[str, ProbeResult] = {}
+    while missing := [name for name in names if name not in results]:
+        command = [sys.executable, "-m", "raftdiff.cli.doctor.probes", *missing]
+        try:
+            done = subprocess.run(
+                command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, timeout=PROBE_SECONDS
+            )
+            output, ended = done.stdout, f"the process ended with code {done.returncode}"
+        except subprocess.TimeoutExpired as late:
+            output, ended = (late.stdout or b"").decode(), f"not finished after {PROBE_SECONDS} s"
+        lines = [json.loads(line) for line in output.splitlines()]
+        results |= dict(zip(missing, lines, strict=False))
+        if len(lines) < len(missing):
+            results[missing[len(lines)]] = {"error": ended}
+    return results
+
+
+def get_import_name(package: str) -> str:
+    """Return the name by which a package of PACKAGES is imported: `open_clip` for `open-clip-torch`."""
+    return package.removesuffix("-torch").replace("-", "_")
+
+
+@block_hub_kernels()
+def _main(names: Sequence[str]) -> None:
+    """Print one line of JSON for each package. Anything that the packages print goes to standard error."""
+    with os.fdopen(os.dup(1), "w", encoding="utf-8") as out:
+        os.dup2(2, 1)
+        for name in names:
+            try:
+                importlib.import_module(get_import_name(name))
+                result = PROBES[name]() if name in PROBES else {}
+            except Exception as error:  # a package may raise anything
+                cause = _first_cause(error)
+                result = {"error": " ".join(f"{type(cause).__name__}: {cause}".split())[:300]}
+            print(json.dumps(result), file=out, flush=True)
+
+
+def _first_cause(error: BaseException) -> BaseException:
+    """Return the error that started a chain. Packages that import lazily wrap it in their own errors."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return error
+
+
+def _probe_torch() -> ProbeResult:
+    import torch
+
+    gpus = []
+    for index in range(torch.cuda.device_count() if torch.cuda.is_available() else 0):
+        free, total = torch.cuda.mem_get_info(index)
+        with torch.cuda.device(index):
+            bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+        capability = ".".join(map(str, torch.cuda.get_device_capability(index)))
+        name = torch.cuda.get_device_name(index)
+        gpus.append({"name": name, "free": free, "total": total, "capability": capability, "bf16": bf16})
+    return {
+        "cuda": torch.version.cuda or torch.version.hip,
+        "gpus": gpus,
+        "mps": torch.backends.mps.is_available(),
+        "attention": _working_attention(gpus),
+    }
+
+
+def _working_attention(gpus: Sequence[ProbeResult]) -> list[str]:
+    """Try torch's attention backends on the first GPU, or on the CPU if there is none. Return those that work."""
+    import torch
+    from torch.nn.attention import SDPBackend, sdpa_kernel
+
+    backends = {
+        "flash": SDPBackend.FLASH_ATTENTION,
+        "memory-efficient": SDPBackend.EFFICIENT_ATTENTION,
+        "cudnn": SDPBackend.CUDNN_ATTENTION,
+        "math": SDPBackend.MATH,
+    }
+    device, dtype = ("cuda", torch.bfloat16 if gpus[0]["bf16"] else torch.float16) if gpus else ("cpu", torch.float32)
+    working = []
+    for name, backend in backends.items():
+        try:
+            rows = torch.ones(1, 2, 64, 64, device=device, dtype=dtype)
+            with sdpa_kernel(backend):
+                torch.nn.functional.scaled_dot_product_attention(rows, rows, rows).sum().item()
+            working.append(name)
+        except RuntimeError:  # the device has no such backend, or no kernel for it
+            continue
+    return working
+
+
+def _probe_torchvision() -> ProbeResult:
+    import torch
+
+    torch.ops.torchvision.nms(torch.tensor([[0.0, 0.0, 1.0, 1.0]]), torch.ones(1), 0.5)
+    return {}
+
+
+def _probe_xformers() -> ProbeResult:
+    import torch
+
+    from raftdiff.runtime.precision import DTYPES, resolve_dtype
+
+    importlib.import_module("xformers.ops")  # if this fails, so does diffusers
+    device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    try:
+        prepare_xformers(device, DTYPES[resolve_dtype("auto", device)])
+    except RaftdiffError as error:
+        return {"attention_error": str(error)}
+    return {"attention_error": None}
+
+
+def _probe_hub() -> ProbeResult:
+    from huggingface_hub import constants
+
+    return {"offline": bool(constants.HF_HUB_OFFLINE), "cache": str(constants.HF_HUB_CACHE)}
+
+
+PROBES = {
+    "torch": _probe_torch,
+    "torchvision": _probe_torchvision,
+    "xformers": _probe_xformers,
+    "huggingface_hub": _probe_hub,
+}
+
+
+if __name__ == "__main__":
+    _main(sys.argv[1:])

@@ -1,0 +1,58 @@
+"""`raftdiff app` and `serve-reward`: the web app, and rewards for runs in other environments or on other machines."""
+
+from __future__ import annotations
+
+import os
+import socket
+from argparse import Namespace
+from dataclasses import fields
+from functools import partial
+
+from raftdiff.config.overrides import read_rewards
+from raftdiff.core.errors import ConfigError, MissingExtraError
+from raftdiff.runtime.terminal import Console
+
+from .options import API_KEY_ENV
+
+
+def app(args: Namespace, console: Console) -> None:
+    try:
+        from raftdiff.app.server import AppConfig, serve
+    except ModuleNotFoundError as error:
+        raise MissingExtraError(f"the app needs {error.name}: pip install 'raftdiff[app]'") from None
+    own = {field.name: getattr(args, field.name) for field in fields(AppConfig) if field.name != "rewards"}
+    config = AppConfig(rewards=read_rewards(args), **own)
+    serve(config, log=partial(console.print, soft_wrap=True))
+
+
+def reward(args: Namespace, console: Console) -> None:
+    from raftdiff.runtime.endpoint import LOOPBACK
+
+    key = os.environ.get(API_KEY_ENV, "").strip()
+    if args.host not in LOOPBACK and not key:
+        raise ConfigError(
+            f"--host {args.host} can be reached by other machines: set a key in {API_KEY_ENV}, for clients too"
+        )
+    try:
+        import uvicorn
+
+        from raftdiff.reward_models.remote.server import create_app
+    except ModuleNotFoundError as error:
+        raise MissingExtraError(f"the reward server needs {error.name}: pip install 'raftdiff[serve]'") from None
+    from raftdiff.assembly.devices import get_default_device
+    from raftdiff.assembly.rewards import build_reward
+
+    # Bound before the rewards load, which can take minutes. Clients are refused until uvicorn listens.
+    bound = socket.socket(socket.AF_INET6 if ":" in args.host else socket.AF_INET)
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        bound.bind((args.host, args.port))
+    except (OSError, OverflowError) as error:
+        raise ConfigError(f"cannot listen on port {args.port} of {args.host} ({error}); choose another") from None
+    device = get_default_device()
+    rewards = {config.name: build_reward(config, device=device).reward for config in read_rewards(args)}
+    address = f"http://{args.host}:{args.port}/v1"
+    for name in rewards:
+        options = f"{{address: '{address}', reward: {name}}}"
+        console.print(f"{name} on {device}, as  {{name: remote, options: {options}}}", soft_wrap=True)
+    uvicorn.Server(uvicorn.Config(create_app(rewards, key=key), log_level="warning")).run([bound])

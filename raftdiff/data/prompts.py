@@ -1,0 +1,189 @@
+"""Load prompts from files, lists and registered sources, and save them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Literal
+
+from raftdiff.config.loading import PRESETS_DIR
+from raftdiff.config.sections import DataConfig
+from raftdiff.core.errors import ConfigError, DataError, short_repr, truncate
+from raftdiff.core.registry import PROMPTS, check_choice
+from raftdiff.core.types import Prompt
+from raftdiff.storage.files import get_cache_path, write_file
+
+from .input_images import parse_input_images
+from .prompt_metadata import has_weights, strip_prompt_weights
+from .readers import LINE
+from .rows import DataRow, validate_text
+from .sources import find_source
+
+logger = logging.getLogger(__name__)
+COLUMNS = ("prompt", "caption", "text")
+
+_OPTION = re.compile(r"\s+--(?=[a-z])", re.IGNORECASE)
+
+PromptSource = str | Path | Sequence[str | Prompt | Mapping[str, object]]
+
+
+def load_prompts(
+    source: PromptSource,
+    *,
+    pictures: Collection[str] = (),
+    limit: int | None = None,
+    verbatim: bool = False,
+    varied: bool = False,
+) -> list[Prompt]:
+    """Load the distinct prompts of a source, in order. Empty prompts are skipped.
+
+    A source is one of:
+
+    - a list of prompts: texts, `Prompt` objects, or rows such as `{"prompt": "make it snow", "image": <PIL image>}`
+    - a text file with one prompt per line. Lines that begin with `#` are comments. Options at the end of a line, as in
+      `a cat --n blurry --w 512`, become metadata with the names `--n` and `--w`. Weights such as `(red:1.2)` are
+      removed, and the metadata `weights` is the text that had them
+    - a `.jsonl`, `.json`, `.csv` or `.parquet` file. The prompt is the first column of `prompt`, `caption` and `text`
+      that exists. The other columns become metadata. Dates and decimals become strings, and binary columns are skipped.
+      Columns in `pictures` have image files instead: their paths, relative to the prompt file, or their bytes.
+    - a registered source such as `packaged:train` or `shapes:bare/24`, see `packaged` and `raftdiff.shapes.prompts`
+
+    Text files are UTF-8, with or without a byte order mark, with any line endings. They are streamed.
+
+    Args:
+        pictures: the arguments by which the model takes pictures, such as `image` and `mask_image`. Pictures that are
+            not files are written to the user's cache.
+        limit: maximum number of prompts. Files are read only up to there.
+        verbatim: whether the lines of a text file have no comments and options, as prompts of language models.
+        varied: whether several prompts that are all alike are an error. A model learns one image from them.
+
+    Raises:
+        DataError: the file is missing, empty or invalid, or all prompts are alike. The message names the line.
+        ConfigError: the registered source does not exist, or the limit is below 1.
+    """
+    if limit is not None and limit < 1:
+        raise ConfigError(f"the limit of prompts is {limit}; it must be at least 1, or None for all prompts")
+    prompts: dict[str, Prompt] = {}
+    duplicates = 0
+    name = str(source) if isinstance(source, str | Path) else "the list of prompts"
+    for row in _read(source):
+        if isinstance(row, DataRow) and row.values.keys() == {LINE}:
+            line = str(row.values[LINE])
+            row = replace(row, values={"prompt": line} if verbatim else _options(line))
+        prompt = row if isinstance(row, Prompt) else _prompt(row, pictures)
+        if prompt is not None:
+            duplicates += prompt.id in prompts
+            prompts.setdefault(prompt.id, prompt)
+        if len(prompts) == limit:
+            break
+    if not prompts:
+        raise DataError(f"{name} contains no prompts; add at least one")
+    if varied and duplicates + len(prompts) > 1 and _are_alike(list(prompts.values()), verbatim):
+        first = truncate(next(iter(prompts.values())).text)
+        raise DataError(f"{name}: all {duplicates + len(prompts):,} prompts are alike ({first!r}); give different ones")
+    if duplicates:
+        logger.warning("%s: %d duplicate prompts removed, %d distinct prompts kept", name, duplicates, len(prompts))
+    return list(prompts.values())
+
+
+def _are_alike(prompts: Sequence[Prompt], verbatim: bool) -> bool:
+    """Whether prompts without pictures are the same, or unless `verbatim`, differ only in capitals and final marks."""
+    texts = {prompt.text if verbatim else prompt.text.casefold().rstrip(".,!? ") for prompt in prompts}
+    return len(texts) == 1 and not any(prompt.input_images for prompt in prompts)
+
+
+def load_packaged_prompts(name: str) -> list[Prompt]:
+    """The prompts that come with the presets: `train` or `held-out`. Raises ConfigError for another name."""
+    check_choice("packaged", name, Literal["train", "held-out"])
+    return [Prompt(text=line) for line in (PRESETS_DIR / f"{name}.txt").read_text(encoding="utf-8").splitlines()]
+
+
+def _read(source: PromptSource) -> Iterator[DataRow | Prompt]:
+    if isinstance(source, str) and is_registered_source(source):
+        name, _, rest = source.partition(":")
+        yield from PROMPTS.load(name)(rest)
+    elif isinstance(source, str | Path):
+        yield from find_source(DataConfig(path=str(source))).rows()
+    else:
+        for number, row in enumerate(source, start=1):
+            values = row if isinstance(row, Mapping) else {"prompt": row}
+            yield row if isinstance(row, Prompt) else DataRow(f"prompt {number} of the list", values)
+
+
+def _options(line: str) -> dict[str, str]:
+    """Read a line of a prompt file as kohya's trainers and the web UI do."""
+    text, *options = _OPTION.split(line.strip())
+    if text.startswith("#"):
+        return {"prompt": ""}
+    settings = {f"--{name}": value for name, _, value in (option.partition(" ") for option in options)}
+    if has_weights(text):
+        text, settings["weights"] = strip_prompt_weights(text), text
+    return {"prompt": text, **settings}
+
+
+def _prompt(row: DataRow, pictures: Collection[str]) -> Prompt | None:
+    """The prompt of a row, or None if it is empty. Columns in `pictures` have image files."""
+    column = next((name for name in COLUMNS if name in row.values), None)
+    if column is None:
+        names = truncate(", ".join(map(str, row.values)))
+        raise DataError(f"{row.where}: none of {', '.join(COLUMNS)} among {names}; rename one")
+    text = row.values[column]
+    if not isinstance(text, str | None):
+        raise DataError(f"{row.where}: {column} is {short_repr(text)}, not text; put it in quotes")
+    text = validate_text(text or "", row.where).strip()
+    if not text:
+        return None
+    brought = {
+        name: parse_input_images(value, row.folder or Path(), f"{row.where}: {name}")
+        for name, value in row.values.items()
+        if name in pictures
+    }
+    metadata = row.metadata(without=(column, *pictures))
+    return Prompt(text=text, metadata=metadata, input_images={name: of for name, of in brought.items() if of})
+
+
+def is_registered_source(source: str) -> bool:
+    """Whether `source` is a registered source, such as `shapes:bare/24`, and not a file."""
+    name, colon, _ = source.partition(":")
+    return bool(colon) and name in PROMPTS.names()
+
+
+def serialize_source(source: PromptSource, *, pictures: Collection[str] = ()) -> str | list[str]:
+    """The source as a configuration can have it. Prompts with pictures or metadata are saved to the user's cache.
+
+    Raises:
+        DataError: as in `load_prompts`.
+    """
+    if isinstance(source, str | Path):
+        return str(source)
+    texts = [prompt for prompt in source if isinstance(prompt, str)]
+    if len(texts) == len(source):
+        return texts
+    content = _to_lines(load_prompts(source, pictures=pictures))
+    file = get_cache_path(f"prompts/{hashlib.sha256(content).hexdigest()[:16]}.jsonl")
+    write_file(file, content)
+    return str(file)
+
+
+def save_prompts(path: Path, prompts: Sequence[Prompt]) -> None:
+    """Write prompts as JSON lines, with their metadata and the paths of their pictures. `load_prompts` reads them back
+    unchanged.
+
+    Raises:
+        StorageError: the file cannot be written.
+    """
+    write_file(path, _to_lines(prompts))
+
+
+def _to_lines(prompts: Sequence[Prompt]) -> bytes:
+    rows = [
+        {"prompt": prompt.text, **prompt.metadata}
+        | {name: [str(picture.file.absolute()) for picture in of] for name, of in prompt.input_images.items()}
+        for prompt in prompts
+    ]
+    return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows).encode()

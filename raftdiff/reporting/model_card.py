@@ -1,0 +1,116 @@
+"""The model card of a LoRA: what it was trained on, what that changed, and how to load it.
+
+A run always writes the same bytes: no dates, no durations, and no local paths except those in its settings.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from textwrap import shorten
+
+import jinja2
+from huggingface_hub import ModelCardData
+
+from raftdiff import __version__
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.yaml_io import dump_yaml
+from raftdiff.core.types import Sample
+
+from .images import make_pair_grid, pair_samples
+from .pages import TEMPLATES, create_environment
+from .report import redact_settings
+from .result import Result
+from .tables import group_by_guidance
+
+MODEL_CARD_FILE = "README.md"
+PREVIEW_FILE = "before-after.webp"
+PATH_PLACEHOLDER = "folder-or-repository"  # placeholder for the location of the LoRA
+PAIRS = 8  # prompts in the image
+MAX_TEXT_LENGTH = 400  # characters of a prompt or completion
+TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generation")}
+
+
+def build_provenance(config: RunConfig) -> dict[str, str]:
+    """Describe the run for the header of an exported file. `rewards` (name to weight) and `config` are JSON."""
+    return {
+        "version": __version__,
+        "base_model": config.model.path,
+        "base_revision": config.model.revision or "",
+        "algorithm": config.algorithm.name,
+        "rewards": json.dumps({reward.reported_name: reward.weight for reward in config.rewards}),
+        "config": json.dumps(redact_settings(config), sort_keys=True),
+    }
+
+
+def format_mismatch_warning(path: Path, difference: str) -> str:
+    """Say that exported files are kept although they do not reproduce the trained model, and what to do."""
+    return (
+        f"{path} is kept, but loaded again it does not reproduce the trained model ({difference}): compare its samples "
+        "with those in the run's report before you use it"
+    )
+
+
+def write_model_card(
+    folder: Path, result: Result, before: Sequence[Sample], after: Sequence[Sample], *, difference: str | None = None
+) -> None:
+    """Write README.md and, for images, before-after.webp to the folder of a LoRA.
+
+    Args:
+        before, after: samples of the base model and of the exported model for the held-out prompts.
+        difference: why the files do not reproduce the trained model, if they do not.
+    """
+    config, trained = result.config, result.config.trained_rewards
+    judges = *config.rewards, *config.evaluation.held_out_rewards
+    all_pairs = pair_samples(before, after, PAIRS)
+    pairs = [pair for pair in all_pairs if pair[0].image is not None]
+    if pairs:
+        make_pair_grid(pairs).save(folder / PREVIEW_FILE, "webp", quality=90)
+    library, task = TASKS[config.model.modality]
+    base = config.model.path
+    on_hub = bool(re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", base)) and not Path(base).exists()
+    data = ModelCardData(
+        base_model=base if on_hub else None,
+        library_name=library,
+        pipeline_tag=task,
+        tags=["full-fine-tuning" if config.adapter.method == "full" else "lora", task, "raftdiff"],
+    )
+    settings = dump_yaml(redact_settings(config))
+    text = _load_template().render(
+        front_matter=data.to_yaml(),
+        config=config,
+        on_hub=on_hub,
+        result=result,
+        trained=[(reward.reported_name, reward.weight) for reward in config.rewards if reward.weight],
+        measured=[reward.reported_name for reward in judges if reward.reported_name not in trained],
+        tables=group_by_guidance(result.rows),
+        picture=PREVIEW_FILE,
+        pictured=bool(pairs),
+        prompts=[*dict.fromkeys(one.prompt.text for one, _ in pairs if one.prompt.text)],
+        texts=[
+            [shorten(text, MAX_TEXT_LENGTH) for text in (one.prompt.text, one.text, other.text)]
+            for one, other in all_pairs
+            if one.text is not None and other.text is not None
+        ],
+        load_snippet=result.load_snippet.replace(str(result.lora_path), PATH_PLACEHOLDER),
+        difference=difference,
+        settings=settings,
+        fence="`" * max(3, 1 + max(map(len, re.findall("`+", settings)), default=0)),  # settings can have backticks
+        version=__version__,
+    )
+    (folder / MODEL_CARD_FILE).write_text(text, encoding="utf-8")
+
+
+def escape_markdown(text: str) -> str:
+    """Escape any text so that Markdown shows it unchanged, on one line."""
+    return re.sub(r"([!-/:-@\[-`{-~])", r"\\\1", " ".join(text.split()))
+
+
+@cache
+def _load_template() -> jinja2.Template:
+    markdown = create_environment(TEMPLATES).overlay(autoescape=False, keep_trailing_newline=True)
+    markdown.filters["plain"] = escape_markdown
+    return markdown.get_template("card.md.jinja")

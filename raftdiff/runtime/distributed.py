@@ -1,0 +1,99 @@
+"""Share work between the processes of a run."""
+
+from __future__ import annotations
+
+import os
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeVar
+
+import torch
+from accelerate import Accelerator
+from accelerate.utils import gather_object
+
+from raftdiff.core.errors import ConfigError, PeerError, truncate
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+
+
+def parallel_map(accelerator: Accelerator, work: Sequence[Key], call: Callable[[Key], Value]) -> dict[Key, Value]:
+    """Call a function with each element of `work`, every process with its share. All processes get all results."""
+    return all_gather({key: call(key) for key in rank_slice(accelerator, work)})
+
+
+def rank_slice(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
+    """The elements of `work` that this process takes."""
+    return work[accelerator.process_index :: accelerator.num_processes]
+
+
+def rank_block(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
+    """As `rank_slice`, but in one piece: for elements that are read from the same files."""
+    process, processes = accelerator.process_index, accelerator.num_processes
+    return work[len(work) * process // processes : len(work) * (process + 1) // processes]
+
+
+def all_gather(mine: Mapping[Key, Value]) -> dict[Key, Value]:
+    """Combine the results of all processes, in no particular order. Waits for each of them.
+
+    Results are sent between processes, so they should be small.
+    """
+    return {key: value for of_process in gather_object([dict(mine)]) for key, value in of_process.items()}
+
+
+@contextmanager
+def shared_temporary_directory(accelerator: Accelerator, parent: Path) -> Iterator[str]:
+    """Context manager that creates one temporary directory for all processes, and deletes it on exit.
+
+    Args:
+        accelerator: connects the processes. All of them must enter the context.
+        parent: a directory that all processes see. A single process uses the system's temporary directory instead.
+
+    Yields:
+        The path of the directory.
+
+    Raises:
+        ConfigError: some processes do not see the directory.
+    """
+    if accelerator.num_processes == 1:
+        with TemporaryDirectory() as directory:
+            yield directory
+        return
+    with ExitStack() as stack:
+        name = ""
+        if accelerator.is_main_process:
+            parent.mkdir(parents=True, exist_ok=True)
+            created = stack.enter_context(TemporaryDirectory(prefix=".raftdiff-", dir=parent))
+            name = os.path.basename(created)
+        rank = accelerator.process_index
+        path = parent / all_gather({rank: name})[0]
+        is_visible = all_gather({rank: path.is_dir()})
+        if not all(is_visible.values()):
+            raise ConfigError(
+                f"{parent} is not the same folder on all machines: run this command on one machine, or set `output` to "
+                "a disk that all machines share"
+            )
+        yield str(path)
+        accelerator.wait_for_everyone()  # the other processes may still be reading
+
+
+@contextmanager
+def detect_lost_peers() -> Iterator[None]:
+    """Context manager and decorator that turns a failed exchange between processes into a PeerError."""
+    try:
+        yield
+    except RuntimeError as error:
+        if not _is_communication_error(error):
+            raise
+        reason = truncate(str(error), most=400)
+        raise PeerError(f"lost the connection to another process ({reason})") from error
+
+
+def _is_communication_error(error: RuntimeError) -> bool:
+    # gloo raises plain RuntimeErrors, so only the place where one was raised identifies it.
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    module = frames[-1].f_globals.get("__name__")
+    return module == "torch.distributed.distributed_c10d" and not isinstance(error, torch.OutOfMemoryError)

@@ -1,0 +1,162 @@
+"""Files that the processes of a run share.
+
+If its machines share no disk, each has a run folder of its own. Files that others need also go to an address, from
+where they are copied when they are read. Each function takes the address of its file or folder, which is empty if all
+processes see the same one.
+
+Requests are retried while the object store is unreachable. After `MAX_OUTAGE_S` they raise OutageError.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from fnmatch import fnmatch
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, TypeVar
+
+from raftdiff.core.errors import OutageError, StorageError, mask_passwords, truncate
+
+from . import files
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
+
+logger = logging.getLogger(__name__)
+
+Response = TypeVar("Response")
+
+MAX_OUTAGE_S = 300.0
+MIN_BACKOFF_S = 0.5
+MAX_BACKOFF_S = 4.0
+# By name, because botocore and aiohttp are optional, and their errors do not all inherit from Python's.
+TRANSIENT_ERRORS = {
+    "ClientConnectionError",
+    "ClientPayloadError",
+    "ConnectionError",
+    "HTTPClientError",
+    "TimeoutError",
+}
+TRANSIENT_ERRNOS = {errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH}
+TRANSIENT_HTTP_STATUSES = {408, 429, 500, 502, 503, 504}
+
+
+def write(path: Path, data: bytes, remote_uri: str) -> None:
+    """Write a file atomically. Raises StorageError if that fails, here or at the address."""
+    files.write_file(path, data)
+    if remote_uri:
+        upload_file(path, remote_uri)
+
+
+def upload_file(path: Path, remote_uri: str, *, retry: bool = True) -> None:
+    """Copy a file to an address. Raises StorageError."""
+
+    def upload(system: AbstractFileSystem, there: str) -> None:
+        system.makedirs(str(PurePosixPath(there).parent), exist_ok=True)
+        system.put_file(str(path), there)
+
+    _request(remote_uri, upload, retry=retry)
+
+
+def remove(path: Path, remote_uri: str, *, retry: bool = True) -> None:
+    """Delete a file or folder if it exists."""
+    files.remove(path)
+    if remote_uri:
+        with suppress(FileNotFoundError):
+            _request(remote_uri, lambda system, there: system.rm(there, recursive=True), retry=retry)
+
+
+def list_names(folder: Path, pattern: str, remote_uri: str) -> list[str]:
+    """The names in a folder that match a pattern."""
+    if not remote_uri:
+        return [path.name for path in folder.glob(pattern)]
+    paths: list[str] = []
+    with suppress(FileNotFoundError):
+        paths = _request(remote_uri, lambda system, there: system.ls(there, detail=False))
+    found = [PurePosixPath(path).name for path in paths]
+    return [name for name in found if fnmatch(name, pattern)]
+
+
+def download_if_missing(path: Path, remote_uri: str) -> None:
+    """Copy a file here if it is missing."""
+    if remote_uri and not path.exists():
+        download_path(path, remote_uri)
+
+
+def download_path(path: Path, remote_uri: str) -> None:
+    """Copy a file or folder here, in place of an older one. Does nothing if the address has none."""
+
+    def find(system: AbstractFileSystem, there: str) -> dict[str, Path]:
+        return {name: path / PurePosixPath(name).relative_to(there) for name in system.find(there)}
+
+    def download(name: str, here: Path, system: AbstractFileSystem, there: str) -> None:
+        here.parent.mkdir(parents=True, exist_ok=True)
+        staged = here.with_name(f".{here.name}.{secrets.token_hex(6)}.tmp")  # other processes may do the same
+        try:
+            system.get_file(name, str(staged))
+            os.replace(staged, here)
+        finally:
+            staged.unlink(missing_ok=True)
+
+    for name, here in _request(remote_uri, find).items():
+        _request(remote_uri, partial(download, name, here))
+
+
+def _request(
+    remote_uri: str, operation: Callable[[AbstractFileSystem, str], Response], *, retry: bool = True
+) -> Response:
+    """Call `operation` with the file system of a URL and the path there, with exponential backoff during an outage.
+
+    Raises:
+        FileNotFoundError: there is no such file.
+        OutageError: the object store is unreachable; if `retry`, for `MAX_OUTAGE_S` seconds.
+        StorageError: any other failure, such as missing permissions.
+    """
+    import fsspec
+
+    start = time.monotonic()
+    backoff_s = MIN_BACKOFF_S
+    has_warned = False
+    while True:
+        try:
+            system, there = fsspec.url_to_fs(remote_uri, use_listings_cache=False)
+            return operation(system, there)
+        except FileNotFoundError:
+            raise
+        except Exception as error:  # each file system has its own
+            reason = truncate(str(error)) or type(error).__name__
+            if not _is_transient(error):
+                raise StorageError(f"{remote_uri} cannot be used: {reason}") from error
+            elapsed_s = time.monotonic() - start
+            if not retry or elapsed_s >= MAX_OUTAGE_S:
+                raise OutageError(f"{remote_uri} was unreachable for {elapsed_s:.0f} s ({reason})") from error
+        if not has_warned:
+            logger.warning("%s is unreachable; retrying for up to %.0f s", mask_passwords(remote_uri), MAX_OUTAGE_S)
+            has_warned = True
+        time.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+
+
+def _is_transient(error: BaseException) -> bool:
+    """Return True if the error or one of its causes is a network failure or an overloaded server."""
+    if any(cls.__name__ in TRANSIENT_ERRORS for cls in type(error).__mro__):
+        return True
+    if isinstance(error, OSError) and error.errno in TRANSIENT_ERRNOS:
+        return True
+    if _http_status(error) in TRANSIENT_HTTP_STATUSES:
+        return True
+    return error.__cause__ is not None and _is_transient(error.__cause__)
+
+
+def _http_status(error: BaseException) -> int | None:
+    """Return the HTTP status of an error of botocore, or None for other errors."""
+    response = getattr(error, "response", None)
+    if not isinstance(response, dict):
+        return None
+    return response.get("ResponseMetadata", {}).get("HTTPStatusCode")

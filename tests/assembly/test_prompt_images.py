@@ -1,0 +1,55 @@
+"""What prompts bring that does not fit the pipeline is refused or named before its weights load."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from diffusers import QwenImageEditPipeline, StableDiffusionInpaintPipeline, StableDiffusionPipeline
+from PIL import Image
+
+from raftdiff.assembly import prompts
+from raftdiff.config.sections import ModelConfig
+from raftdiff.core.errors import DataError
+from raftdiff.pipelines.diffusion import loading
+
+WHITE, BLACK = (Image.new("RGB", (8, 8), color) for color in ("white", "black"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "row", "message"),
+    [
+        (
+            QwenImageEditPipeline,
+            {},
+            "has no `image`, and QwenImageEditPipeline makes images from pictures: add a",
+        ),
+        (StableDiffusionInpaintPipeline, {"image": WHITE}, "has no `mask_image`"),
+        (
+            StableDiffusionInpaintPipeline,
+            {"image": WHITE, "mask_image": Image.new("L", (4, 8), 255)},
+            "its image has 8x8 pixels and its mask 4x8; give them the same size",
+        ),
+        (StableDiffusionInpaintPipeline, {"image": WHITE, "mask_image": BLACK}, "the mask is black everywhere"),
+    ],
+)
+def test_pictures_that_do_not_fit_are_refused(kind, row, message, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(loading, "get_pipeline_class", lambda model: kind)
+    with pytest.raises(DataError, match=re.escape(message)):
+        prompts.load_model_prompts([{"prompt": "snow", **row}], ModelConfig())
+
+
+def test_a_picture_for_a_pipeline_that_takes_none_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    [prompt] = prompts.load_prompts([{"prompt": "snow", "image": WHITE}], pictures=["image"])
+    monkeypatch.setattr(loading, "get_pipeline_class", lambda model: StableDiffusionPipeline)
+    with pytest.raises(DataError, match="has a picture `image`, but StableDiffusionPipeline takes ip_adapter_image"):
+        prompts.load_model_prompts([prompt], ModelConfig())
+
+
+def test_settings_of_single_prompts_are_named_once(caplog):
+    rows = [{"prompt": "a", "negative_prompt": "b", "tag": "x"}, {"prompt": "c", "seed": 1}]
+    prompts.load_model_prompts(rows, ModelConfig(path="shapes"))
+    [message] = [record.message for record in caplog.records if record.name == prompts.logger.name]
+    assert message.startswith("the list of prompts: not used: negative_prompt, seed (in 2 of 2 prompts); model.neg")

@@ -1,0 +1,108 @@
+"""Runs whose models come from a Hub that fails or changes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file, save_file
+from transformers import ViTConfig, ViTForImageClassification, ViTImageProcessor
+
+from raftdiff.config.loading import dump_config, load_config
+from raftdiff.config.overrides import override_config
+from support.cli import run_cli, run_cli_failing
+from support.disk import limit_file_size
+from support.hub import FakeHub, serve_hub
+from support.tiny_runs import tiny_pipeline
+from support.tiny_text import text_config, tiny_language_model
+
+NAME = "me/model"
+
+
+@pytest.fixture
+def hub(request, tmp_path, write, monkeypatch) -> Iterator[FakeHub]:
+    """A Hub with the pipeline, the language model or the reward that run.yaml names."""
+    folder = tmp_path / "published"
+    if request.param == "pipeline":
+        tiny_pipeline().save_pretrained(folder)
+        write(name="run", model={"path": NAME})
+    elif request.param == "language model":
+        tiny_language_model().save_pretrained(folder)
+        config = text_config(tmp_path / "runs", rounds=1, model={"path": NAME}, rewards=[{"name": "length"}])
+        (tmp_path / "run.yaml").write_text(dump_config(config), encoding="utf-8")
+    else:
+        sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+        ViTForImageClassification(ViTConfig(image_size=8, patch_size=4, **sizes)).save_pretrained(folder)
+        ViTImageProcessor(size={"height": 8, "width": 8}).save_pretrained(folder)
+        write(name="run", rewards=[{"name": "classifier", "options": {"model": NAME, "labels": ["LABEL_0"]}}])
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("time.sleep", lambda _: None)  # between retries
+    with serve_hub(NAME, folder) as hub:
+        yield hub
+
+
+def publish_other_weights(hub: FakeHub) -> None:
+    hub.commit = "1" * 40
+    for file in hub.folder.rglob("*.safetensors"):
+        save_file({name: 2 * tensor for name, tensor in load_file(file).items()}, file, {"format": "pt"})
+
+
+def last_line(*arguments: object) -> str:
+    """The error of a command that fails. Progress bars may come before it."""
+    result = run_cli(*arguments)
+    assert result.code == 1, result
+    return result.err.splitlines()[-1]
+
+
+@pytest.mark.parametrize("hub", ["pipeline", "language model", "reward"], indirect=True)
+def test_a_download_that_fails_is_told_in_one_line_and_the_same_command_goes_on(hub):
+    hub.name = "someone/else"
+    assert f"the model '{NAME}' is no folder, and the Hub has no such model" in run_cli_failing(
+        "train", "run.yaml", code=1
+    )
+    hub.name, hub.cuts_weights = NAME, True
+    assert last_line("train", "run.yaml") == (
+        f"raftdiff: the model '{NAME}' cannot be downloaded, the connection to the Hub failed: check the network and "
+        "run the command again"
+    )
+    hub.cuts_weights = False
+    with limit_file_size(200):
+        assert "cannot be downloaded, the disk is full: make room, or set HF_HOME" in last_line("train", "run.yaml")
+    assert run_cli("train", "run.yaml").code == 0
+    hub.name, hub.former_name = "new/name", NAME
+    assert "resumed after round 1" in run_cli("resume", "runs/run", "--rounds", 2).out
+
+
+@pytest.mark.parametrize("hub", ["language model"], indirect=True)
+def test_a_hub_that_is_down_is_told_once_with_how_to_use_a_downloaded_model(hub, caplog):
+    hub.is_down = True
+    assert run_cli("train", "run.yaml").code == 1
+    hub.is_down = False
+    assert run_cli("train", "run.yaml").code == 0
+    assert caplog.text.count("the Hub does not answer, and retries can take minutes; set HF_HUB_OFFLINE=1") == 1
+    hub.is_down = True
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+        assert "resumed after round 1" in run_cli("resume", "runs/run", "--rounds", 2).out
+
+
+@pytest.mark.parametrize("hub", ["pipeline", "language model"], indirect=True)
+def test_a_run_whose_model_has_changed_on_the_hub_goes_on_with_the_earlier_commit(hub):
+    earlier = hub.commit
+    assert run_cli("train", "run.yaml").code == 0
+    publish_other_weights(hub)
+    assert "set model.revision in config.yaml to its earlier commit" in last_line("resume", "runs/run", "--rounds", 2)
+    file = Path("runs/run/config.yaml")
+    file.write_text(dump_config(override_config(load_config(file), model={"revision": earlier})), encoding="utf-8")
+    resumed = run_cli("resume", "runs/run", "--rounds", 2)
+    assert resumed.code == 0 and "resumed after round 1" in resumed.out, resumed
+
+
+@pytest.mark.parametrize("hub", ["reward"], indirect=True)
+def test_a_reward_that_has_changed_on_the_hub_is_rejected(hub, caplog):
+    assert run_cli("train", "run.yaml").code == run_cli("resume", "runs/run", "--rounds", 2).code == 0
+    assert "may differ" not in caplog.text
+    publish_other_weights(hub)
+    assert "reward 'classifier' now differs" in last_line("resume", "runs/run", "--rounds", 3)
+    assert f"the reward classifier was {NAME}@{'0' * 40} and is now {NAME}@{'1' * 40}" in caplog.text

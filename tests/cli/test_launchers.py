@@ -1,0 +1,117 @@
+"""Commands under a launcher: the processes work together, or say why they do not."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+from accelerate import Accelerator
+from accelerate.commands.launch import launch_command_parser
+from accelerate.utils import patch_environment, prepare_simple_launcher_cmd_env
+
+from raftdiff.config.loading import load_config
+from raftdiff.runtime.distributed import detect_lost_peers
+from raftdiff.storage.metrics import is_finished, read_metrics
+from support.cli import run_cli
+from support.processes import kill_on_open, run_on_nodes
+
+
+def test_evaluate_in_two_processes_prints_the_numbers_of_one(finished, tmp_path):
+    args = ("evaluate", finished, "--seeds", 8)
+    main, other = run_on_nodes([tmp_path, tmp_path], *args)
+    alone = run_cli(*args)
+    assert (main.code, other.code) == (0, 0)
+    assert "jpeg" in alone.out
+    assert main.out == alone.out
+    assert not list(finished.parent.glob(".raftdiff-*"))
+
+
+def test_evaluate_rejects_nodes_without_a_shared_disk(finished, tmp_path):
+    nodes = [tmp_path / "a", tmp_path / "b"]
+    for node in nodes:
+        shutil.copytree(finished, node / "runs/run")
+    main, _ = run_on_nodes(nodes, "evaluate", "runs/run")
+    assert main.code == 2
+    assert "`output`" in main.err
+
+
+@pytest.mark.slow
+def test_train_and_resume_from_a_url_connect_processes_on_cpus(write, tmp_path):
+    def assert_connected(rank: int) -> None:
+        """Processes that train alone would both write checkpoints."""
+
+        def hook(event: str, args: tuple) -> None:
+            if rank and event == "os.mkdir" and "checkpoints/." in str(args[0]):
+                os._exit(99)
+
+        sys.addaudithook(hook)
+
+    store = (tmp_path / "store").as_uri()
+    path = write(output="runs", copy_to=store)
+    trained = run_on_nodes([tmp_path / "a", tmp_path / "b"], "train", path, setup=assert_connected)
+    assert [node.code for node in trained] == [0, 0]
+    args = ("resume", f"{store}/run", "--rounds", 2)
+    resumed = run_on_nodes([tmp_path / "c", tmp_path / "d"], *args, setup=assert_connected)
+    assert [node.code for node in resumed] == [0, 0]
+    assert len(read_metrics(tmp_path / "store/run/metrics.jsonl")) == 3
+
+    outdated, _ = run_on_nodes([tmp_path / "a", tmp_path / "b"], "resume", "runs/run", "--rounds", 2)
+    assert outdated.code == 1
+    assert f"`raftdiff resume {store}/run`" in outdated.err
+
+
+def test_processes_that_accelerate_has_not_connected_are_rejected(write, tmp_path):
+    path = write()
+    for node in run_on_nodes([tmp_path, tmp_path], "train", path, setup=lambda rank: Accelerator()):
+        assert node.code == 2
+        assert "ACCELERATE_USE_CPU" in node.err
+    assert not load_config(path).folder.exists()
+
+
+@pytest.mark.parametrize(("num_processes", "warns"), [(1, False), (2, True)])
+def test_accelerate_launch_warns_if_it_starts_fewer_processes(write, caplog, num_processes, warns):
+    options = f"--num_processes {num_processes} --num_machines 1 --mixed_precision no --dynamo_backend no train.py"
+    args = launch_command_parser().parse_args(options.split())
+    args.use_cpu = False  # comes from accelerate's configuration file
+    args.num_cpu_threads_per_process = 1
+    _, environment = prepare_simple_launcher_cmd_env(args)
+    added = {name: value for name, value in environment.items() if name not in os.environ}
+    with patch_environment(**added):
+        assert run_cli("train", write()).code == 0
+    assert ("torchrun" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("dead_rank", [pytest.param(0, marks=pytest.mark.slow), 1])
+def test_dead_peer_is_one_line_with_the_resume_command(write, tmp_path, dead_rank):
+    def die_in_round_2(rank: int) -> None:
+        if rank == dead_rank:
+            kill_on_open("scores/round-0002", os.getpid())
+
+    nodes = [tmp_path / "a", tmp_path / "b"]
+    path = write(rounds=2, output="runs", copy_to=(tmp_path / "store").as_uri(), sampling={"batch_size": 2})
+    survivor = run_on_nodes(nodes, "train", path, setup=die_in_round_2)[1 - dead_rank]
+    assert survivor.code == 1
+    [line] = survivor.err.splitlines()
+    assert "`raftdiff resume runs/run`" in line
+    assert [node.code for node in run_on_nodes(nodes, "resume", "runs/run")] == [0, 0]
+    assert is_finished(tmp_path / "a/runs/run")
+
+
+def test_other_runtime_errors_are_not_taken_for_a_dead_peer():
+    with pytest.raises(RuntimeError), detect_lost_peers():
+        raise RuntimeError("Connection closed by peer")
+
+
+@pytest.mark.slow
+def test_torchrun_trains_on_cpus(write):
+    path = write()
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
+    rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
+    command = [*torchrun, *rendezvous, "-m", "raftdiff.train", path]
+    finished = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    assert finished.returncode == 0, finished.stderr
+    scores = load_config(path).folder / "scores" / "round-0001"
+    assert len(list(scores.iterdir())) == 2  # one file from each process

@@ -1,0 +1,116 @@
+"""Presets for large models: their size, their prompts, and single files in place of their models."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from functools import partial
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from PIL import Image
+
+from raftdiff.assembly.build import check_run
+from raftdiff.config.loading import list_presets, load_preset
+from raftdiff.data.prompts import load_packaged_prompts
+from raftdiff.pipelines.diffusion.loading import load_pipeline
+from raftdiff.planning.static_plan import build_static_plan
+from support.cli import run_cli, run_cli_failing
+from support.families import make_pipeline
+from support.original_format import write_checkpoint
+from support.tiny_models import stable_diffusion_xl
+
+LARGE = [name for name in list_presets() if "/" in load_preset(name).model.path]
+SDXL = partial(stable_diffusion_xl, second=24)  # whose text encoders differ in width, by which diffusers tells them
+TINY: dict[str, Callable[[], Any]] = {
+    "sd15-aesthetic": partial(make_pipeline, "sd-eps"),
+    "sd3-pickscore": partial(make_pipeline, "sd3"),
+    "flux-pickscore": partial(make_pipeline, "flux"),
+    "zimage-pickscore": partial(make_pipeline, "z-image"),
+    "sdxl-taste": SDXL,
+    "sdxl-votes": SDXL,
+}
+"""A tiny model of the same family for each preset."""
+
+
+def vote(folder: Path, count: int) -> None:
+    """Write preferences between two images, each for its own prompt."""
+    for name in ("chosen", "rejected"):
+        Image.new("RGB", (16, 16)).save(folder / f"{name}.png")
+    rows = ({"chosen": "chosen.png", "rejected": "rejected.png", "text": f"prompt {i}"} for i in range(count))
+    (folder / "metadata.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+SIZES = [(name, votes) for name in LARGE for votes in ((100, 2000) if name == "sdxl-votes" else (0,))]
+
+
+@pytest.mark.parametrize(("name", "votes"), SIZES)
+@pytest.mark.slow
+def test_a_preset_is_sized_to_learn_and_is_planned_from_any_folder_without_a_warning(
+    name: str, votes: int, tmp_path: Path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    if votes:
+        vote(tmp_path, votes)
+    data = ["--data.path=."] if votes else []
+    shown = run_cli("plan", "--preset", name, "--no-probe", *data)
+    assert shown.code == 0 and shown.err == "" and "warning" not in shown.out.lower(), shown
+    config = load_preset(name)
+    if config.data:
+        config = config.model_copy(update={"data": config.data.model_copy(update={"path": "."})})
+    plan = build_static_plan(config, check_run(config))
+    passes = {stage: work.passes for stage, work in plan.stages.items()}
+    assert plan.stages["train"].steps >= 100
+    assert passes["evaluate"] <= sum(passes.values()) / 4
+    rows = [made.work["train"].images / (2 if votes else 1) for made in plan.rounds[1:]]
+    assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
+
+
+def test_packaged_prompts_are_many_and_none_is_like_another():
+    train, held_out = ([prompt.text for prompt in load_packaged_prompts(name)] for name in ("train", "held-out"))
+    assert len(train) >= 200 and len(held_out) == 48
+
+    def words(text: str) -> set[str]:
+        return set(re.findall(r"\w{3,}", text.casefold()))
+
+    for one, other in combinations([*train, *held_out], 2):
+        shared, both = words(one) & words(other), words(one) | words(other)
+        assert len(shared) < 0.4 * len(both), (one, other)
+    assert all(text == text.strip() and len(text.split()) < 40 for text in [*train, *held_out])
+
+
+@pytest.mark.parametrize("name", sorted(TINY))
+def test_a_single_file_in_its_published_format_takes_the_place_of_a_presets_model(name: str, tmp_path: Path):
+    assert sorted(TINY) == LARGE
+    pipeline = TINY[name]()
+    write_checkpoint(pipeline, tmp_path / "mine.safetensors")
+    TINY[name]().save_pretrained(tmp_path / "published")
+    changes = {"path": str(tmp_path / "mine.safetensors"), "config": str(tmp_path / "published"), "device": "cpu"}
+    if load_preset(name).model.quantization == "nf4":  # which needs a GPU
+        changes["quantization"] = None
+    loaded = load_pipeline(load_preset(name).model.model_copy(update=changes))
+    for part in (part for part in pipeline.components if isinstance(getattr(pipeline, part), torch.nn.Module)):
+        mine, theirs = getattr(pipeline, part).state_dict(), getattr(loaded, part).state_dict()
+        assert mine.keys() == theirs.keys()
+        for weight, tensor in mine.items():
+            found, off = theirs[weight], 0.0
+            if type(found) is not torch.Tensor:  # 8 bits round to 1 / 127 of the largest value
+                found, off = found.dequantize(), float(tensor.abs().max()) / 127
+            torch.testing.assert_close(found, tensor, rtol=0, atol=off)
+
+
+def test_prompts_that_are_all_alike_are_refused_before_anything_is_trained(tmp_path: Path):
+    file = tmp_path / "prompts.txt"
+    file.write_text("a red fox\n" * 300)
+    line = run_cli_failing(
+        "train", "--preset", "sdxl-taste", f"--prompts.source={file}", f"--output={tmp_path / 'runs'}"
+    )
+    assert line.endswith("prompts.txt: all 300 prompts are alike ('a red fox'); give different ones")
+    assert not (tmp_path / "runs").exists()
+    assert run_cli_failing("plan", "--no-probe", "--prompts", "a red fox", "A red fox!").endswith("give different ones")
+    assert run_cli("plan", "--no-probe", "--prompts=[a red fox]").code == 0
+    assert run_cli("plan", "--no-probe", "--prompts", "a red fox", "a fox").code == 0

@@ -1,0 +1,264 @@
+"""Commands that train, resume and evaluate a run, and runs that are refused in one line."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from raftdiff.api import find_unused_name
+from raftdiff.config.loading import load_config
+from raftdiff.storage.metrics import is_finished
+from support.cli import run_cli, run_cli_failing
+from support.disk import limit_file_size
+
+
+def test_train_leaves_a_run_folder(finished):
+    names = {path.name for path in finished.iterdir()}
+    assert names >= {"config.yaml", "metrics.jsonl", "report.html", "lora", "checkpoints", "samples", "scores"}
+
+
+def test_resume_goes_on_with_more_rounds(write):
+    path = write()
+    assert run_cli("train", path).code == 0
+    folder = load_config(path).folder
+    assert f"continue it with `raftdiff resume {folder}`" in run_cli_failing("train", path, code=1)
+    assert "already contains a run" in run_cli_failing(
+        "train", path, "--model.path=./nothing", code=1
+    )  # before it loads
+    assert f"{folder} already contains a run: choose another --name" in run_cli("plan", path, "--no-probe").out
+    result = run_cli("resume", folder, "--rounds", 2)
+    assert result.code == 0 and "resuming with rounds: 1 -> 2" in result.out
+    assert len((folder / "metrics.jsonl").read_text().splitlines()) == 3
+
+
+def test_a_run_that_was_stopped_in_its_added_rounds_is_not_finished(write, tmp_path, caplog):
+    path = write()
+    folder = load_config(path).folder
+    assert run_cli("train", path).code == 0 and is_finished(folder)
+    shutil.copytree(folder / "lora", tmp_path / "earlier")
+    assert run_cli("resume", folder, "--rounds", 2).code == 0
+    shutil.copytree(tmp_path / "earlier", folder / "lora", dirs_exist_ok=True)  # as if stopped before the export
+    assert not is_finished(folder) and run_cli("export", folder).code == 0
+    assert "is from before the latest rounds" in caplog.text
+    assert run_cli("resume", folder).code == 0 and is_finished(folder)
+
+
+def test_a_full_disk_is_one_line_whose_advice_finishes_the_run(write):
+    path = write()
+    folder = load_config(path).folder
+    with limit_file_size(10_000):  # for the settings, but for no checkpoint
+        assert run_cli_failing("train", path, code=1).endswith(
+            f"make room, then continue with `raftdiff resume {folder}`"
+        )
+    assert run_cli("resume", folder).code == 0
+    with limit_file_size(1_000):
+        line = run_cli_failing("export", folder, "--format", "kohya", code=1)
+    assert line.startswith("raftdiff: cannot write ") and "File too large" in line and "make room" in line
+
+
+def test_a_run_folder_that_was_moved_still_resumes(write, tmp_path):
+    path = write()
+    assert run_cli("train", path).code == 0
+    load_config(path).folder.rename(tmp_path / "elsewhere")
+    assert run_cli("resume", tmp_path / "elsewhere", "--rounds", 2).code == 0
+
+
+def test_evaluate_compares_the_lora_with_its_base_on_other_prompts(finished):
+    before = (finished / "metrics.jsonl").read_bytes()
+    result = run_cli("evaluate", finished, "--prompts", "shapes:bare/3", "--seeds", 2, "--guidance", 1, 2)
+    assert result.code == 0, result.err
+    assert "jpeg" in result.out and "not trained on" not in result.out and "guidance scale 2" in result.out
+    assert (finished / "metrics.jsonl").read_bytes() == before
+    notice = "The exported round was chosen on these prompts"
+    assert notice not in result.out and notice in run_cli("evaluate", finished, "--seeds", 1).out
+
+
+def test_evaluate_takes_another_size_and_number_of_steps(finished):
+    result = run_cli("evaluate", finished / "lora", "--seeds", 1, "--steps", 3, "--height", 32, "--width", 16)
+    assert result.code == 0, result.err
+    assert "height: 32, width: 16, num_inference_steps: 3, guidance_scale: 1.0" in result.out
+    assert "model.height and model.width: set both" in run_cli_failing("evaluate", finished, "--height", 32)
+
+
+def test_report_makes_the_page_again(finished):
+    page = finished / "report.html"
+    before = page.read_bytes()
+    page.unlink()
+    assert run_cli("report", finished).code == 0
+    assert len(page.read_bytes()) == len(before)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"rewards": [{"name": "asthetic"}]}, "unknown reward 'asthetic'; did you mean 'aesthetic'?"),
+        ({"rewards": [{"name": "jpeg", "options": {"qualty": 3}}]}, "jpeg has no option 'qualty'; did you mean"),
+        ({"rewards": [{"name": "jpeg", "options": {"quality": 0}}]}, "quality of the JPEG reward is 0"),
+        ({"algorithm": {"options": {"kepe": 1}}}, "raft has no option 'kepe'; did you mean 'keep'?"),
+        ({"algorithm": {"options": {"selection": "locl"}}}, "'selection' is 'locl'; did you mean 'local'?"),
+        ({"sampling": {"samples_per_prompt": 1}}, "samples_per_prompt"),
+        ({"sampling": {"num_inference_steps": 1001}}, "1001 steps are too many; set at most 1000"),
+        ({"sampling": {"trajectory_steps": 2000}}, "2000 steps are too many; set at most 1000"),
+        ({"model": {"dtype": "fp16"}}, "fp16 needs a GPU"),
+        ({"model": {"device": "gpu"}}, "model.device: 'gpu' cannot be used here ("),
+        ({"model": {"device": "cuda:99"}}, "model.device: 'cuda:99' cannot be used here ("),
+        ({"model": {"scheduler": "DDIMSchedulr"}}, "diffusers has no 'DDIMSchedulr'; did you mean 'DDIMScheduler'?"),
+        ({"adapter": {"targets": ["to_x"]}}, "adapter.targets: no layer is called ['to_x']"),
+        ({"prompts": {"source": "none.txt"}}, "none.txt: there is no such file or folder"),
+        ({"roundz": 3}, "unknown key 'roundz'; did you mean 'rounds'?"),
+    ],
+)
+def test_a_setting_that_cannot_be_run_is_one_line_and_exit_code_2(write, changes, message):
+    assert message in run_cli_failing("train", write(**changes))
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (["--rewards=asthetic"], "unknown reward 'asthetic'; did you mean 'aesthetic'?"),
+        (["--rewards={name: jpeg, options: {qualty: 3}}"], "jpeg has no option 'qualty'; did you mean 'quality'?"),
+        (["--algorithm=reward-gradient", "--rewards=jpeg"], "follows the gradient of its rewards, and jpeg has none"),
+        (["--adapter.start=./nothing", "--adapter.rank=null"], "nothing: there is no such file or folder"),
+        (["--model.quantization=int8"], "int8 saves memory only with model.gradient_checkpointing: true"),
+        (["--model.path=./nothing", "--sampling.guidance-scale=null"], "'./nothing': there is no such folder"),
+        (["--model.path=./nothing", "--model.modality=text"], "'./nothing': there is no such folder"),
+    ],
+    ids=lambda value: value[0] if isinstance(value, list) else "",
+)
+def test_plan_refuses_what_train_refuses_without_loading_weights(write, settings, message):
+    if "--model.modality=text" in settings:
+        settings = [*settings, "--sampling.num-inference-steps=25", "--sampling.guidance-scale=null"]
+    trained, planned = run_cli("train", write(), *settings), run_cli("plan", write(), "--no-probe", *settings)
+    assert message in trained.err and trained.err.count("\n") == 1
+    assert (planned.code, planned.err) == (trained.code, trained.err)
+
+
+def test_a_reward_from_a_module_needs_permission_at_each_launch(write):
+    path = write(rewards=[{"name": "raftdiff.reward_models.image_stats:JpegReward"}])
+    assert "--allow-code" in run_cli_failing("train", path)
+    result = run_cli("train", path, "--allow-code")
+    assert result.code == 0, result.err
+    folder = load_config(path).folder
+    assert "--allow-code" in run_cli_failing("resume", folder)
+    assert run_cli("resume", folder, "--allow-code").code == 0
+
+
+def test_a_folder_that_is_no_pipeline_is_refused(write, tmp_path):
+    message = run_cli_failing("train", write(model={"path": str(tmp_path)}), code=1)
+    assert f"{tmp_path}: no model_index.json there; give the folder of a saved diffusers pipeline" in message
+
+
+def test_a_pipeline_that_is_not_whole_is_refused_in_one_line(write, tmp_path, model):
+
+    shutil.copytree(model, tmp_path / "part")
+    (tmp_path / "part" / "unet" / "diffusion_pytorch_model.safetensors").unlink()
+    assert "cannot be loaded" in run_cli_failing("train", write(model={"path": str(tmp_path / "part")}), code=1)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"", "contains no prompts"),
+        (b"\n \n", "contains no prompts"),
+        (b"\x89PNG\r\n\x1a\n\0", "prompts.txt, line 1: "),
+        (None, "no"),
+    ],
+)
+def test_a_prompt_file_that_cannot_be_used_is_one_line(write, tmp_path, content, message):
+    if content is not None:
+        (tmp_path / "prompts.txt").write_bytes(content)
+    assert message in run_cli_failing("train", write(prompts={"source": str(tmp_path / "prompts.txt")}))
+    assert message in run_cli_failing("sample", "--prompts", tmp_path / "prompts.txt", "--out", tmp_path / "out")
+
+
+def test_a_folder_that_is_not_a_run_is_refused(tmp_path):
+    assert "is not a run folder: it has no config.yaml" in run_cli_failing("resume", tmp_path / "none")
+    assert "is not a run folder" in run_cli_failing("evaluate", tmp_path)
+
+
+@pytest.mark.parametrize("part", ["lora", "checkpoints/round-0001-step-00000"])
+def test_an_export_replaces_no_part_of_a_run(finished, tmp_path, part):
+    other = shutil.copytree(finished, tmp_path / "other")
+    before = sorted((other / part).iterdir())
+    assert "belongs to the run" in run_cli_failing("export", finished, "--merged", "--output", other / part)
+    assert sorted((other / part).iterdir()) == before
+
+
+@pytest.mark.parametrize("rounds", [0, -1])
+def test_resume_refuses_less_than_one_round_and_keeps_the_settings(finished, tmp_path, rounds):
+    folder = shutil.copytree(finished, tmp_path / "copy")
+    assert "rounds: Input should be greater than or equal to 1" in run_cli_failing("resume", folder, "--rounds", rounds)
+    assert load_config(folder / "config.yaml").rounds == 1
+
+
+def test_a_run_without_a_trained_reward_counts_held_out_samples_that_lack_a_score(tmp_path):
+    data, prompts = tmp_path / "data.jsonl", tmp_path / "prompts.jsonl"
+    data.write_text('{"prompt": "un cercle", "completion": "a circle"}')
+    rows = '{"prompt": "French: un cercle. English:", "answer": "a"}', '{"prompt": "French: une croix. English:"}'
+    prompts.write_text("\n".join(rows))
+    result = run_cli(
+        *("train", "--output", tmp_path, "--rounds=1", "--model.modality=text", "--sampling.max-new-tokens=4"),
+        *("--algorithm=sft", "--data", data, "--prompts", prompts, "--rewards=[]", "--max-failed=0.5"),
+        "--evaluation.held-out-rewards=exact-match",
+    )
+    assert result.code == 0 and "2 of 4 held-out samples lack a score" in result.out
+
+
+def test_a_tilde_in_the_output_is_the_home_folder(write, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    assert run_cli("train", write(), "--output=~/runs").code == 0
+    assert is_finished(tmp_path / "home" / "runs" / "run") and not (tmp_path / "~").exists()
+    assert find_unused_name("~/runs", "run") == "run-2"
+
+
+def test_a_merged_model_has_no_kohya_format(finished, tmp_path):
+    assert "remove one" in run_cli_failing(
+        "export", finished, "--merged", "--format", "kohya", "--output", tmp_path / "model"
+    )
+
+
+@pytest.mark.parametrize(
+    ("argument", "advice"),
+    [
+        ({"guidance_scale": 5.0}, "set sampling.guidance_scale instead"),
+        ({"num_inference_steps": 3}, "set sampling.num_inference_steps instead"),
+        ({"output_type": "pil"}, "remove it"),
+        ({"return_dict": False}, "remove it"),
+        ({"latents": 1}, "set seed instead"),
+    ],
+)
+def test_the_call_of_the_pipeline_cannot_override_what_a_run_sets(write, argument, advice):
+    assert run_cli_failing("train", write(model={"call": argument})).endswith(advice)
+
+
+def test_an_option_of_preference_models_that_is_no_number_is_one_line(finished):
+    assert "epochs: Input should be a valid integer" in run_cli_failing(
+        "preference", "train", finished, "--epochs", "many"
+    )
+
+
+def test_evaluate_takes_the_prompts_that_the_run_was_trained_on(finished, tmp_path):
+    (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n")
+    result = run_cli("evaluate", finished, "--prompts", tmp_path / "prompts.txt")
+    assert result.code == 0 and "jpeg" in result.out, result.err
+
+
+def test_resume_refuses_fewer_rounds_than_are_finished_and_keeps_the_settings(write):
+    path = write(rounds=2)
+    folder = load_config(path).folder
+    assert run_cli("train", path).code == 0
+    assert "has finished 2 rounds" in run_cli_failing("resume", folder, "--rounds", 1, code=1)
+    assert load_config(folder / "config.yaml").rounds == 2
+
+
+@pytest.mark.parametrize("device", ["gpu", "cuda:99"])
+def test_a_device_of_a_reward_that_does_not_exist_is_one_line(write, device):
+    line = f"rewards: clip: device {device!r} cannot be used here"
+    assert line in run_cli_failing(
+        "train", write(rewards=[{"name": "clip", "options": {"model": "shapes", "device": device}}])
+    )
+    assert line in run_cli_failing(
+        "sample", "--prompts=a", "--best-of=2", "--reward=clip", f"--option=clip.device={device}"
+    )

@@ -1,0 +1,176 @@
+"""Two nodes without a shared disk train through a real S3 server (SeaweedFS), which fails in the middle of the run."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+from safetensors.torch import load
+
+from raftdiff.storage import shared_files
+from support.cli import run_cli
+from support.processes import free_port, kill_on_open, run_on_nodes
+from support.rounding import assert_all_same
+from support.tiny_runs import read_exported_adapter
+
+pytestmark = pytest.mark.s3
+
+ACCESS_KEY = "test-access-key"
+SECRET_KEY = "test-secret-key"
+BUCKET = "bucket"
+URL = f"s3://{BUCKET}/runs"
+OUTAGE_S = 20
+MAX_STARTUP_S = 90
+
+
+class SeaweedServer:
+    """An S3 server on 127.0.0.1 that keeps its data and ports when it is restarted."""
+
+    def __init__(self, directory: Path):
+        self.directory = directory
+        ports: set[int] = set()
+        while len(ports) < 8:
+            ports.add(free_port())
+        self.port_options = {}
+        for service in ("master", "volume", "filer", "s3"):
+            self.port_options[f"-{service}.port"] = ports.pop()
+            self.port_options[f"-{service}.port.grpc"] = ports.pop()
+        self.endpoint = f"http://127.0.0.1:{self.port_options['-s3.port']}"
+        credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
+        identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
+        (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+
+    def start(self) -> None:
+        options = [
+            "-dir=.",
+            "-ip=127.0.0.1",
+            "-ip.bind=127.0.0.1",
+            "-master.peers=none",  # no leader election
+            "-master.telemetry=false",
+            "-master.volumeSizeLimitMB=16",
+            "-volume.max=32",
+            "-volume.minFreeSpace=0",
+            "-filer.localSocket=filer.sock",
+            "-s3",
+            "-s3.config=s3.json",
+            "-s3.ip.bind=127.0.0.1",
+            "-s3.localSocket=s3.sock",
+            "-s3.port.iceberg=0",
+        ]
+        options += [f"{name}={port}" for name, port in self.port_options.items()]
+        with open(self.directory / "weed.log", "ab") as log:
+            self.process = subprocess.Popen(["weed", "server", *options], cwd=self.directory, stdout=log, stderr=log)
+
+    def wait_until_writable(self) -> None:
+        from botocore.exceptions import BotoCoreError, ClientError
+        from botocore.session import get_session
+
+        client = get_session().create_client("s3")
+        deadline = time.monotonic() + MAX_STARTUP_S
+        while self.process.poll() is None and time.monotonic() < deadline:
+            with suppress(BotoCoreError, ClientError):
+                if not client.list_buckets()["Buckets"]:
+                    client.create_bucket(Bucket=BUCKET)
+                client.put_object(Bucket=BUCKET, Key="ready", Body=b"ready")
+                client.close()
+                return
+            time.sleep(0.2)
+        pytest.fail(f"weed did not start:\n{(self.directory / 'weed.log').read_text()[-2000:]}")
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory) -> Iterator[SeaweedServer]:
+    assert shutil.which("weed"), "weed is not on PATH: run `make test-s3`"
+    server = SeaweedServer(tmp_path_factory.mktemp("seaweedfs"))
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            patch.delenv(name)
+        patch.setenv("AWS_ENDPOINT_URL", server.endpoint)
+        patch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
+        patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+        patch.setenv("AWS_DEFAULT_REGION", "us-east-1")
+        patch.setenv("AWS_MAX_ATTEMPTS", "1")  # botocore's own retries take a random time of up to 15 s
+        patch.setenv("no_proxy", "127.0.0.1")
+        server.start()
+        try:
+            server.wait_until_writable()
+            yield server
+        finally:
+            server.kill()
+
+
+def assert_matches_one_process(folder: Path, config_file: Path, output: Path) -> None:
+    assert run_cli("train", config_file, "--output", output).code == 0
+    expected = load(read_exported_adapter(output / "run"))
+    actual = load(read_exported_adapter(folder))
+    assert_all_same([actual[name] for name in expected], expected.values())
+
+
+def kill_server_in_round_2(server: SeaweedServer, rank: int) -> None:
+    if rank == 0:
+        kill_on_open("samples/round-0002", server.process.pid)
+
+
+def test_server_listens_on_loopback_only(server):
+    connections = psutil.Process(server.process.pid).net_connections("tcp")
+    hosts = {connection.laddr.ip for connection in connections if connection.status == psutil.CONN_LISTEN}
+    assert hosts == {"127.0.0.1"}
+
+
+def test_wrong_credentials_are_not_retried(server, tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    [node] = run_on_nodes([tmp_path], "resume", f"{URL}/run")
+    assert node.code == 1
+    assert "cannot be used" in node.err
+
+
+def test_training_continues_through_an_outage(server, write, tmp_path):
+    def restart_after_outage() -> None:
+        server.process.wait(timeout=120)
+        time.sleep(OUTAGE_S)
+        server.start()
+
+    path = write(rounds=2, output="runs", sampling={"batch_size": 2})
+    args = ("train", path, f"--copy_to={URL}/short")
+    with ThreadPoolExecutor(1) as pool:
+        restart = pool.submit(restart_after_outage)
+        directories = [tmp_path / "a", tmp_path / "b"]
+        nodes = run_on_nodes(directories, *args, setup=lambda rank: kill_server_in_round_2(server, rank))
+        restart.result()
+    server.wait_until_writable()
+    assert [node.code for node in nodes] == [0, 0], nodes
+    assert_matches_one_process(tmp_path / "a/runs/run", path, tmp_path / "alone")
+
+
+def test_lasting_outage_is_one_line_whose_command_finishes_the_run(server, write, tmp_path, monkeypatch):
+    path = write(rounds=2, output="runs", sampling={"batch_size": 2})
+    directories = [tmp_path / "a", tmp_path / "b"]
+    args = ("train", path, f"--copy_to={URL}/long")
+    with monkeypatch.context() as patch:
+        patch.setattr(shared_files, "MAX_OUTAGE_S", 1.0)
+        nodes = run_on_nodes(directories, *args, setup=lambda rank: kill_server_in_round_2(server, rank))
+    server.kill()
+    server.start()
+    server.wait_until_writable()
+    for node in nodes:
+        assert node.code == 1
+        [line] = node.err.splitlines()
+        assert "`raftdiff resume runs/run`" in line
+        assert f"`raftdiff resume {URL}/long/run`" in line
+
+    on_new_nodes = run_on_nodes([tmp_path / "c", tmp_path / "d"], "resume", f"{URL}/long/run")
+    assert [node.code for node in on_new_nodes] == [0, 0], on_new_nodes
+    assert_matches_one_process(tmp_path / "c/runs/run", path, tmp_path / "alone")

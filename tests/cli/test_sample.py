@@ -1,0 +1,188 @@
+"""Sampling from a model with and without a LoRA, and scoring the results."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import yaml
+from PIL import Image
+from safetensors.torch import load_file, save_file
+
+from support.cli import run_cli, run_cli_failing
+
+
+def test_sample_and_score_make_pictures_and_their_scores(tmp_path, model, finished):
+    images = tmp_path / "images"
+    prompts = tmp_path / "prompts.txt"
+    prompts.write_text("a red circle\na blue square\n", encoding="utf-8")
+    result = run_cli(
+        *("sample", "--model", model, "--lora", finished / "lora", "--prompts", prompts, "--seeds", 2),
+        *("--steps", 2, "--guidance", 1, "--out", images),
+    )
+    assert result.code == 0, result.err
+    rows = [json.loads(line) for line in (images / "metadata.jsonl").read_text(encoding="utf-8").splitlines()]
+    assert [(row["text"], row["seed"]) for row in rows] == [
+        ("a red circle", 0),
+        ("a red circle", 1),
+        ("a blue square", 0),
+        ("a blue square", 1),
+    ]
+    assert all((images / row["file_name"]).is_file() for row in rows) and (images / "grid.png").is_file()
+    result = run_cli("score", images, "--reward", "jpeg", "--reward", "shapes-oracle", "--option", "jpeg.quality=50")
+    assert result.code == 0 and "4/4" in result.out
+    lines = (images / "scores.csv").read_text(encoding="utf-8").splitlines()
+    assert lines[0] == "file_name,text,jpeg,shapes-oracle" and len(lines) == 5
+
+
+@pytest.fixture
+def portrait(tmp_path, finished) -> Path:
+    """The folder of a finished run with a size, a scheduler, a negative prompt and an argument of its own."""
+    shutil.copytree(finished, tmp_path / "portrait")
+    file = tmp_path / "portrait" / "config.yaml"
+    config = yaml.safe_load(file.read_text(encoding="utf-8"))
+    config["model"] |= {"height": 32, "width": 16, "scheduler": "DDIMScheduler"}
+    config["model"] |= {"negative_prompt": "blur", "call": {"eta": 0.5}}
+    file.write_text(yaml.safe_dump(config), encoding="utf-8")
+    return tmp_path / "portrait"
+
+
+def test_a_lora_is_sampled_as_in_its_run_unless_options_say_otherwise(tmp_path, portrait):
+    def sample(lora: Path, *more: object) -> tuple[tuple[int, int], str]:
+        result = run_cli("sample", "--lora", lora, "--prompts", "a cat", "--seeds", 1, "--out", tmp_path / "out", *more)
+        assert result.code == 0, result.err
+        return Image.open(tmp_path / "out" / "00000.png").size, result.out.split("\n")[0]
+
+    used = "scheduler: DDIMScheduler, height: 32, width: 16, negative_prompt: blur, call: {'eta': 0.5}"
+    for lora in (portrait, portrait / "lora", portrait / "lora" / "pytorch_lora_weights.safetensors"):
+        size, line = sample(lora)
+        assert size == (16, 32) and f"{used}, num_inference_steps: 2, guidance_scale: 1.0" in line
+    size, line = sample(portrait, "--height", 16, "--width", 32, "--steps", 3, "--guidance", 2)
+    assert size == (32, 16) and "num_inference_steps: 3, guidance_scale: 2.0" in line
+
+
+def test_pictures_that_cannot_be_written_are_one_error(tmp_path, model):
+    (tmp_path / "file").write_bytes(b"")
+    arguments = ("sample", "--model", model, "--prompts", "a red circle", "--seeds", 1, "--steps", 2)
+    for out in (tmp_path / "file", tmp_path / "file" / "below"):
+        result = run_cli(*arguments, "--out", out)
+        assert result.code == 1 and f"cannot write {out}" in result.err and len(result.err.splitlines()) == 1
+
+
+def test_a_lora_changes_the_pictures_and_a_seed_repeats_them(tmp_path, model, finished):
+    def picture(name: str, *more: object) -> bytes:
+        arguments = ("sample", "--model", model, "--prompts", "a red circle", "--seeds", 1, "--steps", 2, *more)
+        assert run_cli(*arguments, "--out", tmp_path / name).code == 0
+        return (tmp_path / name / "00000.png").read_bytes()
+
+    big = tmp_path / "big"
+    big.mkdir()
+    source = finished / "lora" / "pytorch_lora_weights.safetensors"
+    save_file({name: 20 + 20 * tensor for name, tensor in load_file(source).items()}, big / source.name)
+    assert picture("one") == picture("again") != picture("aligned", "--lora", big)
+
+
+def test_the_best_of_n_may_reject_candidates_early(tmp_path, model):
+    arguments = ("sample", "--model", model, "--prompts", "a red circle", "--steps", 4, "--guidance", 1)
+    best = ("--best-of", 4, "--reward", "jpeg", "--seeds", 2)
+    result = run_cli(*arguments, *best, "--pruning", "2:2", "3:1", "--out", tmp_path / "best")
+    assert result.code == 0 and "8 candidates, 6 pruned before they were finished" in result.out
+    rows = [json.loads(line) for line in (tmp_path / "best" / "metadata.jsonl").read_text().splitlines()]
+    assert len(rows) == 2 and rows[0]["seed"] in range(4) and rows[1]["seed"] in range(4, 8)
+    assert [row["scored"] for row in rows] == [1, 1]
+    seed = ("--seeds", 1, "--first-seed", rows[1]["seed"])
+    assert run_cli(*arguments, *seed, "--out", tmp_path / "again").code == 0
+    one, other = (np.array(Image.open(tmp_path / name)) for name in ("best/00001.png", "again/00000.png"))
+    assert abs(one.astype(int) - other).max() <= 1
+    assert "give the step and the number of candidates" in run_cli_failing(*arguments, *best, "--pruning", "2")
+    assert "add --best-of N" in run_cli_failing(*arguments, "--pruning", "2:1")
+
+
+def test_a_lora_of_another_base_is_one_clear_line(tmp_path, model, finished):
+    source = finished / "lora" / "pytorch_lora_weights.safetensors"
+    other = {name: tensor.repeat(1, 2) if "lora_A" in name else tensor for name, tensor in load_file(source).items()}
+    (tmp_path / "other").mkdir()
+    save_file(other, tmp_path / "other" / source.name)
+    arguments = ("sample", "--model", model, "--prompts", "a red circle", "--out", tmp_path / "images", "--lora")
+    line = run_cli_failing(*arguments, tmp_path / "other", code=1)
+    assert "does not fit StableDiffusionPipeline" in line and "use a LoRA for a model of this family" in line
+    assert "there is no such file or folder" in run_cli_failing(*arguments, tmp_path / "nothing", code=1)
+    assert not (tmp_path / "images").exists()
+
+
+def test_samples_that_cannot_be_scored_are_refused(tmp_path):
+    assert "contains no prompts or examples" in run_cli_failing("score", tmp_path, "--reward", "jpeg")
+    assert "write REWARD.NAME=VALUE" in run_cli_failing("score", tmp_path, "--reward", "jpeg", "--option", "quality=3")
+    assert "--reward jpeg is given more than once" in run_cli_failing(
+        "score", tmp_path, "--reward=jpeg", "--reward=jpeg"
+    )
+    (tmp_path / "metadata.jsonl").write_text("", encoding="utf-8")
+    assert "contains no prompts or examples" in run_cli_failing("score", tmp_path, "--reward", "jpeg")
+
+
+def test_another_programs_config_beside_a_lora_is_not_that_of_a_run(tmp_path, model, finished):
+    (tmp_path / "config.yaml").write_text("of_another_trainer: true")
+    lora = shutil.copy(finished / "lora" / "pytorch_lora_weights.safetensors", tmp_path / "style.safetensors")
+    result = run_cli(
+        "sample", "--model", model, "--lora", lora, "--prompts", "a", "--steps", 2, "--out", tmp_path / "out"
+    )
+    assert result.code == 0, result.err
+    assert "typo is not a run folder" in run_cli_failing("resume", tmp_path / "typo")
+
+
+def test_edits_are_scored_against_the_pictures_that_they_were_made_from(tmp_path):
+    for name, size in {"red": 64, "blue": 64, "large-red": 96}.items():
+        Image.new("RGB", (size, size), name.removeprefix("large-")).save(tmp_path / f"{name}.png")
+    rows = [{"image": "large-red.png", "target": f"{color}.png", "text": "paint it"} for color in ("red", "blue")]
+    (tmp_path / "metadata.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    result = run_cli("score", tmp_path, "--reward=input-similarity", "--option=input-similarity.model=shapes")
+    assert result.code == 0 and "2/2" in result.out, result.err
+    kept, changed = (line.split(",") for line in (tmp_path / "scores.csv").read_text().splitlines()[1:])
+    assert (kept[0], changed[0]) == ("red.png", "blue.png")
+    assert float(kept[2]) == pytest.approx(1, abs=1e-4) and float(changed[2]) < 0.99
+
+
+def test_texts_are_scored_against_a_column_of_their_file(tmp_path):
+    rows = [{"prompt": "2+2", "completion": "4", "answer": "4"}, {"prompt": "2+3", "completion": "4", "answer": "5"}]
+    (tmp_path / "texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    assert run_cli("score", tmp_path / "texts.jsonl", "--reward", "exact-match").code == 0
+    assert (tmp_path / "texts-scores.csv").read_text().splitlines()[1:] == ["2+2,4,1.0", "2+3,4,0.0"]
+
+
+def test_a_reward_from_a_module_is_refused_with_advice_that_works(tmp_path):
+    line = run_cli_failing("sample", "--prompts", "a", "--best-of", 2, "--reward", "my_reward:Mine", "--out", tmp_path)
+    assert "register the class" in line and "--allow-code" not in line
+
+
+def test_a_run_that_trained_all_weights_is_refused_as_a_lora_with_advice_that_works(write, tmp_path, model):
+    assert run_cli("train", write(adapter={"method": "full", "rank": None})).code == 0
+    run, arguments = tmp_path / "runs" / "run", ("sample", "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
+    assert "has whole weights, as adapter.method: full" in run_cli_failing(*arguments, "--lora", run, code=1)
+    assert "has whole weights" in run_cli_failing("train", write(name="next", adapter={"start": str(run)}), code=1)
+    shutil.copytree(run / "lora" / "unet", shutil.copytree(model, tmp_path / "copy") / "unet", dirs_exist_ok=True)
+    assert run_cli(*arguments, "--model", tmp_path / "copy").code == 0
+
+
+def test_a_tilde_in_the_path_of_an_option_is_the_home_folder(tmp_path, finished, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(finished, tmp_path / "home" / "run")
+    (tmp_path / "home" / "prompts").write_text("a cat\na dog\n")
+    result = run_cli("sample", "--lora=~/run", "--prompts=~/prompts", "--seeds=1", "--out=~/images")
+    assert result.code == 0 and "2 images" in result.out, result.err
+    assert run_cli("score", "~/images", "--reward=jpeg").code == 0
+    assert (tmp_path / "home" / "images" / "scores.csv").is_file() and not (tmp_path / "~").exists()
+
+
+def test_a_negative_number_of_prompts_to_show_is_refused(tmp_path):
+    assert "must be 0 or more, not -1" in run_cli_failing("rescore", tmp_path, "--show=-1")
+
+
+@pytest.mark.parametrize("option", ["--batch-size", "--height", "--width"])
+def test_a_size_of_0_is_refused_and_not_taken_for_the_default(tmp_path, option):
+    assert "must be 1 or more, not 0" in run_cli_failing(
+        "sample", "--prompts=a", "--steps=1", option, 0, "--out", tmp_path
+    )

@@ -1,0 +1,205 @@
+"""The configuration on the command line: files, presets, and settings over them."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from raftdiff.cli.main import parse_args
+from raftdiff.config.loading import load_config, parse_config
+from raftdiff.config.overrides import read_rewards
+from raftdiff.config.schema import RunConfig
+from support.cli import run_cli, run_cli_failing
+
+
+def test_show_config_prints_what_reads_back_as_the_same_configuration(write):
+    path = write()
+    shown = run_cli("show-config", path)
+    assert shown.code == 0 and shown.err == ""
+    assert parse_config(yaml.safe_load(shown.out), where="") == load_config(path)
+    assert yaml.safe_load(run_cli("show-config", "--preset", "demo").out)["name"] == "demo"
+    assert parse_config(yaml.safe_load(run_cli("show-config").out), where="") == RunConfig()
+
+
+def test_settings_on_the_command_line_replace_those_of_the_file(write):
+    shown = run_cli("show-config", write(), "--rounds", 8, "--training.learning-rate", "3e-4", "--model.dtype", "bf16")
+    config = parse_config(yaml.safe_load(shown.out), where="")
+    assert (config.rounds, config.training.learning_rate, config.model.dtype) == (8, 3e-4, "bf16")
+    assert config.training.steps == 2
+
+
+def test_another_model_on_the_command_line_keeps_nothing_that_belongs_to_the_first(write):
+    def model(*arguments: object) -> dict[str, object]:
+        values = yaml.safe_load(run_cli("show-config", *arguments).out)["model"]
+        return {name: values[name] for name in ("path", "config", "variant")}
+
+    sdxl, preset = "stabilityai/stable-diffusion-xl-base-1.0", ("--preset", "sdxl-taste")
+    assert model(*preset) == {"path": sdxl, "config": None, "variant": "fp16"}
+    assert model(*preset, "--model.path=./mine") == {"path": "./mine", "config": None, "variant": None}
+    mine = "./mine.safetensors"
+    assert model(*preset, f"--model.path={mine}") == {"path": mine, "config": sdxl, "variant": "fp16"}
+    assert model(*preset, "--model.path", mine, "--model.config=other")["config"] == "other"
+    assert model("--preset", "demo", f"--model.path={mine}")["config"] is None
+    assert model(write(model={"path": "./first.safetensors"}), f"--model.path={mine}")["config"] is None
+
+
+def test_sections_that_the_file_does_not_have_are_set_on_the_command_line(write):
+    writer = ("--prompts.writer.path", "shapes", "--prompts.writer.max-new-tokens=7")
+    shown = run_cli(
+        "show-config", write(), "--data.path=mine", "--data.share", "0.5", *writer, "--evaluation.prompts", "a"
+    )
+    config = parse_config(yaml.safe_load(shown.out), where="")
+    assert config.data is not None and (config.data.path, config.data.share) == ("mine", 0.5)
+    assert config.prompts.writer is not None and config.prompts.writer.max_new_tokens == 7
+    over = run_cli("show-config", write(data={"path": "theirs"}), "--data.share", "0.5")
+    assert yaml.safe_load(over.out)["data"] == {
+        "path": "theirs",
+        "limit": None,
+        "share": 0.5,
+        "held_out": 0.0,
+        "background": "white",
+        "aspect_ratio_buckets": False,
+        "columns": {},
+        "uncaptioned": None,
+    }
+    assert "data.path: Field required" in run_cli_failing("show-config", write(), "--data.share", "0.5")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "place", "value"),
+    [
+        (['--model.call={"clip_skip":1}'], "model.call", {"clip_skip": 1}),
+        (
+            ["--model.call={clip_skip: 2, eta: 0.5, sizes: [1, 2]}"],
+            "model.call",
+            {"clip_skip": 2, "eta": 0.5, "sizes": [1, 2]},
+        ),
+        (["--model.call", '{"clip_skip": 1}', "--rounds", "8"], "model.call", {"clip_skip": 1}),
+        (["--model.call={}"], "model.call", {}),
+        (["--model.call={clip_skip: 1}", "--model.call.clip-skip", "3"], "model.call", {"clip_skip": 3}),
+        (["--rewards.0.options={limit: 5}"], "rewards.0.options", {"limit": 5}),
+        (["--algorithm.options={beta: 2}"], "algorithm.options", {"beta": 2}),
+        (["--data={path: mine, share: 0.5}"], "data.share", 0.5),
+        (["--data={path: mine}", "--data.share", "0.5"], "data.path", "mine"),
+        (["--data", "null"], "data", None),
+        (["--rewards=[{name: clip}, {name: aesthetic, weight: 2}]", "--rewards.1.weight=3"], "rewards.1.weight", 3.0),
+        (["--evaluation.held_out_rewards=[{name: aesthetic}]"], "evaluation.held_out_rewards.0.name", "aesthetic"),
+        (["--rewards=pickscore"], "rewards.0.name", "pickscore"),
+        (["--rewards=pickscore", "--rewards.0.weight=2"], "rewards.0.weight", 2.0),
+        (["--rewards", "clip", "jpeg"], "rewards.1.name", "jpeg"),
+        (["--prompts=mine.txt"], "prompts.source", "mine.txt"),
+        (["--prompts.per-round=4", "--prompts", "a", "b: c"], "prompts.source", ["a", "b: c"]),
+        (["--prompts.per-round=4", "--prompts", "a", "b: c"], "prompts.per_round", 4),
+        (["--algorithm=dpo"], "algorithm.name", "dpo"),
+        (["--adapter.targets=attention"], "adapter.targets", "attention"),
+        (["--adapter.targets=to_q"], "adapter.targets", ["to_q"]),
+        (["--sampling.sizes={height: 64, width: 32}"], "sampling.sizes.0.width", 32),
+        (["--evaluation.guidance-scales", "1", "2.5"], "evaluation.guidance_scales", [1.0, 2.5]),
+        (["--model.gradient-checkpointing=true"], "model.gradient_checkpointing", True),
+        (["--model.gradient-checkpointing"], "model.gradient_checkpointing", True),
+        (["--model.no-channels-last"], "model.channels_last", False),
+        (["--model.channels-last=false"], "model.channels_last", False),
+        (["--training.learning_rate=1e-5"], "training.learning_rate", 1e-5),
+        (["--adapter.rank=null"], "adapter.rank", None),
+        (["--adapter.rank=None"], "adapter.rank", None),
+        (["--model.call.clip-skip=2"], "model.call.clip_skip", 2),
+        (["--model.negative-prompt=[deformed], bad: #1"], "model.negative_prompt", "[deformed], bad: #1"),
+        (["--name=123"], "name", "123"),
+    ],
+    ids=lambda value: " ".join(map(str, value)) if isinstance(value, list) else "",
+)
+def test_mappings_and_sections_are_yaml_or_json_on_the_command_line(write, arguments, place, value):
+    shown = run_cli("show-config", write(), *arguments)
+    assert shown.code == 0, shown.err
+    found = yaml.safe_load(shown.out)
+    for part in place.split("."):
+        found = found[int(part) if part.isdecimal() else part]
+    assert found == value
+
+
+def test_rewards_can_be_those_of_another_file(tmp_path):
+    weights, run = tmp_path / "weights.yaml", tmp_path / "run.yaml"
+    weights.write_text("accuracy: 0.9\nrewards: [{name: jpeg, weight: 0.5}, {name: clip, options: {model: shapes}}]\n")
+    run.write_text(f"rewards: {{from: {weights}}}")
+    for arguments in ([run], [f"--rewards={{from: {weights}}}"]):
+        rewards = yaml.safe_load(run_cli("show-config", *arguments, "--rewards.1.weight", 2).out)["rewards"]
+        assert [(reward["name"], reward["weight"]) for reward in rewards] == [("jpeg", 0.5), ("clip", 2.0)]
+    weights.write_text("weights: {}\n")
+    assert "run.yaml: rewards: " in run_cli_failing("show-config", run)
+    assert "weights.yaml has no list `rewards`" in run_cli_failing("show-config", f"--rewards={{from: {weights}}}")
+    weights.unlink()
+    assert "weights.yaml: no such file; `raftdiff preference weights` writes one" in run_cli_failing("show-config", run)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--model.call={clip_skip: 1"], "--model.call: not YAML: line 1: "),
+        (["--model.call=3"], "model.call: Input should be a valid dictionary, found '3'"),
+        (["--model.call"], "--model.call needs a value"),
+        (["--model.call", "--rounds=8"], "--model.call needs a value"),
+        # what a shell makes of {"clip_skip":1} without quotes around it
+        (["--model.call={clip_skip:1}"], "--model.call: put it in quotes, with a space after each colon"),
+        (["--rewards=[{name: clip, wait: 1}]"], "unknown key 'rewards.0.wait'; did you mean 'weight'?"),
+        (["--data={share: 0.5}"], "data.path: Field required"),
+        (["--training.lr=1"], "there is no setting --training.lr; did you mean --training.learning-rate?"),
+        (["--learning-rate=1"], "there is no setting --learning-rate; did you mean --training.learning-rate?"),
+        (["--batch-size=1"], "did you mean --sampling.batch-size or --training.batch-size?"),
+        (["--rewards.0.wait=1"], "did you mean --rewards.0.weight?"),
+        (["--rewards.1.weight=1"], "--rewards.1.weight: there is no rewards.1 to change"),
+        (["--rounds=2", "--rounds=3"], "--rounds is given twice"),
+        (["--training.learning-rate=1", "--training.learning_rate", "2"], "is given twice"),
+        (["--rounds=2", "run.yaml"], "'run.yaml' is not an option: give the file first"),
+        (["--rounds"], "--rounds needs a value"),
+        (["--model.no-vae"], "--model.vae needs a value"),
+    ],
+    ids=lambda value: " ".join(map(str, value)) if isinstance(value, list) else "",
+)
+def test_a_mapping_on_the_command_line_that_cannot_be_read_is_refused(write, arguments, message):
+    shown = run_cli("show-config", write(), *arguments)
+    assert shown.code == 2 and message in shown.err and shown.err.count("\n") == 1, shown.err
+
+
+def test_a_value_of_the_wrong_type_or_range_on_the_command_line_is_exit_code_2(write):
+    path = write()
+    for option, value in (("--rounds", "many"), ("--rounds", "0"), ("--training.learning-rate", "-1")):
+        result = run_cli("show-config", path, option, value)
+        assert result.code == 2 and result.out == "" and "Traceback" not in result.err
+        assert option.rpartition(".")[2].strip("-").replace("-", "_") in result.err.replace("-", "_")
+
+
+def test_help_lists_the_settings_on_two_screens_and_explains_them_in_the_words_of_the_configuration(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "100")
+    listed = run_cli("plan", "--help").out
+    assert listed.count("\n") < 100 and max(map(len, listed.split("\n"))) <= 100
+    for word in ("sampling", "samples-per-prompt"):
+        assert "K: samples for each prompt in a round." in run_cli("train", "--help", word).out
+    assert "--training.precision=auto|fp32|bf16|fp16\n" in run_cli("train", "--help", "training").out
+    assert "there is no setting learnin_rat; did you mean" in run_cli_failing("train", "--help", "learnin-rat")
+
+
+def test_a_file_or_preset_that_does_not_exist_is_refused(tmp_path, write):
+    assert "unknown preset 'dmo'; did you mean 'demo'?" in run_cli_failing("train", "--preset", "dmo")
+    assert "give a file or a --preset, not both" in run_cli_failing("train", write(), "--preset", "demo")
+    assert "no such file; `raftdiff show-config" in run_cli_failing("train", tmp_path / "none.yaml")
+
+
+def test_a_reward_with_a_dot_in_its_name_takes_options():
+    args = parse_args(["score", "images", "--reward", "hpsv2.1", "--option", "hpsv2.1.dtype=bf16"])
+    assert [reward.options for reward in read_rewards(args)] == [{"dtype": "bf16"}]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "demo text --seed -1",
+        "sample --prompts cat --seeds 0",
+        f"sample --prompts cat --first-seed {2**64}",
+        "soup a b --seeds -1",
+        "data images --size 0",
+        "data images --limit 0",
+    ],
+)
+def test_a_count_or_seed_out_of_range_is_refused(line, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert f"argument {line.split()[-2]}: must be " in run_cli_failing(*line.split())

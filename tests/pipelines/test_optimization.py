@@ -1,0 +1,137 @@
+"""The settings for speed: they change how a model computes, and nothing that a run stores."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from safetensors import safe_open
+from torch._dynamo.utils import counters
+
+from raftdiff.assembly.build import build_policy
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.pipelines import optimization
+from raftdiff.pipelines.lora.files import hash_base_weights
+from raftdiff.pipelines.optimization import compile_denoiser, to_channels_last
+from raftdiff.runtime.sharding import is_sharded, shard_model
+from support.gpu import GPU, needs_gpu
+from support.policies import build, make_batch, make_policy, perturb_adapter
+from support.rounding import assert_same
+from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, pipeline_run, tiny_config, tiny_pipeline
+
+# -- compiling ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["sd-eps", "sd3"])  # with repeated blocks, and without
+def test_a_compiled_denoiser_predicts_trains_and_exports_as_before(family: str, tmp_path: Path):
+    plain, policy = make_policy(family), make_policy(family)
+    perturb_adapter(plain), perturb_adapter(policy)
+    compile_denoiser(policy.denoiser, backend="aot_eager")
+    (samples, noise), (expected, _) = make_batch(policy), make_batch(plain)
+    for sample, other in zip(samples, expected, strict=True):
+        torch.testing.assert_close(sample.latents, other.latents, atol=1e-5, rtol=0)
+    error_B, expected_B = policy.per_sample_loss(samples, noise), plain.per_sample_loss(samples, noise)
+    torch.testing.assert_close(error_B, expected_B, atol=1e-5, rtol=0)
+    error_B.sum().backward(), expected_B.sum().backward()
+    for p, q in zip(policy.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(p.grad, q.grad, atol=1e-5, rtol=1e-4)
+    assert torch._dynamo.utils.counters["stats"]["unique_graphs"] > 0
+    assert policy.passes == plain.passes
+    assert policy.adapter_state().keys() == plain.adapter_state().keys()
+    assert exported_names(policy, tmp_path / "compiled") == exported_names(plain, tmp_path / "plain")
+
+
+def exported_names(policy: Any, folder: Path) -> set[str]:
+    assert policy.export(folder) is None
+    with safe_open(folder / ADAPTER_FILE, "pt") as file:
+        return set(file.keys())
+
+
+def test_the_denoiser_is_compiled_with_its_lora(monkeypatch):
+    seen: list[int] = []
+    monkeypatch.setattr(
+        optimization,
+        "compile_denoiser",
+        lambda unet: seen.append(sum("lora_" in n for n, _ in unet.named_parameters())),
+    )
+    build_policy(RunConfig(model={"compile": True}), build("sd-eps"))
+    build_policy(RunConfig(), build("sd-eps"))
+    assert len(seen) == 1 and seen[0] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])  # sampling folds the LoRA, or casts it
+def test_no_round_after_the_first_compiles_anything(dtype: str, tmp_path: Path, monkeypatch):
+    monkeypatch.setattr(optimization, "compile_denoiser", partial(compile_denoiser, backend="eager"))
+    graphs: dict[int, int] = {}
+    config = tiny_config(
+        tmp_path,
+        model={"compile": True, "dtype": dtype},
+        training={"precision": dtype, "steps": 1},
+        prompts={"source": ["a red circle", "a blue square"]},
+        algorithm={"name": "raft", "options": {"kl_beta": 0.1}},  # compares with the reference
+    )
+    pipeline = tiny_pipeline().to(torch.bfloat16 if dtype == "bf16" else torch.float32)
+    display = RecordingDisplay(lambda round, stage: graphs.setdefault(round, counters["stats"]["unique_graphs"]))
+    run_rounds(pipeline_run(config, display=display, pipeline=pipeline))
+    assert graphs[0] < graphs[2] == counters["stats"]["unique_graphs"]
+
+
+@pytest.mark.slow
+def test_without_a_compiler_the_run_ends_in_one_line_before_it_samples(monkeypatch):
+    monkeypatch.setattr(torch._inductor.config.cpp, "cxx", ("no-such-compiler",))
+    with pytest.raises(
+        ConfigError, match=r"model\.compile: .* install a C\+\+ compiler .* set model\.compile to false"
+    ):
+        build_policy(RunConfig(model={"compile": True}), build("sd-eps"))
+
+
+# -- channels last -----------------------------------------------------------------------------------------------------
+
+
+def test_the_layout_of_convolutions_changes_neither_results_nor_what_is_stored(tmp_path: Path):
+    plain, policy = (make_policy("sd-eps", AdapterConfig(rank=2, targets="all")) for _ in range(2))
+    perturb_adapter(plain), perturb_adapter(policy)
+    for part in (policy.denoiser, policy.pipeline.vae):
+        to_channels_last(part)
+    assert policy.denoiser.conv_in.base_layer.weight.is_contiguous(memory_format=torch.channels_last)
+    assert all(tensor.is_contiguous() for tensor in policy.adapter_state().values())
+    assert hash_base_weights(policy.denoiser) == hash_base_weights(plain.denoiser)
+    (samples, noise), (expected, _) = make_batch(policy), make_batch(plain)
+    assert_same(torch.stack([s.latents for s in samples]), torch.stack([s.latents for s in expected]))
+    assert_same(policy.per_sample_loss(samples, noise), plain.per_sample_loss(samples, noise))
+    assert policy.export(tmp_path) is None
+
+
+def test_trained_weights_keep_their_layout():
+    policy = make_policy("sd-eps", AdapterConfig(method="full"))
+    to_channels_last(policy.denoiser)
+    assert all(tensor.is_contiguous() for tensor in policy.adapter_state().values())
+
+
+def test_weights_with_the_channels_last_can_be_split_over_processes(tmp_path: Path):
+    torch.distributed.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
+    try:
+        policy = make_policy("sd-eps")
+        to_channels_last(policy.denoiser)
+        shard_model(policy, SimpleNamespace(device=torch.device("cpu"), num_processes=1))
+        assert is_sharded(policy.denoiser)
+    finally:
+        torch.distributed.destroy_process_group()
+
+
+@needs_gpu
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_only_16_bits_on_a_gpu_are_stored_with_the_channels_last(dtype: torch.dtype):
+    policy = build_policy(RunConfig(), build("sd-eps").to(GPU, dtype))
+    for module in (policy.denoiser, policy.pipeline.vae):
+        weight = module.conv_in.weight if module is policy.denoiser else module.decoder.conv_in.weight
+        assert weight.is_contiguous(memory_format=torch.channels_last) == (dtype == torch.bfloat16)

@@ -1,0 +1,174 @@
+"""Time and memory computed from architectures: against published figures, and against real passes on the CPU."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+import torch.utils.checkpoint
+from diffusers import AutoencoderKL
+
+from raftdiff.assembly.build import build_algorithm
+from raftdiff.config.loading import load_preset, parse_config
+from raftdiff.config.sections import ModelConfig
+from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
+from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, measure_blocks
+from raftdiff.planning.estimate import GPU_EFFICIENCY, SCORING_S, ResourceEstimate, estimate_resources
+from raftdiff.planning.gpus import find_gpu
+from raftdiff.planning.static_plan import build_static_plan
+from raftdiff.planning.summary import describe_memory_shortage
+from support import tiny_models
+
+SDXL = "stabilityai/stable-diffusion-xl-base-1.0"
+DENOISERS = {  # millions of parameters that the models' authors or their files state
+    "stable-diffusion-v1-5/stable-diffusion-v1-5": 860,
+    SDXL: 2567,
+    "stabilityai/stable-diffusion-3.5-medium": 2243,
+    "black-forest-labs/FLUX.1-dev": 11901,
+    "Tongyi-MAI/Z-Image": 6155,
+    "Qwen/Qwen-Image": 20430,
+}
+
+
+def denoiser_of(parts: dict[str, torch.nn.Module]) -> Any:
+    return parts["unet"] if "unet" in parts else parts["transformer"]
+
+
+@pytest.mark.parametrize("path", [path for path in KNOWN_ARCHITECTURES if "/" in path])
+@pytest.mark.slow
+def test_published_architectures_have_their_published_size(path):
+    denoiser = denoiser_of(build_meta_components(ModelConfig(path=path)) or {})
+    assert round(sum(p.numel() for p in denoiser.parameters()) / 1e6) == DENOISERS[path]
+
+
+@pytest.mark.slow
+def test_the_time_of_an_image_is_the_published_one():
+    """SDXL, 1024 pixels, 30 steps with guidance on an RTX 4090: 3 to 5 seconds."""
+    denoiser = denoiser_of(build_meta_components(ModelConfig(path=SDXL)) or {})
+    gpu = find_gpu("RTX 4090")
+    with fake_gpu(torch.bfloat16):
+        materialize_weights(torch.nn.Module.to(denoiser, torch.bfloat16))
+        row = measure_blocks(denoiser, partial(denoiser, **make_denoiser_inputs(denoiser, 1024, 1024)))
+    assert 3 < 30 * 2 * row.seconds(GPU_EFFICIENCY * gpu.flops_per_s, GPU_EFFICIENCY * gpu.bytes_per_s) < 5
+
+
+@pytest.mark.parametrize(("family", "difference"), [("sdxl", 0), ("sd3", 0), ("flux", 512 * 32 * 4)])
+def test_what_is_kept_for_the_backward_pass_is_that_of_a_real_one(family, difference):
+    """The last block of Flux returns parts of one tensor: the text, which nothing needs, is kept with the image."""
+    denoiser: Any = denoiser_of(tiny_models.FAMILIES[family]().components)
+    arguments = make_denoiser_inputs(denoiser, 256, 256)
+    kept, work = [], 0
+    for checkpoint in (None, partial(torch.utils.checkpoint.checkpoint, use_reentrant=False, preserve_rng_state=False)):
+        if checkpoint:
+            denoiser.enable_gradient_checkpointing(checkpoint)
+        with CostCounter() as real:
+            output = denoiser(**arguments)
+            kept.append(real.now)
+        del output
+        work = sum(operations for operations, _ in real.kernels)
+    measured = measure_blocks(denoiser, partial(denoiser, **arguments))
+    assert sum(operations for operations, _ in measured.kernels) == work
+    # The inputs of all blocks count, and a few of them are not needed.
+    assert kept[0] <= measured.peak_with_gradients - measured.peak < 1.1 * kept[0]
+    assert kept[1] <= measured.peak_with_checkpointing - measured.peak + difference < 1.15 * kept[1]
+
+
+def test_the_peak_of_a_gradient_through_the_vae_is_about_that_of_a_real_one():
+    blocks = {"down_block_types": ["DownEncoderBlock2D"] * 3, "up_block_types": ["UpDecoderBlock2D"] * 3}
+    vae = AutoencoderKL(block_out_channels=[32, 64, 64], layers_per_block=2, **blocks).requires_grad_(False)
+    decode = partial(vae.decode, torch.zeros(1, 4, 16, 16, requires_grad=True))
+    vae.enable_gradient_checkpointing()
+    with CostCounter() as real:
+        decode().sample.sum().backward()
+    assert real.peak <= measure_blocks(vae, decode).peak_with_checkpointing < 1.3 * real.peak
+
+
+def estimated(model: dict[str, Any], **settings: Any) -> ResourceEstimate:
+    config = parse_config({"model": {"path": SDXL, **model}, "rewards": ["clip"], **settings}, where="test")
+    found = estimate_resources(config, build_algorithm(config))
+    assert found is not None
+    return found
+
+
+@pytest.mark.slow
+def test_both_images_of_a_pair_and_both_sides_of_a_guided_step_take_memory():
+    def train(algorithm: str, guidance_scale: float) -> float:
+        small = {"path": "stable-diffusion-v1-5/stable-diffusion-v1-5"}
+        return estimated(small, algorithm=algorithm, sampling={"guidance_scale": guidance_scale}).activations["train"]
+
+    row = train("raft", 5.0)
+    assert [train("dpo", 5.0), train("policy-gradient", 5.0), train("policy-gradient", 1.0)] == [2 * row, 2 * row, row]
+
+
+@pytest.mark.slow
+def test_a_reward_gradient_needs_all_models_and_the_way_through_the_vae():
+    settings = {"algorithm": "reward-gradient", "prompts": ["a fox"], "sampling": {"guidance_scale": 5.0}}
+    found = estimated({"gradient_checkpointing": True}, **settings)
+    assert found.memory(16e9, images=0)["train"] == 1e9 + sum(found.weights.values())  # RAFT would offload
+    assert found.activations["train"] > 4 * found.activations["decode"]
+    said = {
+        gpu: describe_memory_shortage(build_static_plan(found.config, found.algorithm, find_gpu(gpu)))
+        for gpu in ("RTX 4080", "RTX 4090")
+    }
+    assert said["RTX 4080"].startswith("batches of one need about 19")
+    assert "batches are halved until they fit" in said["RTX 4090"]
+    assert "offload" not in said["RTX 4080"]  # which the run would refuse
+    assert ["batch_size" in text for text in said.values()] == [False, True]
+    vae_alone = found.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
+    assert vae_alone["train"] == 3 * vae_alone["sample"] > 0
+
+
+@pytest.mark.slow
+def test_the_default_guidance_of_a_pipeline_takes_the_memory_of_that_scale(tmp_path):
+    tiny_models.FAMILIES["flux"]().save_pretrained(tmp_path)  # which takes one row for each image by default
+
+    def peak(guidance_scale: float | None) -> float:
+        settings = {"model": {"path": str(tmp_path)}, "algorithm": "policy-gradient", "prompts": ["a fox"]}
+        config = parse_config(
+            settings | {"rewards": ["clip"], "sampling": {"guidance_scale": guidance_scale}}, where=""
+        )
+        speed = build_static_plan(config, build_algorithm(config), find_gpu("RTX 4090")).speed
+        assert speed is not None
+        return speed.peak_bytes
+
+    assert peak(None) == peak(1.0) < peak(5.0)
+
+
+@pytest.mark.slow
+def test_memory_is_that_of_the_weights_and_a_stage():
+    found = estimated({"offload": "none", "height": 512, "width": 512}, adapter={"rank": 32})
+    assert found.parameters == 46_448_640  # of a LoRA of rank 32 on the attention layers
+    # 2,567 + 84 + 818 million weights and CLIP's in 16 bits, the LoRA with gradients and two moments, and the libraries
+    weights = 2 * (2567.46e6 + 83.65e6 + 817.72e6 + 428e6) + 16 * found.parameters + 1e9
+    assert found.memory(80e9, images=0)["train"] == pytest.approx(weights, rel=1e-4)
+    assert found.memory(80e9)["train"] == pytest.approx(weights + 8 * found.activations["train"], rel=1e-4)
+
+
+@pytest.fixture(scope="module")
+def sd3_estimate() -> ResourceEstimate:
+    config = load_preset("sd3-pickscore")
+    found = estimate_resources(config, build_algorithm(config))
+    assert found is not None
+    return found
+
+
+@pytest.mark.slow
+def test_host_memory_counts_pinned_copies_of_offloaded_models(sd3_estimate):
+    assert sd3_estimate.host_memory(24e9) == pytest.approx(22.0e9, rel=0.05)  # simulated by `make dry-run`
+    assert sd3_estimate.host_memory(80e9) < 0.85 * sd3_estimate.host_memory(24e9)  # nothing is offloaded
+
+
+@pytest.mark.slow
+def test_disk_counts_the_downloads_of_rewards(sd3_estimate):
+    # The published files of SD 3.5 medium, PickScore and HPS v2.1.
+    assert sd3_estimate.disk["model"] == pytest.approx(16e9 + 3.9e9 + 2.0e9, rel=0.03)
+
+
+@pytest.mark.slow
+def test_time_counts_the_decoding_of_previews(sd3_estimate):
+    seconds = sd3_estimate.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
+    one_decode = seconds["evaluate"] - 2 * SCORING_S
+    assert seconds["sample"] == pytest.approx(one_decode * (16 + 4 + 1) / 16)
+    assert seconds["score"] == pytest.approx(SCORING_S * (16 + 4 + 1) / 16)

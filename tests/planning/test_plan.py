@@ -1,0 +1,425 @@
+"""The plan of a run: counts by hand and against the ledger of real runs, and the probe."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import HeunDiscreteScheduler
+from PIL import Image
+
+from raftdiff.assembly.build import build, build_algorithm
+from raftdiff.cli.plan import Cluster, estimate_all_reduce_seconds, estimate_stage_seconds, format_plan_details
+from raftdiff.config.loading import load_preset
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import ModelConfig
+from raftdiff.core.registry import ALGORITHMS
+from raftdiff.core.reward import DifferentiableReward
+from raftdiff.core.types import Sample
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.planning.plan import PerformanceEstimate, Plan, StageWork
+from raftdiff.planning.probe import LONG_PROBE_STEPS, build_measured_plan
+from raftdiff.planning.static_plan import build_static_plan
+from raftdiff.planning.summary import format_summary, list_warnings
+from raftdiff.reporting.tables import format_bytes, format_estimate
+from raftdiff.shapes import WEIGHTS_DIR
+from support import tiny_models
+from support.cli import run_cli, run_cli_failing
+from support.server import serve_replies
+from support.tiny_runs import pipeline_run, tiny_config, tiny_pipeline
+from support.tiny_text import TEXT_ONLY_ALGORITHMS, text_config, text_run, tiny_language_model
+
+
+def plan(config: RunConfig) -> Plan:
+    return build_static_plan(config, build_algorithm(config))
+
+
+def planned(config: RunConfig) -> list[dict[str, StageWork]]:
+    return [made.work for made in plan(config).rounds]
+
+
+STAGES = ("sample", "score", "train")
+
+
+# -- counts by hand
+
+
+def test_the_demo_is_counted_as_by_hand():
+    demo = load_preset("demo")
+    evaluation = demo.evaluation.model_copy(update={"guidance_scales": [1.5, 1.0]})
+    made = plan(demo.model_copy(update={"evaluation": evaluation}))
+    assert "evaluations: 2, including the base model's, on 48 prompts x 3, at guidance 1.5, 1" in format_plan_details(
+        made
+    )
+    base, first, second, last = (one.work for one in made.rounds)
+    # 48 held-out prompts x 3 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
+    assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 144, scorings=2 * 576, passes=2880 + 1440)
+    # 32 prompts x 8 samples, and two rewards
+    assert first["sample"] == StageWork(images=256, passes=5120)
+    assert first["score"] == StageWork(images=256, scorings=512)
+    assert first["train"] == StageWork(images=768, steps=24, passes=2304)
+    assert first == second and list(first) == ["sample", "score", "train"]
+
+
+ONE_EPOCH = {"steps": None, "epochs": 1}
+AVERAGED = ONE_EPOCH | {"ema_decay": 0.9}
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "images", "passes"),
+    [
+        # 3 steps of 2 rows, or an epoch on what is selected of 4 prompts x 2 samples, in 2 denoising steps
+        ("raft", {}, 6, 3),
+        ("raft", {"training": {"guidance_scale": 3.0}}, 6, 3 + 1),
+        ("rest", {"training": ONE_EPOCH}, 4, 3),
+        ("rwr", {"training": ONE_EPOCH}, 8, 3),
+        ("dpo", {}, 6 * 2, 3 + 1),  # both sides of a pair, with the policy and with the reference
+        ("dpo", {"training": {"guidance_scale": 3.0}}, 6 * 2, 3 + 1 + 1 + 1),
+        ("policy-gradient", {"training": ONE_EPOCH}, 8 * 1, 3),  # the last step of the embedded model has no noise
+        ("nft", {"training": AVERAGED}, 8, 3 + 1 + 1),
+        ("nft", {"training": AVERAGED, "algorithm": {"options": {"kl_weight": 0.0}}}, 8, 3 + 1),
+        ("ram", {"training": AVERAGED}, 8, 3 + 1 + 1),
+        ("reward-gradient", {}, 6, 1 + 3),
+        ("reward-gradient", {"algorithm": {"options": {"variant": "refl", "kl_weight": 0.1}}}, 6, 1 + 3 + 1),
+    ],
+)
+def test_training_is_counted_as_by_hand(tmp_path, name, settings, images, passes):
+    algorithm = {"name": name} | settings.get("algorithm", {})
+    train = planned(tiny_config(tmp_path, **settings | {"algorithm": algorithm}))[1]["train"]
+    assert (train.images, train.passes) == (images, images * passes)
+
+
+def test_epochs_train_on_what_earlier_rounds_and_the_own_data_add(tmp_path):
+    config = tiny_config(
+        tmp_path,
+        rounds=3,
+        training={"steps": None, "epochs": 2},
+        algorithm={"replay": 0.25},
+        data={"path": "nowhere", "share": 0.25},
+    )
+    made = Plan(config=config, algorithm=build_algorithm(config), prompts=4, held_out=4, data=10)
+    # 4 selected and 4 * .25 / .75 = 1.3 of the data; from the second round on 4 * .25 / .5 = 2 of each
+    assert [one.work["train"].images for one in made.rounds[1:]] == [2 * (4 + 1), 2 * (4 + 2 + 2), 2 * (4 + 2 + 2)]
+
+
+def test_the_budget_ends_the_plan_with_an_evaluation(tmp_path):
+    # a round: 8 images x 2 steps, and 3 optimizer steps x 2 rows x 3
+    made = plan(tiny_config(tmp_path, rounds=9, budget=35, evaluation={"every": 5}))
+    assert [list(one.work) for one in made.rounds] == [["evaluate"], [*STAGES], [*STAGES, "evaluate"]]
+    assert "the run ends after 2 of 9 rounds: the budget of 35 passes is used up (68 passes)" in format_plan_details(
+        made
+    )
+
+
+def test_rest_improves_as_often_as_it_can(tmp_path):
+    algorithm = {"name": "rest", "options": {"thresholds": [0.1, 0.5]}}
+    sampled = ["sample" in stages for stages in planned(tiny_config(tmp_path, rounds=4, algorithm=algorithm))]
+    assert sampled == [False, True, False, True, False]
+
+
+def test_a_run_that_selects_nothing_is_planned_to_its_end(tmp_path):
+    algorithm = {"name": "raft", "options": {"min_reward": 9.0}}
+    made = plan(tiny_config(tmp_path, rounds=5, algorithm=algorithm))
+    assert "the run ends after 2 of 5 rounds: 2 rounds in a row selected nothing to train on" in format_plan_details(
+        made
+    )
+    assert any(
+        line.startswith("nothing would be selected from standard normal rewards") for line in format_plan_details(made)
+    )
+
+
+def captioned(folder: Path) -> Path:
+    """Three pictures with captions."""
+    folder.mkdir()
+    for i in range(3):
+        Image.new("RGB", (16, 16), (80 * i, 0, 0)).save(folder / f"{i}.png")
+    rows = [json.dumps({"file_name": f"{i}.png", "text": "red"}) for i in range(3)]
+    (folder / "metadata.jsonl").write_text("\n".join(rows))
+    return folder
+
+
+def test_own_pictures_are_counted_where_they_are_all_there_is(tmp_path):
+    data, training = {"path": str(captioned(tmp_path / "own"))}, {"steps": None, "epochs": 4}
+    config = tiny_config(tmp_path, algorithm={"name": "sft"}, data=data, training=training)
+    _, first, _ = planned(config)
+    assert (first["train"].steps, first["train"].passes) == (6, 4 * 3 * 3)
+    assert "sample" not in first
+    assert "rounds: 2, each on 3 of your own examples" in format_plan_details(plan(config))
+
+
+@pytest.mark.parametrize(("last_step", "trained"), [(False, 2), (True, 3)])
+def test_policy_gradients_are_counted_with_the_steps_that_flow_matching_trains_on(tmp_path, last_step, trained):
+    tiny_models.FAMILIES["sd3"]().save_pretrained(tmp_path / "model")
+    config = tiny_config(
+        tmp_path,
+        model={"path": str(tmp_path / "model")},
+        algorithm={"name": "policy-gradient", "options": {"noise_level": 0.7, "last_step": last_step}},
+        sampling={"num_inference_steps": 3},
+        training=ONE_EPOCH,
+    )
+    assert planned(config)[1]["train"].images == 8 * trained
+
+
+def test_ddims_last_step_counts_if_it_has_noise(tmp_path):
+    """The embedded model's ends at alpha_bar = 1, without noise."""
+    settings = {"model": {"scheduler": "DDIMScheduler"}, "training": ONE_EPOCH}
+    algorithm = {"name": "policy-gradient"}
+    _, first, _ = planned(tiny_config(tmp_path, algorithm=algorithm, sampling={"num_inference_steps": 5}, **settings))
+    assert first["train"].images == 8 * 4
+
+
+def test_the_guidance_scale_of_a_pipeline_is_known_without_its_weights(tmp_path):
+    tiny_pipeline().save_pretrained(tmp_path / "model")
+    for weights in (tmp_path / "model").rglob("*.safetensors"):
+        weights.unlink()
+    settings = {"model": {"path": str(tmp_path / "model")}, "sampling": {"guidance_scale": None}}
+    assert planned(tiny_config(tmp_path, **settings))[0]["evaluate"].passes == 4 * 2 * 2
+
+
+# -- counts against the ledger of a run
+
+RUNS: dict[str, dict[str, Any]] = {
+    "raft": {
+        "rounds": 3,
+        "sampling": {"guidance_scale": 2.0},
+        "training": ONE_EPOCH | {"guidance_scale": 2.0},
+        "algorithm": {"replay": 0.3, "options": {"kl_beta": 0.1, "norm_weight": 0.1}},
+        "evaluation": {"guidance_scales": [2.0, 1.0], "every": 2},
+        "data": captioned,
+    },
+    "rest": {"rounds": 3, "algorithm": {"options": {"thresholds": [0.1, 0.6], "gate": False}}, "data": captioned},
+    "policy-gradient": {
+        "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "trajectory_steps": 3},
+        "training": ONE_EPOCH,
+        "algorithm": {"options": {"window": 1, "kl_beta": 0.1}},
+    },
+    "ram": {
+        "sampling": {"samples_per_prompt": 3, "pruning": [{"after": 1, "keep": 1}]},
+        "training": AVERAGED,
+        "algorithm": {"options": {"norm_weight": 0.1}},
+    },
+    "reward-gradient": {
+        "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "trajectory_steps": 3},
+        "algorithm": {"options": {"variant": "draft-lv", "kl_weight": 0.1}},
+    },
+    "ppo": {"training": ONE_EPOCH},
+}
+"""Settings that exercise the count of an algorithm. One that is not listed runs with its defaults."""
+COUNTED_BY_HAND = {"sft", "rwr", "dpo", "nft"}
+
+
+class SeedReward(DifferentiableReward):
+    """Scores no two samples alike."""
+
+    name = "seed"
+    modality = None  # images and texts
+
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        return torch.tensor([float(sample.seed % 1_000_003) for sample in samples])
+
+    def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
+        return images.mean((1, 2, 3))
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory) -> dict[str, Path]:
+    """An image model, and a language model without an end token: all its texts have the same length."""
+    folders = {modality: tmp_path_factory.mktemp(modality) for modality in ("image", "text")}
+    tiny_pipeline().save_pretrained(folders["image"])
+    endless = tiny_language_model()
+    endless.tokenizer.eos_token = None
+    endless.transformer.config.eos_token_id = endless.transformer.generation_config.eos_token_id = None
+    endless.save_pretrained(folders["text"])
+    return folders
+
+
+@pytest.mark.parametrize("name", sorted({*ALGORITHMS.names()} - COUNTED_BY_HAND))
+def test_the_counts_are_the_ledger_of_the_run(tmp_path, models, name):
+    settings, modality = RUNS.get(name, {}), "text" if name in TEXT_ONLY_ALGORITHMS else "image"
+    changes = {"model": {"path": str(models[modality])}, "rewards": [{"name": "seed"}]}
+    changes["algorithm"] = {"name": name} | settings.get("algorithm", {})
+    if "data" in settings:
+        changes["data"] = {"path": str(settings["data"](tmp_path / "own"))}
+    if modality == "text":
+        changes["prompts"] = {"source": ["a b c", "one red two", "two blue a"]}
+    config = (tiny_config if modality == "image" else text_config)(tmp_path, **settings | changes)
+    reports = run_rounds(build(config, rewards={"seed": SeedReward()})).reports
+    spent = [{cost.stage: cost.passes for cost in report.ledger if cost.passes} for report in reports]
+    counted = [{stage: work.passes for stage, work in one.items() if work.passes} for one in planned(config)]
+    assert spent == counted, "if `train` differs, the algorithm's `passes` does not count what its `loss` does"
+
+
+# -- the probe
+
+
+def test_a_probe_measures_every_stage_and_leaves_no_file(tmp_path):
+    config = tiny_config(
+        tmp_path,
+        sampling={"num_inference_steps": LONG_PROBE_STEPS + 3},
+        evaluation={"guidance_scales": [2.0, 1.0]},
+        algorithm={"options": {"kl_beta": 0.1}},
+    )
+    made = build_measured_plan(pipeline_run(config))
+    assert [path.name for path in tmp_path.iterdir()] == [".cache"]  # with the encoded prompts, for the run
+    assert [one.work for one in made.rounds] == planned(config)  # what was measured is what was counted
+    assert list(made.seconds) == ["sample", "score", "log-ratio", "train", "evaluate"]
+    assert all(seconds > 0 for seconds in made.seconds.values())
+    assert re.fullmatch(
+        r"On this CPU: about .+, .+ of memory, .+ of disk, 16 images, 6 updates\.", format_summary(made)
+    )
+    # A round is 2 batches, and so is an evaluation; a step has 2 rows.
+    halved = {stage: estimate_stage_seconds(made, stage, 4) / seconds for stage, seconds in made.seconds.items()}
+    assert halved["sample"] == halved["train"] == 0.5 and halved["score"] == 0.25
+    assert made.speed.parameters == sum(t.numel() for t in pipeline_run(config).policy.adapter_state().values())
+
+
+def test_a_teacher_behind_a_server_is_probed(tmp_path):
+    reply = {"choices": [{"text": " good red", "finish_reason": "stop"}]}
+    with serve_replies(lambda request: reply) as (_, address):
+        algorithm = {"teacher": address, "server": {"model": "m"}}
+        config = text_config(tmp_path, prompts={"source": ["a b c"]}, algorithm=algorithm)
+        made = build_measured_plan(text_run(config))
+    assert made.rounds[1].work["sample"].passes == 4 * (3 + 3)  # a prompt of 3 tokens, and 2 words with an end
+
+
+def test_a_probe_sees_the_rows_of_a_scheduler_of_second_order(tmp_path):
+    config = tiny_config(tmp_path, sampling={"num_inference_steps": 20})
+    pipeline = tiny_pipeline()
+    pipeline.scheduler = HeunDiscreteScheduler.from_config(pipeline.scheduler.config)
+    made = build_measured_plan(pipeline_run(config, pipeline=pipeline))
+    assert made.passes["sample"] == 2 * 20 - 1
+
+
+@pytest.mark.slow
+def test_the_disk_is_that_of_the_run(tmp_path):
+    config = tiny_config(tmp_path, rounds=2)
+    made = build_measured_plan(pipeline_run(config))
+    pictures, checkpoints, _ = made.disk_bytes
+    run_rounds(pipeline_run(config))
+    stored, kept = (
+        sum(file.stat().st_size for name in names for file in (config.folder / name).rglob("*") if file.is_file())
+        for names in (("samples", "evaluation"), ("checkpoints", "lora"))
+    )
+    assert (pictures, checkpoints) == (pytest.approx(stored, rel=0.1), pytest.approx(kept, rel=0.1))
+
+
+# -- times
+
+
+def test_time_is_measured_seconds_times_counts(tmp_path):
+    each = {"sample": 1.0, "score": 0.5, "train": 2.0, "evaluate": 3.0}
+    speed = PerformanceEstimate(seconds=each, parameters=1, source="")
+    # two rounds of 8 images, 8 scorings and 6 rows; three evaluations of 4 images
+    made = replace(plan(tiny_config(tmp_path)), speed=speed)
+    assert made.seconds == {"sample": 16.0, "score": 8.0, "train": 24.0, "evaluate": 36.0}
+
+
+def test_gradients_are_exchanged_between_machines(tmp_path):
+    speed = PerformanceEstimate(seconds={}, parameters=10**9, source="")
+    made = replace(plan(tiny_config(tmp_path)), speed=speed)
+    # In each of 6 steps, a ring of 4 sends 3/2 of 4 GB at 8 Gbit/s, which is 1 GB a second.
+    assert estimate_all_reduce_seconds(made, Cluster(4, 2), 8.0) == pytest.approx(6 * 6.0)
+    assert estimate_all_reduce_seconds(made, Cluster(4), 8.0) == 0
+
+
+SDXL = {
+    "name": "taste",
+    "rounds": 4,
+    "model": {
+        "path": "stabilityai/stable-diffusion-xl-base-1.0",
+        "variant": "fp16",
+        "height": 1024,
+        "width": 1024,
+        "gradient_checkpointing": True,
+    },
+    "prompts": {"source": "shapes:all/2500", "per_round": None},  # 1,397 of them are not among the held-out ones
+    "rewards": [{"name": "pickscore"}],
+    "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 5.0},
+    "training": {"steps": 2},
+    "evaluation": {"prompts": "shapes:all/2500/1", "seeds_per_prompt": 1},
+}
+
+
+@pytest.mark.slow
+def test_the_command_answers_a_person_first(monkeypatch, tmp_path):
+    monkeypatch.setenv("COLUMNS", "80")
+    (file := tmp_path / "run.yaml").write_text(json.dumps(SDXL), encoding="utf-8")
+    spread = ["--processes", "8", "64", "--nodes", "1", "8", "--bandwidth", "10"]
+    shown = run_cli("plan", file, "--card", "rtx3090", *spread).out
+    first, source, *others = shown.splitlines()
+    assert re.fullmatch(
+        r"On an RTX 3090: about [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, 8 updates\.",
+        first,
+    )
+    assert source.startswith("time, memory and disk: computed from the architecture of the model and the data sheet")
+    warned = [line.removeprefix("warning: ").split(":")[0] for line in others if line.startswith("warning: ")]
+    assert warned == [
+        "the model changes little in 8 updates",
+        "evaluations take 53% of all passes",
+        "each round takes all 1,397 prompts, so 2,794 images",
+    ]
+    assert re.search(r"processes +1 +8 +64\s+machines +1 +1 +8\s", shown)
+    assert "train: at most 8 processes have work, because a step has 8 rows (training.batch_size)" in shown
+    assert "exchange: 93 MB of gradients in each step, between machines with 10 Gbit/s" in shown
+
+
+def test_a_row_that_is_trained_on_too_often_is_named(tmp_path):
+    demo = load_preset("demo")
+    longer = demo.training.model_copy(update={"steps": 36})
+    config = demo.model_copy(update={"model": ModelConfig(path=str(WEIGHTS_DIR / "pipeline")), "training": longer})
+    [warning] = list_warnings(plan(config))
+    # 32 of 32 prompts are selected in each of 3 rounds, and 30% more of earlier ones in two of them.
+    assert warning.startswith("each row is trained on 2")
+
+
+def test_unfitting_options_are_refused():
+    assert "--card 'rtx 4091' is not known; did you mean 'RTX 4090'?" in run_cli_failing("plan", "--card", "rtx 4091")
+    assert "each machine needs at least one process" in run_cli_failing("plan", "--processes", "2", "--nodes", "4")
+    assert "one number for each of --processes" in run_cli_failing("plan", "--processes", "2", "4", "--nodes", "2")
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [
+        (0.2, "under 1 s"),
+        (47, "50 s"),
+        (107, "110 s"),
+        (2609, "45 min"),
+        (13380, "3.5 h"),
+        (2e5, "2.5 days"),
+        (math.nan, "?"),
+    ],
+)
+def test_estimated_durations_are_rounded(seconds, expected):
+    assert format_estimate(seconds) == expected
+
+
+@pytest.mark.parametrize(("host_memory", "num_warnings"), [(16e9, 1), (32e9, 0)])
+def test_plan_warns_if_host_memory_is_too_small(host_memory, num_warnings):
+    speed = PerformanceEstimate(seconds={}, parameters=1, source="", host_bytes=22e9, host_memory=host_memory)
+    found = list_warnings(replace(plan(load_preset("sd3-pickscore")), speed=speed))
+    assert ["model.offload" in line for line in found] == [True] * num_warnings
+
+
+def test_sizes_are_in_the_unit_that_fits():
+    assert [format_bytes(count) for count in (43_200_000, 1_240_000_000)] == ["43 MB", "1.2 GB"]
+
+
+def test_the_command_takes_settings_as_train_does(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shown = run_cli("plan", "--preset", "demo", "--no-probe", "--rounds", "1", "--sampling.samples-per-prompt=4")
+    assert shown.code == 0
+    assert "rounds: 1, each of 32 prompts x 4 = 128 images" in shown.out
+    assert list(tmp_path.iterdir()) == []
+    assert "give a file or a --preset, not both" in run_cli_failing(
+        "plan", "run.yaml", "--preset", "demo", "--no-probe"
+    )
+    ppo = run_cli_failing("plan", "--no-probe", "--algorithm.name=ppo")
+    assert "algorithm ppo" in ppo and "policies of the kind TextPolicy" in ppo

@@ -1,0 +1,263 @@
+"""Methods at an equal budget: what runs, what is gone on with, and what the comparison says of it."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import yaml
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ConfigError, ResumeError
+from raftdiff.core.types import Prompt
+from raftdiff.functional.intervals import seeds_interval
+from raftdiff.reporting.comparison import MethodResult, format_interval_note
+from raftdiff.runtime.terminal import Console
+from raftdiff.workflows.compare import (
+    CompareConfig,
+    RunOutcome,
+    compare_methods,
+    compute_gain,
+    group_by_method,
+    load_compare_config,
+    merge_settings,
+    show_results,
+    summarize_methods,
+)
+from support.cli import run_cli
+from support.tiny_runs import PROMPTS, RecordingDisplay, redness, three_weights_run
+
+BUDGET = 60
+
+
+def settings(output: Path, **changes: Any) -> dict[str, Any]:
+    base = {
+        "adapter": {"rank": 2},
+        "prompts": {"source": PROMPTS},
+        "rewards": [{"name": "redness"}],
+        "sampling": {"samples_per_prompt": 2, "batch_size": 4, "guidance_scale": 1.0},
+        "training": {"learning_rate": 0.1, "batch_size": 2, "steps": 3},
+        "evaluation": {"seeds_per_prompt": 2, "every": 2},
+        "tracker": "none",
+    }
+    methods = {"best": {}, "random": {"algorithm": {"options": {"selection": "random"}}}}
+    return {"output": str(output), "budget": BUDGET, "seeds": [0], "base": base, "methods": methods} | changes
+
+
+def compared(output: Path, built: list[str] | None = None, **changes: Any) -> list[RunOutcome]:
+    def build(config: RunConfig, **rest: Any) -> Any:
+        if built is not None:
+            built.append(config.name)
+        return three_weights_run(config, **rest)
+
+    config = CompareConfig.model_validate(settings(output, **changes))
+    return compare_methods(config, build, lambda run: contextlib.nullcontext(RecordingDisplay()))
+
+
+def test_every_method_spends_the_budget_and_no_round_more(tmp_path):
+    for outcome in compared(tmp_path):
+        rounds = [r for r in outcome.reports if r.round]
+        # 4 prompts x 2 samples, then 3 steps x 2 rows there and back: 26 a round
+        assert outcome.spent()[0] == 26 * len(rounds) == 78
+        assert outcome.spent(rounds[-2].round)[0] < BUDGET
+        assert rounds[-1].evaluations  # although only every second round is
+
+
+def test_what_is_finished_is_not_run_again_and_what_broke_off_is_gone_on_with(tmp_path):
+    built: list[str] = []
+    first = compared(tmp_path, built)
+    (tmp_path / "compare" / "random-0" / "lora" / "manifest.json").unlink()
+    second = compared(tmp_path, built)
+    assert built == ["best-0", "random-0", "random-0"]
+    assert [o.reports for o in second] == [o.reports for o in first]
+
+
+def test_a_run_with_other_settings_is_not_taken_for_the_same(tmp_path):
+    compared(tmp_path)
+    with pytest.raises(ResumeError, match="best-0 holds a run with other settings"):
+        compared(tmp_path, budget=BUDGET + 1)
+
+
+def test_gains_are_paired_by_prompt_and_seed_over_all_run_seeds(tmp_path):
+    groups = group_by_method(compared(tmp_path, seeds=[0, 1]))
+    assert [len(runs) for runs in groups.values()] == [2, 2]
+    best, random = groups.values()
+    differences = [
+        np.array(b.last.per_sample["reward"]) - np.array(r.last.per_sample["reward"])
+        for b, r in zip(best, random, strict=True)
+    ]
+    prompts = [str(i) for i in range(len(PROMPTS)) for _ in range(2)]
+    found = compute_gain(best, "reward", over=random)
+    assert found == seeds_interval(np.stack(differences), prompts)
+    assert found.mean == pytest.approx(np.mean(differences)) and found.count == len(PROMPTS)
+    assert format_interval_note(summarize_methods(best)) == "Intervals (95%) are over 2 training seeds, then prompts."
+    over_base = compute_gain(best[:1], "reward")
+    assert over_base.mean == pytest.approx(best[0].last.gains["reward"].mean)
+    assert over_base.count == len(PROMPTS)
+
+
+def test_the_table_has_gains_drift_and_what_was_spent(tmp_path):
+    best, random = summarize_methods(compared(tmp_path))
+    assert (best.method, random.method) == ("best", "random")
+    assert list(best.gains) == ["reward", "redness", "diversity", "drift"]
+    assert best.gains["reward"].mean > random.gains["reward"].mean
+    assert best.gains["drift"].low > 0  # in both directions pictures only move away
+    costs = best.costs
+    assert costs["passes"] == 78 and costs["rounds"] == 3 and 0 <= costs["seconds of scoring"] <= costs["seconds"]
+
+
+def test_the_results_are_a_small_file_with_the_curve_of_each_method(tmp_path):
+    outcomes = compared(tmp_path, budget=None, base=settings(tmp_path)["base"] | {"rounds": 4})
+    show_results(CompareConfig.model_validate(settings(tmp_path)), summarize_methods(outcomes), Console())
+    best, _ = json.loads((tmp_path / "compare" / "results.json").read_text())
+    gained = outcomes[0].last.gains["redness"]
+    assert best["method"] == "best" and best["gains"]["redness"][0] == pytest.approx(gained.mean, rel=1e-3)
+    assert best["base"]["redness"] == pytest.approx(outcomes[0].base.metrics["redness"].mean, rel=1e-3)
+    assert [point["passes"] for point in best["curve"]] == [0, 52, 104]
+
+
+def test_held_out_samples_without_a_score_are_counted_wherever_the_table_is(tmp_path, capsys):
+    def build(config: RunConfig, **rest: Any) -> Any:
+        def reward(images: list[Any], prompts: list[str]) -> list[float | None]:
+            # Once training has begun, `best` cannot score the first prompt.
+            fails = config.name.startswith("best") and (config.folder / "selections").exists()
+            values = zip(redness(images, prompts), prompts, strict=True)
+            return [None if fails and prompt == PROMPTS[0] else value for value, prompt in values]
+
+        return three_weights_run(config, reward=reward, **rest)
+
+    config = CompareConfig.model_validate(settings(tmp_path, seeds=[0, 1]))
+    show_results(
+        config,
+        summarize_methods(compare_methods(config, build, lambda run: contextlib.nullcontext(RecordingDisplay()))),
+        Console(),
+    )
+    # 2 training seeds x 4 prompts x 2 samples
+    said = "For best, 4 of 16 held-out samples have no score after training and 0 before. The table leaves them out."
+    assert said in " ".join(capsys.readouterr().out.split())
+    assert said in (config.folder / "compare.html").read_text()
+    best, random = json.loads((config.folder / "results.json").read_text())
+    assert best["unscored"] == {"base": 0, "aligned": 4, "of": 16}
+    assert random["unscored"] == {"base": 0, "aligned": 0, "of": 16}
+
+
+def test_samples_that_only_the_base_model_lacks_are_mentioned_too():
+    line = MethodResult(method="raft", seeds=1, base={}, gains={}, unscored={"base": 1, "aligned": 0, "of": 8})
+    assert "For raft, 0 of 8 held-out samples have no score after training and 1 before." in format_interval_note(
+        [line]
+    )
+
+
+def test_a_method_may_take_fewer_seeds_and_the_table_says_so(tmp_path):
+    outcomes = compared(tmp_path, methods={"all": {}, "control": {"seeds": 1}}, seeds=[3, 4])
+    assert [outcome.config.name for outcome in outcomes] == ["all-3", "all-4", "control-3"]
+    assert (
+        format_interval_note(summarize_methods(outcomes))
+        == "Intervals (95%) are over 2 training seeds (control has 1), then prompts."
+    )
+    with pytest.raises(ConfigError, match="compare, method control: seeds"):
+        compared(tmp_path, methods={"control": {"seeds": [4]}})
+
+
+def test_the_base_model_is_evaluated_once_for_methods_that_evaluate_alike(tmp_path):
+    methods = settings(tmp_path)["methods"] | {"other": {"sampling": {"num_inference_steps": 3}}}
+    outcomes = compared(tmp_path, methods=methods, seeds=[0, 1])
+    work = [(cost.passes, cost.scorings) for outcome in outcomes for cost in outcome.reports[0].ledger]
+    assert work == [(8, 8), (8, 8), (0, 0), (0, 0), (8, 8), (8, 8)]
+    assert outcomes[2].base == outcomes[0].base != outcomes[1].base == outcomes[3].base
+
+
+def test_the_page_shows_every_method_and_escapes_what_came_from_outside(tmp_path):
+    prompts = ["<script>alert(1)</script>", *PROMPTS[1:]]
+    base = settings(tmp_path)["base"] | {"prompts": {"source": prompts}}
+    compared(tmp_path, base=base)
+    html = (tmp_path / "compare" / "compare.html").read_text()
+    assert "<th>best</th>" in html and "<th>random</th>" in html and "drift" in html
+    assert "&lt;script&gt;" in html and "<script" not in html
+    assert html.count("<img") == 4 * 3  # prompts x (base and two methods)
+    assert "with one training seed, they do not show how much two runs of the same method differ" in html
+
+
+def test_no_page_shows_the_login_of_an_address(tmp_path):
+    rewards = [{"name": "redness", "options": {"base_url": "https://secret@example.com/v1"}}]
+    compared(tmp_path, base=settings(tmp_path)["base"] | {"rewards": rewards})
+    pages = [path.read_text() for path in tmp_path.rglob("*.html")]
+    assert len(pages) == 3  # of the comparison and of its two runs
+    assert all("https://example.com/v1" in page and "secret" not in page for page in pages)
+
+
+def test_a_comparison_runs_three_seeds_unless_it_is_told_otherwise(tmp_path):
+    unsaid = {key: value for key, value in settings(tmp_path).items() if key != "seeds"}
+    names = [config.name for _, config in CompareConfig.model_validate(unsaid).runs()]
+    assert names == ["best-0", "best-1", "best-2", "random-0", "random-1", "random-2"]
+
+
+def test_the_short_form_of_a_section_is_kept_when_a_method_changes_another_of_its_settings():
+    base, method = {"prompts": ["a cat"], "model": "mine"}, {"prompts": {"per_round": 2}, "model": {"dtype": "bf16"}}
+    expected = {"prompts": {"source": ["a cat"], "per_round": 2}, "model": {"path": "mine", "dtype": "bf16"}}
+    assert merge_settings(base, method) == expected
+
+
+def test_options_are_replaced_and_other_settings_merged():
+    first = {"a": {"b": 1, "c": 2}, "algorithm": {"name": "raft", "options": {"keep": 2}}}
+    second = {"a": {"c": 3}, "algorithm": {"options": {"selection": "random"}}}
+    assert merge_settings(first, second) == {
+        "a": {"b": 1, "c": 3},
+        "algorithm": {"name": "raft", "options": {"selection": "random"}},
+    }
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"budget": 0}, "budget: Input should be greater than or equal to 1"),
+        ({"budgets": 5}, "unknown key 'budgets'; did you mean 'budget'"),
+        ({"methods": {}}, "methods: "),
+        ({"methods": {"../up": {}}}, "methods.*: "),
+        ({"seeds": []}, "seeds: "),
+    ],
+)
+def test_a_file_that_cannot_be_run_is_refused_with_its_key(tmp_path, changes, message):
+    path = tmp_path / "compare.yaml"
+    path.write_text(yaml.safe_dump(settings(tmp_path, **changes)))
+    with pytest.raises(ConfigError, match=message):
+        load_compare_config(path)
+
+
+def test_a_methods_wrong_setting_is_named_with_the_method(tmp_path):
+    config = CompareConfig.model_validate(settings(tmp_path, methods={"x": {"training": {"learning_rat": 1}}}))
+    with pytest.raises(ConfigError, match=r"compare, method x: unknown key 'training.learning_rat'; did you mean"):
+        config.runs()
+
+
+def test_methods_without_a_trained_reward_are_compared(tmp_path):
+    (tmp_path / "data.jsonl").write_text('{"prompt": "un cercle", "completion": "a circle"}')
+    base = {"rounds": 1, "model": {"modality": "text"}, "sampling": {"max_new_tokens": 4}, "algorithm": "sft"}
+    base |= {"prompts": "shapes-text:translation/2", "data": str(tmp_path / "data.jsonl"), "rewards": []}
+    file = tmp_path / "compare.yaml"
+    file.write_text(yaml.safe_dump(settings(tmp_path, budget=None, base=base, methods={"sft": {}})))
+    assert run_cli("compare", file).code == 0 and (tmp_path / "compare" / "compare.html").is_file()
+
+
+def test_methods_with_the_same_settings_but_other_evaluation_prompts_are_rejected(tmp_path):
+    def build(config: RunConfig, **rest: Any) -> Any:
+        """As if the prompt file was edited between the runs."""
+        return replace(three_weights_run(config, **rest), held_out=[Prompt(text=config.name)])
+
+    config = CompareConfig.model_validate(settings(tmp_path))
+    with pytest.raises(ResumeError, match=r"evaluation\.prompts"):
+        compare_methods(config, build, lambda run: contextlib.nullcontext(RecordingDisplay()))
+
+
+def test_methods_that_would_hold_out_different_prompts_are_rejected_before_training(tmp_path):
+    base = settings(tmp_path)["base"] | {"prompts": {"source": [f"circle {index}" for index in range(40)]}}
+    methods = {"raft": {}, "sft": {"algorithm": {"name": "sft"}, "data": {"path": str(tmp_path)}}}
+    built: list[str] = []
+    with pytest.raises(ConfigError, match="evaluation.prompts"):
+        compared(tmp_path, built, base=base, methods=methods)
+    assert built == []

@@ -1,0 +1,404 @@
+"""What a run leaves for other programs: that it loads in one line, draws the same, and says where it came from."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import json
+import logging
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import StableDiffusionPipeline
+from safetensors.torch import load_file, save_file
+
+import raftdiff
+from raftdiff.cli.main import main
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import AdapterConfig
+from raftdiff.core.errors import ConfigError, StorageError, WeightsError
+from raftdiff.core.types import Prompt
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
+from raftdiff.pipelines.lora.files import read_header
+from raftdiff.pipelines.lora.names import convert_to_kohya
+from raftdiff.reporting.model_card import PATH_PLACEHOLDER
+from raftdiff.storage.files import verify_manifest
+from raftdiff.workflows.export import export_run, push_to_hub
+from support.families import CALLS, PROMPTS, SEEDS, generate_reference, make_pipeline, perturb_adapter
+from support.rounding import assert_different, assert_same
+from support.tiny_runs import ADAPTER_FILE, tiny_config, tiny_pipeline
+from tools.shapes.pipeline import build_pipeline
+
+WITHOUT_LORA_METHODS = ["pixart-sigma", "hunyuan-dit"]
+
+
+def trained(family: str, pipeline: Any = None, **adapter: Any) -> DiffusionPolicy:
+    """A policy whose LoRA has moved away from the base."""
+    adapter = {"rank": 2} | adapter
+    pipeline = pipeline or make_pipeline(family)
+    policy = DiffusionPolicy(
+        pipeline, AdapterConfig(**adapter), num_inference_steps=2, guidance_scale=1.0, call=CALLS[family]
+    )
+    perturb_adapter(policy)
+    return policy
+
+
+# -- formats -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3", "flux"])
+def test_a_kohya_file_draws_the_same_pictures_as_the_diffusers_folder(family, tmp_path: Path):
+    policy = trained(family, alpha=5, targets="all")
+    assert policy.export(tmp_path / "lora") is None
+    assert policy.export(tmp_path / "kohya.safetensors", format="kohya") is None
+    plain, loaded, other = (make_pipeline(family) for _ in range(3))
+    loaded.load_lora_weights(tmp_path / "lora")
+    other.load_lora_weights(tmp_path / "kohya.safetensors")
+    expected = generate_reference(loaded, family)
+    torch.testing.assert_close(generate_reference(other, family), expected, atol=1e-4, rtol=0)
+    assert (generate_reference(plain, family) - expected).abs().max() > 0.01
+
+
+def test_kohya_names_are_those_that_other_programs_look_for():
+    state = {
+        f"unet.{layer}.lora_{part}.weight": torch.ones(shape)
+        for layer in ("down_blocks.1.attentions.0.transformer_blocks.0.attn1.to_out.0", "add_embedding.linear_2")
+        for part, shape in (("A", (2, 3)), ("B", (5, 2)))
+    }
+    scales = dict.fromkeys((name.split(".lora_")[0] for name in state), 2.5)
+    named, nameless = convert_to_kohya("StableDiffusionXLPipeline", state, scales)
+    assert nameless == []
+    attention = "lora_unet_down_blocks_1_attentions_0_transformer_blocks_0_attn1_to_out_0"
+    assert {name: tuple(tensor.shape) for name, tensor in named.items()} == {
+        f"{attention}.lora_down.weight": (2, 3),
+        f"{attention}.lora_up.weight": (5, 2),
+        f"{attention}.alpha": (),
+        "lora_unet_label_emb_0_2.lora_down.weight": (2, 3),
+        "lora_unet_label_emb_0_2.lora_up.weight": (5, 2),
+        "lora_unet_label_emb_0_2.alpha": (),
+    }
+    assert named[f"{attention}.alpha"] == 5
+    layer = "transformer.transformer_blocks.0.attn.to_q"
+    state = {f"{layer}.lora_A.weight": torch.ones(2, 3), f"{layer}.lora_B.weight": torch.ones(5, 2)}
+    named, _ = convert_to_kohya("FluxPipeline", state, {layer: 2.5})
+    assert torch.equal(named[f"{layer}.lora_A.weight"], torch.ones(2, 3))
+    assert torch.equal(named[f"{layer}.lora_B.weight"], torch.full((5, 2), 2.5))
+
+
+def test_a_family_without_kohya_names_is_told_so_in_one_line(tmp_path: Path):
+    policy = trained("kolors")
+    with pytest.raises(ConfigError, match=r"\Athere is no kohya format for KolorsPipeline, only for .*\Z"):
+        policy.export(tmp_path / "kohya.safetensors", format="kohya")
+
+
+def test_layers_without_a_kohya_name_stay_out_with_a_notice_of_what_that_costs(tmp_path: Path, caplog):
+    settings = {"num_inference_steps": 2, "guidance_scale": 1.0}
+    pipeline = build_pipeline()
+    base = copy.deepcopy(pipeline)
+    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2, targets="all"), **settings)
+    perturb_adapter(policy)
+    file, before = tmp_path / "kohya.safetensors", policy.adapter_state()
+    assert policy.export(file, format="kohya") is None
+    names = ", ".join(f"unet.add_embedding.{name}" for name in ("pool.k_proj", "pool.q_proj", "pool.v_proj", "proj"))
+    [notice] = [line for line in caplog.messages if "no name in its format" in line]
+    lost, gained = map(float, re.findall(r"(\d+\.\d) (?:of 255 levels )?from", notice))
+    assert f"lacks 4 layers that have no name in its format ({names})" in notice and 0 < lost < gained
+    prompts = [Prompt(text="")] * 4
+    whole = policy.sample(prompts, range(4))
+    assert all(torch.equal(tensor, before[name]) for name, tensor in policy.adapter_state().items())
+    load_lora(base, str(file))
+    partly = DiffusionPolicy(base, AdapterConfig(rank=2), **settings).sample(prompts, range(4))
+    apart = torch.stack([(a.image.float() - b.image.float()).abs().mean() for a, b in zip(whole, partly, strict=True)])
+    assert float(apart.mean()) == pytest.approx(lost, abs=0.11)
+
+
+def test_a_lora_of_which_no_layer_has_a_kohya_name_is_refused_before_anything_is_written(tmp_path: Path):
+    adapter = AdapterConfig(rank=2, targets=["add_embedding.proj"])
+    policy = DiffusionPolicy(build_pipeline(), adapter, num_inference_steps=2)
+    with pytest.raises(ConfigError, match=r"\Anone of the layers has a kohya name: unet\.add_embedding\.proj; "):
+        policy.export(tmp_path / "kohya.safetensors", format="kohya")
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.processor
+@pytest.mark.parametrize("family", WITHOUT_LORA_METHODS)
+def test_a_pipeline_without_lora_methods_gets_its_lora_in_the_format_of_peft(family, tmp_path: Path):
+    policy = trained(family, alpha=5)
+    with policy.reference():
+        base = policy.sample(PROMPTS, SEEDS)
+    after = policy.sample(PROMPTS, SEEDS)
+    assert_different(base[0].latents, after[0].latents)
+    assert policy.export(tmp_path) is None
+    expected = generate_reference(policy.pipeline, family)
+    pipe, folded = make_pipeline(family), make_pipeline(family)
+    assert_same(torch.stack([s.latents for s in base]), latents(folded, family))
+    exec(policy.load_snippet(str(tmp_path)), {"pipe": pipe})
+    assert_same(generate_reference(pipe, family), expected)
+    raftdiff.load_lora(folded, str(tmp_path))
+    torch.testing.assert_close(generate_reference(folded, family), expected, atol=1e-4, rtol=0)
+    assert not any("lora" in name for name, _ in folded.transformer.named_parameters())
+
+
+def latents(pipeline: Any, family: str) -> torch.Tensor:
+    """What a pipeline draws alone, by a policy whose LoRA changes nothing yet and comes off again."""
+    policy = DiffusionPolicy(
+        pipeline, AdapterConfig(rank=2), num_inference_steps=2, guidance_scale=1.0, call=CALLS[family]
+    )
+    samples = policy.sample(PROMPTS, SEEDS)
+    assert remove_policy_lora(pipeline)
+    return torch.stack([sample.latents for sample in samples])
+
+
+@pytest.mark.parametrize("format", ["diffusers", "kohya"])
+def test_weights_in_half_precision_are_half_as_large_and_pass_the_check(format, tmp_path: Path):
+    policy = trained("sd-eps", alpha=5)
+    path = tmp_path / "lora.safetensors" if format == "kohya" else tmp_path
+    assert policy.export(path, format=format, dtype="fp16") is None
+    state = load_file(path if format == "kohya" else path / ADAPTER_FILE)
+    assert {t.dtype for name, t in state.items() if not name.endswith(".alpha")} == {torch.float16}
+    assert {t.item() for name, t in state.items() if name.endswith(".alpha")} == ({5.0} if format == "kohya" else set())
+
+
+def test_a_bf16_base_passes_the_check_and_says_its_precision(tmp_path: Path):
+    policy = trained("flux", make_pipeline("flux").to(torch.bfloat16), alpha=5)
+    assert policy.export(tmp_path) is None
+    assert read_header(tmp_path / ADAPTER_FILE)["raftdiff.base_dtype"] == "bfloat16"
+
+
+# -- the check ---------------------------------------------------------------------------------------------------------
+
+
+def spoiled(*, scale: float = 1.0, without: str | None = None) -> Any:
+    """A `save_lora_weights` that multiplies what it writes, or leaves a layer out."""
+
+    def save(path: Path, **parts: Any) -> None:
+        parts["unet_lora_layers"] = {
+            name: tensor * scale
+            for name, tensor in parts["unet_lora_layers"].items()
+            if not without or without not in name
+        }
+        StableDiffusionPipeline.save_lora_weights(path, **parts)
+
+    return save
+
+
+@pytest.mark.parametrize("save", [spoiled(scale=1.1), spoiled(without="mid_block"), spoiled(scale=float("nan"))])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_file_that_does_not_draw_what_the_policy_draws_is_kept_and_told(save, dtype, tmp_path: Path):
+    policy = trained("sd-eps", make_pipeline("sd-eps").to(dtype))
+    policy.pipeline.save_lora_weights = save
+    assert re.search(r"\Aits .* differs|weights match|hold NaN", policy.export(tmp_path))
+    assert (tmp_path / ADAPTER_FILE).is_file()
+
+
+def test_a_file_that_cannot_be_loaded_is_kept_and_told(tmp_path: Path):
+    policy = trained("sd-eps")
+    policy.pipeline.load_lora_weights = functools.partial(refuse, "no such key")
+    assert policy.export(tmp_path) == "no such key"
+    assert list(policy.denoiser.peft_config) == ["raftdiff"] and (tmp_path / ADAPTER_FILE).is_file()
+
+
+def refuse(reason: str, *args: Any, **kwargs: Any) -> None:
+    raise ValueError(reason)
+
+
+@pytest.mark.parametrize("family", ["sd-eps", "sd3", *WITHOUT_LORA_METHODS])
+def test_the_check_leaves_the_policy_as_it_was(family, tmp_path: Path, recwarn, caplog):
+    policy = trained(family)
+    before = policy.adapter_state()
+    names = {name: (p.requires_grad, p.dtype) for name, p in policy.denoiser.named_parameters()}
+    expected, chance = policy.sample(PROMPTS, SEEDS), torch.get_rng_state()
+    passes = policy.passes
+    logging.getLogger("diffusers").addHandler(caplog.handler)
+    try:
+        assert policy.export(tmp_path) is None
+    finally:
+        logging.getLogger("diffusers").removeHandler(caplog.handler)
+    assert policy.passes == passes and policy.num_inference_steps == 2 and torch.equal(chance, torch.get_rng_state())
+    assert names == {name: (p.requires_grad, p.dtype) for name, p in policy.denoiser.named_parameters()}
+    assert all(torch.equal(tensor, before[name]) for name, tensor in policy.adapter_state().items())
+    for one, other in zip(policy.sample(PROMPTS, SEEDS), expected, strict=True):
+        assert_same(one.latents, other.latents)
+    assert not [line for line in caplog.messages if "LoRA" in line]
+    assert not [warning for warning in recwarn if "peft_config" in str(warning.message)]
+
+
+def test_full_fine_tuning_is_checked_weight_by_weight(tmp_path: Path):
+    policy = trained("sd-eps", method="full")
+    assert policy.export(tmp_path / "whole") is None
+    save = policy.adapter.save
+
+    def save_and_corrupt(path: Path, *args: Any, **kwargs: Any) -> list[str]:
+        missing = save(path, *args, **kwargs)
+        [file] = path.rglob("*.safetensors")
+        state = {name: tensor.clone() for name, tensor in load_file(file).items()}
+        state["conv_in.weight"][0] += 1e-6
+        save_file(state, file)
+        return missing
+
+    policy.adapter.save = save_and_corrupt
+    assert policy.export(tmp_path / "other") == "its conv_in.weight differs"
+
+
+# -- where it came from ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.processor
+def test_the_header_says_where_the_lora_came_from_and_disturbs_no_loader(tmp_path: Path):
+    policy = trained("sd-eps", alpha=5)
+    assert policy.export(tmp_path, {"base_model": "me/model", "rewards": '{"clip": 1.0}'}) is None
+    header = read_header(tmp_path / ADAPTER_FILE)
+    assert header["raftdiff.base_model"] == "me/model" and header["raftdiff.rewards"] == '{"clip": 1.0}'
+    assert header["raftdiff.base_fingerprint"] == policy.fingerprint() and header["format"] == "pt"
+    assert json.loads(header["lora_adapter_metadata"])["unet.lora_alpha"] == 5
+    pipe = make_pipeline("sd-eps")
+    pipe.load_lora_weights(tmp_path)
+    assert_same(generate_reference(pipe, "sd-eps"), generate_reference(policy.pipeline, "sd-eps"))
+
+
+def warnings_of(caplog) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.name.startswith("raftdiff")]
+
+
+def test_a_lora_on_another_base_of_its_architecture_is_warned_about_in_one_line(tmp_path: Path, caplog):
+    trained("sd-eps").export(tmp_path)
+    load_lora(make_pipeline("sd-eps"), str(tmp_path))
+    load_lora(make_pipeline("sd-eps").to(torch.bfloat16), str(tmp_path))  # it cannot be told
+    assert not warnings_of(caplog)
+    tuned = make_pipeline("sd-eps")
+    tuned.unet.conv_in.weight.data += 0.01
+    load_lora(tuned, str(tmp_path))
+    [message] = warnings_of(caplog)
+    assert message == f"{tmp_path} was trained from other weights than these: it loads, but was not measured on them"
+
+
+def test_a_lora_trained_on_a_bf16_base_fits_the_same_base_in_fp32(tmp_path: Path, caplog):
+    trained("sd-eps", make_pipeline("sd-eps").to(torch.bfloat16)).export(tmp_path)
+    load_lora(make_pipeline("sd-eps"), str(tmp_path))
+    assert not warnings_of(caplog)
+
+
+# -- the command -------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def run_folder(tmp_path_factory) -> Path:
+    """A finished run of the tiny pipeline, whose base lies in a folder and whose rewards the registry knows."""
+    folder = tmp_path_factory.mktemp("runs")
+    tiny_pipeline().save_pretrained(folder / "base")
+    config = tiny_config(
+        folder,
+        rounds=1,
+        model={"path": str(folder / "base")},
+        adapter={"rank": 2, "alpha": 5},
+        rewards=[{"name": "jpeg"}],
+    )
+    run_rounds(raftdiff.assembly.build.build(config))
+    return config.folder
+
+
+def test_the_command_writes_a_kohya_file_that_draws_what_the_run_s_lora_draws(run_folder, capsys):
+    before = (run_folder / "lora" / ADAPTER_FILE).read_bytes()
+    assert main(["export", str(run_folder), "--format", "kohya"]) == 0
+    file = run_folder / "run-kohya.safetensors"
+    assert str(file) in capsys.readouterr().out
+    one, other = tiny_pipeline(), tiny_pipeline()
+    one.load_lora_weights(run_folder / "lora")
+    other.load_lora_weights(file)
+    torch.testing.assert_close(
+        generate_reference(other, "sd-eps"), generate_reference(one, "sd-eps"), atol=1e-4, rtol=0
+    )
+    first = file.read_bytes()
+    assert main(["export", str(run_folder), "--format", "kohya"]) == 0
+    assert file.read_bytes() == first and (run_folder / "lora" / ADAPTER_FILE).read_bytes() == before
+
+
+def test_the_command_writes_the_folder_anew_in_half_precision_with_its_card(run_folder, tmp_path: Path):
+    assert main(["export", str(run_folder), "--dtype", "bf16", "--output", str(tmp_path / "half")]) == 0
+    assert verify_manifest(tmp_path / "half") is None
+    assert {t.dtype for t in load_file(tmp_path / "half" / ADAPTER_FILE).values()} == {torch.bfloat16}
+    for name in ("README.md", "before-after.webp"):
+        assert (tmp_path / "half" / name).read_bytes() == (run_folder / "lora" / name).read_bytes()
+
+
+def test_the_whole_pipeline_is_written_with_the_lora_folded_in(run_folder, tmp_path: Path):
+    assert main(["export", str(run_folder), "--merged", "--output", str(tmp_path / "whole")]) == 0
+    assert verify_manifest(tmp_path / "whole") is None
+    one, merged = tiny_pipeline(), StableDiffusionPipeline.from_pretrained(tmp_path / "whole")
+    one.load_lora_weights(run_folder / "lora")
+    torch.testing.assert_close(
+        generate_reference(merged, "sd-eps"), generate_reference(one, "sd-eps"), atol=1e-4, rtol=0
+    )
+    assert not torch.allclose(
+        generate_reference(tiny_pipeline(), "sd-eps"), generate_reference(one, "sd-eps"), atol=1e-3
+    )
+    assert main(["export", str(run_folder), "--merged", "--output", str(run_folder / "samples")]) == 2
+
+
+def test_a_place_that_is_taken_or_named_otherwise_is_refused(run_folder, tmp_path: Path, capsys):
+    (tmp_path / "mine.txt").write_text("mine")
+    assert main(["export", str(run_folder), "--output", str(tmp_path)]) == 2
+    assert (tmp_path / "mine.txt").read_text() == "mine"
+    assert main(["export", str(run_folder), "--format", "kohya", "--output", str(tmp_path / "lora.bin")]) == 2
+    errors = capsys.readouterr().err
+    assert "exists and is not an export; give a new folder" in errors and "ends in .safetensors" in errors
+
+
+def test_an_unfinished_run_and_a_damaged_lora_are_refused_in_one_line(run_folder, tmp_path: Path):
+    config = RunConfig(name="run", output=str(tmp_path))
+    with pytest.raises(
+        WeightsError, match=r"\A.* has no finished LoRA: manifest.json is missing; `raftdiff resume .*\Z"
+    ):
+        export_run(config)
+
+
+# -- the hub -----------------------------------------------------------------------------------------------------------
+
+
+class Hub:
+    """Stands in for `huggingface_hub.HfApi`, and keeps what it is given."""
+
+    def __init__(self, error: Exception | None = None):
+        self.error, self.made, self.files = error, {}, {}
+
+    def create_repo(self, repo_id: str, **settings: Any) -> str:
+        if self.error:
+            raise self.error
+        self.made[repo_id] = settings
+        return f"https://huggingface.co/{repo_id}"
+
+    def upload_folder(self, *, repo_id: str, folder_path: Path, commit_message: str) -> None:
+        self.files = {p.relative_to(folder_path).as_posix(): p.read_bytes() for p in Path(folder_path).rglob("*")}
+
+
+def test_what_is_pushed_is_the_lora_with_its_card_and_the_file_that_was_asked_for(run_folder, monkeypatch, capsys):
+    hub = Hub()
+    monkeypatch.setattr("raftdiff.workflows.export.HfApi", lambda: hub)
+    assert main(["export", str(run_folder), "--push-to-hub", "me/lora", "--private"]) == 0
+    assert "https://huggingface.co/me/lora" in capsys.readouterr().out
+    assert hub.made == {"me/lora": {"private": True, "exist_ok": True}}
+    assert set(hub.files) == {ADAPTER_FILE, "README.md", "before-after.webp"}
+    assert hub.files[ADAPTER_FILE] == (run_folder / "lora" / ADAPTER_FILE).read_bytes()
+    assert (
+        b"pipe.load_lora_weights('me/lora')" in hub.files["README.md"]
+        and PATH_PLACEHOLDER.encode() not in hub.files["README.md"]
+    )
+    assert main(["export", str(run_folder), "--format", "kohya", "--push-to-hub", "me/lora"]) == 0
+    assert set(hub.files) == {ADAPTER_FILE, "README.md", "before-after.webp", "run-kohya.safetensors"}
+    assert hub.made == {"me/lora": {"private": None, "exist_ok": True}}
+
+
+def test_a_hub_that_refuses_is_told_in_one_line_that_says_what_to_do(run_folder, monkeypatch):
+    monkeypatch.setattr("raftdiff.workflows.export.HfApi", lambda: Hub(PermissionError("403 Forbidden:\nno rights")))
+    with pytest.raises(StorageError, match=r"\Acannot upload to 'me/lora': 403 Forbidden: no rights; check .*\Z"):
+        push_to_hub(run_folder / "lora", "me/lora")
+
+
+def test_without_a_network_the_upload_says_so(run_folder):
+    with pytest.raises(StorageError, match=r"\Acannot upload to 'me/lora': .*HF_HUB_OFFLINE.*\Z"):
+        push_to_hub(run_folder / "lora", "me/lora")

@@ -1,0 +1,350 @@
+"""AI feedback on a run's samples, from labels to weights, with simulated feedback of the embedded world."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+import torch
+import yaml
+from PIL import Image
+
+from raftdiff.config.loading import dump_config, parse_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import ModelConfig
+from raftdiff.core.errors import ConfigError, DataError, ScoringError, StorageError
+from raftdiff.core.types import Prompt, Sample
+from raftdiff.principles import Principle, load_principles
+from raftdiff.reward_models.judges.judge import Judge, PairJudgment
+from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
+from raftdiff.shapes.captions import corrupt_caption, random_caption
+from raftdiff.shapes.scenes import random_scene, render
+from raftdiff.storage.samples import SampleStore
+from raftdiff.workflows.feedback import FeedbackStore, _progress, label_run
+from raftdiff.workflows.preference_models import train_preference_models
+from support.cli import run_cli, run_cli_failing
+from support.server import completion as answered
+from support.server import serve_replies
+
+COLOR = load_principles(["shapes/color"])[0]
+
+
+def careless(prompts: int, k: int) -> list[Sample]:
+    """Pictures of captions of which a part was misread, k for each prompt."""
+    rng = np.random.default_rng(0)
+    samples = []
+    for _ in range(prompts):
+        caption = random_caption(rng, "single")
+        prompt = Prompt(text=str(caption))
+        for j in range(k):
+            image = render(random_scene(corrupt_caption(caption, 0.4, rng), rng)).transpose(2, 0, 1).copy()
+            id = f"0001-{prompt.id}-{j:02d}"
+            samples.append(Sample(id=id, prompt=prompt, seed=j, image=torch.from_numpy(image)))
+    return samples
+
+
+@pytest.fixture
+def run(tmp_path) -> Path:
+    """A run folder with 6 prompts of 4 samples, the last of them flawed."""
+    return made_run(tmp_path / "run", careless(6, 4))
+
+
+def made_run(folder: Path, samples: Sequence[Sample]) -> Path:
+    invalid = Sample(
+        id="0001-x-00", prompt=samples[0].prompt, seed=0, image=samples[0].image, invalid_reason="black image"
+    )
+    SampleStore(folder).write_samples(1, 0, [*samples, invalid])
+    (folder / "config.yaml").write_text(dump_config(RunConfig()))
+    return folder
+
+
+class Scripted(Judge):
+    """Prefers the sample with the larger seed, and keeps what it was asked; no answer for the ids in `mute`."""
+
+    def __init__(self, mute: Sequence[str] = ()) -> None:
+        self.asked: list[tuple[str, str]] = []
+        self.mute = set(mute)
+
+    def _prefer(self, pairs, principle):
+        self.asked += [(a.id, b.id) for a, b in pairs]
+        return [math.nan if {a.id, b.id} & self.mute else float(a.seed - b.seed) for a, b in pairs]
+
+    def _grade(self, samples, principle):
+        raise NotImplementedError
+
+
+def label(run: Path, judge: Judge, principles: Sequence[Principle] = (COLOR,), **settings):
+    return label_run(run, judge, principles, made_of=("scripted", {}), **settings)
+
+
+def test_pairs_are_of_one_prompt_the_same_each_time_and_without_flawed_samples(run):
+    feedback = FeedbackStore(run)
+    pairs = feedback.pairs(per_prompt=3)
+    assert len(pairs) == 18 and len({frozenset((a.id, b.id)) for a, b in pairs}) == 18
+    assert all(a.prompt == b.prompt and a.invalid_reason is b.invalid_reason is None for a, b in pairs)
+    ids = [(a.id, b.id) for a, b in pairs]
+    assert ids == [(a.id, b.id) for a, b in feedback.pairs(per_prompt=3)]
+    assert set(ids) < {(a.id, b.id) for a, b in feedback.pairs(per_prompt=6)}
+    assert set(ids) != {(a.id, b.id) for a, b in feedback.pairs(per_prompt=3, seed=1)}
+    assert len(feedback.pairs(per_prompt=99)) == 6 * 6
+
+
+def test_labels_say_who_is_preferred_and_by_how_much(run):
+    (tally,) = label(run, Scripted(), per_prompt=2)
+    assert (tally.pairs, tally.decided, tally.ties, tally.missing) == (12, 12, 0, 0)
+    for preference in FeedbackStore(run).preferences("color"):
+        assert preference.margin == preference.winner.seed - preference.loser.seed > 0
+        assert preference.winner.latents is None
+    rows = pq.read_table(run / "feedback/labels/color-00000.parquet").to_pylist()
+    assert len(rows) == 12 and all(row["forward"] == row["backward"] for row in rows)
+
+
+def test_a_password_in_an_address_is_not_written_beside_the_labels(tmp_path):
+    feedback = FeedbackStore(tmp_path)
+    for _ in range(2):  # the second time it is compared with what is there
+        feedback.begin("endpoint", {"model": "m", "base_url": "http://me:secret@127.0.0.1/v1"}, [])
+    assert feedback.about.options == {"model": "m", "base_url": "http://127.0.0.1/v1"}
+
+
+def test_what_is_labeled_is_not_asked_about_again_and_what_is_missing_is(run):
+    victim = FeedbackStore(run).pairs(per_prompt=2)[0][0].id
+    first, again, more = Scripted(mute=[victim]), Scripted(), Scripted()
+    (tally,) = label(run, first, per_prompt=2)
+    assert tally.missing >= 1 and len(first.asked) == 24
+    (mended,) = label(run, again, per_prompt=2)
+    assert mended.missing == 0 and len(again.asked) == 2 * tally.missing
+    assert {victim} <= {id for pair in again.asked for id in pair}
+    label(run, more, per_prompt=3)
+    assert len(more.asked) == 2 * 6  # the pairs that are new
+
+
+def test_a_part_that_was_damaged_is_labeled_again(run):
+    label(run, Scripted(), per_prompt=2)
+    part = run / "feedback/labels/color-00000.parquet"
+    part.write_bytes(part.read_bytes()[:-9])
+    again = Scripted()
+    (tally,) = label(run, again, per_prompt=2)
+    assert len(again.asked) == 24 and tally.decided == 12
+    assert (run / "feedback/labels/color-00001.parquet").is_file()
+
+
+def test_preferences_whose_samples_are_lost_are_counted_in_a_warning(tmp_path, caplog):
+    samples = careless(2, 2)
+    run = made_run(tmp_path / "run", samples[:2])
+    SampleStore(run).write_samples(2, 0, samples[2:])
+    label(run, Scripted())
+    assert len(FeedbackStore(run).preferences("color")) == 2 and not caplog.records
+    shutil.rmtree(run / "samples" / "round-0002")
+    assert len(FeedbackStore(run).preferences("color")) == 1
+    assert "1 of 2 preferences are lost: their samples in" in caplog.text
+
+
+def test_labels_of_another_judge_or_wording_need_another_name(run):
+    label(run, Scripted())
+    with pytest.raises(ConfigError, match="with a different judge \\(scripted, now oracle\\); choose another --name"):
+        label_run(run, Scripted(), [COLOR], made_of=("oracle", {}))
+    other = COLOR.model_copy(update={"wording": "hue"})
+    with pytest.raises(ConfigError, match="with a different color .*another --name"):
+        label(run, Scripted(), [other])
+    label(run, Scripted(), [other], name="second")
+    label(run, Scripted(), load_principles(["shapes/shape"]))
+    assert [p.name for p in FeedbackStore(run).about.principles] == ["color", "shape"]
+
+
+def test_a_judge_that_mostly_has_no_answer_stops_the_labeling_and_what_was_labeled_stays(run):
+    mute = [sample.id for sample in SampleStore(run).read_samples(1) if sample.seed < 2]
+    with pytest.raises(ScoringError, match="no valid answer for .* of 32 pairs \\(principle color\\)"):
+        label(run, Scripted(mute=mute), per_prompt=6)
+    assert FeedbackStore(run).labels("color")
+
+
+def test_labels_of_an_endpoint_keep_a_ledger_and_no_key(run, tmp_path, monkeypatch):
+    monkeypatch.setenv("OPENAI_API_KEY", "sk-very-secret")
+    with serve_replies(lambda request: answered("A")) as (_, address):
+        options = (f"base_url={address}", "model=m", f"cache={tmp_path / 'cache.sqlite'}", "price=[1, 1]")
+        flags = [flag for option in options for flag in ("--option", option)]
+        labeled = run_cli("feedback", run, "--principles", "image/overall", "--judge", "endpoint", *flags)
+    assert "named the same place again in 24 of 24 pairs" in labeled.err  # always A
+    (line,) = (run / "feedback/labels/ledger.jsonl").read_text().splitlines()
+    assert json.loads(line)["requests"] == 48 and json.loads(line)["cost"] == pytest.approx(48 * 101 / 1e6)
+    assert all(b"very-secret" not in path.read_bytes() for path in run.rglob("*") if path.is_file())
+
+
+def test_ties_are_labels_but_not_preferences(run):
+    class Undecided(Scripted):
+        def compare(self, pairs, principle):
+            return [PairJudgment(forward=0.0, backward=0.0) for _ in pairs]
+
+    (tally,) = label(run, Undecided(), per_prompt=1)
+    assert tally.ties == 6 and FeedbackStore(run).preferences("color") == []
+    with pytest.raises(DataError, match="every pair in .* is a tie"):
+        train_preference_models(run, PreferenceTrainingConfig(model="shapes"))
+
+
+class Biased(Scripted):
+    """As `Scripted`, with a liking for what is shown first."""
+
+    def __init__(self, bias: float) -> None:
+        super().__init__()
+        self.bias = bias
+
+    def _prefer(self, pairs, principle):
+        return [log_odds + self.bias for log_odds in super()._prefer(pairs, principle)]
+
+
+def test_a_pair_is_a_tie_if_the_judge_names_the_same_place_in_both_orders(run):
+    # Seeds are 0 to 3, so of the 6 pairs of a prompt 3 differ by 1, 2 by 2 and 1 by 3.
+    (tally,) = label(run, Biased(1.5), per_prompt=6)
+    assert (tally.decided, tally.ties, tally.consistency) == (18, 18, 0.5)
+    assert {p.winner.seed - p.loser.seed for p in FeedbackStore(run).preferences("color")} == {2, 3}
+
+
+def test_a_judge_that_chooses_by_place_is_stopped_after_the_first_pairs(run):
+    first, again = Biased(9.0), Biased(9.0)
+    for judge in (first, again):
+        with pytest.raises(ScoringError, match="by place .*color.* the same place again in 32 of 32 pairs"):
+            label(run, judge, per_prompt=6)
+    assert (len(first.asked), len(again.asked)) == (64, 0)
+    assert len(FeedbackStore(run).labels("color")) == 32 and FeedbackStore(run).preferences("color") == []
+
+
+def test_the_first_pairs_are_counted_once_when_labeling_is_continued(run):
+    label(run, Scripted(), per_prompt=1)
+    with pytest.raises(ScoringError, match="the same place again in 26 of 32 pairs"):
+        label(run, Biased(9.0), per_prompt=6)
+
+
+def test_progress_names_the_principle_from_the_start_and_how_long_a_pair_takes(run):
+    judge, lines = Scripted(), []
+    judge.pairs_per_call = 5
+    label(run, judge, per_prompt=2, progress=_progress(lines.append))
+    assert lines[0] == "color: 0 of 12 pairs" and len(lines) == 3
+    assert re.fullmatch(r"color: 10 of 12 pairs, \d+\.\d s a pair", lines[2])
+
+
+def test_a_principle_for_texts_is_refused_for_pictures_before_anything_is_asked(run):
+    judge = Scripted()
+    with pytest.raises(ConfigError, match="this run generated images, but these principles are for text: detail"):
+        label(run, judge, load_principles(["text/detail"]))
+    assert not judge.asked and not (run / "feedback").exists()
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory) -> Path:
+    """A run of 40 prompts of 6 samples."""
+    return made_run(tmp_path_factory.mktemp("world") / "run", careless(40, 6))
+
+
+@pytest.mark.slow
+def test_from_simulated_feedback_to_weights_by_the_command_line(world):
+    names = ["color", "background", "aesthetic", "overall"]
+    principles = [f"shapes/{name}" for name in names]
+    labeled = run_cli("feedback", world, "--principles", *principles, "--judge", "oracle", "--pairs-per-prompt", 8)
+    assert labeled.code == 0, labeled.err
+    about = json.loads((world / "feedback/labels/about.json").read_text())
+    assert (about["judge"], about["options"], [p["name"] for p in about["principles"]]) == ("oracle", {}, names)
+
+    trained = run_cli("preference", "train", world, "--epochs", 20)
+    assert trained.code == 0, trained.err
+    accuracy = {row.split()[0]: float(row.split()[3].rstrip("%")) for row in trained.out.splitlines()[1:5]}
+    assert accuracy["aesthetic"] > 75 and accuracy["overall"] > 55, trained.out
+
+    weighed = run_cli("preference", "weights", world)
+    assert weighed.code == 0, weighed.err
+    assert "all, by weight" in weighed.out and "overall, alone" in weighed.out
+    found = yaml.safe_load((world / "preference/weights.yaml").read_text())
+    assert found["weights"]["aesthetic"]["low"] > 0
+    assert found["accuracy"]["mean"] > 0.55
+    config = parse_config({"rewards": found["rewards"]}, where="weights.yaml")
+    assert [reward.label for reward in config.rewards] == sorted(set(names) - {"overall"})
+
+
+def test_the_models_score_pictures_as_rewards(world, tmp_path):
+    label(world, Scripted(), name="by-seed")
+    train_preference_models(world, PreferenceTrainingConfig(model="shapes", epochs=1), name="by-seed")
+    folder = tmp_path / "images"
+    folder.mkdir()
+    rows = []
+    for i, sample in enumerate(SampleStore(world).read_samples(1)[:8]):
+        Image.fromarray(sample.image.permute(1, 2, 0).numpy()).save(folder / f"{i}.png")
+        rows.append(json.dumps({"file_name": f"{i}.png", "text": sample.prompt.text}))
+    (folder / "metadata.jsonl").write_text("\n".join(rows))
+    scored = run_cli(
+        "score", folder, "--reward", "preference", "--option", f"preference.path={world / 'preference/color'}"
+    )
+    assert scored.code == 0 and "8/8" in scored.out, scored.err
+
+
+def test_what_cannot_be_done_is_one_line(run, tmp_path):
+    feedback = ("feedback", run, "--principles", "shapes", "--judge")
+    assert "unknown principles 'shape'; did you mean 'shapes'?" in run_cli_failing(
+        *feedback[:3], "shape", "--judge", "oracle"
+    )
+    assert "unknown judge 'orcale'; did you mean 'oracle'?" in run_cli_failing(*feedback, "orcale")
+    assert "has no option 'nois'; did you mean 'noise'?" in run_cli_failing(*feedback, "oracle", "--option", "nois=0.1")
+    assert "write NAME=VALUE" in run_cli_failing(*feedback, "oracle", "--option", "noise")
+    assert "--pairs-per-prompt is 0" in run_cli_failing(*feedback, "oracle", "--pairs-per-prompt", 0)
+    assert "is not a run folder" in run_cli_failing("feedback", tmp_path, *feedback[2:], "oracle")
+    assert "has no prompt with two samples" in run_cli_failing(*feedback, "oracle", "--rounds", 7)
+    assert "has no labels; `raftdiff feedback" in run_cli_failing("preference", "train", run)
+    run_cli(*feedback, "oracle", "--option", "noise=0.1")
+    assert "has no labels for 'colr'; did you mean 'color'?" in run_cli_failing(
+        "preference", "train", run, "--principles", "colr"
+    )
+    assert "has no preference models" in run_cli_failing("preference", "weights", run)
+
+
+def test_a_model_of_texts_needs_a_language_model(tmp_path):
+    prompt = Prompt(text="Hello")
+    samples = [Sample(id=f"0001-a-{k}", prompt=prompt, seed=k, text=f"{k}") for k in range(3)]
+    SampleStore(tmp_path).write_samples(1, 0, samples)
+    label(tmp_path, Scripted(), load_principles(["text/detail"]))
+    with pytest.raises(ConfigError, match="starts from a language model: choose one with --model"):
+        train_preference_models(tmp_path)
+
+
+def test_the_default_clip_of_another_model_is_that_of_the_reward_clip(run):
+    (run / "config.yaml").write_text(dump_config(RunConfig(model=ModelConfig(path="some/pipeline"))))
+    run_cli("feedback", run, "--principles", "shapes/color", "--judge", "oracle")
+    assert "ViT-L-14-quickgelu with pretrained 'openai'" in run_cli_failing("preference", "train", run, code=1)
+
+
+def test_labels_and_models_are_not_written_through_a_link_or_elsewhere(run, tmp_path):
+    elsewhere = tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    copy = tmp_path / "copy"
+    shutil.copytree(run, copy, ignore=shutil.ignore_patterns("feedback", "preference"))
+    for folder, write in {
+        "feedback": lambda: label(copy, Scripted()),
+        "preference": lambda: train_preference_models(copy, PreferenceTrainingConfig(model="shapes")),
+    }.items():
+        (copy / folder).symlink_to(elsewhere)
+        with pytest.raises(StorageError, match=f"{folder} is a symbolic link"):
+            write()
+        (copy / folder).unlink()
+    with pytest.raises(ConfigError, match="--name: '../../elsewhere' is not a folder name"):
+        label(copy, Scripted(), name="../../elsewhere")
+    assert list(elsewhere.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    "content", ["[" * 100_000, "[]", "{}", '{"judge": "a", "options": {}, "principles": {"b": {}}}']
+)
+def test_labels_whose_judge_is_unknown_are_refused_in_one_line(run, tmp_path, content):
+    copy = tmp_path / "copy"
+    shutil.copytree(run, copy, ignore=shutil.ignore_patterns("feedback"))
+    label(copy, Scripted())
+    (copy / "feedback" / "labels" / "about.json").write_text(content)
+    for use in (
+        lambda: label(copy, Scripted()),
+        lambda: train_preference_models(copy, PreferenceTrainingConfig(model="shapes")),
+    ):
+        with pytest.raises(DataError, match="about.json is damaged.* label again with another --name"):
+            use()

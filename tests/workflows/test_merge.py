@@ -1,0 +1,117 @@
+"""LoRAs of single rewards, mixed by diffusers: the grid, the front, and what is refused."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raftdiff.assembly.build import build
+from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.types import Evaluation, Interval
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.reward_models.function import FunctionReward
+from raftdiff.workflows.merge import (
+    LoraMixture,
+    MergeResults,
+    draw_tradeoff_charts,
+    evaluate_mixtures,
+    make_weight_grid,
+    write_merge_report,
+)
+from support.cli import run_cli
+from support.tiny_runs import tiny_config, tiny_pipeline
+
+
+def redness(images: Sequence[Any], prompts: Sequence[str]) -> list[float]:
+    """The mean red minus the mean blue of each image. It is not rounded: tiny LoRAs change it by about one level."""
+    means = [np.asarray(image).mean((0, 1)) for image in images]
+    return [float(red - blue) for red, _, blue in means]
+
+
+def blueness(images: Sequence[Any], prompts: Sequence[str]) -> list[float]:
+    return [-value for value in redness(images, prompts)]
+
+
+about = partial(pytest.approx, abs=0.05)  # a few pixels may be rounded otherwise
+LIVE = {"redness": FunctionReward(redness, "redness"), "blueness": FunctionReward(blueness, "blueness")}
+DOSE = {"training": {"steps": 6}, "evaluation": {"seeds_per_prompt": 2}}
+
+
+@pytest.fixture(scope="module")
+def two(tmp_path_factory):
+    """Finished runs towards red and towards blue."""
+    output = tmp_path_factory.mktemp("runs")
+    configs = [tiny_config(output, name=name, rounds=1, rewards=[{"name": name}], **DOSE) for name in LIVE]
+    for config in configs:
+        run_rounds(build(config, pipeline=tiny_pipeline(), rewards=LIVE))
+    return configs
+
+
+def test_shares_are_every_way_to_share_one():
+    assert make_weight_grid(2, 4) == [(1.0, 0.0), (0.75, 0.25), (0.5, 0.5), (0.25, 0.75), (0.0, 1.0)]
+    assert make_weight_grid(3, 2) == [(1, 0, 0), (0.5, 0.5, 0), (0.5, 0, 0.5), (0, 1, 0), (0, 0.5, 0.5), (0, 0, 1)]
+    assert make_weight_grid(1, 3) == [(1.0,)]
+
+
+@pytest.mark.processor
+def test_a_mixture_with_all_weight_on_one_lora_is_that_runs_own_model(two, tmp_path):
+    soup = evaluate_mixtures(two, beside=two[:1], parts=2, pipeline=tiny_pipeline(), rewards=LIVE)
+    assert [m.name for m in soup.mixtures] == ["1 redness", "0.5 redness + 0.5 blueness", "1 blueness", "redness"]
+    for mixture, config in ((soup.mixtures[0], two[0]), (soup.mixtures[2], two[1])):
+        result = run_rounds(build(config, pipeline=tiny_pipeline(), rewards=LIVE), resume=True)
+        own, found = result.aligned[0].per_sample[config.name], mixture.evaluation.per_sample[config.name]
+        assert soup.base.per_sample[config.name] == about(result.base[0].per_sample[config.name])
+        assert found == about(own) and found != about(soup.base.per_sample[config.name])
+    beside, mixed = soup.mixtures[3].evaluation.per_sample, soup.mixtures[0].evaluation.per_sample
+    assert beside["redness"] == about(mixed["redness"])
+    page = write_merge_report(tmp_path / "soup", soup).read_text(encoding="utf-8")
+    assert "0.5 redness + 0.5 blueness" in page and "blueness against redness" in page
+    rows = list(csv.DictReader((tmp_path / "soup" / "soup.csv").open()))
+    assert [row["mixture"] for row in rows] == ["base", *(m.name for m in soup.mixtures)]
+    assert float(rows[3]["blueness"]) == soup.mixtures[2].evaluation.metrics["blueness"].mean
+
+
+def at(name: str, a: float, b: float, weights: tuple[float, ...] = (0.5, 0.5)) -> LoraMixture:
+    metrics = {n: Interval(mean=v, low=v, high=v, count=1) for n, v in (("a", a), ("b", b))}
+    return LoraMixture(
+        name=name,
+        weights=weights,
+        evaluation=Evaluation(guidance_scale=1.0, metrics=metrics, gains=metrics, per_sample={}, failed=0),
+    )
+
+
+def test_the_front_is_what_no_other_mixture_dominates_and_is_drawn_with_the_runs_beside_it():
+    mixtures = [at("x", 3.0, 0.0), at("y", 2.0, 2.0), at("z", 1.0, 2.0), at("beside", 0.0, 3.0, ())]
+    soup = MergeResults(base=at("", 0.0, 0.0).evaluation, mixtures=mixtures, axes=("a", "b"))
+    assert [soup.is_pareto_optimal(m) for m in mixtures] == [True, True, False, True]
+    (chart,) = draw_tradeoff_charts(soup)
+    assert [drawing.label for drawing in chart.drawings] == ["mixtures", "base", "beside"]
+    assert [len(drawing.points) for drawing in chart.drawings] == [3, 1, 1]
+    assert [label for _, label in chart.x_ticks] == ["0", "1", "2", "3"]
+
+
+def test_runs_that_cannot_be_mixed_are_refused_before_anything_loads(two, tmp_path):
+    with pytest.raises(ConfigError, match="at least two runs"):
+        evaluate_mixtures(two[:1])
+    with pytest.raises(DataError, match="is not finished"):
+        evaluate_mixtures([two[0], tiny_config(tmp_path)])
+    other = two[1].model_copy(update={"model": two[1].model.model_copy(update={"path": "other"})})
+    with pytest.raises(ConfigError, match="have different base models"):
+        evaluate_mixtures([two[0], other])
+    with pytest.raises(ConfigError, match="--grid is 0"):
+        evaluate_mixtures(two, parts=0)
+
+
+def test_less_is_better_for_a_reward_with_a_negative_weight(two, tmp_path):
+    config = tiny_config(tmp_path, name="not-blue", rounds=1, rewards=[{"name": "blueness", "weight": -1}], **DOSE)
+    result = run_rounds(build(config, pipeline=tiny_pipeline(), rewards=LIVE))
+    assert {row.metric: row.verdict for row in result.rows if row.role} == {"reward": "better", "blueness": "better"}
+    soup = evaluate_mixtures([two[0], config], parts=2, pipeline=tiny_pipeline(), rewards=LIVE)
+    reddest = max(m.evaluation.metrics["redness"].mean for m in soup.mixtures)
+    assert {m.evaluation.metrics["redness"].mean for m in soup.mixtures if soup.is_pareto_optimal(m)} == {reddest}
+    assert "-1, at most 3" in run_cli("rescore", config.folder, "--floor", "blueness=3").out

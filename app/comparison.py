@@ -254,7 +254,7 @@ def iter_image_records(rows: Sequence[ComparisonRow]) -> Iterator[tuple[dict[str
     for row in rows:
         for name, image in row.images.items():
             about = {"prompt": row.prompt, "seed": image.sample.seed, "model": name, "scores": dict(image.scores)}
-            yield about | {"better_by": sorted(row.best[name]), "flaw": image.sample.invalid_reason}, image
+            yield about | {"better_by": sorted(row.best[name]), "invalid_reason": image.sample.invalid_reason}, image
 
 
 def to_data_url(data: bytes) -> str:

@@ -277,7 +277,7 @@ class ModelManager:
 
     def _sampler(self, drawing: ImageSettings, progress: ProgressFn, *, images: int) -> _Sampler:
         """What generates so many images, and reports each of their denoising steps."""
-        call = dict(self.model.call)
+        call = dict(self.model.call_kwargs)
         if self.model.negative_prompt is not None:
             call["negative_prompt"] = self.model.negative_prompt
         for name in ("height", "width"):
@@ -290,7 +290,7 @@ class ModelManager:
             num_inference_steps=drawing.steps,
             guidance_scale=drawing.guidance,
             batch_size=self._batch_size,
-            call=call,
+            call_kwargs=call,
         )
         sampler.runner.watching = partial(_Steps(progress, self.device, images=images).watching, self.pipeline)
         return sampler

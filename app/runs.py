@@ -8,7 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
-from raftdiff.config.loading import load_config
+from raftdiff.config.loading import load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.registry import suggest_name
@@ -73,7 +73,7 @@ class RunFolder:
         self.path, self.name = path, name
         if not (path / "config.yaml").is_file():  # opening a pipe could block forever
             raise ConfigError(f"{path / 'config.yaml'} is no file: remove it")
-        self.config: RunConfig = load_config(path / "config.yaml")
+        self.config: RunConfig = load_saved_config(path / "config.yaml")
         self.reports: list[RoundReport] = read_metrics(path / "metrics.jsonl")
 
     @property

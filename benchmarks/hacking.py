@@ -1,8 +1,8 @@
 """Does the sentinel see a reward being hacked before much is lost, and is it silent on a run that goes well?
 
 One run is trained on a reward that a plain picture maximizes (the size of the file as a JPEG), one on the rewards of
-the demo, in the same small doses and with `evaluation.sentinel: stop`. What is lost is measured on the true rating,
-which no run is trained on; the sentinel sees it too, as it does in a run of yours that has held-out rewards.
+the demo, in the same small doses and with `evaluation.on_reward_hacking: stop`. What is lost is measured on the true
+rating, which no run is trained on; the check sees it too, as it does in a run of yours that has held-out rewards.
 
     python -m benchmarks.hacking
 """
@@ -54,7 +54,7 @@ def main() -> None:
         "evaluation.every": 1,
         "evaluation.prompts": f"shapes:open/{options.held_out}/32",
         "evaluation.seeds_per_prompt": options.seeds_per_prompt,
-        "evaluation.sentinel": "stop",
+        "evaluation.on_reward_hacking": "stop",
     }
     hacked = run_or_resume(
         configure_preset("claims", options.output, "hacking-jpeg", {**doses, "rewards": EXPLOITABLE})

@@ -387,7 +387,7 @@ def overhead(output: str) -> float:
     loading = time.perf_counter()
     load_pipeline(ModelConfig(path="shapes"))
     loading = time.perf_counter() - loading
-    stages = sum(cost.seconds for report in result.reports for cost in report.ledger)
+    stages = sum(cost.seconds for report in result.reports for cost in report.costs)
     return max(0.0, whole - loading - stages) / stages
 
 

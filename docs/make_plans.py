@@ -61,7 +61,7 @@ def fits_table(results: dict[str, Any]) -> str:
 
 
 def presets_table(results: dict[str, Any]) -> str:
-    """The simulated memory of each preset, and its time as `raftdiff plan --preset NAME --card GPU` computes it."""
+    """The simulated memory of each preset, and its time as `raftdiff plan --preset NAME --gpu GPU` computes it."""
     rows = [["Preset", "GPU memory", "Host memory", "Updates", *GPUS]]
     for name in large_presets():
         config = load_preset(name)

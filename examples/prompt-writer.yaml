@@ -6,7 +6,7 @@ model: {modality: text, path: shapes}
 adapter: {rank: 16, targets: linear}
 prompts: {source: shapes-text:caption/512/41, per_round: 64}
 rewards:
-  - name: pictures  # CLIP measures how well the image fits the caption
+  - name: generated-image  # CLIP measures how well the image fits the caption
     options:
       model: shapes
       steps: 8
@@ -21,8 +21,8 @@ evaluation:
   prompts: shapes-text:caption/64/42
   seeds_per_prompt: 2
   held_out_rewards:
-    - name: pictures  # the oracle checks whether everything in the caption is true of the image
-      label: pictures-strict
+    - name: generated-image  # the oracle checks whether everything in the caption is true of the image
+      label: generated-image-strict
       options:
         model: shapes
         steps: 8

@@ -185,7 +185,9 @@ def main(args: argparse.Namespace, console: Console) -> None:
         console.print(f"{folder.name}:")
         costs.append(train_by_trl(run.config, folder))
         judged = override_config(
-            run.config, algorithm={"name": "raft", "options": {}}, adapter={"start": str(folder), "reference": "base"}
+            run.config,
+            algorithm={"name": "raft", "options": {}},
+            adapter={"init_from": str(folder), "reference": "base"},
         )
         sides.append([evaluation.per_sample for [evaluation] in evaluate_policy(with_rewards(judged))])
     prompts = len(questions(held_out=True))

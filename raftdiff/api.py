@@ -49,7 +49,7 @@ def align(
     A LoRA from an earlier call is removed first. To train it further, name it:
 
         result = align(pipe, ["a red circle", ...], reward="clip", rounds=4)
-        result = align(pipe, ["a red circle", ...], reward=my_function, adapter={"start": result.lora_path})
+        result = align(pipe, ["a red circle", ...], reward=my_function, adapter={"init_from": result.lora_path})
         fresh_pipe.load_lora_weights(result.lora_path)
 
         result = align(model, ["Summarize: ...", ...], reward=lambda texts, prompts: [...], tokenizer=tokenizer)
@@ -128,7 +128,7 @@ def align(
 
 
 def _inherit_hold_out(config: RunConfig) -> RunConfig:
-    """Take `evaluation.hold_out` from the run to resume, unless it is given. Runs of 0.1.0 held nothing out."""
+    """Take `evaluation.hold_out` from the run to resume, unless it is given."""
     saved_path = config.folder / "config.yaml"
     if "hold_out" in config.evaluation.model_fields_set or not saved_path.is_file():
         return config

@@ -126,7 +126,7 @@ def apply_overrides(
 ) -> RunConfig:
     """Name a new run and change settings by their dotted keys. Check the result without loading weights."""
     values = config.model_dump(mode="json")
-    for key, value in {"name": name, "output": str(templates.runs.folder), "copy_to": None, **changes}.items():
+    for key, value in {"name": name, "output": str(templates.runs.folder), "remote_uri": None, **changes}.items():
         section, _, field = key.rpartition(".")
         (values[section] if section else values)[field] = value
     changed = parse_config(values, where="settings")

@@ -52,7 +52,7 @@ class VoteTraining:
         own, checkpointing = arena.models.model, self._config.model.gradient_checkpointing
         changes = {
             "model": own.model_copy(update={"gradient_checkpointing": own.gradient_checkpointing or checkpointing}),
-            "data": {"path": str(path), "held_out": HELD_OUT_FRACTION},
+            "data": {"path": str(path), "eval_fraction": HELD_OUT_FRACTION},
             "rewards": [],  # held-out votes judge the model
             "prompts.source": arena.held_out[:SHOWN],
             "evaluation.prompts": None,

@@ -33,7 +33,12 @@ SNIPPETS = (
         "\t- a\n",
         "rounds: 1\n",
     ),
-    *("model: {call: " + "[" * 99 + "]" * 99 + "}\n", "seed: " + "9" * 5000 + "\n", "{" * 3000, "- " * 3000 + "a\n"),
+    *(
+        "model: {call_kwargs: " + "[" * 99 + "]" * 99 + "}\n",
+        "seed: " + "9" * 5000 + "\n",
+        "{" * 3000,
+        "- " * 3000 + "a\n",
+    ),
     "".join(f"{new}: &{new} [{','.join([f'*{old}'] * 9)}]\n" for old, new in zip("abcdefgh", "bcdefghi", strict=True)),
 )
 

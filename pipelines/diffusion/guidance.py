@@ -48,7 +48,7 @@ class GuidanceArgument:
     def arguments(self, scale: float) -> Kwargs:
         """The arguments of a call with guidance `scale`. Raises ConfigError if the model does not know that scale."""
         if not self.exists and scale != 1:
-            an_input = f" (the input is model.call: {{{self._input}: ...}})" if self._input else ""
+            an_input = f" (the input is model.call_kwargs: {{{self._input}: ...}})" if self._input else ""
             raise ConfigError(
                 f"sampling.guidance_scale {scale:g}: the model of this {type(self._pipeline).__name__} takes guidance "
                 f"as an input or not at all; set it to 1{an_input}"

@@ -86,7 +86,7 @@ def denoise_until(
         patch_attribute(pipeline, "get_timesteps", part.get_timesteps) if choose else nullcontext(),
         patch_attribute(scheduler, "step", part.step),
         override_latents(part.start, pipeline) as given,
-        patch_attribute(runner, "call", runner.call | given),
+        patch_attribute(runner, "call_kwargs", runner.call_kwargs | given),
     ):
         samples = runner.sample(prompts, seeds, part.generators, steps, guidance_scale)
     runner.check_steps()

@@ -51,7 +51,7 @@ class DiffusionSampler(PipelineSampler):
         guidance_scale: guidance g means u + g (c - u) for the predictions c and u with and without the prompt, so that
             1 is none; None is the pipeline's own default.
         batch_size: images generated at once.
-        call: further arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
+        call_kwargs: further arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
         precision: the arithmetic of trajectories and of training.
 
     Raises:
@@ -73,19 +73,19 @@ class DiffusionSampler(PipelineSampler):
         trajectory_sampler: TrajectorySampler = "sde",
         guidance_scale: float | None = None,
         batch_size: int = 8,
-        call: Kwargs | None = None,
+        call_kwargs: Kwargs | None = None,
         precision: Literal["fp32", "bf16", "fp16"] = "fp32",
     ):
         self.precision, pipeline = DTYPES[precision], add_prompt_interface(pipeline)
-        self.runner = PipelineRunner(pipeline, call or {}, self.precision)
+        self.runner = PipelineRunner(pipeline, call_kwargs or {}, self.precision)
         self.pipeline, self.denoiser = pipeline, self.runner.denoiser
         self.num_inference_steps = num_inference_steps
         self.trajectory_steps = trajectory_steps or num_inference_steps
-        named = (call or {}).get("timesteps")
+        named = (call_kwargs or {}).get("timesteps")
         if named is not None and {self.num_inference_steps, self.trajectory_steps} != {len(named)}:
             raise ConfigError(
-                f"model.call names {len(named)} timesteps, and the pipeline would ignore another number of steps: "
-                f"take {len(named)} steps, or remove the timesteps"
+                f"model.call_kwargs names {len(named)} timesteps, and the pipeline would ignore another number of "
+                f"steps: take {len(named)} steps, or remove the timesteps"
             )
         self.trajectory_sampler = trajectory_sampler
         self.batch_size = batch_size
@@ -130,7 +130,7 @@ class DiffusionSampler(PipelineSampler):
             trajectory_sampler=sampling.trajectory_sampler,
             guidance_scale=sampling.guidance_scale,
             batch_size=sampling.batch_size,
-            call=model.call | {name: value for name, value in fixed.items() if value is not None},
+            call_kwargs=model.call_kwargs | {name: value for name, value in fixed.items() if value is not None},
             precision=resolve_dtype(config.training.precision, device or get_device(pipeline)),
             **others,
         )
@@ -153,7 +153,7 @@ class DiffusionSampler(PipelineSampler):
         warn_truncated("prompts", count, len(distinct), most)
 
     def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
-        most, tokenizer = get_token_limit(self.pipeline, self.runner.call)
+        most, tokenizer = get_token_limit(self.pipeline, self.runner.call_kwargs)
         if not prompts or most >= UNLIMITED:
             return 0, most
         return sum(len(ids) > most for ids in tokenizer([p.text for p in prompts], verbose=False).input_ids), most
@@ -171,7 +171,7 @@ class DiffusionSampler(PipelineSampler):
                 self.runner.plan([EMPTY_PROMPT], ENOUGH_STEPS, 1.0)  # raises as well, unless there were too few steps
         except (TypeError, ValueError, IndexError) as error:
             reason = f"({' '.join(str(error).split())[:200]})"
-            told = f"{name} cannot sample {reason}: check model.height, model.width and model.call"
+            told = f"{name} cannot sample {reason}: check model.height, model.width and model.call_kwargs"
             if chosen:
                 told = f"model.scheduler: {name} cannot sample with {scheduler} {reason}; leave it out"
             raise ConfigError(told) from error

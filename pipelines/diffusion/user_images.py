@@ -47,7 +47,7 @@ class UserImageEncoder:
             for size in sizes:
                 self._layout(size)
         taken = self._replayed.input_images
-        needed = [name for name in taken.needed if name not in self._replayed.call]
+        needed = [name for name in taken.needed if name not in self._replayed.call_kwargs]
         inputs = InputImageColumns(taken.names, needed, pictures)
         return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=inputs)
 

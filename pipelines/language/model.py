@@ -199,7 +199,8 @@ def check_trainable(model: PreTrainedModel, adapter: AdapterConfig) -> None:
     if carried := list_adapters(model):
         raise ConfigError(
             f"this {kind} already carries the LoRA {carried[0]!r}: load the model again, and to train that LoRA "
-            "further set adapter.start to its folder; to train another one on top of it, use peft's merge_and_unload()"
+            "further set adapter.init_from to its folder; to train another one on top of it, use peft's "
+            "merge_and_unload()"
         )
     if any(parameter.is_meta for parameter in model.parameters()):
         raise ConfigError(

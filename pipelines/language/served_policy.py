@@ -27,7 +27,7 @@ from raftdiff.storage.files import publish_folder, remove
 from .policy import LanguagePolicy
 from .served import STOP_REASONS, CompletionClient
 
-SETTING = "sampling.vllm.address"
+SETTING = "sampling.vllm.base_url"
 ADVICE = "; start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True, and let it read {folder}"
 PLAIN = {"top_k": -1, "min_p": 0.0, "repetition_penalty": 1.0}
 """Sampling from the model's own distribution. Without these, vLLM uses the `generation_config` of the base."""
@@ -58,7 +58,7 @@ class ServedPolicy(LanguagePolicy):
             raise ConfigError("sampling.vllm is for causal language models, and this is an encoder-decoder; remove it")
         extra = PLAIN | {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy._ends} | server.extra
         asked = server.model_copy(update={"extra": extra})
-        policy._server = CompletionClient(config, asked, server.address, what="sampling server", setting=SETTING)
+        policy._server = CompletionClient(config, asked, server.base_url, what="sampling server", setting=SETTING)
         policy._adapters = ServedAdapters(server, Path(server.adapter_folder).resolve() / config.name)
         policy._base, policy._compared = server.model, ""
         rows = config.training.micro_batch_size or config.training.batch_size
@@ -137,7 +137,7 @@ class ServedAdapters:
         )  # for a LoRA that does not fit, vLLM reports an error of its own
         self._load, self._unload = (
             Endpoint(
-                server.address,
+                server.base_url,
                 path,
                 server,
                 what="sampling server",

@@ -75,7 +75,7 @@ class Lora(Adapter):
         task_type: str | None = None,
     ):
         """Attach a LoRA to the module `pipeline.<name>`, and to text encoders if `adapter.text_encoders` says so. It
-        changes nothing yet, unless it is `adapter.start`.
+        changes nothing yet, unless it is `adapter.init_from`.
 
         Args:
             attention: the endings of the names of attention projections.
@@ -415,7 +415,7 @@ def build_lora_config(
         targets = find_target_modules(denoiser, adapter.targets or "attention", attention)
     if start and ranks.keys() != set(targets):
         raise ConfigError(
-            f"adapter.targets: {adapter.targets} means {len(targets)} layers, and {adapter.start} has a LoRA on "
+            f"adapter.targets: {adapter.targets} means {len(targets)} layers, and {adapter.init_from} has a LoRA on "
             f"{len(ranks)} that are not the same; remove adapter.targets"
         )
     rank = Counter(ranks.values()).most_common(1)[0][0] if start else adapter.rank or 16

@@ -228,7 +228,7 @@ def _some(names: Sequence[str]) -> str:
 
 
 def find_initial_lora(adapter: AdapterConfig) -> Path | None:
-    """Find the LoRA that `adapter.start` names, without a model. None if the setting is absent.
+    """Find the LoRA that `adapter.init_from` names, without a model. None if the setting is absent.
 
     Returns:
         The file, or the folder that contains it.
@@ -237,9 +237,9 @@ def find_initial_lora(adapter: AdapterConfig) -> Path | None:
         WeightsError: there is no LoRA, or it is damaged.
         ConfigError: it has another rank than `adapter.rank`.
     """
-    if adapter.start is None:
+    if adapter.init_from is None:
         return None
-    path = Path(adapter.start)
+    path = Path(adapter.init_from)
     if (path / "config.yaml").is_file():  # a run folder
         path /= "lora"
     ranks = {
@@ -249,7 +249,7 @@ def find_initial_lora(adapter: AdapterConfig) -> Path | None:
     }
     if not ranks:
         raise WeightsError(
-            f"adapter.start: {path} has no weights of a LoRA; LoKr, LoHa and whole models cannot be trained further"
+            f"adapter.init_from: {path} has no weights of a LoRA; LoKr, LoHa and whole models cannot be trained further"
         )
     own = {rank for key, rank in ranks.items() if not key.startswith(ENCODERS)}
     if adapter.rank and own and own != {adapter.rank}:
@@ -263,7 +263,7 @@ def find_initial_lora(adapter: AdapterConfig) -> Path | None:
 def read_initial_lora(
     pipeline: DiffusionPipeline, parts: Collection[str], adapter: AdapterConfig
 ) -> dict[str, torch.Tensor]:
-    """Read the weights of `adapter.start` for these parts of a pipeline, the denoiser first.
+    """Read the weights of `adapter.init_from` for these parts of a pipeline, the denoiser first.
 
     Returns:
         The weights as `read_lora` does, or none if the setting is absent.
@@ -277,7 +277,7 @@ def read_initial_lora(
     weights = read_lora(path, pipeline)
     start = {name: tensor for name, tensor in weights.items() if name.partition(".")[0] in parts}
     if not any(name.startswith(f"{denoiser}.") for name in start):
-        raise WeightsError(f"adapter.start: {path} has no weights for {denoiser}, which is what is trained")
+        raise WeightsError(f"adapter.init_from: {path} has no weights for {denoiser}, which is what is trained")
     if left_out := len(weights) - len(start):
         logger.warning(
             "%s also has %d weights for text encoders, and training starts without them: set adapter.text_encoders to "

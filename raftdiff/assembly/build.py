@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import partial
@@ -142,7 +141,7 @@ def build(
         value_head=algorithm.value_head,
         encodings=lambda encoder: cache.open(f"prompts-{encoder}", f"prompts encoded for {config.model.path}"),
     )
-    if start := config.adapter.start:
+    if start := config.adapter.init_from:
         compared = "it" if config.adapter.reference == "start" else "the base model without it"
         display.log(f"training starts from the LoRA {start}, and evaluations compare with {compared}")
     teacher = _build_teacher(config, policy, algorithm, "cpu" if split else device, compute_device)
@@ -202,10 +201,7 @@ def check_run(
         pipeline, live, allow_code: as in `build`, with `live` for its `rewards`.
         split: whether weights are split over processes.
     """
-    # A run that has its password from version 0.1.0 can still be resumed.
-    if (key := find_url_with_password(config.model_dump(mode="json"))) and not os.path.exists(
-        config.folder / "config.yaml"
-    ):
+    if key := find_url_with_password(config.model_dump(mode="json")):
         raise ConfigError(
             f"{key} has a password, which the run folder would keep: leave only the name before the @, and set the "
             "password in the environment (docs/troubleshooting.md#passwords)"
@@ -233,7 +229,7 @@ def check_run(
                 "and leave the setting out"
             )
     _check_quantization(config, pipeline, split)
-    if config.adapter.start:
+    if config.adapter.init_from:
         from raftdiff.pipelines.lora.read import find_initial_lora
 
         find_initial_lora(config.adapter)
@@ -311,8 +307,8 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path")
     if algorithm.trains_on != "data" and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
-    if config.data and config.data.held_out and not algorithm.pairs:
-        raise ConfigError(f"data.held_out is for preferences, and algorithm {name} trains on none: remove it")
+    if config.data and config.data.eval_fraction and not algorithm.pairs:
+        raise ConfigError(f"data.eval_fraction is for preferences, and algorithm {name} trains on none: remove it")
     algorithm.validate(config)
     if pruning := config.sampling.pruning:
         count = config.sampling.samples_per_prompt

@@ -1,4 +1,4 @@
-"""The reward `pictures`, which scores a text by the images that a frozen image model generates from it.
+"""The reward `generated-image`, which scores a text by the images that a frozen image model generates from it.
 
 It is here and not with the reward models because it combines a model with rewards.
 """
@@ -44,7 +44,7 @@ class GeneratedImageReward(Reward):
         batch_size: int = 32,
         dtype: Dtype = "fp32",
         device: str = "cpu",
-        name: str = "pictures",
+        name: str = "generated-image",
     ) -> None:
         """Load the image model and the rewards.
 

@@ -97,7 +97,7 @@ def load_model_prompts(
             source if isinstance(source, str) else "the list of prompts",
             unused,
         )
-    needed = [name for name in list_required_images(pipeline or kind) if name not in model.call]
+    needed = [name for name in list_required_images(pipeline or kind) if name not in model.call_kwargs]
     _check_pictures(prompts, names, needed, kind.__name__)
     if "image" in names and not any(prompt.input_images for prompt in prompts):
         logger.info("no prompt has an `image`: %s makes images from the texts alone", kind.__name__)

@@ -51,7 +51,7 @@ def run(args: Namespace, console: Console) -> None:
     console.print(rows)
     if found.shown:
         name = Path(data.path).resolve().stem if Path(data.path).exists() else data.path.replace("/", "-")
-        sheet = args.sheet or Path("runs", "contact-sheets", f"{name}.html")
+        sheet = args.contact_sheet or Path("runs", "contact-sheets", f"{name}.html")
         html = render_page("data.html.jinja", title=data.path, found=found)
         write_file(sheet, html.encode())
         console.print(f"contact sheet: {sheet}")

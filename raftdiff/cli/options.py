@@ -116,7 +116,7 @@ train_options = show_config_options = add_settings
 
 def resume_options(parser: ArgumentParser) -> None:
     add = parser.add_argument
-    add("folder", help="the run folder, or the address of its copy (`copy_to`)")
+    add("folder", help="the run folder, or the address of its copy (`remote_uri`)")
     add("--output", type=local_path, default=Path("runs"), help="where a copy is fetched to (default: runs)")
     add("--rounds", type=int, help="new total number of rounds")
     add_allow_code(parser)
@@ -159,7 +159,7 @@ def plan_options(parser: ArgumentParser) -> None:
     )
     help = "network between machines, in Gbit/s (default: 25)"
     add("--bandwidth", type=float, default=25.0, metavar="GBIT", help=help)
-    add("--card", metavar="NAME", help=f"plan for another GPU: {', '.join(GPU_SPECS)}")
+    add("--gpu", metavar="NAME", help=f"plan for another GPU: {', '.join(GPU_SPECS)}")
     help = "measure small rounds on this machine (default: only if the time cannot be computed)"
     add("--probe", action=BooleanOptionalAction, help=help)
 
@@ -195,15 +195,15 @@ def rescore_options(parser: ArgumentParser) -> None:
     add_allow_code(parser)
 
 
-def soup_options(parser: ArgumentParser) -> None:
+def merge_options(parser: ArgumentParser) -> None:
     add = parser.add_argument
     add("folders", type=resolve_run_folder, nargs="+", help="run folders, each trained on its own reward")
     add("--grid", type=int, default=4, help="number of steps from weight 0 to 1 (default: 4)")
     help = "runs trained on several rewards, to compare the mixtures with"
-    add("--beside", type=local_path, nargs="+", default=[], help=help)
+    add("--baselines", type=local_path, nargs="+", default=[], help=help)
     add("--prompts", help="a prompt file or source (default: the held-out prompts of the first run)")
     add("--seeds", type=count, help="samples for each prompt (default: as in the first run)")
-    add("--out", type=local_path, default=Path("runs/soup"), help="folder to write to (default: runs/soup)")
+    add("--out", type=local_path, default=Path("runs/merge"), help="folder to write to (default: runs/merge)")
     add_allow_code(parser)
 
 
@@ -305,7 +305,7 @@ def data_options(parser: ArgumentParser) -> None:
     add("--size", type=count, default=1024, help="side of the images that the model generates (default: 1024)")
     add("--aspect-ratio-buckets", action="store_true", help="as `data.aspect_ratio_buckets`")
     add("--limit", type=count, help="number of examples to look at (default: all, or 100 if they are downloaded)")
-    add("--sheet", type=local_path, help="file for the contact sheet (default: runs/contact-sheets/NAME.html)")
+    add("--contact-sheet", type=local_path, help="file for the contact sheet (default: runs/contact-sheets/NAME.html)")
 
 
 # -- servers, and this machine

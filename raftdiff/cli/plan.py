@@ -24,7 +24,7 @@ from raftdiff.runtime.terminal import Console, Table
 
 def run(args: Namespace, console: Console) -> None:
     config: RunConfig = args.config
-    clusters, planned, gpu = _clusters(args), None, find_gpu(args.card) if args.card else None
+    clusters, planned, gpu = _clusters(args), None, find_gpu(args.gpu) if args.gpu else None
     algorithm = check_run(config, allow_code=args.allow_code)
     computes = gpu or args.probe is False or config.sampling.pruning != "auto"
     if computes and not args.probe:

@@ -53,6 +53,6 @@ def reward(args: Namespace, console: Console) -> None:
     rewards = {config.name: build_reward(config, device=device).reward for config in read_rewards(args)}
     address = f"http://{args.host}:{args.port}/v1"
     for name in rewards:
-        options = f"{{address: '{address}', reward: {name}}}"
+        options = f"{{base_url: '{address}', reward: {name}}}"
         console.print(f"{name} on {device}, as  {{name: remote, options: {options}}}", soft_wrap=True)
     uvicorn.Server(uvicorn.Config(create_app(rewards, key=key), log_level="warning")).run([bound])

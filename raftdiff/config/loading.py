@@ -13,6 +13,7 @@ from pydantic.fields import FieldInfo
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.registry import find_closest_name, suggest_name
+from raftdiff.core.renames import describe_old_run, find_new_name
 
 from .schema import RunConfig
 from .sections import BaseConfig, Kind, ServerConfig
@@ -29,20 +30,26 @@ def load_config(path: Path | str) -> RunConfig:
         ConfigError: the file or one of its settings is invalid. The message names the file, the key and the nearest
             known name.
     """
-    values = read_yaml(path, if_missing="`raftdiff show-config --preset demo > run.yaml` writes one")
-    if not isinstance(values, dict):
-        raise ConfigError(f"{path}: expected a mapping of settings, found {type(values).__name__}")
-    return parse_config(values, where=str(path))
+    return parse_config(_read_mapping(path), where=str(path))
 
 
 def load_saved_config(path: Path) -> RunConfig:
-    """Load the config.yaml that a run wrote. Raises ConfigError as `load_config` does."""
-    config = load_config(path)
-    if config.evaluation.prompts or "hold_out" in config.evaluation.model_fields_set:
-        return config
-    # Version 0.1.0 did not have this setting, and trained on all prompts.
-    evaluation = config.evaluation.model_copy(update={"hold_out": False})
-    return config.model_copy(update={"evaluation": evaluation})
+    """Load the config.yaml that a run wrote.
+
+    Raises:
+        ConfigError: as in `load_config`, or the run is from before the settings and stored names were renamed.
+    """
+    values = _read_mapping(path)
+    if "copy_to" in values:  # a run saves every setting, so all old runs have this one
+        raise ConfigError(describe_old_run(path, "copy_to", "remote_uri"))
+    return parse_config(values, where=str(path))
+
+
+def _read_mapping(path: Path | str) -> dict[str, object]:
+    values = read_yaml(path, if_missing="`raftdiff show-config --preset demo > run.yaml` writes one")
+    if not isinstance(values, dict):
+        raise ConfigError(f"{path}: expected a mapping of settings, found {type(values).__name__}")
+    return values
 
 
 def parse_config(values: object, *, where: str) -> RunConfig:
@@ -94,6 +101,8 @@ def suggest_keys(kind: type[BaseConfig], key: str, show: Callable[[str], str] = 
     section, dot, name = normalize_list_indices(key).rpartition(".")
     everywhere = {known: known.rpartition(".")[2] for known in list_settings(kind)}
     beside = {known: last for known, last in everywhere.items() if known == section + dot + last}
+    if new_name := find_new_name(name, beside.values()):
+        return f"; it was renamed to {show(section + dot + new_name)}"
     for names in (beside, everywhere):
         if found := find_closest_name(name, names.values()):
             same = [known for known, last in names.items() if last == found]
@@ -203,7 +212,7 @@ def diff_configs(old: RunConfig, new: RunConfig) -> dict[str, tuple[object, obje
 def find_url_with_password(values: object, key: str = "") -> str | None:
     """The dotted key of the first setting that is an address with a password, or None.
 
-    >>> with_password({"copy_to": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
+    >>> with_password({"remote_uri": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
     'rewards.0.url'
     """
     if isinstance(values, str):

@@ -29,7 +29,16 @@ from raftdiff.core.errors import ConfigError, DataError
 
 # The settings that decide what a model generates, but for its weights.
 GENERATION_SETTINGS = {
-    "model": ("scheduler", "height", "width", "negative_prompt", "call", "chat_template", "vae_slicing", "vae_tiling"),
+    "model": (
+        "scheduler",
+        "height",
+        "width",
+        "negative_prompt",
+        "call_kwargs",
+        "chat_template",
+        "vae_slicing",
+        "vae_tiling",
+    ),
     "sampling": ("num_inference_steps", "guidance_scale", "temperature", "top_p", "max_new_tokens", "stop"),
 }
 
@@ -120,7 +129,7 @@ def _change(values: dict, key: str, texts: Sequence[str]) -> None:
 
 
 def _type_of(key: str) -> Any:
-    """The type of a setting: `object` for a key of a mapping such as `model.call`."""
+    """The type of a setting: `object` for a key of a mapping such as `model.call_kwargs`."""
     known, outer = list_settings(RunConfig), normalize_list_indices(key)
     if field := known.get(outer):
         return Annotated[field.annotation, *field.metadata] if field.metadata else field.annotation
@@ -158,7 +167,7 @@ def overview() -> str:
     ]
     sections = groupby(lists_and_values, key=lambda key: key.partition(".")[0] if "." in key else "")
     lines = [_fill(" ".join(map(_option, section)), "  ") for _, section in sections]
-    return "\n".join(["settings (mappings and sections are YAML: --model.call='{clip_skip: 1}'):", *lines])
+    return "\n".join(["settings (mappings and sections are YAML: --model.call-kwargs='{clip_skip: 1}'):", *lines])
 
 
 def explain(word: str) -> str:

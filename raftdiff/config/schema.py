@@ -38,7 +38,7 @@ from .sections import (
 )
 
 NO_REWARD_MESSAGE = "rewards: at least one reward needs a weight other than 0"
-MEASURED = ("reward", "diversity", "kl", "cut_off", "prediction_norm", "best_of_group", "log_ratio", "drift")
+MEASURED = ("reward", "diversity", "kl", "truncated", "prediction_norm", "best_of_group", "log_ratio", "drift")
 """What reports measure beside the rewards, under names of the same kind."""
 SHAPES_CLIP = [RewardConfig(name="clip", options={"model": "shapes"})]
 
@@ -129,7 +129,7 @@ class EvaluationConfig(BaseConfig):
     guidance_scales: OneOrMany[NonNegativeFloat] = []
     """Images: guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the
     best."""
-    sentinel: Literal["warn", "stop", "rollback", "off"] = "warn"
+    on_reward_hacking: Literal["warn", "stop", "rollback", "off"] = "warn"
     """What to do if an evaluation shows that the reward is being hacked (docs/troubleshooting.md#reward-hacking):
     `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
     rewards; `off` does nothing."""
@@ -167,7 +167,7 @@ class RunConfig(BaseConfig):
     evaluation: EvaluationConfig = EvaluationConfig()
     data: DataConfig | None = None
     """Your own examples, mixed into each round's training set as an anchor."""
-    copy_to: str | None = None
+    remote_uri: str | None = None
     """A folder in an object store, such as `s3://bucket/runs`, to copy the run folder to after each round.
     `raftdiff resume s3://bucket/runs/NAME` continues the run on another machine. Machines without a shared disk
     exchange their files there."""
@@ -241,8 +241,8 @@ def _conflicts(config: RunConfig) -> Iterator[str]:
         )
     if len(set(evaluation.guidance_scales)) < len(evaluation.guidance_scales):
         yield "evaluation.guidance_scales: a scale is there twice; remove one"
-    if evaluation.sentinel == "rollback" and not evaluation.held_out_rewards:
-        yield "evaluation.sentinel: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
+    if evaluation.on_reward_hacking == "rollback" and not evaluation.held_out_rewards:
+        yield "evaluation.on_reward_hacking: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
     if given := [key for key, is_default in find_inapplicable_settings(config).items() if not is_default]:
         yield f"{', '.join(given)}: not available for model.modality: {model.modality}; remove it"
     if model.offload == "components" and model.modality == "text":
@@ -258,8 +258,8 @@ def _conflicts(config: RunConfig) -> Iterator[str]:
         yield "sampling.vllm samples from the model being trained; remove it, or algorithm.teacher"
     if config.prompts.writer and not evaluation.prompts:
         yield "prompts.writer: the training prompts change in every round; set evaluation.prompts to evaluate on"
-    if config.data and algorithm.replay + config.data.share >= 1:
-        yield "algorithm.replay + data.share must be below 1 to leave room for the round's samples"
+    if config.data and algorithm.replay + config.data.mix_ratio >= 1:
+        yield "algorithm.replay + data.mix_ratio must be below 1 to leave room for the round's samples"
     if sampling.sizes and (model.height or model.width):
         yield "sampling.sizes replaces model.height and model.width; remove them, or sampling.sizes"
     if (model.height is None) != (model.width is None):  # Stable Diffusion ignores one without the other
@@ -271,13 +271,13 @@ def _conflicts(config: RunConfig) -> Iterator[str]:
         yield "algorithm.replay trains on samples of earlier rounds; set keep_samples: selected"
     if model.attention == "flash" and adapter.method == "full":
         yield "model.attention: flash computes in 16 bits but adapter.method: full needs fp32; use sdpa"
-    if adapter.start and adapter.method == "full":
+    if adapter.init_from and adapter.method == "full":
         yield (
-            "adapter.start is a LoRA, and adapter.method: full trains none: merge it into the model first "
+            "adapter.init_from is a LoRA, and adapter.method: full trains none: merge it into the model first "
             "(docs/lora.md#merge-it-into-the-base), and give that as model.path"
         )
-    if adapter.start and Path(adapter.start).absolute().is_relative_to(config.folder.absolute()):
-        yield f"adapter.start is inside {config.folder}, which this run writes to; give the run another name"
+    if adapter.init_from and Path(adapter.init_from).absolute().is_relative_to(config.folder.absolute()):
+        yield f"adapter.init_from is inside {config.folder}, which this run writes to; give the run another name"
     if model.quantization and adapter.method == "full":
         yield "model.quantization: quantized weights cannot be trained; set adapter.method: lora"
     if training.optimizer == "prodigy" and training.learning_rate < 0.1:

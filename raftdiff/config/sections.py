@@ -122,7 +122,7 @@ class ModelConfig(ShorthandConfig):
     """Images: width in pixels; the pipeline's default if absent."""
     negative_prompt: str | None = None
     """Images: negative prompt for sampling, training and evaluation."""
-    call: dict[str, object] = {}
+    call_kwargs: dict[str, object] = {}
     """Images: additional arguments for the pipeline's `__call__`, such as `clip_skip: 2`."""
     chat_template: bool = True
     """Text: wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one."""
@@ -161,14 +161,14 @@ class AdapterConfig(BaseConfig):
     method: Literal["lora", "dora", "full"] = "lora"
     """Train a LoRA (`lora`), a LoRA and the magnitude of each output channel (`dora`, arXiv 2402.09353), or all weights
     of the denoiser (`full`)."""
-    start: PathString | None = None
+    init_from: PathString | None = None
     """LoRA to continue from: a safetensors file in the format of diffusers, kohya or peft, a folder with one, or the
     folder of a finished run (docs/lora.md#continue-from-a-lora)."""
     reference: Literal["start", "base"] = "start"
-    """What evaluations, preference losses and KL penalties compare the model with: the model with the LoRA `start`, or
-    the base model. They are the same without `start`."""
+    """What evaluations, preference losses and KL penalties compare the model with: the model with the LoRA
+    `init_from`, or the base model. They are the same without `init_from`."""
     rank: PositiveInt | None = None
-    """LoRA rank; 16 if absent, or the rank of `start`."""
+    """LoRA rank; 16 if absent, or the rank of `init_from`."""
     alpha: PositiveFloat | None = None
     """LoRA alpha; the rank if absent, for a scale of 1."""
     rank_stabilized: bool = False
@@ -177,7 +177,8 @@ class AdapterConfig(BaseConfig):
     """LoRA dropout."""
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
-    every linear and convolution layer, or a list of layer-name endings. If absent, those of `start`, or `attention`."""
+    every linear and convolution layer, or a list of layer-name endings. If absent, those of `init_from`, or
+    `attention`."""
 
     text_encoders: bool = False
     """Images: also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
@@ -205,7 +206,7 @@ class ServerConfig(BaseConfig):
 
 
 class VllmConfig(ServerConfig):
-    address: str
+    base_url: str
     """Address of a vLLM server up to and including `/v1`, such as `http://localhost:8000/v1`."""
     adapter_folder: PathString
     """Folder in which the server finds the LoRA. It must have the same path there."""
@@ -382,9 +383,9 @@ class DataConfig(ShorthandConfig):
     the run does not start."""
     limit: PositiveInt | None = None
     """Number of examples to use, from the first one on; all if absent."""
-    held_out: FractionBelowOne = 0.0
+    eval_fraction: FractionBelowOne = 0.0
     """Preferences: share of the prompts whose pairs only judge (docs/dpo-and-policy-gradients.md#held-out-pairs)."""
-    share: FractionBelowOne = 0.25
+    mix_ratio: FractionBelowOne = 0.25
     """Share of each round's training set that comes from this data. Algorithms that train on it alone (`sft`, offline
     `dpo`) use all of it, and ReST selects from it as from generated samples."""
     background: str = "white"

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from .errors import ConfigError, MissingExtraError, WeightsError, short_repr
+from .renames import find_new_name
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
@@ -64,12 +65,14 @@ def find_closest_name(name: str, names: Iterable[str]) -> str | None:
     return known[close[0]] if close else None
 
 
-def suggest_name(name: str, names: Iterable[str]) -> str:
+def suggest_name(name: str, names: Collection[str]) -> str:
     """Suggest the known name nearest to an unknown one, as the end of an error message. Empty if none is similar.
 
     >>> nearest("asthetic", ["clip", "aesthetic"])
     "; did you mean 'aesthetic'?"
     """
+    if new_name := find_new_name(name, names):
+        return f"; it was renamed to {new_name!r}"
     found = find_closest_name(name, names)
     return f"; did you mean {found!r}?" if found else ""
 
@@ -97,7 +100,7 @@ def validate_options(
     accepted = inspect.signature(unit).parameters
     takes_any = any(p.kind is p.VAR_KEYWORD for p in accepted.values())
     for name in options:
-        if name not in accepted and not takes_any:
+        if name not in accepted and (not takes_any or find_new_name(name, accepted)):
             raise ConfigError(
                 f"{where} has no option {name!r}{suggest_name(name, accepted)} (it has {', '.join(accepted) or 'none'})"
             )
@@ -289,7 +292,7 @@ REWARDS = Registry(
         "repetition": "raftdiff.reward_models.text.rules:RepetitionReward",
         "regex": "raftdiff.reward_models.text.rules:RegexReward",
         "exact-match": "raftdiff.reward_models.text.rules:ExactMatchReward",
-        "pictures": "raftdiff.assembly.generated_image_reward:GeneratedImageReward",
+        "generated-image": "raftdiff.assembly.generated_image_reward:GeneratedImageReward",
         "sentiment": "raftdiff.reward_models.text.sentiment:SentimentReward",
         "remote": "raftdiff.reward_models.remote.reward:RemoteReward",
         "judge": "raftdiff.reward_models.judges.judge:JudgeReward",

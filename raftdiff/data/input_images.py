@@ -44,7 +44,7 @@ def parse_input_images(value: object, folder: Path, where: str) -> tuple[InputIm
         with wrap_read_errors(f"{where}: {file}"):
             return (_describe(file.read_bytes(), file, where),)
     if isinstance(value, bytes | Image.Image | torch.Tensor):
-        return (store_input_image(value, get_cache_path("pictures"), where),)
+        return (store_input_image(value, get_cache_path("input_images"), where),)
     raise DataError(f"{where}: {short_repr(value)} is not a picture; give the path of an image file")
 
 

@@ -17,10 +17,12 @@ from raftdiff.core.types import Evaluation, Sample
 
 from .intervals import paired_interval
 
-TRUNCATED = "cut_off"  # the metric of texts that did not end within `sampling.max_new_tokens`
+TRUNCATED = "truncated"  # the metric of texts that did not end within `sampling.max_new_tokens`
 KL = "kl"  # the metric of texts: log p(text) - log p_base(text), in nats, whose mean estimates the KL divergence
 PREDICTION_NORM = "prediction_norm"  # the metric of images, see `Sample.prediction_norm`
-HELD_OUT_PAIRS = "held-out pairs"  # the metric of `data.held_out`: the share in which the model prefers the chosen side
+HELD_OUT_PAIRS = (
+    "held-out pairs"  # the metric of `data.eval_fraction`: the share in which the model prefers the chosen side
+)
 
 
 def is_truncated(sample: Sample) -> bool:

@@ -103,12 +103,12 @@ def _prompt_of_each(samples: int, seeds_per_prompt: int) -> list[str]:
 def compute_run_verdict(settings: EvaluationConfig, reports: Sequence[RoundReport]) -> Verdict:
     """The verdict on a run with these settings. At least the base model must have been evaluated.
 
-    With `sentinel: rollback`, the model to keep after an alarm is the one with the best held-out rewards.
+    With `on_reward_hacking: rollback`, the model to keep after an alarm is the one with the best held-out rewards.
     """
     history = [report.evaluations[0] for report in reports if report.evaluations]
     result = compute_verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
     result = replace(result, message=result.message + _describe_norm(history))
-    if settings.sentinel == "rollback" and result.alarm and history[0].judges:
+    if settings.on_reward_hacking == "rollback" and result.alarm and history[0].judges:
         return replace(result, best=find_best_held_out(history))
     return result
 

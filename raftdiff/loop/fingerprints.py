@@ -47,7 +47,7 @@ def compute_fingerprints(run: Run) -> dict[str, str]:
         **_evaluation_fingerprints(run),
         "the training prompts (prompts.source)": _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
         "the data (data.path)": run.data_fingerprint,
-        "the base model (model.path, adapter.start)": run.policy.fingerprint(),
+        "the base model (model.path, adapter.init_from)": run.policy.fingerprint(),
     }
 
 
@@ -133,7 +133,7 @@ def check_same_evaluation(folder: Path, run: Run) -> None:
 
 
 def _recorded_fingerprints(session: Session) -> dict[str, str]:
-    """Return the recorded fingerprints. Runs of version 0.1.0 have none, but their samples show the prompts."""
+    """Return the recorded fingerprints. If they are lost, the stored samples still show the prompts."""
     recorded = load_fingerprints(session.folder)
     if recorded is not None:
         return recorded

@@ -31,7 +31,17 @@ logger = logging.getLogger(__name__)
 
 # In a run folder, with `lock`.
 FILES = ("config.yaml", "copied.json", FINGERPRINTS_FILE, "pruning.json", "metrics.jsonl", "report.html")
-FOLDERS = ("checkpoints", "evaluation", "lora", "pictures", "prompts", "samples", "scores", "selections", "tensorboard")
+FOLDERS = (
+    "checkpoints",
+    "evaluation",
+    "lora",
+    "input_images",
+    "prompts",
+    "samples",
+    "scores",
+    "selections",
+    "tensorboard",
+)
 
 
 def check_unused(folder: Path) -> None:
@@ -86,10 +96,10 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
 
 
 def _connect_machines(session: Session) -> None:
-    """Let the processes exchange files through `copy_to` if they do not all see the main process's run folder.
+    """Let the processes exchange files through `remote_uri` if they do not all see the main process's run folder.
 
     Raises:
-        ResumeError: they do not, and there is no `copy_to`, or another machine has a run of its own in this folder.
+        ResumeError: they do not, and there is no `remote_uri`, or another machine has a run of its own in this folder.
     """
     accelerator, folder = session.run.accelerator, session.folder
     if accelerator.num_processes == 1:
@@ -105,9 +115,9 @@ def _connect_machines(session: Session) -> None:
     if not apart:
         return
     where = f"{folder} is not the same folder on {', '.join(apart)} as on {found[0][0]}"
-    if session.config.copy_to is None:
+    if session.config.remote_uri is None:
         raise ResumeError(
-            f"{where}: set `output` to a disk that all machines share, or `copy_to` to an address that all can open"
+            f"{where}: set `output` to a disk that all machines share, or `remote_uri` to an address that all can open"
         )
     if session.run.data:
         raise ResumeError(f"{where}: your own data needs an `output` on a disk that all machines share")
@@ -245,7 +255,7 @@ def _check_base(session: Session, checkpoint: Checkpoint) -> None:
     fingerprint = session.run.policy.fingerprint()
     if checkpoint.meta["fingerprint"] != fingerprint:
         raise ResumeError(
-            f"{checkpoint.folder} was made from another base model or adapter.start "
+            f"{checkpoint.folder} was made from another base model or adapter.init_from "
             f"({checkpoint.meta['fingerprint']}, here {fingerprint}); if the model has changed on the Hub, set "
             "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
         )

@@ -56,7 +56,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         RunLockedError: another process is writing to the folder.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
-        OutageError: the object store of `copy_to` stayed unreachable.
+        OutageError: the object store of `remote_uri` stayed unreachable.
         PeerError: another process of the run has exited or cannot be reached.
     """
     try:
@@ -83,8 +83,8 @@ def _resume_advice(run: Run) -> str:
     advice = f"continue with {run.resume_hint}"
     if run.accelerator.num_processes > 1:
         advice += " under the same launcher"
-    if config.copy_to and not run.has_user_objects:
-        url = RemoteCopy(config.folder, config.copy_to).remote_uri
+    if config.remote_uri and not run.has_user_objects:
+        url = RemoteCopy(config.folder, config.remote_uri).remote_uri
         advice += f", or on new machines with `raftdiff resume {url}`"
     return advice
 
@@ -164,7 +164,7 @@ def _reason_to_stop(session: Session, reports: Sequence[RoundReport]) -> str | N
         return reason
     settings, verdict = session.config.evaluation, session.verdict(reports)
     plateau = settings.plateau_rounds is not None and verdict.kind == "plateau"
-    alarm = settings.sentinel in ("stop", "rollback") and verdict.alarm
+    alarm = settings.on_reward_hacking in ("stop", "rollback") and verdict.alarm
     return verdict.message if plateau or alarm else None
 
 
@@ -192,7 +192,7 @@ def select(
         # Earlier rounds and the user's own data are mixed in, each in its configured share.
         earlier = _Earlier(session.store, [report.round for report in reports[1:]] if config.algorithm.replay else [])
         data = () if run.algorithm.trains_on == "samples and data" else run.data
-        shares = config.algorithm.replay, config.data.share if config.data else 0.0
+        shares = config.algorithm.replay, config.data.mix_ratio if config.data else 0.0
         counts = compute_mix_counts(len(examples), [(len(earlier), shares[0]), (len(data), shares[1])])
         for i, (pool, wanted) in enumerate(zip((earlier, data), counts, strict=True)):
             if wanted:
@@ -283,7 +283,7 @@ def evaluate_again(session: Session, reports: Sequence[RoundReport]) -> RoundRep
     session.load(session.load_checkpoint(last.round))  # the policy may be some steps into the next round
     with session.trainer.use_ema():
         evaluated = evaluations(session, last.round, reports[0].evaluations)
-    report = replace(last, evaluations=evaluated, ledger=(*last.ledger, *session.costs()))
+    report = replace(last, evaluations=evaluated, costs=(*last.costs, *session.costs()))
     republish_round(session, report, reports[:-1])
     return report
 
@@ -306,7 +306,7 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
 def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
     """Evaluate the reference and the policy as it is on `run.held_out`, without a run folder.
 
-    With `adapter.start` and `adapter.reference: base`, this judges a LoRA of any trainer as a run judges its own.
+    With `adapter.init_from` and `adapter.reference: base`, this judges a LoRA of any trainer as a run judges its own.
 
     Args:
         number: the round that the display names.

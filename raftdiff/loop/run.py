@@ -144,7 +144,7 @@ class Session:
         self.checkpoints = CheckpointManager(self.folder / "checkpoints")
         self.cost_tracker = CostTracker(self._work)
         self.reporting = TimeBudget(REPORTING)
-        self._copy = RemoteCopy(self.folder, run.config.copy_to)
+        self._copy = RemoteCopy(self.folder, run.config.remote_uri)
         self._address_of_main = ""
         self.is_main = run.accelerator.is_main_process
         """Whether this process writes checkpoints, metrics, the report and the copy."""
@@ -269,7 +269,7 @@ class Session:
             "diversity": run.features and run.features.weights_from,
         }
         kept = [choose_export_round(reports, self.verdict(reports)).round]
-        if self.config.evaluation.sentinel == "rollback":  # the round that a rollback would export
+        if self.config.evaluation.on_reward_hacking == "rollback":  # the round that a rollback would export
             evaluated = [report for report in reports if report.evaluations]
             kept.append(evaluated[find_best_held_out([report.evaluations[0] for report in evaluated])].round)
         beside = {"config.yaml": dump_config(self.config).encode(), self.metrics.name: self.metrics.read_bytes()}
@@ -287,4 +287,4 @@ class Session:
 
 def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
     """The adapter that is exported: the moving average if there is one."""
-    return checkpoint.tensors("average" if "average" in checkpoint.meta["parts"] else "adapter")
+    return checkpoint.tensors("ema" if "ema" in checkpoint.meta["parts"] else "adapter")

@@ -326,18 +326,18 @@ class Trainer:
         parts["counters"] = counters
         if self.ema is not None:
             with self.use_ema():
-                parts["average"] = self.policy.adapter_tensors()
-                for name, tensor in parts["average"].items():
+                parts["ema"] = self.policy.adapter_tensors()
+                for name, tensor in parts["ema"].items():
                     if isinstance(tensor, DTensor):  # leaving the context overwrites shards in place
-                        parts["average"][name] = tensor.clone()
+                        parts["ema"][name] = tensor.clone()
         return parts
 
     def load_state(self, parts: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
         """Restore what `state` returned."""
         if self.ema is not None:
-            if "average" not in parts:
+            if "ema" not in parts:
                 raise WeightsError("the checkpoint has no moving average; set training.ema_decay to 0 to resume")
-            self.policy.load_adapter(parts["average"])
+            self.policy.load_adapter(parts["ema"])
             self.ema = self._copy_parameters()
         self.policy.load_adapter(parts["adapter"])
         load_optimizer_tensors(self.optimizer, parts["optimizer"], self.device)

@@ -48,7 +48,7 @@ def find_gpu(name: str) -> GpuSpec:
     found = plain.get(name.replace(" ", "").lower())
     if found is None:
         raise ConfigError(
-            f"--card {name!r} is not known{suggest_name(name, GPU_SPECS)} (choose from {', '.join(GPU_SPECS)})"
+            f"--gpu {name!r} is not known{suggest_name(name, GPU_SPECS)} (choose from {', '.join(GPU_SPECS)})"
         )
     gigabytes, operations, moved = GPU_SPECS[found]
     return GpuSpec(

@@ -173,7 +173,7 @@ class Plan:
             work["log-ratio"] = self._work("log-ratio", samples)
         if algorithm.samples:
             chosen = algorithm.select(self._groups, round=number, seed=config.seed, phase=phase)
-            share = config.data.share if config.data else 0.0
+            share = config.data.mix_ratio if config.data else 0.0
             pools = (number - 1, config.algorithm.replay), (self.data - self._scored_data, share)
             selected = len(chosen) + sum(compute_mix_counts(len(chosen), pools))
             of_example = len(chosen[0].samples) if chosen else 1

@@ -50,7 +50,7 @@ def build_static_plan(
         pipeline = load_empty_pipeline(config.model)
         scale = GuidanceArgument(pipeline).default if scale is None else scale
         steps = make_dummy_trajectory(config, algorithm, pipeline.scheduler)
-    judging = round(counts.data * config.data.held_out) if config.data else 0
+    judging = round(counts.data * config.data.eval_fraction) if config.data else 0
     sampling = config.sampling.model_copy(update={"guidance_scale": scale})  # the pipeline's default can be none at all
     found = estimate_resources(config.model_copy(update={"sampling": sampling}), algorithm) if gpu else None
     passes = {stage: tokens * rows for stage, rows in _passes(config, algorithm, scale or 1.0).items()}

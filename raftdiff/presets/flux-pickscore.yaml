@@ -7,7 +7,7 @@ model:
   height: 512 # Flow-Factory; `raftdiff evaluate runs/flux-pickscore --height 1024 --width 1024` checks the size of use
   width: 512
   gradient_checkpointing: true
-  call: {guidance_scale: 3.5} # an input of this model: Flow-Factory
+  call_kwargs: {guidance_scale: 3.5} # an input of this model: Flow-Factory
 adapter: {rank: 32} # ai-toolkit on a card with 24 GB
 prompts: {source: packaged:train, per_round: 48} # 48 x 16 images: Flow-Factory
 rewards: [{name: pickscore}]

@@ -4,7 +4,7 @@ rounds: 1
 model: {path: shapes}
 adapter: {rank: 16, targets: all}
 algorithm: {name: dpo, options: {source: offline, beta: 100}}
-data: {path: preferences.parquet, held_out: 0.2}
+data: {path: preferences.parquet, eval_fraction: 0.2}
 rewards: []
 sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
 training: {learning_rate: 3.0e-4, batch_size: 8, epochs: 20, steps: 2000}

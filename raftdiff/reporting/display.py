@@ -117,7 +117,7 @@ class TerminalDisplay:
         self.console.print(to_literal_text(message), soft_wrap=True)
 
     def on_round_end(self, report: RoundReport) -> None:
-        seconds = sum(cost.seconds for cost in report.ledger)
+        seconds = sum(cost.seconds for cost in report.costs)
         time = format_duration(seconds)
         if report.round:
             self._round_seconds.append(seconds)

@@ -45,7 +45,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     Raises:
         StorageError: the file cannot be written.
     """
-    config, reports, rows, ledger = result.config, result.reports, result.rows, sum_stage_costs(result.reports)
+    config, reports, rows, costs = result.config, result.reports, result.rows, sum_stage_costs(result.reports)
     history = [report.evaluations[0] for report in reports if report.evaluations]
     ranked = sorted((s for group in groups for s in group.scored), key=lambda s: -(s.reward or 0.0))
     html = render_page(
@@ -70,12 +70,12 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
             (label, [(s, view_sample(s.sample)) for s in shown])
             for label, shown in (("Best", ranked[:SHOWN]), ("Worst", ranked[-SHOWN:]))
         ],
-        ledger=ledger,
+        costs=costs,
         disk=disk_space(result.folder),
         reports=reports,
         config_yaml=dump_redacted_settings(config),
-        base_lora=config.adapter.start if config.adapter.reference == "start" else None,
-        seconds=sum(line.seconds for line in ledger),
+        base_lora=config.adapter.init_from if config.adapter.reference == "start" else None,
+        seconds=sum(line.seconds for line in costs),
         work=sum_work(reports),
     )
     write_file(result.report_path, html.encode())
@@ -91,7 +91,7 @@ def disk_space(run_folder: Path) -> dict[str, int]:
 def sum_stage_costs(reports: Sequence[RoundReport]) -> list[StageCost]:
     """Sum the cost of each stage over the rounds. Stages are in the order in which they first ran."""
     stages: dict[str, list[StageCost]] = {}
-    for line in (line for report in reports for line in report.ledger):
+    for line in (line for report in reports for line in report.costs):
         stages.setdefault(line.stage, []).append(line)
     return [
         StageCost(stage=stage, **{kind: sum(getattr(line, kind) for line in lines) for kind in COSTS})

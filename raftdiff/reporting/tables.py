@@ -192,7 +192,7 @@ def flatten_metrics(report: RoundReport) -> dict[str, float]:
     for i, evaluation in enumerate(report.evaluations):
         scale = f"/guidance-{evaluation.guidance_scale:g}" if i else ""
         values |= {f"held-out/{name}{scale}": interval.mean for name, interval in evaluation.metrics.items()}
-    return values | {f"seconds/{cost.stage}": cost.seconds for cost in report.ledger}
+    return values | {f"seconds/{cost.stage}": cost.seconds for cost in report.costs}
 
 
 def write_csv(path: Path, header: Iterable[str], rows: Iterable[Iterable[object]]) -> None:

@@ -67,4 +67,4 @@ class TimeBudget:
 
 def count_training_passes(reports: Sequence[RoundReport]) -> int:
     """Denoiser passes of a run, without its evaluations."""
-    return sum(cost.passes for report in reports for cost in report.ledger if cost.stage != "evaluate")
+    return sum(cost.passes for report in reports for cost in report.costs if cost.stage != "evaluate")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pydantic
 
 from raftdiff.core.errors import DataError
+from raftdiff.core.renames import describe_old_run
 from raftdiff.core.types import RoundReport
 
 from .checkpoints import CheckpointManager
@@ -42,10 +43,13 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
     reports = []
     for number, line in enumerate(data.splitlines(), start=1):
         try:
-            reports.append(_reports().validate_python(_null_to_nan(json.loads(line))))
+            values = json.loads(line)
+            reports.append(_reports().validate_python(_null_to_nan(values)))
         except (ValueError, RecursionError) as error:  # pydantic's errors are ValueErrors
             why = " ".join(str(error).split())[:200]
             raise DataError(f"{path}, line {number}: not a round report ({why}); {_how_to_restore(path)}") from error
+        if "ledger" in values:  # pydantic ignores unknown fields
+            raise DataError(describe_old_run(path, "ledger", "costs"))
     return reports
 
 

@@ -43,7 +43,7 @@ LIGHT = pa.schema(
         "prompt_id": pa.string(),
         "prompt": pa.string(),
         "prompt_metadata": pa.string(),  # JSON
-        "prompt_pictures": pa.string(),  # JSON: the SHA-256, height and width of each, by the argument that takes it
+        "input_images": pa.string(),  # JSON: the SHA-256, height and width of each, by the argument that takes it
         "seed": pa.uint64(),
         "image_shape": pa.list_(pa.int32()),
         "latents_shape": pa.list_(pa.int32()),
@@ -67,7 +67,7 @@ LIGHT = pa.schema(
                 "reference_log_prob": pa.list_(pa.float32()),
             }
         ),
-        "flaw": pa.string(),
+        "invalid_reason": pa.string(),
         "pruned_after": pa.int32(),  # denoising steps
         "preview_reward": pa.float64(),  # of a pruned candidate
     }
@@ -88,7 +88,7 @@ SAMPLES = pa.schema(
     },
 )
 _LISTED = pa.ipc.IpcReadOptions(included_fields=[SAMPLES.get_field_index(name) for name in LIGHT.names])
-INPUT_IMAGES_DIR = "pictures"  # the folder of the pictures that prompts bring, beside that of all samples
+INPUT_IMAGES_DIR = "input_images"  # the folder of the pictures that prompts bring, beside that of all samples
 
 
 def to_arrow(round: int, samples: Sequence[Sample]) -> bytes:
@@ -193,7 +193,7 @@ def _to_row(round: int, sample: Sample) -> JsonObject:
         "prompt_id": sample.prompt.id,
         "prompt": sample.prompt.text,
         "prompt_metadata": json.dumps(dict(sample.prompt.metadata), ensure_ascii=False),
-        "prompt_pictures": json.dumps(
+        "input_images": json.dumps(
             {
                 name: [(picture.sha256, *picture.size) for picture in of]
                 for name, of in sample.prompt.input_images.items()
@@ -206,7 +206,7 @@ def _to_row(round: int, sample: Sample) -> JsonObject:
         "text": sample.text,
         "trajectory": _to_struct(trajectory),
         "completion": _to_struct(sample.completion),
-        "flaw": sample.invalid_reason,
+        "invalid_reason": sample.invalid_reason,
         "pruned_after": sample.pruned and sample.pruned.after,
         "preview_reward": sample.pruned and sample.pruned.reward,
         "image": None if image is None or image.is_meta else {"bytes": to_png(image), "path": f"{sample.id}.png"},
@@ -221,14 +221,14 @@ def _to_sample(row: JsonObject, place: SampleLocation, prompts: dict[tuple[str, 
     Args:
         prompts: the prompts of earlier rows, which share their objects.
     """
-    key = row["prompt"], row["prompt_metadata"], row["prompt_pictures"]
+    key = row["prompt"], row["prompt_metadata"], row["input_images"]
     if (prompt := prompts.get(key)) is None:
         prompt = prompts[key] = Prompt(
             text=row["prompt"],
             metadata=json.loads(row["prompt_metadata"]),
             input_images={
                 name: tuple(_kept_picture(place, *about) for about in of)
-                for name, of in json.loads(row["prompt_pictures"]).items()
+                for name, of in json.loads(row["input_images"]).items()
             },
         )
     image_shape, latents_shape, steps = row["image_shape"], row["latents_shape"], row["trajectory"]
@@ -242,7 +242,7 @@ def _to_sample(row: JsonObject, place: SampleLocation, prompts: dict[tuple[str, 
         text=row["text"],
         completion=None if row["completion"] is None else _to_completion(row["completion"]),
         trajectory=None if steps is None else _to_trajectory(steps, latents_shape),
-        invalid_reason=row["flaw"],
+        invalid_reason=row["invalid_reason"],
         pruned=PruningInfo(after=after, reward=row["preview_reward"]) if (after := row["pruned_after"]) else None,
         location=place,
     )

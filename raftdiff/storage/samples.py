@@ -1,7 +1,7 @@
 """Store the samples, scores and selections of a run as Arrow and parquet files, which pandas and `datasets` can read.
 
     samples/round-0003/part-00000.arrow     scores/round-0003/<reward>-00000.parquet     selections/round-0003.parquet
-    pictures/<SHA-256>                      the files that prompts bring
+    input_images/<SHA-256>                  the files that prompts bring
 
 Scores are stored apart from the samples, by `sample_id`, so scoring again never rewrites an image. Each file
 has its own SHA-256 in its metadata. One that does not match it is ignored with a warning.

@@ -229,7 +229,7 @@ def _evaluated(config: RunConfig) -> tuple[object, ...]:
     evaluation = config.evaluation.model_dump(exclude={"every", "held_out_rewards"})
     scorers = (*config.rewards, *config.evaluation.held_out_rewards)
     rewards = {reward.reported_name: reward.model_dump(exclude={"weight", "floor"}) for reward in scorers}
-    start = config.adapter.start if config.adapter.reference == "start" else None
+    start = config.adapter.init_from if config.adapter.reference == "start" else None
     model = config.model, start, config.training.precision
     return model, config.seed, config.prompts.source, sampling, evaluation, rewards
 
@@ -268,7 +268,7 @@ class RunOutcome:
             cost
             for report in self.reports
             if upto is None or report.round <= upto
-            for cost in report.ledger
+            for cost in report.costs
             if cost.stage != "evaluate"
         ]
         return sum(cost.passes for cost in costs), sum(cost.seconds for cost in costs)
@@ -277,7 +277,7 @@ class RunOutcome:
     def costs(self) -> dict[str, float]:
         """What training took, without evaluations."""
         passes, seconds = self.spent()
-        scoring = sum(cost.seconds for report in self.reports for cost in report.ledger if cost.stage == "score")
+        scoring = sum(cost.seconds for report in self.reports for cost in report.costs if cost.stage == "score")
         return {"passes": passes, "seconds": seconds, "seconds of scoring": scoring, "rounds": self.reports[-1].round}
 
     @cached_property

@@ -92,7 +92,7 @@ def export_run(
             raise ConfigError(f"--output {target}: kohya is a single file; give a name that ends in .safetensors")
     else:
         target = _free(output or config.folder / f"lora-{dtype}")
-    adapter = config.adapter.model_copy(update={"start": str(lora), "rank": None, "targets": None})
+    adapter = config.adapter.model_copy(update={"init_from": str(lora), "rank": None, "targets": None})
     model = config.model.model_copy(update={"attention": "sdpa"})  # this machine may not have the run's kernels
     pipeline = load_model(model, get_default_device())
     policy = build_policy(config.model_copy(update={"adapter": adapter, "model": model}), pipeline)

@@ -3,8 +3,8 @@
 `models.py` trains a preference model on the labels of each principle, and measures how much each counts in overall
 preferences.
 
-    RUN/feedback/NAME/about.json            the judge, its options, and the principles
-    RUN/feedback/NAME/<principle>-00000.parquet, and ledger.jsonl if the judge counts its tokens
+    RUN/feedback/NAME/metadata.json            the judge, its options, and the principles
+    RUN/feedback/NAME/<principle>-00000.parquet, and usage.jsonl if the judge counts its tokens
     RUN/preference/<principle>/             a preference model, for the reward `preference`
     RUN/preference/weights.yaml
 """
@@ -161,9 +161,9 @@ class FeedbackStore:
         """Who made the labels.
 
         Raises:
-            DataError: there are no labels, or about.json is damaged.
+            DataError: there are no labels, or metadata.json is damaged.
         """
-        file = self.folder / "about.json"
+        file = self.folder / "metadata.json"
         if not file.exists():
             run, name = self.folder.parents[1], self.folder.name
             raise DataError(f"{self.folder} has no labels; `raftdiff feedback {run} --name {name} ...` makes them")
@@ -182,7 +182,7 @@ class FeedbackStore:
         """
         shown = {name: strip_credentials(value) if name == "base_url" else value for name, value in options.items()}
         now = FeedbackMetadata(judge=judge, options=json.loads(json.dumps(shown)), principles=[])
-        about = self.about if (self.folder / "about.json").exists() else now
+        about = self.about if (self.folder / "metadata.json").exists() else now
         known = {principle.name: principle for principle in about.principles}
         for what, old, new in (
             ("judge", about.judge, now.judge),
@@ -195,7 +195,7 @@ class FeedbackStore:
                     "--name"
                 )
         now.principles = [*known.values()]
-        write_file(self.folder / "about.json", now.model_dump_json(indent=2).encode())
+        write_file(self.folder / "metadata.json", now.model_dump_json(indent=2).encode())
 
     def pairs(self, *, per_prompt: int, rounds: Sequence[int] | None = None, seed: int = 0) -> list[Pair]:
         """Choose up to `per_prompt` pairs of samples for each prompt of each round (of all rounds, if None).
@@ -254,10 +254,10 @@ class FeedbackStore:
         return _tally(principle.name, [known.get(_key(pair), UNKNOWN) for pair in pairs])
 
     def note(self, judge: Judge) -> None:
-        """Add a line to ledger.jsonl with the tokens and cost of the judge, if it counts them."""
+        """Add a line to usage.jsonl with the tokens and cost of the judge, if it counts them."""
         usage = judge.usage
         if usage is not None:
-            path = self.folder / "ledger.jsonl"
+            path = self.folder / "usage.jsonl"
             before = path.read_bytes() if path.exists() else b""
             line = {"at": datetime.now().astimezone().isoformat(timespec="seconds")} | asdict(usage)
             write_file(path, before + json.dumps(line).encode() + b"\n")

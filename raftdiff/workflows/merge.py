@@ -1,4 +1,4 @@
-"""`raftdiff soup`: rewarded soups (Rame et al., arXiv 2306.04488).
+"""`raftdiff merge`: rewarded soups (Rame et al., arXiv 2306.04488).
 
 Mix LoRAs that were each trained on one reward, and evaluate each
 mixture on held-out prompts, next to runs that were trained on several rewards.
@@ -46,11 +46,11 @@ Tell = Callable[[str], None]
 
 
 def run(args: Namespace, console: Console) -> None:
-    configs, beside = ([read_run_config(folder) for folder in folders] for folders in (args.folders, args.beside))
+    configs, baselines = ([read_run_config(folder) for folder in folders] for folders in (args.folders, args.baselines))
     with console.status("") as status:
         soup = evaluate_mixtures(
             configs,
-            beside=beside,
+            baselines=baselines,
             parts=args.grid,
             prompts=args.prompts,
             seeds_per_prompt=args.seeds,
@@ -118,7 +118,7 @@ def make_weight_grid(count: int, parts: int) -> list[tuple[float, ...]]:
 def evaluate_mixtures(
     configs: Sequence[RunConfig],
     *,
-    beside: Sequence[RunConfig] = (),
+    baselines: Sequence[RunConfig] = (),
     parts: int = 4,
     prompts: str | None = None,
     seeds_per_prompt: int | None = None,
@@ -131,7 +131,7 @@ def evaluate_mixtures(
     seeds.
 
     Args:
-        beside: runs to compare with; their LoRAs are not mixed.
+        baselines: runs to compare with; their LoRAs are not mixed.
         parts: the weights have steps of 1 / `parts`.
         pipeline, rewards: objects to use instead of the ones in the settings.
 
@@ -142,16 +142,16 @@ def evaluate_mixtures(
     """
     from raftdiff.pipelines.lora.apply import attach_lora
 
-    check(configs, beside, parts)
+    check(configs, baselines, parts)
     first = configs[0]
     make = partial(build_reward, device=get_default_device(), live=rewards, allow_code=allow_code)
-    wanted = _rewards([*configs, *beside])
+    wanted = _rewards([*configs, *baselines])
     tell(f"loading {first.model.path} and its rewards")
     scorers = [make(reward).reward for reward in wanted]
     axes = tuple(dict.fromkeys(name for config in configs for name in config.trained_rewards))
     judges = [scorer.name for scorer in scorers if not (scorer.name in axes or scorer.is_statistic)]
     pipeline = load_model(first.model, get_default_device()) if pipeline is None else pipeline
-    new = AdapterConfig(text_encoders=any(config.adapter.text_encoders for config in (*configs, *beside)))
+    new = AdapterConfig(text_encoders=any(config.adapter.text_encoders for config in (*configs, *baselines)))
     sampler = build_sampler(first.model_copy(update={"adapter": new}), pipeline)
     if not hasattr(pipeline, "set_adapters"):
         raise WeightsError(f"{type(pipeline).__name__} cannot mix LoRAs: it has no set_adapters")
@@ -171,8 +171,8 @@ def evaluate_mixtures(
 
     tell("evaluating the base model")
     base = evaluate()
-    adapters = [f"soup_{i}" for i in range(len(configs) + len(beside))]
-    for name, config in zip(adapters, (*configs, *beside), strict=True):
+    adapters = [f"soup_{i}" for i in range(len(configs) + len(baselines))]
+    for name, config in zip(adapters, (*configs, *baselines), strict=True):
         attach_lora(pipeline, config.folder / "lora", name)
     mixtures = []
     for weights in make_weight_grid(len(configs), parts):
@@ -180,7 +180,7 @@ def evaluate_mixtures(
         tell(f"evaluating {name}")
         pipeline.set_adapters(adapters[: len(configs)], list(weights))
         mixtures.append(LoraMixture(name=name, weights=weights, evaluation=evaluate(base)))
-    for config, adapter in zip(beside, adapters[len(configs) :], strict=True):
+    for config, adapter in zip(baselines, adapters[len(configs) :], strict=True):
         tell(f"evaluating {config.name}")
         pipeline.set_adapters([adapter], [1.0])
         mixtures.append(LoraMixture(name=config.name, weights=(), evaluation=evaluate(base)))
@@ -198,13 +198,13 @@ def _sample(sampler: Sampler, jobs: Sequence[Sample], guidance_scale: float) -> 
     return [samples[i] for i in range(len(jobs))]
 
 
-def check(configs: Sequence[RunConfig], beside: Sequence[RunConfig], parts: int) -> None:
+def check(configs: Sequence[RunConfig], baselines: Sequence[RunConfig], parts: int) -> None:
     """Check that the runs can be mixed, before anything is loaded. Raises the errors of `evaluate_mixtures`."""
     if len(configs) < 2:
         raise ConfigError("a soup needs at least two runs, each trained on its own reward")
     if parts < 1:
         raise ConfigError(f"--grid is {parts}; it must be 1 or more")
-    for config in (*configs, *beside):
+    for config in (*configs, *baselines):
         if config.model.modality != "image" or config.adapter.method != "lora":
             raise ConfigError(f"{config.folder}: only LoRAs of text-to-image pipelines can be mixed")
         if config.model.base != configs[0].model.base:
@@ -240,7 +240,7 @@ def table(soup: MergeResults) -> Table:
 
 
 def write_merge_report(folder: Path, soup: MergeResults) -> Path:
-    """Write soup.csv and soup.html, and return the path of the page.
+    """Write merge.csv and merge.html, and return the path of the page.
 
     Raises:
         StorageError: the files cannot be written.
@@ -249,17 +249,17 @@ def write_merge_report(folder: Path, soup: MergeResults) -> Path:
     rows: list[tuple[str, object, Evaluation]] = [("base", "", soup.base)]
     rows += [(m.name, int(soup.is_pareto_optimal(m)), m.evaluation) for m in soup.mixtures]
     means = ([name, front, *(found.metrics[metric].mean for metric in names)] for name, front, found in rows)
-    write_csv(folder / "soup.csv", ["mixture", "front", *names], means)
+    write_csv(folder / "merge.csv", ["mixture", "front", *names], means)
     html = render_page(
-        "soup.html.jinja",
+        "merge.html.jinja",
         title=folder.name,
         metrics=list(names.items()),
         mixtures=[(mixture, soup.is_pareto_optimal(mixture)) for mixture in soup.mixtures],
         interval=format_interval,
         charts=draw_tradeoff_charts(soup),
     )
-    write_file(folder / "soup.html", html.encode())
-    return folder / "soup.html"
+    write_file(folder / "merge.html", html.encode())
+    return folder / "merge.html"
 
 
 def draw_tradeoff_charts(soup: MergeResults) -> list[Chart]:

@@ -71,7 +71,7 @@ def _numbers(names: Mapping[int, str], label: str | int, place: str) -> Sequence
         numbers = range(int(found[1]), int(found[2] or found[1]) + 1)
         if numbers and numbers[-1] in names:
             return numbers
-    near = suggest_name(str(label), (name for known in synonyms.values() for name in known))
+    near = suggest_name(str(label), [name for known in synonyms.values() for name in known])
     raise ConfigError(f"{place} has no class {label!r}{near} (its classes have the numbers 0 to {len(names) - 1})")
 
 

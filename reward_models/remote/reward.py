@@ -87,7 +87,7 @@ class RemoteReward(Reward):
     """Scores samples with a reward that `raftdiff serve-reward` serves.
 
     Args:
-        address: the server, such as `http://gpu2:8100/v1`.
+        base_url: the server, such as `http://gpu2:8100/v1`.
         reward: the name of the reward there.
         batch_size: samples in a request.
         server: settings of `ServerConfig` that differ from SERVER.
@@ -99,11 +99,11 @@ class RemoteReward(Reward):
 
     is_remote = True
 
-    def __init__(self, *, address: str, reward: str, batch_size: PositiveInt = 8, **server: Json) -> None:
+    def __init__(self, *, base_url: str, reward: str, batch_size: PositiveInt = 8, **server: Json) -> None:
         self.name, self._reward, self._batch_size = reward, reward, batch_size
         settings = validate_settings(ServerConfig, SERVER | server | {"model": reward}, where="rewards: remote")
         self._endpoint = Endpoint(
-            address, SCORE_PATH, settings, what="reward server", setting="rewards: remote: address"
+            base_url, SCORE_PATH, settings, what="reward server", setting="rewards: remote: base_url"
         )
         [about] = self._endpoint.ask([self._request([])], lambda i, reply: reply)
         if isinstance(about, RequestError):

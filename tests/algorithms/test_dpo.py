@@ -204,7 +204,7 @@ def test_dpos_loss_is_log_2_at_the_start(family: str):
         AdapterConfig(rank=2),
         num_inference_steps=2,
         guidance_scale=1.0,
-        call={"height": 16, "width": 16},
+        call_kwargs={"height": 16, "width": 16},
     )
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")] * 2, [1, 2, 3, 4])
     examples = [Example(sample=samples[k], others=(Example(sample=samples[k + 2]),)) for k in range(2)]
@@ -303,7 +303,7 @@ def test_an_offline_run_of_a_pipeline_samples_nothing_but_evaluates(tmp_path):
     base, _, last = result.reports
     assert SampleStore(result.folder).rounds() == []
     assert (last.requested, last.selected, last.training["steps"]) == (0, 4, 3.0)  # 2 epochs of 4 pairs, by 3
-    assert {cost.stage for cost in last.ledger} == {"train", "evaluate"}
+    assert {cost.stage for cost in last.costs} == {"train", "evaluate"}
     assert last.evaluations[0].gains and not base.evaluations[0].gains
     assert result.report_path.is_file()
 
@@ -313,7 +313,7 @@ def test_own_preferences_may_be_mixed_into_an_online_run(tmp_path):
         tmp_path,
         rounds=1,
         algorithm={"name": "dpo"},
-        data={"path": str(write_preferences(tmp_path / "data")), "share": 0.5},
+        data={"path": str(write_preferences(tmp_path / "data")), "mix_ratio": 0.5},
         sampling={"samples_per_prompt": 6},  # so that not all rewards of a prompt are equal
         training={"steps": 2},
     )

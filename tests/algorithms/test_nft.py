@@ -168,7 +168,7 @@ def test_of_real_pipelines_the_loss_at_the_start_is_the_error_of_the_clean_laten
     policy = DiffusionPolicy(
         tiny_models.FAMILIES[family](),
         AdapterConfig(rank=2),
-        call={"height": 16, "width": 16},
+        call_kwargs={"height": 16, "width": 16},
         num_inference_steps=2,
         guidance_scale=1.0,
         caption_dropout=0.0,
@@ -214,7 +214,7 @@ PIPELINE: dict[str, Any] = {
 def test_a_pipeline_is_trained_and_resumed_as_if_it_had_not_stopped(tmp_path):
     whole = run_rounds(pipeline_run(tiny_config(tmp_path / "whole", **PIPELINE)))
     first = whole.reports[1]
-    cost = {stage.stage: stage.passes for stage in first.ledger}
+    cost = {stage.stage: stage.passes for stage in first.costs}
     assert first.selected == 8 and cost["train"] == 3 * 2 * (3 + 1 + 1)  # there and back, the average, the base
     assert whole.reports[2].training["moved"] > 0
 

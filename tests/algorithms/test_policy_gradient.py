@@ -368,7 +368,7 @@ def test_a_pipeline_is_trained_on_its_trajectories_and_resumed_as_if_it_had_not_
     assert first.training["steps"] == math.ceil(first.selected / 4)
     assert first.training["ratio"] == pytest.approx(1, abs=0.1)
     assert second.training["kl"] > 0 and second.training["ratio_change"] > 0
-    cost = {stage.stage: stage.passes for stage in first.ledger}
+    cost = {stage.stage: stage.passes for stage in first.costs}
     assert cost["sample"] == 4 * 2 * 3 * 2  # x steps of a trajectory x (with and without the prompt)
     assert cost["train"] == first.selected * 2 * (3 + 1)  # there and back, and the base model
     [sample, *_] = SampleStore(whole.folder).read_samples(1)

@@ -433,7 +433,7 @@ def test_a_language_model_leaves_its_base_and_is_resumed_as_if_it_had_not_stoppe
 def test_a_plan_counts_the_readings_of_the_value_head_and_of_the_base_model(tmp_path):
     config = text_config(tmp_path, rounds=1, **PPO)
     planned = {stage: work.passes for stage, work in build_measured_plan(text_run(config)).stages.items()}
-    spent = {cost.stage: cost.passes for cost in run_rounds(text_run(config)).reports[1].ledger}
+    spent = {cost.stage: cost.passes for cost in run_rounds(text_run(config)).reports[1].costs}
     assert spent["train"] == pytest.approx(2 * spent["sample"], rel=0.1)  # 2 epochs x 3 of what was read 3 times
     for stage in ("sample", "train"):
         assert planned[stage] == pytest.approx(spent[stage], rel=0.5)  # texts are of any length, and some are empty

@@ -68,7 +68,7 @@ def pipeline_batch(family: str) -> tuple[DiffusionPolicy, Batch]:
     policy = DiffusionPolicy(
         tiny_models.FAMILIES[family](),
         AdapterConfig(rank=2),
-        call={"height": 16, "width": 16},
+        call_kwargs={"height": 16, "width": 16},
         num_inference_steps=2,
         guidance_scale=1.0,
     )

@@ -238,7 +238,7 @@ def test_what_is_grown_is_sampled_and_scored_once_for_all_its_improve_steps(tmp_
     config = rest_config(tmp_path, evaluation={"every": 4})
     reports = finish(config, reward=counted).reports
     assert [(r.phase.sampled_round, r.phase.improve) for r in reports[1:]] == [(1, 0), (1, 1), (3, 0), (3, 1)]
-    passes = [{cost.stage: cost.passes for cost in r.ledger}["sample"] for r in reports[1:]]
+    passes = [{cost.stage: cost.passes for cost in r.costs}["sample"] for r in reports[1:]]
     assert passes == [8, 0, 8, 0]
     assert SampleStore(config.folder).rounds() == [1, 3]
     assert judged.total() == 4 + 2 * 8 + 4  # the base, two Grows and the last evaluation
@@ -269,7 +269,7 @@ def test_stopped_in_a_later_improve_a_run_goes_on_to_the_same_adapter(tmp_path, 
     assert len(read_metrics(config.folder / "metrics.jsonl")) == 2  # the base and the first Improve
     result = finish(config, resume=True)
     assert read_exported_adapter(result.folder) == whole
-    assert {cost.stage: cost.passes for cost in result.reports[2].ledger}["sample"] == 0
+    assert {cost.stage: cost.passes for cost in result.reports[2].costs}["sample"] == 0
 
 
 def test_a_pipeline_killed_inside_an_improve_goes_on_to_the_same_adapter(tmp_path):

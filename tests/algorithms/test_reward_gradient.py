@@ -36,7 +36,7 @@ def policy_of(
     policy = DiffusionPolicy(
         tiny_models.FAMILIES[family](),
         AdapterConfig(rank=2),
-        call={"height": 16, "width": 16},
+        call_kwargs={"height": 16, "width": 16},
         num_inference_steps=steps,
         trajectory_steps=trajectory_steps,
         guidance_scale=guidance,

@@ -449,7 +449,7 @@ def test_the_page_of_a_run_updates_while_it_trains(app, runs, visit):
             page = visit(app)
             open_tab(page, "Runs")
             expect(page.locator("#rd-view .verdict h3")).to_contain_text("training, 1 of 2 rounds done")
-            append_metrics(live / "metrics.jsonl", replace(reports[2], ledger=reports[2].ledger))
+            append_metrics(live / "metrics.jsonl", replace(reports[2], costs=reports[2].costs))
             expect(page.locator("#rd-view .verdict h3")).to_contain_text("training, 2 of 2 rounds done")
         expect(page.locator("#rd-view .verdict h3")).to_contain_text("not finished")
     finally:

@@ -18,14 +18,14 @@ from support.families import CALLS, make_pipeline, make_policy, make_prompts
 def test_a_known_prompt_brings_its_pictures(family):
     known = make_prompts(family)
     call = {name: value for name, value in CALLS[family].items() if name not in ("height", "width")}
-    models = ModelManager(ModelConfig(path="tiny", call=call), [], prompts=known, pipeline=make_pipeline(family))
+    models = ModelManager(ModelConfig(path="tiny", call_kwargs=call), [], prompts=known, pipeline=make_pipeline(family))
     asked = {"prompts": [known[1].text, "a new text"], "seeds": [3, 4], "steps": 2, "guidance": 1.0}
     *_, rows = generate_comparison(
         validate_settings(ComparisonSettings, asked | {"height": 64, "width": 64}, where=""), models
     )
 
     policy = make_policy(family)
-    policy.runner.call |= {"height": 64, "width": 64}
+    policy.runner.call_kwargs |= {"height": 64, "width": 64}
     for row, expected in zip(rows[:2], policy.sample([known[1]] * 2, [3, 4]), strict=True):
         shown = row.images["base"].sample.image
         assert shown.shape == (3, 64, 64)

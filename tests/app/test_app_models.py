@@ -105,12 +105,12 @@ def test_a_lora_with_weight_zero_does_not_change_a_mix(models, loras):
 )
 def test_loras_can_be_switched_in_other_model_families(tmp_path, family, call):
     pipeline = family()
-    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, call=call)
+    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, call_kwargs=call)
     policy.load_adapter({name: torch.ones_like(tensor) for name, tensor in policy.adapter_state().items()})
     (tmp_path / "lora").mkdir()
     assert policy.export(tmp_path / "lora") is None
     models = ModelManager(
-        ModelConfig(path="tiny", call=call), [LoraFile(name="one", path=tmp_path / "lora")], pipeline=family()
+        ModelConfig(path="tiny", call_kwargs=call), [LoraFile(name="one", path=tmp_path / "lora")], pipeline=family()
     )
     base = pixels(models, alone())
     assert_different(base, pixels(models, alone("one")))

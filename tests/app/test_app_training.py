@@ -176,7 +176,7 @@ def test_votes_become_a_run_that_is_as_long_as_their_number_allows(training):
     assert training.start() == "votes" and "The run votes waits until a device is free" in training.status()
     config = load_config(queue.folder / "votes" / "run.yaml")
     assert config.algorithm.name == "dpo" and config.algorithm.options["source"] == "offline"
-    assert config.model.path == model.path and config.rewards == [] and config.data and config.data.held_out == 0.2
+    assert config.model.path == model.path and config.rewards == [] and config.data and config.data.eval_fraction == 0.2
     assert (config.sampling.num_inference_steps, config.sampling.guidance_scale) == (3, 2.0)
     assert count_steps_and_rows(config.training, 48) == (120, 20 * 48)
     assert count_steps_and_rows(config.training, 10**5)[0] == config.training.steps
@@ -214,13 +214,13 @@ def test_a_new_run_trains_and_an_interrupted_one_resumes(tmp_path):
 
 
 def test_the_browser_gets_no_password_of_a_configuration_and_its_run_is_refused(tmp_path):
-    options = {"address": "https://me:sesame@example.com/v1", "reward": "clip"}
+    options = {"base_url": "https://me:sesame@example.com/v1", "reward": "clip"}
     (tmp_path / "mine.yaml").write_text(f"rewards: [{{name: remote, options: {options}}}]")
     templates = ConfigTemplates(RunIndex(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
     assert "sesame" not in " ".join(
         [*templates.rewards(), format_prompt_source("sftp://me:sesame@example.com/prompts.parquet")]
     )
-    with pytest.raises(ConfigError, match="^rewards.0.options.address has a password"):
+    with pytest.raises(ConfigError, match="^rewards.0.options.base_url has a password"):
         order(templates, "file mine.yaml")
 
 

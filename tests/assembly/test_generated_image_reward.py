@@ -1,4 +1,4 @@
-"""The reward `pictures` against pictures drawn by hand, runs of language models on it, and the demo of one."""
+"""The reward `generated-image` against pictures drawn by hand, runs of language models on it, and the demo of one."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def pixels_by_hand(sample: Sample, k: int) -> Sample:
 def test_a_text_has_the_mean_over_its_pictures_of_the_weighted_sum_of_their_rewards(model):
     options = {"model": model, "steps": 2, "guidance": 1.5, "images_per_text": 2, "batch_size": 4}
     rewards = [{"name": "jpeg", "weight": 2.0}, SATURATION]
-    made = build_reward(RewardConfig(name="pictures", options={**options, "rewards": rewards})).reward
+    made = build_reward(RewardConfig(name="generated-image", options={**options, "rewards": rewards})).reward
     samples = written(*TEXTS)
     pictures = [[pixels_by_hand(sample, k) for k in range(2)] for sample in samples]
     parts = [2 * JpegReward().score(row) + ImageStatsReward(metric="saturation").score(row) for row in pictures]
@@ -100,16 +100,16 @@ def test_a_text_whose_pictures_cannot_be_judged_has_no_value(model):
 )
 def test_options_that_cannot_be_are_refused_in_one_line(options, said):
     with pytest.raises(ConfigError, match=re.escape(said)) as refused:
-        build_reward(RewardConfig(name="pictures", options=options))
+        build_reward(RewardConfig(name="generated-image", options=options))
     assert "\n" not in str(refused.value)
 
 
 def test_a_language_model_is_aligned_with_the_pictures_of_its_texts(model, tmp_path):
     options = {"model": model, "steps": 1, "rewards": [SATURATION]}
-    config = text_config(tmp_path, rounds=1, rewards=[{"name": "pictures", "options": options}])
+    config = text_config(tmp_path, rounds=1, rewards=[{"name": "generated-image", "options": options}])
     result = run_rounds(text_run(config))
     store = SampleStore(config.folder)
-    scores = store.read_scores(1)["pictures"]
+    scores = store.read_scores(1)["generated-image"]
     samples = [
         s for s in store.read_samples(1) if s.invalid_reason is None
     ]  # the tiny model also writes nothing at all
@@ -130,7 +130,7 @@ def few(config: RunConfig, output: Path, *, held_out: str) -> RunConfig:
     small["training"] |= {"epochs": 2, "batch_size": 4}
     small["evaluation"] |= {"prompts": held_out, "every": 1}
     for reward in (*small["rewards"], *small["evaluation"]["held_out_rewards"]):
-        if reward["name"] == "pictures":
+        if reward["name"] == "generated-image":
             reward["options"]["steps"] = 2
     return RunConfig.model_validate(small)
 
@@ -141,8 +141,8 @@ def test_the_example_writes_captions_whose_pictures_are_judged(tmp_path):
     result = run_rounds(build(config))
     assert result.reports[1].requested == 16 and result.reports[1].selected == 4
     base, aligned = result.base[0].metrics, result.aligned[0].metrics
-    assert base.keys() == aligned.keys() >= {"pictures", "pictures-strict"}
-    assert 0 <= aligned["pictures-strict"].mean <= 1
+    assert base.keys() == aligned.keys() >= {"generated-image", "generated-image-strict"}
+    assert 0 <= aligned["generated-image-strict"].mean <= 1
 
 
 def test_the_demo_of_the_language_model_ends_with_a_table_and_a_line_that_loads_its_adapter(tmp_path, monkeypatch):

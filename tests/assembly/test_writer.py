@@ -178,7 +178,7 @@ def test_a_run_samples_the_prompts_that_were_written_and_shows_them(whole):
         assert [s.prompt.text for s in samples] == [text for text in texts for _ in range(2)]
         assert [s.prompt.metadata["opening"] for s in samples[::2]] == [p.text for p in dealt_out]
         assert not set(texts) & set(HELD_OUT)
-        costs = [(cost.stage, cost.passes > 0) for cost in whole.reports[round].ledger]
+        costs = [(cost.stage, cost.passes > 0) for cost in whole.reports[round].costs]
         assert costs[:2] == [("write", False), ("sample", True)]
     shown = whole.report_path.read_text(encoding="utf-8")
     assert any(text in shown for text in texts)

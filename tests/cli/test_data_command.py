@@ -37,7 +37,7 @@ def test_it_counts_what_is_used_and_skipped_and_draws_a_contact_sheet(photos, tm
     assert sheet.count("<figure") == 3 and "photo number 2</figcaption>" in sheet
     (photos / "4.jpg").unlink()
     result = run_cli(
-        "data", "photos", "--size=64", "--aspect-ratio-buckets", "--uncaptioned=empty", "--sheet=sheet.html"
+        "data", "photos", "--size=64", "--aspect-ratio-buckets", "--uncaptioned=empty", "--contact-sheet=sheet.html"
     )
     assert result.code == 0 and "64x64: 3, 80x48: 1" in result.out
     assert "(no caption)" in (tmp_path / "sheet.html").read_text()

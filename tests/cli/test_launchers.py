@@ -50,7 +50,7 @@ def test_train_and_resume_from_a_url_connect_processes_on_cpus(write, tmp_path):
         sys.addaudithook(hook)
 
     store = (tmp_path / "store").as_uri()
-    path = write(output="runs", copy_to=store)
+    path = write(output="runs", remote_uri=store)
     trained = run_on_nodes([tmp_path / "a", tmp_path / "b"], "train", path, setup=assert_connected)
     assert [node.code for node in trained] == [0, 0]
     args = ("resume", f"{store}/run", "--rounds", 2)
@@ -91,7 +91,7 @@ def test_dead_peer_is_one_line_with_the_resume_command(write, tmp_path, dead_ran
             kill_on_open("scores/round-0002", os.getpid())
 
     nodes = [tmp_path / "a", tmp_path / "b"]
-    path = write(rounds=2, output="runs", copy_to=(tmp_path / "store").as_uri(), sampling={"batch_size": 2})
+    path = write(rounds=2, output="runs", remote_uri=(tmp_path / "store").as_uri(), sampling={"batch_size": 2})
     survivor = run_on_nodes(nodes, "train", path, setup=die_in_round_2)[1 - dead_rank]
     assert survivor.code == 1
     [line] = survivor.err.splitlines()

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import yaml
 from accelerate import Accelerator
 
 from raftdiff import align
@@ -154,7 +153,7 @@ def test_reward_that_differs_only_by_noise_is_accepted(tmp_path, reward_name):
     assert len(result.reports) == 3
 
 
-def test_run_of_version_0_1_keeps_all_its_prompts_and_is_checked_by_its_samples(write, tmp_path):
+def test_run_without_fingerprints_is_checked_by_its_samples(write, tmp_path):
     prompts_file = tmp_path / "prompts.txt"
     prompts_file.write_text("".join(f"circle {index}\n" for index in range(40)))
     prompts = {"source": str(prompts_file), "per_round": 2}
@@ -162,9 +161,6 @@ def test_run_of_version_0_1_keeps_all_its_prompts_and_is_checked_by_its_samples(
     folder = load_config(path).folder
     assert run_cli("train", path).code == 0
     (folder / "fingerprints.json").unlink()
-    settings = yaml.safe_load((folder / "config.yaml").read_text())
-    del settings["evaluation"]["hold_out"]
-    (folder / "config.yaml").write_text(yaml.safe_dump(settings))
 
     shutil.copy(prompts_file, tmp_path / "original.txt")
     prompts_file.write_text(prompts_file.read_text().replace("circle 7", "square 7"))

@@ -119,7 +119,7 @@ def test_a_setting_that_cannot_be_run_is_one_line_and_exit_code_2(write, changes
         (["--rewards=asthetic"], "unknown reward 'asthetic'; did you mean 'aesthetic'?"),
         (["--rewards={name: jpeg, options: {qualty: 3}}"], "jpeg has no option 'qualty'; did you mean 'quality'?"),
         (["--algorithm=reward-gradient", "--rewards=jpeg"], "follows the gradient of its rewards, and jpeg has none"),
-        (["--adapter.start=./nothing", "--adapter.rank=null"], "nothing: there is no such file or folder"),
+        (["--adapter.init-from=./nothing", "--adapter.rank=null"], "nothing: there is no such file or folder"),
         (["--model.quantization=int8"], "int8 saves memory only with model.gradient_checkpointing: true"),
         (["--model.path=./nothing", "--sampling.guidance-scale=null"], "'./nothing': there is no such folder"),
         (["--model.path=./nothing", "--model.modality=text"], "'./nothing': there is no such folder"),
@@ -230,7 +230,7 @@ def test_a_merged_model_has_no_kohya_format(finished, tmp_path):
     ],
 )
 def test_the_call_of_the_pipeline_cannot_override_what_a_run_sets(write, argument, advice):
-    assert run_cli_failing("train", write(model={"call": argument})).endswith(advice)
+    assert run_cli_failing("train", write(model={"call_kwargs": argument})).endswith(advice)
 
 
 def test_an_option_of_preference_models_that_is_no_number_is_one_line(finished):

@@ -144,7 +144,7 @@ def test_training_continues_through_an_outage(server, write, tmp_path):
         server.start()
 
     path = write(rounds=2, output="runs", sampling={"batch_size": 2})
-    args = ("train", path, f"--copy_to={URL}/short")
+    args = ("train", path, f"--remote-uri={URL}/short")
     with ThreadPoolExecutor(1) as pool:
         restart = pool.submit(restart_after_outage)
         directories = [tmp_path / "a", tmp_path / "b"]
@@ -158,7 +158,7 @@ def test_training_continues_through_an_outage(server, write, tmp_path):
 def test_lasting_outage_is_one_line_whose_command_finishes_the_run(server, write, tmp_path, monkeypatch):
     path = write(rounds=2, output="runs", sampling={"batch_size": 2})
     directories = [tmp_path / "a", tmp_path / "b"]
-    args = ("train", path, f"--copy_to={URL}/long")
+    args = ("train", path, f"--remote-uri={URL}/long")
     with monkeypatch.context() as patch:
         patch.setattr(shared_files, "MAX_OUTAGE_S", 1.0)
         nodes = run_on_nodes(directories, *args, setup=lambda rank: kill_server_in_round_2(server, rank))

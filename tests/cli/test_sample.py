@@ -45,7 +45,7 @@ def portrait(tmp_path, finished) -> Path:
     file = tmp_path / "portrait" / "config.yaml"
     config = yaml.safe_load(file.read_text(encoding="utf-8"))
     config["model"] |= {"height": 32, "width": 16, "scheduler": "DDIMScheduler"}
-    config["model"] |= {"negative_prompt": "blur", "call": {"eta": 0.5}}
+    config["model"] |= {"negative_prompt": "blur", "call_kwargs": {"eta": 0.5}}
     file.write_text(yaml.safe_dump(config), encoding="utf-8")
     return tmp_path / "portrait"
 
@@ -56,7 +56,7 @@ def test_a_lora_is_sampled_as_in_its_run_unless_options_say_otherwise(tmp_path, 
         assert result.code == 0, result.err
         return Image.open(tmp_path / "out" / "00000.png").size, result.out.split("\n")[0]
 
-    used = "scheduler: DDIMScheduler, height: 32, width: 16, negative_prompt: blur, call: {'eta': 0.5}"
+    used = "scheduler: DDIMScheduler, height: 32, width: 16, negative_prompt: blur, call_kwargs: {'eta': 0.5}"
     for lora in (portrait, portrait / "lora", portrait / "lora" / "pytorch_lora_weights.safetensors"):
         size, line = sample(lora)
         assert size == (16, 32) and f"{used}, num_inference_steps: 2, guidance_scale: 1.0" in line
@@ -161,7 +161,7 @@ def test_a_run_that_trained_all_weights_is_refused_as_a_lora_with_advice_that_wo
     assert run_cli("train", write(adapter={"method": "full", "rank": None})).code == 0
     run, arguments = tmp_path / "runs" / "run", ("sample", "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
     assert "has whole weights, as adapter.method: full" in run_cli_failing(*arguments, "--lora", run, code=1)
-    assert "has whole weights" in run_cli_failing("train", write(name="next", adapter={"start": str(run)}), code=1)
+    assert "has whole weights" in run_cli_failing("train", write(name="next", adapter={"init_from": str(run)}), code=1)
     shutil.copytree(run / "lora" / "unet", shutil.copytree(model, tmp_path / "copy") / "unet", dirs_exist_ok=True)
     assert run_cli(*arguments, "--model", tmp_path / "copy").code == 0
 

@@ -46,41 +46,45 @@ def test_another_model_on_the_command_line_keeps_nothing_that_belongs_to_the_fir
 def test_sections_that_the_file_does_not_have_are_set_on_the_command_line(write):
     writer = ("--prompts.writer.path", "shapes", "--prompts.writer.max-new-tokens=7")
     shown = run_cli(
-        "show-config", write(), "--data.path=mine", "--data.share", "0.5", *writer, "--evaluation.prompts", "a"
+        "show-config", write(), "--data.path=mine", "--data.mix-ratio", "0.5", *writer, "--evaluation.prompts", "a"
     )
     config = parse_config(yaml.safe_load(shown.out), where="")
-    assert config.data is not None and (config.data.path, config.data.share) == ("mine", 0.5)
+    assert config.data is not None and (config.data.path, config.data.mix_ratio) == ("mine", 0.5)
     assert config.prompts.writer is not None and config.prompts.writer.max_new_tokens == 7
-    over = run_cli("show-config", write(data={"path": "theirs"}), "--data.share", "0.5")
+    over = run_cli("show-config", write(data={"path": "theirs"}), "--data.mix-ratio", "0.5")
     assert yaml.safe_load(over.out)["data"] == {
         "path": "theirs",
         "limit": None,
-        "share": 0.5,
-        "held_out": 0.0,
+        "mix_ratio": 0.5,
+        "eval_fraction": 0.0,
         "background": "white",
         "aspect_ratio_buckets": False,
         "columns": {},
         "uncaptioned": None,
     }
-    assert "data.path: Field required" in run_cli_failing("show-config", write(), "--data.share", "0.5")
+    assert "data.path: Field required" in run_cli_failing("show-config", write(), "--data.mix-ratio", "0.5")
 
 
 @pytest.mark.parametrize(
     ("arguments", "place", "value"),
     [
-        (['--model.call={"clip_skip":1}'], "model.call", {"clip_skip": 1}),
+        (['--model.call-kwargs={"clip_skip":1}'], "model.call_kwargs", {"clip_skip": 1}),
         (
-            ["--model.call={clip_skip: 2, eta: 0.5, sizes: [1, 2]}"],
-            "model.call",
+            ["--model.call-kwargs={clip_skip: 2, eta: 0.5, sizes: [1, 2]}"],
+            "model.call_kwargs",
             {"clip_skip": 2, "eta": 0.5, "sizes": [1, 2]},
         ),
-        (["--model.call", '{"clip_skip": 1}', "--rounds", "8"], "model.call", {"clip_skip": 1}),
-        (["--model.call={}"], "model.call", {}),
-        (["--model.call={clip_skip: 1}", "--model.call.clip-skip", "3"], "model.call", {"clip_skip": 3}),
+        (["--model.call-kwargs", '{"clip_skip": 1}', "--rounds", "8"], "model.call_kwargs", {"clip_skip": 1}),
+        (["--model.call-kwargs={}"], "model.call_kwargs", {}),
+        (
+            ["--model.call-kwargs={clip_skip: 1}", "--model.call-kwargs.clip-skip", "3"],
+            "model.call_kwargs",
+            {"clip_skip": 3},
+        ),
         (["--rewards.0.options={limit: 5}"], "rewards.0.options", {"limit": 5}),
         (["--algorithm.options={beta: 2}"], "algorithm.options", {"beta": 2}),
-        (["--data={path: mine, share: 0.5}"], "data.share", 0.5),
-        (["--data={path: mine}", "--data.share", "0.5"], "data.path", "mine"),
+        (["--data={path: mine, mix_ratio: 0.5}"], "data.mix_ratio", 0.5),
+        (["--data={path: mine}", "--data.mix-ratio", "0.5"], "data.path", "mine"),
         (["--data", "null"], "data", None),
         (["--rewards=[{name: clip}, {name: aesthetic, weight: 2}]", "--rewards.1.weight=3"], "rewards.1.weight", 3.0),
         (["--evaluation.held_out_rewards=[{name: aesthetic}]"], "evaluation.held_out_rewards.0.name", "aesthetic"),
@@ -102,7 +106,7 @@ def test_sections_that_the_file_does_not_have_are_set_on_the_command_line(write)
         (["--training.learning_rate=1e-5"], "training.learning_rate", 1e-5),
         (["--adapter.rank=null"], "adapter.rank", None),
         (["--adapter.rank=None"], "adapter.rank", None),
-        (["--model.call.clip-skip=2"], "model.call.clip_skip", 2),
+        (["--model.call-kwargs.clip-skip=2"], "model.call_kwargs.clip_skip", 2),
         (["--model.negative-prompt=[deformed], bad: #1"], "model.negative_prompt", "[deformed], bad: #1"),
         (["--name=123"], "name", "123"),
     ],
@@ -134,14 +138,14 @@ def test_rewards_can_be_those_of_another_file(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--model.call={clip_skip: 1"], "--model.call: not YAML: line 1: "),
-        (["--model.call=3"], "model.call: Input should be a valid dictionary, found '3'"),
-        (["--model.call"], "--model.call needs a value"),
-        (["--model.call", "--rounds=8"], "--model.call needs a value"),
+        (["--model.call-kwargs={clip_skip: 1"], "--model.call-kwargs: not YAML: line 1: "),
+        (["--model.call-kwargs=3"], "model.call_kwargs: Input should be a valid dictionary, found '3'"),
+        (["--model.call-kwargs"], "--model.call-kwargs needs a value"),
+        (["--model.call-kwargs", "--rounds=8"], "--model.call-kwargs needs a value"),
         # what a shell makes of {"clip_skip":1} without quotes around it
-        (["--model.call={clip_skip:1}"], "--model.call: put it in quotes, with a space after each colon"),
+        (["--model.call-kwargs={clip_skip:1}"], "--model.call-kwargs: put it in quotes, with a space after each colon"),
         (["--rewards=[{name: clip, wait: 1}]"], "unknown key 'rewards.0.wait'; did you mean 'weight'?"),
-        (["--data={share: 0.5}"], "data.path: Field required"),
+        (["--data={mix_ratio: 0.5}"], "data.path: Field required"),
         (["--training.lr=1"], "there is no setting --training.lr; did you mean --training.learning-rate?"),
         (["--learning-rate=1"], "there is no setting --learning-rate; did you mean --training.learning-rate?"),
         (["--batch-size=1"], "did you mean --sampling.batch-size or --training.batch-size?"),
@@ -195,7 +199,7 @@ def test_a_reward_with_a_dot_in_its_name_takes_options():
         "demo text --seed -1",
         "sample --prompts cat --seeds 0",
         f"sample --prompts cat --first-seed {2**64}",
-        "soup a b --seeds -1",
+        "merge a b --seeds -1",
         "data images --size 0",
         "data images --limit 0",
     ],

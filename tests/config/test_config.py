@@ -39,15 +39,15 @@ def refusal(values: dict) -> str:
             {"evaluation": {"held_out_rewards": [{"name": "x", "wait": 1}]}},
             "'evaluation.held_out_rewards.0.wait'; did you mean 'weight'",
         ),
-        ({"data": {"path": "x", "shares": 0.1}}, "unknown key 'data.shares'; did you mean 'share'?"),
+        ({"data": {"path": "x", "mix_rate": 0.1}}, "unknown key 'data.mix_rate'; did you mean 'mix_ratio'?"),
         ({"xylophone": 3}, "unknown key 'xylophone'"),
         ({"training": {"lr": 1}}, "unknown key 'training.lr'; did you mean 'learning_rate'?"),
         ({"learning_rate": 1}, "unknown key 'learning_rate'; did you mean 'training.learning_rate'?"),
         ({"batch_size": 1}, "did you mean 'sampling.batch_size' or 'training.batch_size'?"),
         ({"training": {"optimizer": "prodigy"}}, "training.learning_rate: prodigy multiplies it with a"),
         (
-            {"adapter": {"start": "lora", "method": "full"}},
-            "adapter.start is a LoRA, and adapter.method: full trains none",
+            {"adapter": {"init_from": "lora", "method": "full"}},
+            "adapter.init_from is a LoRA, and adapter.method: full trains none",
         ),
         ({"rounds": "many"}, "rounds: Input should be a valid integer"),
         ({"rounds": 2.5}, "rounds: Input should be a valid integer"),
@@ -75,7 +75,7 @@ def refusal(values: dict) -> str:
         ({"name": ".."}, "'..' is not a folder name"),
         ({"name": "a\nb"}, "is not a folder name"),
         ({"algorithm": {"replay": 1.0}}, "algorithm.replay: Input should be less than 1"),
-        ({"algorithm": {"replay": 0.5}, "data": {"path": "x", "share": 0.5}}, "must be below 1 to leave room"),
+        ({"algorithm": {"replay": 0.5}, "data": {"path": "x", "mix_ratio": 0.5}}, "must be below 1 to leave room"),
         ({"model": {"device": "cpu", "dtype": "fp16"}}, "fp16 needs a GPU"),
         ({"model": {"height": 512}}, "model.height and model.width: set both"),
         ({"model": {"device": "cpu"}, "training": {"precision": "fp16"}}, "fp16 needs a GPU"),
@@ -152,9 +152,9 @@ def test_a_byte_order_mark_and_windows_line_ends_are_no_trouble(tmp_path):
 def test_numbers_as_yaml_has_them_are_numbers(tmp_path):
     path = write(tmp_path / "run.yaml", "training: {learning_rate: 3e-4, betas: [0.5, 0.9]}")
     assert load_config(path).training.learning_rate == 3e-4
-    write(path, "model: {call: {eta: 1e-1, name: '1e-1'}}")
-    assert load_config(path).model.call == {"eta": 0.1, "name": "1e-1"}
-    assert load_config(write(path, dump_config(load_config(path)))).model.call == {"eta": 0.1, "name": "1e-1"}
+    write(path, "model: {call_kwargs: {eta: 1e-1, name: '1e-1'}}")
+    assert load_config(path).model.call_kwargs == {"eta": 0.1, "name": "1e-1"}
+    assert load_config(write(path, dump_config(load_config(path)))).model.call_kwargs == {"eta": 0.1, "name": "1e-1"}
 
 
 @pytest.mark.parametrize("name", list_presets())
@@ -169,7 +169,7 @@ def test_yaml_out_and_in_is_the_same_configuration(tmp_path):
         prompts={"source": ["ein Kreis", "円", "- :#'\"", "yes", "1e3"]},
         rewards=[{"name": "clip", "options": {"model": "shapes", "list": [1, None]}}],
         data={"path": "own"},
-        model={"call": {"clip_skip": 2}},
+        model={"call_kwargs": {"clip_skip": 2}},
     )
     assert load_config(write(tmp_path / "run.yaml", dump_config(config))) == config
 
@@ -236,10 +236,10 @@ def test_a_tilde_in_the_path_of_a_setting_is_the_home_folder(tmp_path, monkeypat
     def configs(x: str) -> list[RunConfig]:
         model = {"vae": x, "scheduler": x, "text_encoders": {"text_encoder": x}, "loras": x, "embeddings": x}
         written = {"prompts": {"writer": {"lora": x}}, "evaluation": {"prompts": ["~a cat~"]}}
-        image = {"model": model, "adapter": {"start": x}, "rewards": {"from": "~/weights.yaml"}, **written}
-        vllm = {"model": "m", "address": "http://localhost/v1", "adapter_folder": x}
+        image = {"model": model, "adapter": {"init_from": x}, "rewards": {"from": "~/weights.yaml"}, **written}
+        vllm = {"model": "m", "base_url": "http://localhost/v1", "adapter_folder": x}
         text = {"model": {"modality": "text"}, "sampling": {"vllm": vllm}}
         return [parse_config(values, where="") for values in (image, text)]
 
     assert configs("~/x") == configs(str(tmp_path / "x"))
-    assert "adapter.start is inside" in refusal({"output": "~/runs", "adapter": {"start": "~/runs/run/lora"}})
+    assert "adapter.init_from is inside" in refusal({"output": "~/runs", "adapter": {"init_from": "~/runs/run/lora"}})

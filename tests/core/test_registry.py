@@ -222,6 +222,6 @@ def test_a_tilde_is_the_home_folder_in_the_options_that_are_paths(tmp_path, monk
 
 @pytest.mark.parametrize("name", ["clip", "aesthetic", "pickscore", "input-similarity", "text-similarity", "remote"])
 def test_a_reward_refuses_a_batch_size_of_0(name):
-    options = {"batch_size": 0} | ({"address": "http://localhost/v1", "reward": "jpeg"} if name == "remote" else {})
+    options = {"batch_size": 0} | ({"base_url": "http://localhost/v1", "reward": "jpeg"} if name == "remote" else {})
     with pytest.raises(ConfigError, match=r"batch_size.* greater than or equal to 1"):
         validate_options(REWARDS.load(name), options, name, page="")

@@ -137,9 +137,9 @@ def test_the_share_of_texts_that_were_cut_off_is_a_metric():
     evaluation = summarize_evaluation(
         texts, {"score": torch.ones(4)}, guidance_scale=1.0, diversity={s.prompt.id: 0.5 for s in texts}
     )
-    assert evaluation.per_sample["cut_off"] == (1.0, 1.0, 0.0, 1.0)
-    assert evaluation.metrics["cut_off"].mean == 0.75
-    assert "cut_off" not in measured(grays()).metrics
+    assert evaluation.per_sample["truncated"] == (1.0, 1.0, 0.0, 1.0)
+    assert evaluation.metrics["truncated"].mean == 0.75
+    assert "truncated" not in measured(grays()).metrics
 
 
 def test_diversity_is_measured_within_each_prompt():
@@ -343,9 +343,9 @@ def test_a_rollback_is_to_the_best_held_out_round_and_a_warning_keeps_the_best_t
     base = replace(at(0.0, oracle=0.0), per_sample={"oracle": (-1.0, 1.0)})
     history = [base, at(0.5, oracle=0.5), at(1.0, oracle=0.45), at(1.5, oracle=0.0)]
 
-    def kept(sentinel: str, upto: int) -> tuple[str, int]:
+    def kept(on_reward_hacking: str, upto: int) -> tuple[str, int]:
         found = compute_run_verdict(
-            EvaluationConfig(sentinel=sentinel, seeds_per_prompt=1), reports_of(*history[:upto])
+            EvaluationConfig(on_reward_hacking=on_reward_hacking, seeds_per_prompt=1), reports_of(*history[:upto])
         )
         return found.kind, found.best
 

@@ -86,7 +86,7 @@ def test_slow_copy_of_a_stopped_run_is_finished(tmp_path, monkeypatch):
             os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(LocalFileSystem, "put_file", put_file_slowly)
-    config = tiny_config(tmp_path / "here", copy_to=(tmp_path / "store").as_uri())
+    config = tiny_config(tmp_path / "here", remote_uri=(tmp_path / "store").as_uri())
     with pytest.raises(Interrupted):
         run_rounds(three_weights_run(config, display=RecordingDisplay(stop_in_training)))
 

@@ -24,7 +24,7 @@ OFFLINE = {"name": "dpo", "options": {"source": "offline", "beta": 4.0}}
 
 
 def on_preferences(path: Path, *, held_out: float = 0.0, **settings: Any) -> RunConfig:
-    data = {"path": str(path / "data"), "held_out": held_out}
+    data = {"path": str(path / "data"), "eval_fraction": held_out}
     return tiny_config(path, rounds=1, algorithm=OFFLINE, data=data, rewards=[], **settings)
 
 
@@ -61,7 +61,7 @@ def test_prompts_are_held_out_with_their_pairs_and_the_others_are_trained_on(tmp
     assert not sides[0] & sides[1] and len(sides[0]) + len(sides[1]) == 60 and 4 <= len(sides[1]) <= 20
     planned = build_static_plan(run.config, run.algorithm)
     report = run_rounds(run).reports[1]
-    [judging] = [cost for cost in report.ledger if cost.stage == "judge"]
+    [judging] = [cost for cost in report.costs if cost.stage == "judge"]
     assert judging.passes == len(run.held_out_data) * planned.passes["judge"]
     assert report.selected == len(run.data)
     assert report.evaluations[0].metrics[HELD_OUT_PAIRS].count == len(run.held_out_data)
@@ -69,7 +69,7 @@ def test_prompts_are_held_out_with_their_pairs_and_the_others_are_trained_on(tmp
 
 def test_what_cannot_be_trained_on_preferences_is_refused_in_one_line(tmp_path):
     for settings, message in (
-        ({"algorithm": {"name": "sft"}, "data": {"held_out": 0.2}}, "data.held_out is for preferences"),
+        ({"algorithm": {"name": "sft"}, "data": {"eval_fraction": 0.2}}, "data.eval_fraction is for preferences"),
         ({"algorithm": {"name": "raft"}, "rewards": []}, "at least one reward needs a weight"),
     ):
         data = {"path": str(tmp_path / "data")} | settings.pop("data", {})

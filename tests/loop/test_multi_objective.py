@@ -132,20 +132,20 @@ def test_the_report_shows_the_rewards_together(tmp_path):
 # ------------------------------------------------------------------------------------------------ sentinel
 
 
-def hacked_config(output: Path, sentinel: str):
+def hacked_config(output: Path, on_reward_hacking: str):
     return tiny_config(
         output,
         rounds=8,
         sampling={"samples_per_prompt": 8},
         training={"steps": 5, "learning_rate": 0.1},
-        evaluation={"sentinel": sentinel, "held_out_rewards": [{"name": "moderate"}]},
+        evaluation={"on_reward_hacking": on_reward_hacking, "held_out_rewards": [{"name": "moderate"}]},
     )
 
 
 def hack(
-    output: Path, sentinel: str, *, resume: bool = False, told: RecordingDisplay | None = None, rounds: int = 8
+    output: Path, on_reward_hacking: str, *, resume: bool = False, told: RecordingDisplay | None = None, rounds: int = 8
 ) -> Result:
-    config = hacked_config(output, sentinel).model_copy(update={"rounds": rounds})
+    config = hacked_config(output, on_reward_hacking).model_copy(update={"rounds": rounds})
     rewards = [FunctionReward(moderate, "moderate")]
     return finish(config, resume=resume, held_out_rewards=rewards, display=told or RecordingDisplay())
 
@@ -223,7 +223,7 @@ def test_rewards_that_measure_a_size_or_a_detail_are_statistics(name, options):
 
 def test_a_rollback_without_held_out_rewards_is_refused(tmp_path):
     with pytest.raises(ValueError, match="rollback needs held-out rewards"):
-        tiny_config(tmp_path, evaluation={"sentinel": "rollback"})
+        tiny_config(tmp_path, evaluation={"on_reward_hacking": "rollback"})
 
 
 # ------------------------------------------------------------------------------------------------ rescore

@@ -68,7 +68,7 @@ def alone(tmp_path_factory):
 def test_processes_that_do_not_share_the_run_folder_stop_before_anything_is_sampled(tmp_path):
     def work() -> None:
         own = tmp_path / str(Accelerator().process_index)  # as on two machines without a shared disk
-        settings = {"name": "run", "copy_to": (tmp_path / "store").as_uri()}
+        settings = {"name": "run", "remote_uri": (tmp_path / "store").as_uri()}
         with pytest.raises(ResumeError, match="not the same folder on .* to a disk that all machines share, or `copy_"):
             run_rounds(three_weights_run(tiny_config(own, name="run")))
         [sample] = ThreeWeights().sample([Prompt(text="own")], [0])
@@ -90,7 +90,7 @@ def test_machines_without_a_shared_disk_exchange_files_through_the_copy(tmp_path
         "rounds": 3,
         "algorithm": {"replay": 0.5},
         "sampling": {"batch_size": 2},
-        "copy_to": (tmp_path / "store").as_uri(),
+        "remote_uri": (tmp_path / "store").as_uri(),
     }
 
     def work(machines: str, last: int) -> None:
@@ -103,7 +103,7 @@ def test_machines_without_a_shared_disk_exchange_files_through_the_copy(tmp_path
         os.chdir(machine)
         config = tiny_config(Path("runs"), **settings)
         if machines == "de":
-            config = read_run_config(download_run(f"{config.copy_to}/run", Path("runs")))
+            config = read_run_config(download_run(f"{config.remote_uri}/run", Path("runs")))
         run_rounds(three_weights_run(config, display=RecordingDisplay(kill)), resume=machines != "ab")
 
     for machines, last in (("ab", 2), ("ac", 3)):
@@ -111,13 +111,13 @@ def test_machines_without_a_shared_disk_exchange_files_through_the_copy(tmp_path
             run_distributed(partial(work, machines, last))
     run_distributed(partial(work, "de", 4))
     AcceleratorState._reset_state(reset_partial_state=True)
-    whole = run_rounds(three_weights_run(tiny_config(tmp_path / "whole", **settings | {"copy_to": None})))
+    whole = run_rounds(three_weights_run(tiny_config(tmp_path / "whole", **settings | {"remote_uri": None})))
     here, store = tmp_path / "d" / "runs" / "run", tmp_path / "store" / "run"
     assert_same(load(read_exported_adapter(here))["color"], load(read_exported_adapter(whole.folder))["color"])
     assert read_exported_adapter(store) == read_exported_adapter(here)
     for round in (1, 2, 3):
         assert_same_samples(store, whole.folder, round)
-    sampled = [cost.passes for report in read_metrics(here / "metrics.jsonl")[1:] for cost in report.ledger[:1]]
+    sampled = [cost.passes for report in read_metrics(here / "metrics.jsonl")[1:] for cost in report.costs[:1]]
     assert sampled == [8, 0, 0]  # the samples of the rounds that were interrupted are not made again
     # A machine takes only what it needs: killed before it trained, it has the two batches that it generated.
     assert len([*(tmp_path / "b").rglob("samples/round-0002/*.arrow")]) == 2
@@ -138,7 +138,7 @@ def test_a_run_of_the_pipeline_takes_the_same_course(tmp_path):
     assert ones.keys() == twos.keys()
     assert_all_same(ones.values(), map(twos.get, ones))
     for a, b in zip(read_metrics(one / "metrics.jsonl"), read_metrics(two / "metrics.jsonl"), strict=True):
-        assert [cost.passes for cost in a.ledger] == [cost.passes for cost in b.ledger]
+        assert [cost.passes for cost in a.costs] == [cost.passes for cost in b.costs]
         assert (a.requested, a.scored, a.selected) == (b.requested, b.scored, b.selected)
         assert a.training == pytest.approx(b.training, rel=1e-4)
 
@@ -270,7 +270,9 @@ def test_a_run_with_split_weights_takes_the_same_course(tmp_path, split_weights)
 
 def test_prompts_of_several_lengths_are_refused_with_split_weights(split_weights):
     def work() -> None:
-        policy = DiffusionPolicy(qwen_image(), AdapterConfig(rank=2), num_inference_steps=1, call=CALLS["qwen-image"])
+        policy = DiffusionPolicy(
+            qwen_image(), AdapterConfig(rank=2), num_inference_steps=1, call_kwargs=CALLS["qwen-image"]
+        )
         shard_model(policy, Accelerator())
         prompts = [Prompt(text="a red circle"), Prompt(text="a small red circle above a large blue square")]
         assert len([policy.sample([prompt], [0]) for prompt in prompts]) == 2

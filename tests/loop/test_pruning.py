@@ -45,7 +45,7 @@ def test_a_round_finishes_and_trains_on_one_candidate_of_each_prompt(whole):
     samples = SampleStore(config.folder).list_samples(1)
     assert [sample.invalid_reason for sample in samples].count("pruned after step 1 of 4") == 4
     assert all((sample.latents is None) == (sample.pruned is not None) for sample in samples)
-    costs = {cost.stage: cost for cost in report.ledger}
+    costs = {cost.stage: cost for cost in report.costs}
     cost = costs["sample"]
     assert cost.passes == 4 * (4 + 3 + 2)  # of 4 prompts: 4 candidates in step 1, 3 in step 2, 1 in steps 3 and 4
     assert (cost.decodes, cost.scorings) == (4 * (4 + 3 + 1), 4 * (4 + 3))  # previews, and one finished sample
@@ -106,7 +106,7 @@ def test_a_probe_chooses_the_steps_once_and_a_resumed_run_keeps_to_them(tmp_path
     assert [row["after"] for row in record["probe"]] == [1, 2] and record["sampling"]["pruning"][-1]["keep"] == 1
     first, second = whole.reports[1:]
     assert (first.pruned, second.pruned) == (3, 17 * 3)  # all candidates of the first 16 prompts are finished
-    [probe] = [cost for report in whole.reports for cost in report.ledger if cost.stage == "probe"]
+    [probe] = [cost for report in whole.reports for cost in report.costs if cost.stage == "probe"]
     assert (probe.passes, probe.decodes, probe.scorings) == (64 * 4, 64 * 3, 64 * 3)
 
     def stop(round: int, stage: str) -> None:
@@ -134,7 +134,7 @@ def test_several_processes_share_the_probe(tmp_path):
     run_distributed(lambda: run_rounds(pipeline_run(two)))
     records = [json.loads((config.folder / "pruning.json").read_text()) for config in (one, two)]
     assert records[0] == records[1]
-    costs = [read_metrics(config.folder / "metrics.jsonl")[1].ledger for config in (one, two)]
+    costs = [read_metrics(config.folder / "metrics.jsonl")[1].costs for config in (one, two)]
     work = [[(c.stage, c.passes, c.decodes, c.scorings) for c in ledger] for ledger in costs]
     assert work[0] == work[1] and work[0][0][0] == "probe"
 

@@ -37,12 +37,12 @@ def test_a_run_that_was_stopped_goes_on_elsewhere_to_the_same_adapter(tmp_path):
         if (round, stage) == (2, "train"):
             os.kill(os.getpid(), signal.SIGTERM)
 
-    config = tiny_config(tmp_path / "here", rounds=3, copy_to=(tmp_path / "store").as_uri())
+    config = tiny_config(tmp_path / "here", rounds=3, remote_uri=(tmp_path / "store").as_uri())
     with pytest.raises(Interrupted):
         run_rounds(three_weights_run(config, display=RecordingDisplay(stop)))
     assert contents(tmp_path / "store" / config.name) == contents(config.folder)
     folder = tmp_path / "there" / config.name
-    fetch_run(f"{config.copy_to}/{config.name}/", folder)
+    fetch_run(f"{config.remote_uri}/{config.name}/", folder)
     assert contents(folder) == contents(config.folder)
     result = run_rounds(three_weights_run(read_run_config(folder)), resume=True)
     assert read_exported_adapter(result.folder) == read_exported_adapter(whole.folder)
@@ -68,7 +68,7 @@ def test_only_what_has_changed_is_copied_and_what_is_gone_is_deleted(tmp_path):
 
 def test_a_new_run_does_not_replace_the_copy_of_another(tmp_path):
     def config(folder: str):
-        return tiny_config(tmp_path / folder, rounds=1, copy_to=(tmp_path / "store").as_uri())
+        return tiny_config(tmp_path / folder, rounds=1, remote_uri=(tmp_path / "store").as_uri())
 
     run_rounds(three_weights_run(config("here")))
     before = contents(tmp_path / "store")
@@ -79,7 +79,7 @@ def test_a_new_run_does_not_replace_the_copy_of_another(tmp_path):
 
 def test_a_copy_that_fails_does_not_end_the_run(tmp_path, caplog):
     (tmp_path / "store").write_text("a file")
-    config = tiny_config(tmp_path, rounds=1, copy_to=(tmp_path / "store").as_uri())
+    config = tiny_config(tmp_path, rounds=1, remote_uri=(tmp_path / "store").as_uri())
     assert run_rounds(three_weights_run(config)).lora_path.is_dir()
     assert "store/run is not up to date, and the run goes on: " in caplog.messages[0]
 
@@ -100,8 +100,8 @@ def test_an_address_without_a_run_is_refused(tmp_path):
     "address", ["odd://me:sesame@host", "odd://me:open/sesame@host", "simplecache::odd://me:sesame@host"]
 )
 def test_the_password_of_an_address_is_in_no_warning_error_or_report(tmp_path, caplog, capsys, address):
-    run_rounds(three_weights_run(tiny_config(tmp_path, rounds=1, copy_to=address)))
-    config = tiny_config(tmp_path, rounds=1, copy_to=f"{address}/other")
+    run_rounds(three_weights_run(tiny_config(tmp_path, rounds=1, remote_uri=address)))
+    config = tiny_config(tmp_path, rounds=1, remote_uri=f"{address}/other")
     with create_display(config) as display:
         result = run_rounds(three_weights_run(config, display=display), resume=True)
     with pytest.raises(StorageError) as error:
@@ -109,13 +109,12 @@ def test_the_password_of_an_address_is_in_no_warning_error_or_report(tmp_path, c
     for text in (caplog.text, capsys.readouterr().err, str(error.value), result.report_path.read_text()):
         assert "host" in text and "sesame" not in text
     assert "sesame" not in (config.folder / "copied.json").read_text()
-    check_run(tiny_config(tmp_path, copy_to=address, rewards=[{"name": "jpeg"}]))  # a run that exists goes on
 
 
 @pytest.mark.parametrize(
     ("settings", "key"),
     [
-        ({"copy_to": "simplecache::odd://me:sesame@host"}, "copy_to"),
+        ({"remote_uri": "simplecache::odd://me:sesame@host"}, "remote_uri"),
         ({"data": {"path": "ftp://me:sesame@host/a.parquet"}}, "data.path"),
         ({"rewards": [{"name": "redness", "options": {"url": "https://me:sesame@host"}}]}, "rewards.0.options.url"),
     ],
@@ -123,7 +122,7 @@ def test_the_password_of_an_address_is_in_no_warning_error_or_report(tmp_path, c
 def test_a_new_run_refuses_a_password_that_its_folder_would_keep(tmp_path, settings, key):
     with pytest.raises(ConfigError, match=f"^{key} has a password"):
         check_run(tiny_config(tmp_path, **settings))
-    check_run(tiny_config(tmp_path, copy_to="odd://me@host:22/runs", rewards=[{"name": "jpeg"}]))
+    check_run(tiny_config(tmp_path, remote_uri="odd://me@host:22/runs", rewards=[{"name": "jpeg"}]))
 
 
 class FlakyFileSystem(LocalFileSystem):
@@ -180,7 +179,7 @@ def test_permanent_errors_are_not_retried(tmp_path, failures):
 
 def test_single_machine_trains_through_a_lasting_outage_and_fails_at_the_last_copy(tmp_path, failures, monkeypatch):
     monkeypatch.setattr(shared_files, "MAX_OUTAGE_S", 0.0)
-    config = tiny_config(tmp_path / "here", copy_to=f"flaky://{tmp_path}/store")
+    config = tiny_config(tmp_path / "here", remote_uri=f"flaky://{tmp_path}/store")
     failures += [ConnectionResetError()] * 100
     with pytest.raises(OutageError, match=f"{config.folder / 'lora'}.*`raftdiff resume {config.folder}`"):
         run_rounds(three_weights_run(config))

@@ -191,8 +191,8 @@ def test_the_ledger_counts_every_row_that_goes_through_the_denoiser(tmp_path):
     guided = {"sampling": {"guidance_scale": 2.0}, "training": {"guidance_scale": 2.0}}
     config = tiny_config(tmp_path, rounds=1, **guided, evaluation={"guidance_scales": [1.0]})
     base, first = finish_pipeline(config).reports
-    cost = {stage.stage: stage.passes for stage in first.ledger}
-    assert {stage.stage: stage.passes for stage in base.ledger} == {"evaluate": 4 * 2}  # prompts x steps
+    cost = {stage.stage: stage.passes for stage in first.costs}
+    assert {stage.stage: stage.passes for stage in base.costs} == {"evaluate": 4 * 2}  # prompts x steps
     assert cost["sample"] == 4 * 2 * 2 * 2  # prompts x samples x steps x (with and without the prompt)
     assert cost["train"] == 3 * 2 * (3 + 1)  # steps x batch x (there and back with the prompt, there without)
     assert cost["evaluate"] == 4 * 2
@@ -445,7 +445,9 @@ def test_a_run_that_ends_earlier_than_planned_evaluates_its_last_round(tmp_path)
 
 def test_another_base_model_is_refused(tmp_path, one_round):
     copy_run(one_round, tmp_path)
-    with pytest.raises(ResumeError, match=re.escape("another base model or adapter.start (three-0.0, here three-0.5)")):
+    with pytest.raises(
+        ResumeError, match=re.escape("another base model or adapter.init_from (three-0.0, here three-0.5)")
+    ):
         finish(tiny_config(tmp_path), resume=True, policy=ThreeWeights(base=0.5))
 
 
@@ -566,7 +568,7 @@ def test_replay_and_own_data_take_the_stated_shares_of_the_training_set(tmp_path
         tmp_path,
         training={"steps": None, "epochs": 1},
         algorithm={"replay": 0.25},
-        data={"path": "unused", "share": 0.5},
+        data={"path": "unused", "mix_ratio": 0.5},
     )
     result = finish(config, algorithm=Seen(), data=of_own_data(3))
     assert [report.selected for report in result.reports] == [0, 8, 16]
@@ -582,7 +584,7 @@ def test_a_teacher_samples_and_the_student_trains(tmp_path):
     assert teacher.color.tolist() == [3.0, 0.0, -3.0]
     red, _, blue = student.color.tolist()
     assert red > 1 and blue < -1  # what it saw was the teacher's
-    assert {cost.stage: cost.passes for cost in result.reports[1].ledger}["sample"] == 8
+    assert {cost.stage: cost.passes for cost in result.reports[1].costs}["sample"] == 8
 
 
 def test_kl_regularised_ranking_measures_how_far_the_samples_are_from_the_base(tmp_path):
@@ -590,7 +592,7 @@ def test_kl_regularised_ranking_measures_how_far_the_samples_are_from_the_base(t
     _, first, second = finish(config).reports
     assert first.rewards["log_ratio"] == 0.0  # the model is its own reference yet
     assert second.rewards["log_ratio"] != 0.0
-    costs = {cost.stage: cost.passes for cost in second.ledger}
+    costs = {cost.stage: cost.passes for cost in second.costs}
     assert costs["log-ratio"] == 2 * 8
 
 
@@ -627,10 +629,10 @@ def test_the_moving_average_is_what_is_exported(tmp_path):
     result = finish(tiny_config(tmp_path, rounds=1, training={"ema_decay": 0.9}))
     saved = checkpoint.CheckpointManager(result.folder / "checkpoints").load(1)
     policy = ThreeWeights()
-    policy.load_adapter(saved.tensors("average"))
+    policy.load_adapter(saved.tensors("ema"))
     assert policy.export(tmp_path) is None
     assert read_exported_adapter(result.folder) == (tmp_path / ADAPTER_FILE).read_bytes()
-    assert not torch.equal(saved.tensors("average")["color"], saved.tensors("adapter")["color"])
+    assert not torch.equal(saved.tensors("ema")["color"], saved.tensors("adapter")["color"])
 
 
 def test_a_run_stops_when_its_reward_is_flat(tmp_path):

@@ -111,7 +111,7 @@ def test_offline_preferences_move_the_model_towards_what_is_chosen(tmp_path):
 
 
 def test_own_texts_are_scored_selected_and_mixed_in_like_own_pictures(tmp_path):
-    data = {"path": str(lines(tmp_path / "own.jsonl", COMPLETIONS)), "share": 0.5}
+    data = {"path": str(lines(tmp_path / "own.jsonl", COMPLETIONS)), "mix_ratio": 0.5}
     rest = finish(text_config(tmp_path, name="rest", algorithm={"name": "rest"}, data=data))
     assert rest.reports[1].selected >= 4  # all of them are perfect
     mixed = finish(text_config(tmp_path, name="raft", data=data))
@@ -220,10 +220,10 @@ def test_align_takes_a_model_and_its_tokenizer(tmp_path):
 def test_a_run_warns_once_if_most_texts_are_cut_off(tmp_path):
     told = RecordingDisplay()
     result = finish(text_config(tmp_path, sampling={"max_new_tokens": 1}), display=told)
-    assert result.base[0].metrics["cut_off"].mean > 0.5 < result.reports[1].rewards["cut_off"]
+    assert result.base[0].metrics["truncated"].mean > 0.5 < result.reports[1].rewards["truncated"]
     [line] = [message for message in told.messages if "cut off" in message]
     assert "% of the texts were cut off at 1 tokens" in line and "raise sampling.max_new_tokens" in line
-    assert "cut_off" in result.report_path.read_text(encoding="utf-8")
+    assert "truncated" in result.report_path.read_text(encoding="utf-8")
 
 
 def test_the_report_and_the_card_show_texts_and_speak_of_no_guidance(tmp_path):
@@ -299,7 +299,7 @@ def test_a_plan_counts_tokens_as_the_ledger_does(tmp_path):
         planned = build_measured_plan(text_run(config))
         result = finish(config)
         for round, made in enumerate(planned.rounds):
-            spent = {cost.stage: cost.passes for cost in result.reports[round].ledger}
+            spent = {cost.stage: cost.passes for cost in result.reports[round].costs}
             for stage, work in made.work.items():
                 assert 0.4 * spent[stage] <= work.passes <= 2.5 * spent[stage], (name, round, stage)
 

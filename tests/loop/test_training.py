@@ -219,7 +219,7 @@ def test_the_moving_average_by_hand():
         assert policy.weight[0].item() == pytest.approx(mean, abs=1e-6)
         assert loop.policy.adapter_state()["weight"][0].item() == pytest.approx(mean, abs=1e-6)
     assert torch.equal(policy.weight, trained)
-    assert loop.state()["average"]["weight"][0].item() == pytest.approx(mean, abs=1e-6)
+    assert loop.state()["ema"]["weight"][0].item() == pytest.approx(mean, abs=1e-6)
 
 
 def poisoned(*bad: int) -> list[Example]:

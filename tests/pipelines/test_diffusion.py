@@ -87,7 +87,7 @@ def guidance(family: str, scale: float) -> dict[str, float]:
 
 @each_kind
 def test_guidance_leads_away_from_a_negative_prompt_as_the_pipelines_own_does(family: str):
-    policy = make_policy(family, call={"negative_prompt": "a blue circle"})
+    policy = make_policy(family, call_kwargs={"negative_prompt": "a blue circle"})
     call = {"negative_prompt": ["a blue circle"] * 3}
     for model_output, t, x_t in scheduler_inputs(build(family), **guidance(family, 4.0), **call):
         with_prompt = policy.runner.predict(x_t, t.expand(3), PROMPTS)
@@ -121,7 +121,7 @@ def test_an_error_of_the_device_is_no_sign_of_a_pipeline_that_takes_one_timestep
 
 @each_kind
 def test_a_sample_has_the_norm_of_what_the_scheduler_got_in_all_steps(family: str):
-    policy = make_policy(family, call={"negative_prompt": "red"}, num_inference_steps=3)
+    policy = make_policy(family, call_kwargs={"negative_prompt": "red"}, num_inference_steps=3)
     samples = policy.sample(PROMPTS, SEEDS, guidance_scale=3.0)
     steps = scheduler_inputs(build(family), **guidance(family, 3.0), negative_prompt=["red"] * 3)
     outputs = torch.stack([output for output, _, _ in steps], 1)
@@ -227,7 +227,7 @@ def test_a_lora_that_was_trained_with_dropout_does_not_drop_where_it_is_loaded(t
 @a_unet_and_a_transformer
 def test_a_sampler_adds_no_adapter_and_samples_with_the_lora_that_its_pipeline_carries(family: str, tmp_path: Path):
     policy, pipeline = make_policy(family), build(family)
-    sampler = DiffusionSampler(pipeline, call=SIZE, num_inference_steps=2, guidance_scale=1.0)
+    sampler = DiffusionSampler(pipeline, call_kwargs=SIZE, num_inference_steps=2, guidance_scale=1.0)
     base = policy.sample(PROMPTS, SEEDS)
     assert_same(stacked(sampler.sample(PROMPTS, SEEDS)), stacked(base))
     assert list_adapters(sampler.denoiser) == []
@@ -368,7 +368,9 @@ def test_the_fingerprint_is_of_the_base_model():
 @each_kind
 @pytest.mark.parametrize("negative", [None, "a blue circle"])
 def test_neither_prompts_nor_negative_prompts_are_encoded_twice(family: str, negative: str | None):
-    policy = make_policy(family, guidance_scale=3.0, call={} if negative is None else {"negative_prompt": negative})
+    policy = make_policy(
+        family, guidance_scale=3.0, call_kwargs={} if negative is None else {"negative_prompt": negative}
+    )
     encoders = [m for n, m in policy.pipeline.components.items() if n.startswith("text_encoder") and m is not None]
     encoded: list[Counter] = [Counter() for _ in encoders]
     for encoder, counter in zip(encoders, encoded, strict=True):
@@ -392,7 +394,7 @@ def test_neither_prompts_nor_negative_prompts_are_encoded_twice(family: str, neg
 
 def test_a_negative_prompt_and_guidance_change_the_picture():
     plain = make_policy("sd-eps", guidance_scale=5.0).sample(PROMPTS, SEEDS)
-    policy = make_policy("sd-eps", guidance_scale=5.0, call={"negative_prompt": "a blue circle"})
+    policy = make_policy("sd-eps", guidance_scale=5.0, call_kwargs={"negative_prompt": "a blue circle"})
     negative, unguided = policy.sample(PROMPTS, SEEDS), policy.sample(PROMPTS, SEEDS, guidance_scale=1.0)
     assert not torch.equal(plain[0].latents, negative[0].latents)
     assert not torch.equal(unguided[0].latents, negative[0].latents)
@@ -438,7 +440,7 @@ def test_another_setting_of_the_same_encoder_is_another_encoding():
 
 
 def test_guidance_given_to_a_distilled_model_is_left_as_it_is_in_sampling_and_training():
-    own, other = make_policy("flux"), make_policy("flux", call={"guidance_scale": 1.0})
+    own, other = make_policy("flux"), make_policy("flux", call_kwargs={"guidance_scale": 1.0})
     x_t, t_B = torch.randn(1, 16, 16), torch.tensor([500.0])
     [(model_output, t, scaled), *_] = scheduler_inputs(build("flux"), guidance_scale=1.0)
     predicted = other.runner.predict(scaled, t.expand(3), PROMPTS)
@@ -486,7 +488,7 @@ def test_the_replayed_prediction_fits_a_scheduler_that_scales_the_models_input()
 
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3"])
 def test_pictures_of_another_size_are_sampled_and_trained_on(family: str):
-    policy = make_policy(family, call={"height": 16, "width": 32})
+    policy = make_policy(family, call_kwargs={"height": 16, "width": 32})
     assert policy.user_images.sizes == [(16, 32)]
     samples, noise = make_batch(policy)
     assert samples[0].image.shape == (3, 16, 32) and samples[0].latents.shape == (4, 8, 16)
@@ -536,7 +538,7 @@ def test_latents_that_are_not_finite_are_flagged():
 
 
 def test_guidance_that_is_not_linear_is_refused_where_its_formula_is_needed():
-    policy = make_policy("sd-eps", call={"guidance_rescale": 0.7}, training_guidance_scale=4.0)
+    policy = make_policy("sd-eps", call_kwargs={"guidance_rescale": 0.7}, training_guidance_scale=4.0)
     with pytest.raises(ConfigError, match="guidance_rescale: 0"):
         policy.per_sample_loss(*make_batch(policy))
     plain = make_policy("sd-eps", training_guidance_scale=4.0)
@@ -634,7 +636,7 @@ def test_a_sample_without_latents_is_refused():
 
 def test_full_fine_tuning_samples_from_a_base_in_16_bits():
     """Its denoiser is in fp32 and its VAE is not."""
-    policy = DiffusionPolicy(build("sd-eps").to(torch.bfloat16), AdapterConfig(method="full"), call=SIZE)
+    policy = DiffusionPolicy(build("sd-eps").to(torch.bfloat16), AdapterConfig(method="full"), call_kwargs=SIZE)
     [sample] = policy.sample(PROMPTS[:1], [0])
     assert sample.image is not None and policy.pipeline.vae.dtype == torch.bfloat16
 
@@ -643,7 +645,7 @@ def test_full_fine_tuning_samples_from_a_base_in_16_bits():
 def test_a_vae_in_fp16_decodes_and_encodes_in_fp32_unless_it_is_made_for_fp16(overflows: bool):
     pipeline, given = build("sd-eps").to(torch.float16), []
     pipeline.vae.register_to_config(force_upcast=overflows)
-    policy = DiffusionPolicy(pipeline, call=SIZE, num_inference_steps=1, guidance_scale=1.0)
+    policy = DiffusionPolicy(pipeline, call_kwargs=SIZE, num_inference_steps=1, guidance_scale=1.0)
     for part in (pipeline.vae.decoder, pipeline.vae.encoder):
         part.register_forward_pre_hook(lambda _, args: given.append(args[0].dtype))
     [sample] = policy.sample(PROMPTS[:1], [0])
@@ -676,7 +678,7 @@ def test_a_users_picture_of_another_size_is_refused():
 
 def test_a_users_picture_is_encoded_in_the_precision_that_the_pipeline_decodes_in():
     image = (torch.rand(3, 16, 16, generator=torch.Generator().manual_seed(0)) * 255).to(torch.uint8)
-    policy = DiffusionPolicy(build("sdxl").to(torch.float16), call=SIZE)  # whose VAE overflows in fp16
+    policy = DiffusionPolicy(build("sdxl").to(torch.float16), call_kwargs=SIZE)  # whose VAE overflows in fp16
     given = []
     policy.pipeline.vae.encoder.register_forward_pre_hook(lambda _, args: given.append(args[0].dtype))
     [sample] = policy.encode_outputs(PROMPTS[:1], [image])
@@ -822,9 +824,11 @@ def test_a_model_distilled_to_a_few_steps_is_known_by_its_scheduler(scheduler, c
 @pytest.mark.parametrize("steps", [{"num_inference_steps": 3}, {"num_inference_steps": 2, "trajectory_steps": 1}])
 def test_a_number_of_steps_that_named_timesteps_would_replace_is_refused(steps: dict[str, int]):
     call = {"timesteps": [900, 300]}
-    DiffusionPolicy(build("sd-eps"), call=call, num_inference_steps=2)
-    with pytest.raises(ConfigError, match=r"model\.call names 2 timesteps, .*: take 2 steps, or remove the timesteps"):
-        DiffusionPolicy(build("sd-eps"), call=call, **steps)
+    DiffusionPolicy(build("sd-eps"), call_kwargs=call, num_inference_steps=2)
+    with pytest.raises(
+        ConfigError, match=r"model\.call_kwargs names 2 timesteps, .*: take 2 steps, or remove the timesteps"
+    ):
+        DiffusionPolicy(build("sd-eps"), call_kwargs=call, **steps)
 
 
 def test_a_draw_is_a_function_of_its_generator_alone():
@@ -841,7 +845,7 @@ def test_a_draw_is_a_function_of_its_generator_alone():
 @pytest.mark.parametrize("negative", [None, "a blue circle"])
 def test_guidance_in_training_and_dropped_prompts_follow_the_formula(family: str, negative: str | None):
     call = {} if negative is None else {"negative_prompt": negative}
-    policy = make_policy(family, call=call, training_guidance_scale=4.0)
+    policy = make_policy(family, call_kwargs=call, training_guidance_scale=4.0)
     samples, noise = make_batch(policy)
     noise = TrainingNoise(eps=noise.eps, quantile_B=noise.quantile_B, dropped_B=torch.tensor([False, True, False]))
     x0 = torch.stack([s.latents for s in samples])

@@ -90,4 +90,4 @@ def test_a_prompt_is_cut_off_where_its_last_word_changes_nothing(family, call, l
     assert not torch.equal(encoded(fits, "b"), encoded(fits, "c"))
     assert torch.equal(encoded(too_long, "b"), encoded(too_long, "c"))
     prompts = [Prompt(text=" ".join(["a"] * words)) for words in (1, fits, too_long)]
-    assert DiffusionSampler(pipeline, call=call).count_truncated(prompts) == (1, limit)
+    assert DiffusionSampler(pipeline, call_kwargs=call).count_truncated(prompts) == (1, limit)

@@ -424,7 +424,7 @@ def test_two_rounds_of_raft_encode_no_prompt_twice_and_leave_a_lora_that_draws_t
     call = dict(CALLS[family])
     config = tiny_config(
         tmp_path,
-        model={name: call.pop(name) for name in ("height", "width")} | {"call": call},
+        model={name: call.pop(name) for name in ("height", "width")} | {"call_kwargs": call},
         prompts={"source": str(tmp_path / "prompts.jsonl")},
         training={"steps": 1, "learning_rate": 0.3},
         evaluation={"every": 2},

@@ -38,7 +38,7 @@ def test_pictures_are_encoded_once_and_not_in_every_step():
 def test_images_get_the_sizes_of_their_pictures_if_none_is_set(family, tmp_path):
     """Prompts whose pictures have one size share a call."""
     policy = make_policy(family)
-    policy.runner.call = {"strength": 1.0}
+    policy.runner.call_kwargs = {"strength": 1.0}
     small, large = (
         make_input_image("image", 0),
         store_input_image(torch.full((3, 24, 16), 90, dtype=torch.uint8), tmp_path),
@@ -63,7 +63,7 @@ def test_a_second_picture_is_refused_where_one_is_taken():
 def test_a_plain_model_that_inpaints_keeps_the_picture_and_has_no_steps_of_its_own():
     """The pipeline puts the picture back after each step, where the mask is black."""
     pipeline = narrow_posterior(stable_diffusion(kind=StableDiffusionInpaintPipeline))
-    policy = DiffusionPolicy(pipeline, num_inference_steps=2, guidance_scale=1.0, call=CALLS["sd-inpaint"])
+    policy = DiffusionPolicy(pipeline, num_inference_steps=2, guidance_scale=1.0, call_kwargs=CALLS["sd-inpaint"])
     prompts = make_prompts("sd-inpaint")
     samples = policy.sample(prompts, SEEDS)
     [own] = policy.encode_outputs(prompts[:1], [read_input_image(prompts[0].input_images["image"][0])])

@@ -478,7 +478,7 @@ def test_neither_a_lora_nor_a_value_head_takes_of_the_users_chance():
 def test_a_lora_that_drops_is_exported(tmp_path: Path):
     policy = moved(policy_of(adapter=AdapterConfig(rank=2, dropout=0.5)))
     assert policy.export(tmp_path) is None
-    again = LanguagePolicy(tiny_language_model(), AdapterConfig(start=str(tmp_path)))
+    again = LanguagePolicy(tiny_language_model(), AdapterConfig(init_from=str(tmp_path)))
     for name, tensor in again.adapter_state().items():
         assert torch.equal(tensor, policy.adapter_state()[name])
 
@@ -527,7 +527,7 @@ def test_a_value_head_expects_nothing_at_first_and_is_trained_saved_and_not_expo
     again.load_adapter(state)
     assert_same(again.log_prob_and_value(samples)[1], policy.log_prob_and_value(samples)[1])
     assert policy.export(tmp_path, {}) is None
-    trained = LanguagePolicy(tiny_language_model(), AdapterConfig(start=str(tmp_path))).adapter_state()
+    trained = LanguagePolicy(tiny_language_model(), AdapterConfig(init_from=str(tmp_path))).adapter_state()
     assert trained.keys() == {name for name in state if "value" not in name}
     with pytest.raises(WeightsError, match="value_head"):
         policy_of().load_adapter(state)

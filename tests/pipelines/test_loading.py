@@ -640,7 +640,7 @@ def test_a_live_pipeline_with_a_compiled_denoiser_trains_as_the_plain_one(tmp_pa
         assert pipeline.unet is plain and result.lora_path.is_dir()
 
 
-# Every argument that docs and docstrings name for `model.call`, with a pipeline that has it.
+# Every argument that docs and docstrings name for `model.call_kwargs`, with a pipeline that has it.
 NAMED_ARGUMENTS = {
     "clip_skip": ("sd-eps", 2),
     "cfg_normalization": ("lumina2", False),
@@ -650,16 +650,16 @@ NAMED_ARGUMENTS = {
 
 
 def policy_with(call: dict[str, Any], family: str, pipeline: Any) -> DiffusionPolicy:
-    return DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, call=CALLS[family] | call)
+    return DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, call_kwargs=CALLS[family] | call)
 
 
 @pytest.mark.parametrize("name", NAMED_ARGUMENTS)
 def test_every_argument_that_the_documentation_names_samples_and_trains(name: str):
     family, value = NAMED_ARGUMENTS[name]
-    model = ModelConfig(call={name: value})
+    model = ModelConfig(call_kwargs={name: value})
     pipeline = make_pipeline(family)
     configure_pipeline(pipeline, model)
-    policy = policy_with(model.call, family, pipeline)
+    policy = policy_with(model.call_kwargs, family, pipeline)
     samples, noise = make_batch(policy)
     policy.per_sample_loss(samples, noise).sum().backward()
     assert all(sample.invalid_reason is None for sample in samples)
@@ -675,7 +675,9 @@ def test_the_documentation_names_no_other_argument():
     root = Path(__file__).resolve().parents[2]
     places = [*root.glob("docs/*.md"), *root.glob("raftdiff/*.py"), *root.glob("pipelines/*.py"), root / "README.md"]
     text = "\n".join(path.read_text(encoding="utf-8") for path in places)
-    named = set(re.findall(r"model\.call: \{(\w+):", text)) | set(re.findall(r"`__call__`, such as `(\w+):", text))
+    named = set(re.findall(r"model\.call_kwargs: \{(\w+):", text)) | set(
+        re.findall(r"`__call__`, such as `(\w+):", text)
+    )
     assert named - {"strength"} == {"clip_skip", "cfg_normalization", "guidance_scale"} <= set(NAMED_ARGUMENTS)
     # The tests of models with pictures run `strength`.
 
@@ -683,14 +685,14 @@ def test_the_documentation_names_no_other_argument():
 def test_clip_skip_takes_an_earlier_layer_of_the_text_encoder():
     plain, skipping = make_pipeline("sd-eps"), make_pipeline("sd-eps")
     before = set(skipping.text_encoder.state_dict())
-    configure_pipeline(skipping, ModelConfig(call={"clip_skip": 1}))
+    configure_pipeline(skipping, ModelConfig(call_kwargs={"clip_skip": 1}))
     one, other = policy_with({}, "sd-eps", plain), policy_with({"clip_skip": 1}, "sd-eps", skipping)
     assert_different(one.sample(PROMPTS, SEEDS)[0].latents, other.sample(PROMPTS, SEEDS)[0].latents)
     assert set(skipping.text_encoder.state_dict()) == before
 
 
 def test_an_argument_that_a_pipeline_does_not_have_is_refused_in_one_line():
-    with refused(r"model\.call: FluxPipeline has no argument 'clip_skip'.*"):
-        configure_pipeline(build("flux"), ModelConfig(call={"clip_skip": 1}))
-    with refused(r"model\.call: .* has no argument 'guidence_rescale'; did you mean 'guidance_rescale'\?"):
-        configure_pipeline(build("sd-eps"), ModelConfig(call={"guidence_rescale": 0.5}))
+    with refused(r"model\.call_kwargs: FluxPipeline has no argument 'clip_skip'.*"):
+        configure_pipeline(build("flux"), ModelConfig(call_kwargs={"clip_skip": 1}))
+    with refused(r"model\.call_kwargs: .* has no argument 'guidence_rescale'; did you mean 'guidance_rescale'\?"):
+        configure_pipeline(build("sd-eps"), ModelConfig(call_kwargs={"guidence_rescale": 0.5}))

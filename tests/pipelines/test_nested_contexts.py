@@ -40,7 +40,7 @@ def test_reference_is_reentrant(method):
 @torch.no_grad()
 def test_reference_inside_off_keeps_the_start_lora(tmp_path):
     trained_policy(rank=2).export(tmp_path)
-    policy = trained_policy(start=str(tmp_path))
+    policy = trained_policy(init_from=str(tmp_path))
     samples, noise = make_batch(policy)
     with policy.reference():
         reference_B = policy.per_sample_loss(samples, noise)

@@ -64,7 +64,7 @@ def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> R
     size = {"height": call.pop("height"), "width": call.pop("width")}
     if "height" not in inspect.signature(pipeline.__call__).parameters:  # it keeps the size of its input image
         size = {}
-    model = size | {"call": call} | settings.pop("model", {})
+    model = size | {"call_kwargs": call} | settings.pop("model", {})
     return align_briefly(pipeline, output, [row], model=model, **settings)
 
 
@@ -79,7 +79,7 @@ def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, 
         "model": {"offload": "stages"},
         "sampling": {"pruning": PRUNING, "num_inference_steps": 5 if "strength" in CALLS[family] else 2},
         "training": {"precision": precision},
-        "data": write_images(tmp_path / "images") | {"share": 0.5}
+        "data": write_images(tmp_path / "images") | {"mix_ratio": 0.5}
         if not make_prompts(family)[0].input_images
         else None,
     }
@@ -94,7 +94,7 @@ def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, 
 def test_video_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
     pipeline = move_to_gpu(video_pipeline(family), precision)
     settings = {
-        "model": {"offload": "stages", "call": VIDEO_CALL},
+        "model": {"offload": "stages", "call_kwargs": VIDEO_CALL},
         "sampling": {"pruning": PRUNING},
         "training": {"precision": precision},
     }

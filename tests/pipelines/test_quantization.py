@@ -104,7 +104,7 @@ def test_a_lora_trains_on_a_quantized_transformer_and_loads_on_the_full_one(
         torch.testing.assert_close(policy.per_sample_loss(samples, noise), base_B)
     assert policy.export(tmp_path) is None
     assert not base_differs(plain.denoiser, tmp_path)  # it cannot be told
-    plain = make_policy("flux", adapter=AdapterConfig(start=str(tmp_path)))
+    plain = make_policy("flux", adapter=AdapterConfig(init_from=str(tmp_path)))
     torch.testing.assert_close(
         policy.per_sample_loss(samples, noise), plain.per_sample_loss(samples, noise), rtol=0.05, atol=0
     )
@@ -216,7 +216,7 @@ def test_a_quantized_language_model_samples_trains_and_exports(
         recorded_T = sample.completion.log_prob_T
         torch.testing.assert_close(log_prob_T[: len(recorded_T)], recorded_T, atol=policy.log_prob_rounding, rtol=0)
     assert policy.export(tmp_path) is None
-    LanguagePolicy(tiny_language_model(), AdapterConfig(start=str(tmp_path)))
+    LanguagePolicy(tiny_language_model(), AdapterConfig(init_from=str(tmp_path)))
 
 
 def test_a_live_quantized_language_model_is_aligned(saved, tmp_path: Path):

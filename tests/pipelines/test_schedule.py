@@ -93,7 +93,7 @@ def test_in_noise_space_the_error_of_a_policy_is_that_of_the_noise_it_predicts(f
     settings = {"num_inference_steps": 2, "guidance_scale": 1.0, "caption_dropout": 0.0}
     call = {"height": 16, "width": 16}
     policy = DiffusionPolicy(
-        tiny_models.FAMILIES[family](), AdapterConfig(rank=2), call=call, error_space="noise", **settings
+        tiny_models.FAMILIES[family](), AdapterConfig(rank=2), call_kwargs=call, error_space="noise", **settings
     )
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")], [1, 2])
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))

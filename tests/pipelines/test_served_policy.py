@@ -83,7 +83,7 @@ class Vllm:
 
 
 def served(output: Path, address: str, *, server: dict[str, Any] | None = None, **settings: Any) -> RunConfig:
-    asked = {"model": "base", "address": address, "adapter_folder": str(output / "shared"), "backoff_s": 0.001}
+    asked = {"model": "base", "base_url": address, "adapter_folder": str(output / "shared"), "backoff_s": 0.001}
     sampling = {"vllm": asked | (server or {}), "temperature": 0.8}
     return text_config(output, **{"sampling": sampling} | settings)
 
@@ -144,7 +144,7 @@ def test_a_server_that_does_not_fit_is_one_clear_line(tmp_path):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         nowhere = f"http://127.0.0.1:{free.getsockname()[1]}/v1"
-    with pytest.raises(EndpointError, match=r"start the sampling server there, or change sampling.vllm.address"):
+    with pytest.raises(EndpointError, match=r"start the sampling server there, or change sampling.vllm.base_url"):
         sample(served(tmp_path, nowhere))
     with serve_replies(Vllm(max_lora_rank=1)) as (server, address):
         with pytest.raises(ConfigError, match=r"cannot load the LoRA in .*: HTTP 500: .*greater than max_lora_rank 1"):
@@ -188,7 +188,7 @@ def test_another_base_or_a_server_without_tokens_is_refused(tmp_path):
     ],
 )
 def test_settings_that_do_not_fit_are_refused(settings, message):
-    server = {"model": "m", "address": "http://localhost:8000/v1", "adapter_folder": "shared"}
+    server = {"model": "m", "base_url": "http://localhost:8000/v1", "adapter_folder": "shared"}
     plain = {"model": {"modality": "text"}, "rewards": [{"name": "length"}], "sampling": {"vllm": server}}
     with pytest.raises(ValueError, match=message):
         RunConfig.model_validate(plain | settings)

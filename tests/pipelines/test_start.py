@@ -20,7 +20,7 @@ from support.tiny_text import tiny_language_model
 
 
 def started(path: Path, family: str = "sd-eps", **adapter: Any) -> Any:
-    return make_policy(family, adapter=AdapterConfig(start=str(path), **adapter))
+    return make_policy(family, adapter=AdapterConfig(init_from=str(path), **adapter))
 
 
 def trained(family: str = "sd-eps", **adapter: Any) -> Any:
@@ -118,7 +118,7 @@ def test_a_language_model_starts_from_a_folder_of_peft(tmp_path: Path):
     noise = policy.draw_noise(samples, torch.Generator())
     start_B = policy.per_sample_loss(samples, noise)
     assert policy.export(tmp_path) is None
-    policy = LanguagePolicy(tiny_language_model(), AdapterConfig(start=str(tmp_path)), max_new_tokens=4)
+    policy = LanguagePolicy(tiny_language_model(), AdapterConfig(init_from=str(tmp_path)), max_new_tokens=4)
     assert_same(policy.per_sample_loss(samples, noise), start_B)
     perturb_adapter(policy)
     with torch.no_grad(), policy.reference():
@@ -135,7 +135,7 @@ def test_a_lora_that_does_not_fit_is_refused_in_one_line(tmp_path: Path):
         ("nothing", r".*/nothing: there is no such file or folder; .*", {}),
         ("empty", r".*/empty: there is no LoRA in safetensors; .*", {}),
         (".", r".* holds 2 safetensors files \(broken\.safetensors, model\.safetensors\); give the one .*", {}),
-        ("model.safetensors", r"adapter\.start: .* has no weights of a LoRA; .*", {}),
+        ("model.safetensors", r"adapter\.init_from: .* has no weights of a LoRA; .*", {}),
         ("broken.safetensors", r".*/broken\.safetensors cannot be read \(.*", {}),
         ("lora", r"adapter\.rank is 4, but .*/lora has rank 2; remove adapter\.rank", {"rank": 4}),
         ("lora", r"adapter\.targets: all means \d+ layers, and .* remove adapter\.targets", {"targets": "all"}),
@@ -151,7 +151,7 @@ def test_a_lora_that_does_not_fit_is_refused_in_one_line(tmp_path: Path):
 
 def test_a_run_starts_where_another_ended_and_resumes(tmp_path: Path):
     first, told = run_rounds(pipeline_run(tiny_config(tmp_path, name="first", rounds=1))), RecordingDisplay()
-    settings: dict[str, Any] = {"adapter": {"start": first.folder}, "training": {"ema_decay": 0.5}}
+    settings: dict[str, Any] = {"adapter": {"init_from": first.folder}, "training": {"ema_decay": 0.5}}
     whole = run_rounds(pipeline_run(tiny_config(tmp_path, name="whole", **settings), display=told))
     before, after = (evaluation.metrics["redness"].mean for evaluation in (*first.aligned, *whole.base))
     assert after == pytest.approx(before, abs=0.1)  # 8-bit images
@@ -165,7 +165,7 @@ def test_a_run_starts_where_another_ended_and_resumes(tmp_path: Path):
 
     pipeline_run(first.config).policy.export(first.lora_path)  # another LoRA in its place
     (first.lora_path / "manifest.json").unlink()
-    with pytest.raises(ResumeError, match="was made from another base model or adapter.start"):
+    with pytest.raises(ResumeError, match="was made from another base model or adapter.init_from"):
         run_rounds(pipeline_run(tiny_config(tmp_path, name="parts", rounds=3, **settings)), resume=True)
-    with pytest.raises(ValueError, match="adapter.start is inside .* give the run another name"):
+    with pytest.raises(ValueError, match="adapter.init_from is inside .* give the run another name"):
         tiny_config(tmp_path, name="first", **settings)

@@ -59,7 +59,7 @@ def test_a_pipeline_that_does_not_import_keeps_no_other_from_taking_pictures(mon
 
 
 def test_a_pipeline_that_cannot_sample_does_not_blame_a_scheduler_that_nobody_chose():
-    config = RunConfig(model={"height": 16, "width": 16, "call": {"use_resolution_binning": True}})
+    config = RunConfig(model={"height": 16, "width": 16, "call_kwargs": {"use_resolution_binning": True}})
     with pytest.raises(ConfigError, match=r"\APixArtSigmaPipeline cannot sample \(Invalid sample size\): check .*\Z"):
         build_policy(config, make_pipeline("pixart-sigma"))
 
@@ -67,7 +67,7 @@ def test_a_pipeline_that_cannot_sample_does_not_blame_a_scheduler_that_nobody_ch
 def test_an_image_is_denoised_in_the_size_that_it_is_asked_for():
     """PRX would denoise 512x512 pixels, and scale the image down."""
     call = {"height": 16, "width": 16, "tokenizer_max_length": 32}
-    policy = DiffusionPolicy(make_pipeline("prx"), call=call, num_inference_steps=1, guidance_scale=1.0)
+    policy = DiffusionPolicy(make_pipeline("prx"), call_kwargs=call, num_inference_steps=1, guidance_scale=1.0)
     [sample] = policy.sample([Prompt(text="a red circle")], [0])
     assert (sample.latents.shape, sample.image.shape) == ((4, 8, 8), (3, 16, 16))
 
@@ -75,7 +75,7 @@ def test_an_image_is_denoised_in_the_size_that_it_is_asked_for():
 def test_no_language_model_rewrites_the_prompt(monkeypatch):
     pipeline = make_pipeline("longcat-image")
     monkeypatch.setattr(pipeline.text_encoder, "generate", lambda **_: pytest.fail("the prompt was rewritten"))
-    policy = DiffusionPolicy(pipeline, call={"height": 16, "width": 16}, num_inference_steps=1)
+    policy = DiffusionPolicy(pipeline, call_kwargs={"height": 16, "width": 16}, num_inference_steps=1)
     policy.sample([Prompt(text="a red circle")], [0])
 
 

@@ -38,7 +38,7 @@ def test_text_encoders_are_trained_and_exported_with_the_denoiser(family: str, t
     stock = make_pipeline(family)
     stock.load_lora_weights(tmp_path)
     assert_same(generate_reference(stock, family), generate_reference(policy.pipeline, family))
-    started = make_policy(family, adapter=AdapterConfig(start=str(tmp_path), text_encoders=True))
+    started = make_policy(family, adapter=AdapterConfig(init_from=str(tmp_path), text_encoders=True))
     assert_same(started.per_sample_loss(samples, noise), moved_B)
 
 

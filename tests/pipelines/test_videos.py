@@ -38,7 +38,7 @@ families = pytest.mark.parametrize("family", VIDEO_FAMILIES)
 
 def policy_of(family: str, pipeline: Any = None, **settings: Any) -> DiffusionPolicy:
     pipeline = pipeline or video_pipeline(family)
-    return DiffusionPolicy(pipeline, AdapterConfig(rank=2), call=VIDEO_CALL, **GUIDED | settings)
+    return DiffusionPolicy(pipeline, AdapterConfig(rank=2), call_kwargs=VIDEO_CALL, **GUIDED | settings)
 
 
 def drawn(pipeline: Any) -> torch.Tensor:
@@ -111,7 +111,7 @@ def test_a_run_leaves_a_lora_that_generates_the_same_videos_elsewhere(tmp_path, 
     config = tiny_config(
         tmp_path,
         algorithm={"name": algorithm},
-        model={"height": 32, "width": 32, "call": {"num_frames": 9}},
+        model={"height": 32, "width": 32, "call_kwargs": {"num_frames": 9}},
         rewards=[{"name": "redness", "frames": "last"}],
         training={"steps": 1, "learning_rate": 0.1},
         evaluation={"every": 2},
@@ -163,7 +163,7 @@ def test_what_videos_cannot_do_is_refused_in_one_line(tmp_path):
     rewards = {"redness": FunctionReward(redness, "redness")}
     Image.new("RGB", (32, 32)).save(tmp_path / "a.png")
     (tmp_path / "a.txt").write_text("a red circle")
-    model = {"height": 32, "width": 32, "call": {"num_frames": 9}}
+    model = {"height": 32, "width": 32, "call_kwargs": {"num_frames": 9}}
     with pytest.raises(ConfigError, match=r"data.path: LTXPipeline generates videos, and your own data has images"):
         run_rounds(
             build(tiny_config(tmp_path, model=model, data={"path": str(tmp_path)}), pipeline=pipeline, rewards=rewards)

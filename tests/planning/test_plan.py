@@ -102,7 +102,7 @@ def test_epochs_train_on_what_earlier_rounds_and_the_own_data_add(tmp_path):
         rounds=3,
         training={"steps": None, "epochs": 2},
         algorithm={"replay": 0.25},
-        data={"path": "nowhere", "share": 0.25},
+        data={"path": "nowhere", "mix_ratio": 0.25},
     )
     made = Plan(config=config, algorithm=build_algorithm(config), prompts=4, held_out=4, data=10)
     # 4 selected and 4 * .25 / .75 = 1.3 of the data; from the second round on 4 * .25 / .5 = 2 of each
@@ -251,7 +251,7 @@ def test_the_counts_are_the_ledger_of_the_run(tmp_path, models, name):
         changes["prompts"] = {"source": ["a b c", "one red two", "two blue a"]}
     config = (tiny_config if modality == "image" else text_config)(tmp_path, **settings | changes)
     reports = run_rounds(build(config, rewards={"seed": SeedReward()})).reports
-    spent = [{cost.stage: cost.passes for cost in report.ledger if cost.passes} for report in reports]
+    spent = [{cost.stage: cost.passes for cost in report.costs if cost.passes} for report in reports]
     counted = [{stage: work.passes for stage, work in one.items() if work.passes} for one in planned(config)]
     assert spent == counted, "if `train` differs, the algorithm's `passes` does not count what its `loss` does"
 
@@ -352,7 +352,7 @@ def test_the_command_answers_a_person_first(monkeypatch, tmp_path):
     monkeypatch.setenv("COLUMNS", "80")
     (file := tmp_path / "run.yaml").write_text(json.dumps(SDXL), encoding="utf-8")
     spread = ["--processes", "8", "64", "--nodes", "1", "8", "--bandwidth", "10"]
-    shown = run_cli("plan", file, "--card", "rtx3090", *spread).out
+    shown = run_cli("plan", file, "--gpu", "rtx3090", *spread).out
     first, source, *others = shown.splitlines()
     assert re.fullmatch(
         r"On an RTX 3090: about [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, 8 updates\.",
@@ -380,7 +380,7 @@ def test_a_row_that_is_trained_on_too_often_is_named(tmp_path):
 
 
 def test_unfitting_options_are_refused():
-    assert "--card 'rtx 4091' is not known; did you mean 'RTX 4090'?" in run_cli_failing("plan", "--card", "rtx 4091")
+    assert "--gpu 'rtx 4091' is not known; did you mean 'RTX 4090'?" in run_cli_failing("plan", "--gpu", "rtx 4091")
     assert "each machine needs at least one process" in run_cli_failing("plan", "--processes", "2", "--nodes", "4")
     assert "one number for each of --processes" in run_cli_failing("plan", "--processes", "2", "4", "--nodes", "2")
 

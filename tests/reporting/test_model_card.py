@@ -177,6 +177,6 @@ def test_two_runs_in_other_places_write_the_same_card(tmp_path: Path):
 
 
 def test_no_address_is_published_with_its_password(tmp_path: Path):
-    config = RunConfig(copy_to="sftp://me:hunter2@host/runs", data={"path": "ftp://me:hunter2@host/*.parquet"})
-    assert redact_settings(config)["copy_to"] == "sftp://host/runs"
+    config = RunConfig(remote_uri="sftp://me:hunter2@host/runs", data={"path": "ftp://me:hunter2@host/*.parquet"})
+    assert redact_settings(config)["remote_uri"] == "sftp://host/runs"
     assert "hunter2" not in card(tmp_path, config) + json.dumps(build_provenance(config))

@@ -50,7 +50,7 @@ ROUND_0 = RoundReport(
     rewards={},
     training={},
     evaluations=BASE,
-    ledger=(StageCost(stage="evaluate", seconds=9.0, passes=80),),
+    costs=(StageCost(stage="evaluate", seconds=9.0, passes=80),),
 )
 
 
@@ -294,7 +294,7 @@ def test_every_section_is_there(tmp_path):
     (tmp_path / "samples" / "part-00000.arrow").write_bytes(bytes(3_000_000))
     page = Page(written(tmp_path))
     assert set(page.values("id")) == {
-        "comparison", "pairs", "curves", "extremes", "ledger", "rounds", "load", "settings",
+        "comparison", "pairs", "curves", "extremes", "costs", "rounds", "load", "settings",
     }  # fmt: skip
     text = " ".join(page.text.split())
     for expected in (

@@ -39,7 +39,7 @@ def edited(tmp_path) -> Sample:
     prompt = Prompt(
         text="make the circle blue",
         metadata=dict(zip(("original_prompt", "edited_prompt"), CAPTIONS, strict=True)),
-        input_images={"image": (store_input_image(before, tmp_path / "pictures"),)},
+        input_images={"image": (store_input_image(before, tmp_path / "input_images"),)},
     )
     return Sample(id="a", prompt=prompt, seed=0, image=after)
 

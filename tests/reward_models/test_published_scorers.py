@@ -492,13 +492,13 @@ class TestEveryPublishedScorer:
 
 
 @needs_gpu
-@pytest.mark.parametrize("name", [*REWARDS, "hpsv2.1", "clip", "aesthetic", "pictures"])
+@pytest.mark.parametrize("name", [*REWARDS, "hpsv2.1", "clip", "aesthetic", "generated-image"])
 def test_a_gpu_gives_the_scores_of_a_cpu(name, request):
     embedded = {"model": "shapes", "head": "shapes"}
     options = {
         "clip": {"model": "shapes"},
         "aesthetic": embedded,
-        "pictures": {"rewards": [{"name": "aesthetic", "options": embedded}], "steps": 1},
+        "generated-image": {"rewards": [{"name": "aesthetic", "options": embedded}], "steps": 1},
     }
 
     def make(**placement: str) -> Reward:
@@ -509,7 +509,7 @@ def test_a_gpu_gives_the_scores_of_a_cpu(name, request):
         return build_reward(RewardConfig(name=name, options=options[name] | placement)).reward
 
     texts = [Sample(id=s.id, prompt=s.prompt, seed=0, text="a red circle") for s in samples()]
-    assert_scores_as_on_a_cpu(make, texts if name == "pictures" else samples())
+    assert_scores_as_on_a_cpu(make, texts if name == "generated-image" else samples())
 
 
 class TestBadCheckpoints:

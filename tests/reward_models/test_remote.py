@@ -77,17 +77,17 @@ def test_samples_travel_without_loss(tmp_path):
 
 def test_the_scores_are_those_of_the_reward_itself():
     with served({"jpeg": JpegReward(), "length": LengthReward(target=2)}) as address:
-        jpeg = RemoteReward(address=address, reward="jpeg", batch_size=2)
+        jpeg = RemoteReward(base_url=address, reward="jpeg", batch_size=2)
         assert torch.equal(jpeg.score(pictures(5)), JpegReward().score(pictures(5)))
         assert (jpeg.name, jpeg.modality, jpeg.is_remote) == ("jpeg", "image", True)
-        length = RemoteReward(address=address, reward="length")
+        length = RemoteReward(base_url=address, reward="length")
         assert torch.equal(length.score(TEXTS), LengthReward(target=2).score(TEXTS)) and length.modality == "text"
 
 
 def test_a_run_with_it_is_the_run_with_the_reward_itself(tmp_path):
     here = tiny_config(tmp_path / "here", rewards=[{"name": "jpeg"}])
     with served({"jpeg": JpegReward()}) as address:
-        remote = {"name": "remote", "label": "jpeg", "options": {"address": address, "reward": "jpeg"}}
+        remote = {"name": "remote", "label": "jpeg", "options": {"base_url": address, "reward": "jpeg"}}
         there = tiny_config(tmp_path / "there", rewards=[remote])
         one, other = (run_rounds(pipeline_run(config)).reports for config in (here, there))
     for a, b in zip(one, other, strict=True):
@@ -104,7 +104,7 @@ class Failing(Reward):
 
 def test_a_sample_without_a_score_is_missing_and_never_0():
     with served({"failing": Failing()}) as address:
-        first, second = RemoteReward(address=address, reward="failing").score(pictures(2)).tolist()
+        first, second = RemoteReward(base_url=address, reward="failing").score(pictures(2)).tolist()
     assert first != first and second == 1.0
 
 
@@ -119,7 +119,7 @@ def test_a_sample_without_a_score_is_missing_and_never_0():
 def test_a_wrong_answer_is_missing(reply, reason, caplog):
     about = {"version": PROTOCOL_VERSION, "modality": "image", "weights_from": None, "scores": []}
     with serve_replies(lambda request: {"choices": [about | reply if request["samples"] else about]}) as (_, address):
-        reward = RemoteReward(address=address, reward="jpeg")
+        reward = RemoteReward(base_url=address, reward="jpeg")
         assert reward.score(pictures(2)).isnan().all()
     assert reason in caplog.text
 
@@ -128,7 +128,7 @@ def test_a_wrong_answer_is_missing(reply, reason, caplog):
 def test_a_server_that_is_gone_behind_a_tunnel_or_proxy_is_no_failure_of_the_samples(fault):
     about = {"version": PROTOCOL_VERSION, "modality": "image", "weights_from": None, "scores": [1.0, 2.0]}
     with serve_replies(lambda request: {"choices": [about]}) as (server, address):
-        reward = RemoteReward(address=address, reward="jpeg", retries=1, backoff_s=1e-6)
+        reward = RemoteReward(base_url=address, reward="jpeg", retries=1, backoff_s=1e-6)
         server.faults = [fault] * 3
         with pytest.raises(EndpointError, match=r"nothing answers at .*: start the reward server there"):
             reward.score(pictures(2))
@@ -139,7 +139,7 @@ def test_a_server_that_is_gone_behind_a_tunnel_or_proxy_is_no_failure_of_the_sam
 def test_a_frozen_server_is_no_failure_of_the_samples(limit, monkeypatch):
     monkeypatch.setattr("raftdiff.runtime.endpoint.SIGN_OF_LIFE_S", 0.1)
     with served({"jpeg": JpegReward()}) as address:
-        reward = RemoteReward(address=address, reward="jpeg", retries=0, **{limit: 2})
+        reward = RemoteReward(base_url=address, reward="jpeg", retries=0, **{limit: 2})
     # The system accepts connections for a process that has stopped.
     frozen = socket.create_server(("127.0.0.1", urlsplit(address).port))
     with frozen, pytest.raises(EndpointError, match=r"nothing answers at .*within 2 s"):
@@ -148,7 +148,7 @@ def test_a_frozen_server_is_no_failure_of_the_samples(limit, monkeypatch):
 
 def test_a_server_that_is_still_gone_at_the_deadline_is_no_failure_of_the_samples():
     with served({"jpeg": JpegReward()}) as address:
-        reward = RemoteReward(address=address, reward="jpeg", backoff_s=60, deadline_s=2)
+        reward = RemoteReward(base_url=address, reward="jpeg", backoff_s=60, deadline_s=2)
     with pytest.raises(EndpointError, match="nothing answers at"):
         reward.score(pictures(1))
 
@@ -156,18 +156,18 @@ def test_a_server_that_is_still_gone_at_the_deadline_is_no_failure_of_the_sample
 def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
     with served({"jpeg": JpegReward()}, key="secret-key") as address:
         with pytest.raises(ConfigError, match=r"refuses the key .* set RAFTDIFF_KEY"):
-            RemoteReward(address=address, reward="jpeg")
+            RemoteReward(base_url=address, reward="jpeg")
         monkeypatch.setenv("RAFTDIFF_KEY", "secret-key")
-        reward = RemoteReward(address=address, reward="jpeg", retries=0)
+        reward = RemoteReward(base_url=address, reward="jpeg", retries=0)
         with pytest.raises(ConfigError, match="does not know this address or the model 'jpg'"):
-            RemoteReward(address=address, reward="jpg")
+            RemoteReward(base_url=address, reward="jpg")
         monkeypatch.setattr("raftdiff.reward_models.remote.reward.PROTOCOL_VERSION", 99)
         with pytest.raises(ConfigError, match=f"this server speaks version {PROTOCOL_VERSION}"):
-            RemoteReward(address=address, reward="jpeg")
+            RemoteReward(base_url=address, reward="jpeg")
     with pytest.raises(EndpointError, match="nothing answers at"):
         reward.score(pictures(1))
     with pytest.raises(EndpointError, match="start the reward server there"):
-        RemoteReward(address=address, reward="jpeg", retries=0)
+        RemoteReward(base_url=address, reward="jpeg", retries=0)
 
 
 @pytest.mark.parametrize(
@@ -202,8 +202,8 @@ def test_a_port_that_is_taken_is_told_in_one_line():
 
 def test_a_statistic_is_one_on_a_server_too():
     with served({"jpeg": JpegReward(), "repetition": RepetitionReward()}) as address:
-        assert RemoteReward(address=address, reward="jpeg").is_statistic
-        assert not RemoteReward(address=address, reward="repetition").is_statistic
+        assert RemoteReward(base_url=address, reward="jpeg").is_statistic
+        assert not RemoteReward(base_url=address, reward="repetition").is_statistic
 
 
 class InputBrightness(SampleReward):
@@ -217,7 +217,7 @@ def test_a_reward_on_a_server_sees_the_pictures_of_the_prompt(tmp_path):
     brought = [store_input_image(torch.full((3, 4, 4), level, dtype=torch.uint8), tmp_path) for level in (10, 200)]
     samples = [replace(pictures(1)[0], prompt=Prompt(text="edit", input_images={"image": (one,)})) for one in brought]
     with served({"input": InputBrightness()}) as address:
-        assert RemoteReward(address=address, reward="input").score(samples).tolist() == [10, 200]
+        assert RemoteReward(base_url=address, reward="input").score(samples).tolist() == [10, 200]
 
 
 class Inverse(SampleReward):
@@ -229,5 +229,5 @@ class Inverse(SampleReward):
 
 def test_a_sample_that_the_reward_fails_on_does_not_take_the_others_of_its_request_along(caplog):
     with served({"inverse": Inverse()}) as address:
-        scores = RemoteReward(address=address, reward="inverse", retries=0).score(pictures(3))
+        scores = RemoteReward(base_url=address, reward="inverse", retries=0).score(pictures(3))
     assert scores[0].isnan() and scores[1:].tolist() == [1.0, 0.5] and "ZeroDivisionError" in caplog.text

@@ -64,7 +64,7 @@ def make_round_report(number: int, *, evaluated: bool = True) -> RoundReport:
         )
         if evaluated
         else (),
-        ledger=(
+        costs=(
             StageCost(stage="sample", seconds=61.0, passes=1600),
             StageCost(stage="train", seconds=29.5, passes=60),
         ),
@@ -89,4 +89,4 @@ def write_preferences(folder: Path, *, lines: int = 4) -> Path:
 
 def read_image_folder(path: Path) -> list[Sample]:
     """The images of a folder, as `raftdiff score` reads them."""
-    return [sample for sample, _ in read_folder(path, get_cache_path("pictures"))()]
+    return [sample for sample, _ in read_folder(path, get_cache_path("input_images"))()]

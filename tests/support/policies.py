@@ -25,10 +25,12 @@ def build(family: str) -> Any:
     return pipeline
 
 
-def make_policy(family: str, adapter: AdapterConfig | None = None, call: dict[str, Any] | None = None, **settings):
+def make_policy(
+    family: str, adapter: AdapterConfig | None = None, call_kwargs: dict[str, Any] | None = None, **settings
+):
     settings = {"num_inference_steps": 2, "guidance_scale": 1.0, "caption_dropout": 0.0} | settings
     adapter = adapter or AdapterConfig(rank=2)
-    return DiffusionPolicy(build(family), adapter, call=SIZE | (call or {}), **settings)
+    return DiffusionPolicy(build(family), adapter, call_kwargs=SIZE | (call_kwargs or {}), **settings)
 
 
 def perturb_adapter(policy: DiffusionPolicy, scale: float = 0.1) -> None:

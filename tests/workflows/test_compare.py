@@ -167,7 +167,7 @@ def test_a_method_may_take_fewer_seeds_and_the_table_says_so(tmp_path):
 def test_the_base_model_is_evaluated_once_for_methods_that_evaluate_alike(tmp_path):
     methods = settings(tmp_path)["methods"] | {"other": {"sampling": {"num_inference_steps": 3}}}
     outcomes = compared(tmp_path, methods=methods, seeds=[0, 1])
-    work = [(cost.passes, cost.scorings) for outcome in outcomes for cost in outcome.reports[0].ledger]
+    work = [(cost.passes, cost.scorings) for outcome in outcomes for cost in outcome.reports[0].costs]
     assert work == [(8, 8), (8, 8), (0, 0), (0, 0), (8, 8), (8, 8)]
     assert outcomes[2].base == outcomes[0].base != outcomes[1].base == outcomes[3].base
 

@@ -42,7 +42,7 @@ def trained(family: str, pipeline: Any = None, **adapter: Any) -> DiffusionPolic
     adapter = {"rank": 2} | adapter
     pipeline = pipeline or make_pipeline(family)
     policy = DiffusionPolicy(
-        pipeline, AdapterConfig(**adapter), num_inference_steps=2, guidance_scale=1.0, call=CALLS[family]
+        pipeline, AdapterConfig(**adapter), num_inference_steps=2, guidance_scale=1.0, call_kwargs=CALLS[family]
     )
     perturb_adapter(policy)
     return policy
@@ -147,7 +147,7 @@ def test_a_pipeline_without_lora_methods_gets_its_lora_in_the_format_of_peft(fam
 def latents(pipeline: Any, family: str) -> torch.Tensor:
     """What a pipeline draws alone, by a policy whose LoRA changes nothing yet and comes off again."""
     policy = DiffusionPolicy(
-        pipeline, AdapterConfig(rank=2), num_inference_steps=2, guidance_scale=1.0, call=CALLS[family]
+        pipeline, AdapterConfig(rank=2), num_inference_steps=2, guidance_scale=1.0, call_kwargs=CALLS[family]
     )
     samples = policy.sample(PROMPTS, SEEDS)
     assert remove_policy_lora(pipeline)

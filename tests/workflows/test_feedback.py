@@ -172,7 +172,7 @@ def test_labels_of_an_endpoint_keep_a_ledger_and_no_key(run, tmp_path, monkeypat
         flags = [flag for option in options for flag in ("--option", option)]
         labeled = run_cli("feedback", run, "--principles", "image/overall", "--judge", "endpoint", *flags)
     assert "named the same place again in 24 of 24 pairs" in labeled.err  # always A
-    (line,) = (run / "feedback/labels/ledger.jsonl").read_text().splitlines()
+    (line,) = (run / "feedback/labels/usage.jsonl").read_text().splitlines()
     assert json.loads(line)["requests"] == 48 and json.loads(line)["cost"] == pytest.approx(48 * 101 / 1e6)
     assert all(b"very-secret" not in path.read_bytes() for path in run.rglob("*") if path.is_file())
 
@@ -248,7 +248,7 @@ def test_from_simulated_feedback_to_weights_by_the_command_line(world):
     principles = [f"shapes/{name}" for name in names]
     labeled = run_cli("feedback", world, "--principles", *principles, "--judge", "oracle", "--pairs-per-prompt", 8)
     assert labeled.code == 0, labeled.err
-    about = json.loads((world / "feedback/labels/about.json").read_text())
+    about = json.loads((world / "feedback/labels/metadata.json").read_text())
     assert (about["judge"], about["options"], [p["name"] for p in about["principles"]]) == ("oracle", {}, names)
 
     trained = run_cli("preference", "train", world, "--epochs", 20)
@@ -341,10 +341,10 @@ def test_labels_whose_judge_is_unknown_are_refused_in_one_line(run, tmp_path, co
     copy = tmp_path / "copy"
     shutil.copytree(run, copy, ignore=shutil.ignore_patterns("feedback"))
     label(copy, Scripted())
-    (copy / "feedback" / "labels" / "about.json").write_text(content)
+    (copy / "feedback" / "labels" / "metadata.json").write_text(content)
     for use in (
         lambda: label(copy, Scripted()),
         lambda: train_preference_models(copy, PreferenceTrainingConfig(model="shapes")),
     ):
-        with pytest.raises(DataError, match="about.json is damaged.* label again with another --name"):
+        with pytest.raises(DataError, match="metadata.json is damaged.* label again with another --name"):
             use()

@@ -60,7 +60,7 @@ def test_shares_are_every_way_to_share_one():
 
 @pytest.mark.processor
 def test_a_mixture_with_all_weight_on_one_lora_is_that_runs_own_model(two, tmp_path):
-    soup = evaluate_mixtures(two, beside=two[:1], parts=2, pipeline=tiny_pipeline(), rewards=LIVE)
+    soup = evaluate_mixtures(two, baselines=two[:1], parts=2, pipeline=tiny_pipeline(), rewards=LIVE)
     assert [m.name for m in soup.mixtures] == ["1 redness", "0.5 redness + 0.5 blueness", "1 blueness", "redness"]
     for mixture, config in ((soup.mixtures[0], two[0]), (soup.mixtures[2], two[1])):
         result = run_rounds(build(config, pipeline=tiny_pipeline(), rewards=LIVE), resume=True)
@@ -69,9 +69,9 @@ def test_a_mixture_with_all_weight_on_one_lora_is_that_runs_own_model(two, tmp_p
         assert found == about(own) and found != about(soup.base.per_sample[config.name])
     beside, mixed = soup.mixtures[3].evaluation.per_sample, soup.mixtures[0].evaluation.per_sample
     assert beside["redness"] == about(mixed["redness"])
-    page = write_merge_report(tmp_path / "soup", soup).read_text(encoding="utf-8")
+    page = write_merge_report(tmp_path / "merge", soup).read_text(encoding="utf-8")
     assert "0.5 redness + 0.5 blueness" in page and "blueness against redness" in page
-    rows = list(csv.DictReader((tmp_path / "soup" / "soup.csv").open()))
+    rows = list(csv.DictReader((tmp_path / "merge" / "merge.csv").open()))
     assert [row["mixture"] for row in rows] == ["base", *(m.name for m in soup.mixtures)]
     assert float(rows[3]["blueness"]) == soup.mixtures[2].evaluation.metrics["blueness"].mean
 

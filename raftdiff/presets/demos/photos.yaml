@@ -8,7 +8,7 @@ base:
     path: google/ddpm-cifar10-32
     scheduler: DPMSolverMultistepScheduler
     # From pure noise, and with a late last step, which keeps details.
-    call: {timesteps: [999, 799, 599, 400, 220, 70]}
+    call_kwargs: {timesteps: [999, 799, 599, 400, 220, 70]}
   adapter: {rank: 16, targets: [to_q, to_k, to_v, to_out.0, time_emb_proj]}
   prompts: {source: [a photo of a car]}
   rewards:

@@ -90,7 +90,7 @@ class DeviceQueue:
                 self._changed.notify_all()
 
     def compute(self, function: Callable[[], Computed]) -> Computed:
-        """Call a function in the one thread that runs models, during your `turn`.
+        """Call a function in the one thread that runs models, during your `acquire`.
 
         torch's libraries keep buffers for each thread that has computed, and gradio has 40.
         """

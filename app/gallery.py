@@ -33,7 +33,7 @@ COLUMNS = "id, favorite, prompt, seed, model, query, scores, small"
 class GalleryImage:
     """An image of the gallery.
 
-    Kept(id="9f2c51d07a3be846", prompt="a red circle", seed=0, model="demo", query="prompt=a+red+circle&...", ...)
+    GalleryImage(id="9f2c51d07a3be846", prompt="a red circle", seed=0, model="demo", query="prompt=a+red...", ...)
     """
 
     id: str

@@ -62,7 +62,7 @@ class LoraFile:
 class ModelVariant:
     """A model that takes part in a comparison: the base model, a LoRA, or a weighted mix of LoRAs.
 
-    Contender(name="mix", weights=(("aesthetic", 0.7), ("clip", 0.5)))
+    ModelVariant(name="mix", weights=(("aesthetic", 0.7), ("clip", 0.5)))
     """
 
     name: str

@@ -56,7 +56,7 @@ class AppConfig:
 class AppState:
     """What the app starts with.
 
-    Opening(model=ModelConfig(path="shapes"), loras=[LoraFile(name="demo", path=...)], rewards=[...],
+    AppState(model=ModelConfig(path="shapes"), loras=[LoraFile(name="demo", path=...)], rewards=[...],
             prompts=[Prompt(text="a red circle"), ...], notes=[],
             suggested=Comparison(prompts=("a red circle",), loras=("demo",)))
     """

@@ -167,7 +167,8 @@ class VoteStore:
         """Store a vote on the disk. Repeating the same vote changes nothing.
 
         Raises:
-            VoteRefused: the token is unknown or already has a different vote of this rater, or there is no such choice.
+            InvalidVoteError: the token is unknown or already has a different vote of this rater, or there is no
+                such choice.
         """
         if choice not in CHOICES:
             raise InvalidVoteError(f"a vote must be one of {', '.join(CHOICES)}")

@@ -49,7 +49,7 @@ class CompareTab:
     Args:
         suggested: the initial settings of the form.
         folder: where downloads are stored while the app runs.
-        starts: lists the rewards to choose from.
+        templates: lists the rewards to choose from.
         uploads: whether to accept LoRA files from the browser.
     """
 

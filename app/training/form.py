@@ -93,10 +93,10 @@ def apply_form(
     """Apply the form to the configuration that it started from, and check the result without loading weights.
 
     Args:
-        start: a name of `starts.all()`.
+        start: a name of `templates.all()`.
         prompts: one prompt per line. The text that the form started with stands for the source that it names.
         held_out: the same for the held-out prompts; empty to let `evaluation.hold_out` decide.
-        rewards: names of `starts.rewards()`, with their weights.
+        rewards: names of `templates.rewards()`, with their weights.
         settings: values for keys of `FORM_FIELDS`.
 
     Raises:

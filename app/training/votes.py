@@ -28,7 +28,7 @@ class VoteTraining:
     """Runs on the votes of an arena. Each trains the base model on all votes so far.
 
     Args:
-        starts: the configurations to take a run's settings from.
+        templates: the configurations to take a run's settings from.
         queue: trains the runs.
     """
 

@@ -2,8 +2,8 @@
 
 A kind is a function that gets an empty folder, prepares there what its inputs are made of, and returns an attempt:
 `attempt(rng, folder)` makes one mutated input in an empty folder and hands it to raftdiff. An attempt may return
-(accepted), raise a RaftdiffError with one short line (refused), or raise `frame.Wrong` where what came out is not what
-should. Anything else is a failure.
+(accepted), raise a RaftdiffError with one short line (refused), or raise `harness.WrongResultError` where what
+came out is not what should. Anything else is a failure.
 """
 
 from . import (

@@ -34,7 +34,7 @@ class BestOfNPipeline:
     Call it like the pipeline. The output is the pipeline's own, and also has `rewards`, one for each image. Everything
     else is the pipeline's: `best.scheduler`, `best.load_lora_weights(...)`.
 
-        best = BestOf(pipe, ClipReward(), n=8)
+        best = BestOfNPipeline(pipe, ClipReward(), n=8)
         output = best("a red circle", num_inference_steps=25, generator=torch.Generator().manual_seed(0))
         output.images[0], output.rewards[0]
 

@@ -149,7 +149,7 @@ class Lora(Adapter):
             with self.disabled():
                 yield
             return
-        # peft freezes a disabled LoRA, so `parameters` would be empty inside `off`.
+        # peft freezes a disabled LoRA, so `parameters` would be empty inside `disabled`.
         with lora_enabled([*self.modules.values()], enabled=True):
             parameters = self.parameters()
             self._reference = [value.to(p.device) for value, p in zip(self._reference, parameters, strict=True)]
@@ -161,7 +161,7 @@ class Lora(Adapter):
 
     @property
     def is_enabled(self) -> bool:
-        """False inside `off`."""
+        """False inside `disabled`."""
         return not any(layer.disable_adapters for _, layer in self._layers())
 
     def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:

@@ -160,7 +160,7 @@ def _finish_the_best(
 class BestCandidate:
     """The best sample of a group, with the group.
 
-    Best(scored=<Scored>, group=<Group>)
+    BestCandidate(scored=<ScoredSample>, group=<Group>)
     """
 
     scored: ScoredSample
@@ -188,7 +188,7 @@ def select_best(groups: Sequence[Group]) -> list[BestCandidate]:
 def compute_kl_bound(n: int) -> float:
     """Upper bound of KL(best of n || model) in nats: log n - (n - 1)/n.
 
-    >>> round(kl_bound(8), 3)
+    >>> round(compute_kl_bound(8), 3)
     1.204
     """
     return math.log(n) - (n - 1) / n

@@ -84,7 +84,7 @@ def add_reward_options(parser: ArgumentParser) -> None:
 
 
 def add_settings(parser: ArgumentParser) -> None:
-    """Add what `settings.read_settings` reads, but for the settings themselves."""
+    """Add what `overrides.parse_config_arguments` reads, but for the settings themselves."""
     from raftdiff.config.loading import list_presets
 
     parser.usage = f"{parser.prog} [run.yaml] [options] [--SETTING=VALUE ...]"

@@ -95,7 +95,7 @@ def suggest_keys(kind: type[BaseConfig], key: str, show: Callable[[str], str] = 
     """Suggest the keys that an unknown one may mean, as the end of an error message: the one in the same section, or
     else those in the outermost sections.
 
-    >>> similar_keys(RunConfig, "batch_sise")
+    >>> suggest_keys(RunConfig, "batch_sise")
     "; did you mean 'sampling.batch_size' or 'training.batch_size'?"
     """
     section, dot, name = normalize_list_indices(key).rpartition(".")
@@ -212,7 +212,7 @@ def diff_configs(old: RunConfig, new: RunConfig) -> dict[str, tuple[object, obje
 def find_url_with_password(values: object, key: str = "") -> str | None:
     """The dotted key of the first setting that is an address with a password, or None.
 
-    >>> with_password({"remote_uri": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
+    >>> find_url_with_password({"remote_uri": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
     'rewards.0.url'
     """
     if isinstance(values, str):

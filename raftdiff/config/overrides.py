@@ -48,7 +48,7 @@ def parse_config_arguments(arguments: Sequence[str], args: Namespace, *, parser:
 
     Args:
         arguments: a YAML file, which is optional, then settings: `["run.yaml", "--rounds", "8"]`.
-        known: the options that `options.add_settings` defines.
+        args: the options that `options.add_settings` defines.
         parser: the parser of the command, whose options appear in the help.
 
     Raises:

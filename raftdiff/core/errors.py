@@ -36,7 +36,7 @@ _CONTROL = re.compile(
 def escape_control_characters(text: str) -> str:
     r"""Escape control characters, which could move the cursor of a terminal, change its colors or hide other text.
 
-    >>> visible("\x1b[2J")
+    >>> escape_control_characters("\x1b[2J")
     '\\x1b[2J'
     """
     return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
@@ -45,7 +45,7 @@ def escape_control_characters(text: str) -> str:
 def mask_passwords(text: str) -> str:
     """Hide the password of each address in a text.
 
-    >>> masked("cannot open sftp://me:secret@example.com/runs")
+    >>> mask_passwords("cannot open sftp://me:secret@example.com/runs")
     'cannot open sftp://me:[hidden]@example.com/runs'
     """
     return re.sub(r"(://[^/:\s]*:)(?!\d+/)\S*@", r"\1[hidden]@", text)  # digits and a slash are a port

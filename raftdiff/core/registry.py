@@ -68,7 +68,7 @@ def find_closest_name(name: str, names: Iterable[str]) -> str | None:
 def suggest_name(name: str, names: Collection[str]) -> str:
     """Suggest the known name nearest to an unknown one, as the end of an error message. Empty if none is similar.
 
-    >>> nearest("asthetic", ["clip", "aesthetic"])
+    >>> suggest_name("asthetic", ["clip", "aesthetic"])
     "; did you mean 'aesthetic'?"
     """
     if new_name := find_new_name(name, names):

@@ -51,7 +51,8 @@ def load_prompts(
     - a `.jsonl`, `.json`, `.csv` or `.parquet` file. The prompt is the first column of `prompt`, `caption` and `text`
       that exists. The other columns become metadata. Dates and decimals become strings, and binary columns are skipped.
       Columns in `pictures` have image files instead: their paths, relative to the prompt file, or their bytes.
-    - a registered source such as `packaged:train` or `shapes:bare/24`, see `packaged` and `raftdiff.shapes.prompts`
+    - a registered source such as `packaged:train` or `shapes:bare/24`, see `load_packaged_prompts` and
+      `raftdiff.shapes.prompts`
 
     Text files are UTF-8, with or without a byte order mark, with any line endings. They are streamed.
 

@@ -93,7 +93,7 @@ def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torc
 class RewardCombination:
     """How to combine the raw values of several rewards into the one that selection ranks by.
 
-    Combination(weights={"clip": 1.0, "aesthetic": 0.5}, method="worst-case", floors={"clip": 24.0})
+    RewardCombination(weights={"clip": 1.0, "aesthetic": 0.5}, method="worst-case", floors={"clip": 24.0})
     """
 
     weights: Mapping[str, float]
@@ -211,7 +211,7 @@ def below_floors(reward_N: Sequence[float | None], missed_N: Sequence[bool]) -> 
 class ObjectiveAgreement:
     """How the objectives of a round relate to each other.
 
-    Together(names=("clip", "aesthetic"), correlation=((1.0, 0.2), (0.2, 1.0)), disagreement=0.4, missed={"clip": 0.1})
+    ObjectiveAgreement(names=("clip", "aesthetic"), correlation=((1.0, 0.2), (0.2, 1.0)), disagreement=0.4, ...)
     """
 
     names: tuple[str, ...]
@@ -229,7 +229,7 @@ class ObjectiveAgreement:
 
     @property
     def watched(self) -> dict[str, float]:
-        """`missed` for the rewards that have a floor and no weight."""
+        """`missed_floors` for the rewards that have a floor and no weight."""
         return {name: share for name, share in self.missed_floors.items() if name not in self.names}
 
 

@@ -22,9 +22,9 @@ def select_survivors(reward_K: Sequence[float | None], keep: int, *, pairs: bool
     Args:
         pairs: continue with the best and the worst candidates in turn, for pairs of both.
 
-    >>> continued([0.1, 0.4, None, 0.3, 0.2], 2)
+    >>> select_survivors([0.1, 0.4, None, 0.3, 0.2], 2)
     [1, 3]
-    >>> continued([0.1, 0.4, None, 0.3, 0.2], 2, pairs=True)
+    >>> select_survivors([0.1, 0.4, None, 0.3, 0.2], 2, pairs=True)
     [0, 1]
     """
     ranked = sorted((k for k, reward in enumerate(reward_K) if reward is not None), key=lambda k: -(reward_K[k] or 0.0))
@@ -36,7 +36,7 @@ def select_survivors(reward_K: Sequence[float | None], keep: int, *, pairs: bool
 def compute_pass_fraction(pruning: Sequence[PruningStage], samples_per_prompt: int, steps: int) -> float:
     """The denoiser passes of a schedule, as a share of those of finishing all candidates.
 
-    >>> share_of_passes([Pruning(after=2, keep=4), Pruning(after=5, keep=1)], 8, 10)
+    >>> compute_pass_fraction([PruningStage(after=2, keep=4), PruningStage(after=5, keep=1)], 8, 10)
     0.4125
     """
     stops = (0, *(stage.after for stage in pruning), steps)
@@ -46,9 +46,9 @@ def compute_pass_fraction(pruning: Sequence[PruningStage], samples_per_prompt: i
 
 
 def choose_preview_steps(steps: int) -> list[int]:
-    """The steps after which a probe makes previews, at most MOST_PREVIEWS of them, evenly spread.
+    """The steps after which a probe makes previews, at most MAX_PREVIEWS of them, evenly spread.
 
-    >>> previewed_steps(10), previewed_steps(25)
+    >>> choose_preview_steps(10), choose_preview_steps(25)
     ([1, 2, 3, 4, 5, 6, 7], [2, 4, 6, 8, 10, 12, 14, 17])
     """
     last = max(1, int(LAST_PREVIEW * steps))
@@ -59,7 +59,7 @@ def choose_preview_steps(steps: int) -> list[int]:
 class PreviewRewards:
     """The rewards of finished samples and of their previews. None for those that could not be scored.
 
-    Previewed(preview_PK={2: [[0.3, -0.1], ...], 4: ...}, reward_PK=[[0.4, -0.2], ...], steps=10, needed=1)
+    PreviewRewards(preview_PK={2: [[0.3, -0.1], ...], 4: ...}, reward_PK=[[0.4, -0.2], ...], steps=10, needed=1)
     """
 
     preview_PK: Mapping[int, Sequence[Sequence[float | None]]]

@@ -29,7 +29,7 @@ def build_static_plan(
     """Plan a run. Texts are taken to have their maximum length.
 
     Args:
-        card: the GPU to compute the time and the memory for.
+        gpu: the GPU to compute the time and the memory for.
         counts: how much the run reads, if that is known already. Each text then counts as one token.
 
     Raises:

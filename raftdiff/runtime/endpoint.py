@@ -43,7 +43,7 @@ class RequestError(Exception):
     """Why a request has no answer.
 
     Args:
-        again: whether the same request may succeed later.
+        retryable: whether the same request may succeed later.
         after: seconds to wait before a retry.
         unreachable: whether the server is gone, also behind a tunnel or a proxy. That is no fault of the request.
     """
@@ -253,7 +253,7 @@ def _spelled(secret: str) -> str:
 def strip_credentials(address: str) -> str:
     """Remove the name and password before the host of an address.
 
-    >>> without_password("https://me:secret@example.com/v1")
+    >>> strip_credentials("https://me:secret@example.com/v1")
     'https://example.com/v1'
     """
     try:
@@ -273,7 +273,7 @@ def _parse(address: str, setting: str) -> httpx2.URL:
 
 
 async def _body(response: httpx2.Response) -> bytes:
-    """Read the raw bytes of a reply. Stops soon after LARGEST_REPLY."""
+    """Read the raw bytes of a reply. Stops soon after MAX_RESPONSE_BYTES."""
     body = bytearray()
     async with aclosing(response.aiter_raw()) as parts:
         async for part in parts:

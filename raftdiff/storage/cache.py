@@ -24,7 +24,7 @@ ABOUT = "about"
 class CacheEntry:
     """An entry of the cache.
 
-    Entry(folder=Path("runs/.cache/data-9f2c"), about="pairs of preferences.parquet", bytes=52_000_000, used=1.7e9)
+    CacheEntry(folder=Path("runs/.cache/data-9f2c"), about="pairs of preferences.parquet", bytes=52_000_000, used=1.7e9)
     """
 
     folder: Path

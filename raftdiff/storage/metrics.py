@@ -57,7 +57,7 @@ def is_finished(run_folder: Path) -> bool:
     """Whether a run has written its LoRA, and has taken no round since. Raises DataError like `read_metrics`."""
     try:
         rounds = read_meta(run_folder / "lora")["rounds"]
-    except (OSError, KeyError):  # `verify` tells what is wrong with a LoRA that is there
+    except (OSError, KeyError):  # `verify_manifest` tells what is wrong with a LoRA that is there
         return (run_folder / "lora" / MANIFEST).exists()
     return all(report.round <= rounds for report in read_metrics(run_folder / "metrics.jsonl"))
 

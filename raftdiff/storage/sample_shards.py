@@ -104,7 +104,7 @@ def list_shard(file: Path, part: int, remote_uri: str = "") -> list[Sample]:
     """List the samples of a part. Their images, latents and trajectories are on the meta device; see `read_tensors`.
 
     Args:
-        address: of the file, if another machine may have written it.
+        remote_uri: of the file, if another machine may have written it.
     """
     with pa.memory_map(str(file)) as source:
         rows = pa.ipc.open_file(source, options=_LISTED).get_batch(0).to_pylist()

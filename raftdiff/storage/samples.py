@@ -55,7 +55,7 @@ class SampleStore:
     StorageError if the disk is full. Writing a part again replaces it.
 
     Args:
-        address: where the processes of the run find each other's files, if they do not see the same run folder.
+        remote_uri: where the processes of the run find each other's files, if they do not see the same run folder.
     """
 
     def __init__(self, run_folder: Path, remote_uri: str = "") -> None:

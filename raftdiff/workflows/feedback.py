@@ -124,7 +124,7 @@ class FeedbackMetadata(BaseModel):
 class LabelCounts:
     """Counts of the labels of one principle.
 
-    Tally(principle="color", pairs=128, decided=80, ties=46, missing=2, consistency=0.9)
+    LabelCounts(principle="color", pairs=128, decided=80, ties=46, missing=2, consistency=0.9)
     """
 
     principle: str

@@ -65,7 +65,7 @@ def run(args: Namespace, console: Console) -> None:
 class LoraMixture:
     """LoRAs mixed by weight, and their evaluation on the held-out prompts.
 
-    Mixture(name="0.25 clip + 0.75 aesthetic", weights=(0.25, 0.75), evaluation=<Evaluation>)
+    LoraMixture(name="0.25 clip + 0.75 aesthetic", weights=(0.25, 0.75), evaluation=<Evaluation>)
     """
 
     name: str
@@ -78,7 +78,7 @@ class LoraMixture:
 class MergeResults:
     """The base model and all mixtures.
 
-    Soup(base=<Evaluation>, mixtures=[<Mixture>], axes=("clip", "aesthetic"))
+    MergeResults(base=<Evaluation>, mixtures=[<LoraMixture>], axes=("clip", "aesthetic"))
     """
 
     base: Evaluation

@@ -107,7 +107,7 @@ def model_folder(run_folder: Path, principle: str) -> Path:
 class PrincipleWeights:
     """The weight of each principle in overall preferences, and how well the principles' scores predict these.
 
-    Weighing(overall="overall", weights=[Weight(...)], pairs=400, combined=Interval(...), alone={"color": ...})
+    PrincipleWeights(overall="overall", weights=[Weight(...)], pairs=400, combined=Interval(...), alone={"color": ...})
     """
 
     overall: str

@@ -52,7 +52,7 @@ def run(args: Namespace, console: Console) -> None:
 class RescoredRound:
     """A round with its old and its new selection.
 
-    Rescored(round=3, scored={"0003-...": <Scored>}, before=[<Example>], after=[<Example>])
+    RescoredRound(round=3, scored={"0003-...": <ScoredSample>}, before=[<Example>], after=[<Example>])
     """
 
     round: int

@@ -39,7 +39,7 @@ class OcrReward(SampleReward):
 def edit_similarity(wanted: str, found: str) -> float:
     """Return 1 if a text contains the wanted one, otherwise less by each edit that turns one into the other, down to 0.
 
-    >>> similarity("open", "opan")
+    >>> edit_similarity("open", "opan")
     0.75
     """
     if wanted in found:

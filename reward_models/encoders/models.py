@@ -43,7 +43,7 @@ FIRST_TOKEN = {"vit": {"add_pooling_layer": False}, "deit": {"add_pooling_layer"
 
 
 class ImageEncoder(Features):
-    """L2-normalized embeddings of images. Get one from `image_encoder`, which loads each only once."""
+    """L2-normalized embeddings of images. Get one from `load_image_encoder`, which loads each only once."""
 
     model: Any
     """The torch module."""

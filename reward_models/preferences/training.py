@@ -37,7 +37,7 @@ DEFAULT_CONFIG = PreferenceTrainingConfig()
 class PreferenceModelReport:
     """The measurements of a trained preference model.
 
-    Fitted(principle=Principle(...), pairs=512, accuracy=Interval(...))
+    PreferenceModelReport(principle=Principle(...), pairs=512, accuracy=Interval(...))
     """
 
     principle: Principle

@@ -16,7 +16,7 @@ from raftdiff.storage.files import get_cache_path
 
 
 def make_samples(count: int, invalid: tuple[int, ...] = ()) -> list[Sample]:
-    """Create samples with the ids "0", "1", ... The ones in `flawed` are black images."""
+    """Create samples with the ids "0", "1", ... The ones in `invalid` are black images."""
     return [
         Sample(
             id=str(i),

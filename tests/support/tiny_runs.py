@@ -73,7 +73,7 @@ class ThreeWeights(Policy):
     modality: Literal["image"] = "image"
 
     def __init__(self, base: float = 0.0, invalid: Sequence[str] = ()) -> None:
-        """`base` is the number of the base model. Images of the prompts in `flawed` are black."""
+        """`base` is the number of the base model. Images of the prompts in `invalid` are black."""
         self.color = torch.nn.Parameter(torch.zeros(3))
         self.passes = 0
         self._base = base

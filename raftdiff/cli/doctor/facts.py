@@ -23,7 +23,7 @@ from .probes import PACKAGES, ProbeResult, probe_packages
 class PackageInfo:
     """An installed package.
 
-    Package(version="0.29.2+cu132", requires=("torch>=2.14.0",))
+    PackageInfo(version="0.29.2+cu132", requires=("torch>=2.14.0",))
     """
 
     version: str

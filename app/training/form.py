@@ -66,7 +66,7 @@ class ConfigTemplates:
 def describe_reward(reward: RewardConfig) -> str:
     """Name a reward with its options.
 
-    >>> describe(RewardConfig(name="clip", options={"model": "shapes"}))
+    >>> describe_reward(RewardConfig(name="clip", options={"model": "shapes"}))
     'clip (model shapes)'
     """
     options = ", ".join(f"{name} {value}" for name, value in reward.options.items())

@@ -86,7 +86,7 @@ _FRENCH = {
 def to_french(caption: Caption) -> str:
     """Translate the caption into French.
 
-    >>> to_french(parse("a large red cross left of a blue square on a cyan background"))
+    >>> to_french(parse_caption("a large red cross left of a blue square on a cyan background"))
     "une grande croix rouge à gauche d'un carré bleu sur un fond cyan"
     """
     if caption.count > 1:

@@ -103,7 +103,7 @@ class MergeResults:
 def make_weight_grid(count: int, parts: int) -> list[tuple[float, ...]]:
     """List every way to divide 1 among `count` LoRAs in steps of 1 / `parts`.
 
-    >>> shares(2, 2)
+    >>> make_weight_grid(2, 2)
     [(1.0, 0.0), (0.5, 0.5), (0.0, 1.0)]
     """
 

@@ -42,9 +42,9 @@ class PairJudgment:
 
     Infinite if the judge answered without probabilities, NaN if its answer was not valid.
 
-    >>> Comparison(forward=2.0, backward=0.5).preference
+    >>> PairJudgment(forward=2.0, backward=0.5).preference
     1.0
-    >>> Comparison(forward=2.0, backward=-0.5).preference  # the sample shown first, whichever it is
+    >>> PairJudgment(forward=2.0, backward=-0.5).preference  # the sample shown first, whichever it is
     0.5
     """
 

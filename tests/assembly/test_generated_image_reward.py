@@ -88,9 +88,12 @@ def test_a_text_whose_pictures_cannot_be_judged_has_no_value(model):
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"rewards": [{"name": "jpeg"}], "images_per_text": 0}, "images_per_text of the reward pictures is 0"),
-        ({"rewards": [{"name": "jpeg"}], "steps": 0}, "options of the reward pictures: sampling.num_inference_steps"),
-        ({"rewards": [{"name": "jpeg"}], "step": 2}, "pictures has no option 'step'; did you mean 'steps'"),
+        ({"rewards": [{"name": "jpeg"}], "images_per_text": 0}, "images_per_text of the reward generated-image is 0"),
+        (
+            {"rewards": [{"name": "jpeg"}], "steps": 0},
+            "options of the reward generated-image: sampling.num_inference_steps",
+        ),
+        ({"rewards": [{"name": "jpeg"}], "step": 2}, "generated-image has no option 'step'; did you mean 'steps'"),
         ({"rewards": [{"name": "length"}]}, "needs rewards of images, but length scores texts"),
         ({"rewards": [{"name": "jpg"}]}, "unknown reward 'jpg'; did you mean 'jpeg'"),
         ({"rewards": []}, "at least one reward needs a weight"),

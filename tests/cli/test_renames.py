@@ -63,7 +63,7 @@ def test_old_run_folder_gives_new_names_and_its_lora_still_loads(write):
     metrics.write_text(metrics.read_text().replace('"costs"', '"ledger"'))
     for checkpoint in (folder / "checkpoints").iterdir():
         (checkpoint / "manifest.json").unlink()
-    assert "'ledger' was renamed to 'costs'" in run_cli_failing("report", folder, code=1)
+    assert "'ledger' was renamed to 'costs'" in run_cli_failing("report", folder)
 
     config = folder / "config.yaml"
     config.write_text(config.read_text().replace("remote_uri:", "copy_to:"))

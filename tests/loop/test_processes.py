@@ -69,7 +69,7 @@ def test_processes_that_do_not_share_the_run_folder_stop_before_anything_is_samp
     def work() -> None:
         own = tmp_path / str(Accelerator().process_index)  # as on two machines without a shared disk
         settings = {"name": "run", "remote_uri": (tmp_path / "store").as_uri()}
-        with pytest.raises(ResumeError, match="not the same folder on .* to a disk that all machines share, or `copy_"):
+        with pytest.raises(ResumeError, match="not the same folder on .*`remote_uri`"):
             run_rounds(three_weights_run(tiny_config(own, name="run")))
         [sample] = ThreeWeights().sample([Prompt(text="own")], [0])
         with pytest.raises(ResumeError, match="your own data needs an `output` on a disk that all machines share"):

@@ -24,13 +24,14 @@ from transformers import (
 from raftdiff.config.schema import RunConfig
 from raftdiff.config.sections import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
-from raftdiff.core.registry import check_architecture, model_path
+from raftdiff.core.registry import model_path
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.loading import check_model_path
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.pipelines.quantization import build_quantization_config, check_quantization, quantize_on_device
+from raftdiff.runtime.architectures import check_architecture
 from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 

@@ -1,0 +1,1 @@
+"""The contracts of models, rewards and algorithms, the data that they exchange, errors, and the plugin registry."""

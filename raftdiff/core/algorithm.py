@@ -1,4 +1,4 @@
-"""The contract of an algorithm."""
+"""The contract of an algorithm: which samples to train on, and with which loss."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from typing import Any, Literal
 
 import torch
 
-from raftdiff.config.schema import RunConfig
-
 from .policy import Policy
 from .types import Batch, Example, Group, NoiseLevel, Phase, RoundReport
 
 TrainsOn = Literal["samples", "own samples", "samples and data", "data", "rollouts"]
-"""What an algorithm trains on, and so where training rows come from:
+"""Where the training examples of an algorithm come from.
 
-- `samples`: those that `select` chooses from a round's samples. A teacher can generate them, and samples of earlier
-  rounds and the user's data can be mixed in;
-- `own samples`: the same, but only new samples of the policy itself;
-- `samples and data`: `select` chooses from the user's data too, which are scored like samples;
-- `data`: the user's data alone. Nothing is sampled, and `select` is not called;
-- `rollouts`: prompts and seeds. The loss samples from the policy itself, and follows the gradient of `Batch.reward`.
+- `samples`: `select` chooses them from a round's samples. A teacher may generate these, and samples of earlier rounds
+  and the user's data may be mixed in.
+- `own samples`: on-policy. `select` chooses them from new samples of the policy itself, and nothing is mixed in.
+- `samples and data`: `select` also chooses from the user's data, which is scored like the samples.
+- `data`: offline, from the user's data alone. Nothing is sampled, and `select` is not called.
+- `rollouts`: the examples are prompts and seeds. `loss` samples from the policy itself and backpropagates through
+  `Batch.reward`. `select` is not called.
 """
+
 INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "samples": (),
     "own samples": ("algorithm.teacher", "algorithm.replay", "data"),
@@ -30,85 +30,159 @@ INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer"),
     "rollouts": ("algorithm.teacher", "algorithm.replay", "data"),
 }
-"""The settings that would bring something else to train on."""
+"""The settings that are rejected for each `TrainsOn`, because they would add examples from another source."""
 
 
 class Algorithm(ABC):
-    """How scored samples become a loss: `select` chooses the examples to train on, `loss` computes their loss.
+    """A method that turns scored samples into a training loss.
 
-    The defaults are those of RAFT. An algorithm built from a configuration is a dataclass whose fields are its options.
+    A subclass implements `select`, which chooses the examples to train on, and `loss`, which computes the loss of each.
+    All other members default to what RAFT needs. An algorithm that is built from a configuration is a dataclass, and
+    its fields are the `algorithm.options`. docs/extending.md has a complete example.
+
+    The training loop does this in each round:
+
+    1. It calls `phase`, which decides whether to generate new samples or to reuse those of an earlier round.
+    2. It samples from the policy, at the noise level that `noise` returns, and scores the samples.
+    3. It calls `select` with the scored samples, grouped by prompt.
+    4. It calls `loss` on each micro-batch of the selected examples, and minimizes the mean loss of each batch.
     """
 
     supported_policies: tuple[type[Policy], ...] = ()
     """The policies that it can train: `ImagePolicy`, `TextPolicy` or both. Empty if it can train every `Policy`."""
     value_head: bool = False
-    """Whether the policy needs a value head, which `TextPolicy.log_prob_and_value` reads."""
+    """Whether the policy needs a value head, for `TextPolicy.log_prob_and_value`."""
     needs_log_ratio: bool = False
-    """Whether selection reads `ScoredSample.log_ratio`."""
+    """Whether `select` reads `ScoredSample.log_ratio`."""
     needs_previews: bool = False
-    """Whether it trains on pruned candidates, which then keep the image and the latents of their previews."""
+    """Whether it trains on pruned candidates, which then keep the image and the latents of their last preview."""
     noise_level: float | None = None
-    """Noise level of the trajectories to sample, for algorithms that train on them: 1 for DDIM's eta, about 0.7 for
-    flow matching."""
+    """Noise level of stochastic sampling, for algorithms that train on trajectories: 1 for DDIM's eta, about 0.7 for
+    flow matching. With None, no trajectories are kept."""
     trains_on: TrainsOn = "samples"
+    """Where its training examples come from. See `TrainsOn`."""
     min_samples_per_prompt: int = 1
-    """The samples of each prompt that it needs at least, such as 2 to compare them."""
+    """Minimum of `sampling.samples_per_prompt`, such as 2 for an algorithm that compares the samples of a prompt."""
     pairs: bool = False
-    """Whether it learns from pairs. Then the user's own data are preferences, and pruning keeps the worst too."""
+    """Whether it trains on preference pairs. The user's data is then read as pairs, and pruning also keeps the worst
+    candidates."""
 
     @property
     def samples(self) -> bool:
-        """Whether rounds sample and score before they train."""
-        return "samples" in self.trains_on
+        """Whether rounds generate and score samples before they train."""
+        return self.trains_on in ("samples", "own samples", "samples and data")
 
     @property
     def predictions(self) -> int:
-        """Predictions with gradients that the loss holds at once for each example, as `raftdiff plan` counts them."""
-        return 1 + self.pairs
-
-    def validate(self, config: RunConfig) -> None:
-        """Raise ConfigError if the settings of a run do not fit the algorithm."""
-        return None
-
-    def num_samples_needed(self, samples_per_prompt: int) -> int:
-        """The number of a prompt's samples that selection needs, by default all. The others can be pruned
-        (`sampling.pruning`): the best are finished, and with `pairs` also the worst."""
-        return samples_per_prompt
-
-    def noise(self, round: int, steps: int) -> NoiseLevel | None:
-        """The noise level of a round's trajectories of `steps` steps: one for all steps, or one for each."""
-        return self.noise_level
-
-    def passes(self, steps: int) -> int:
-        """Denoiser passes of the loss for each sample of an example, as `raftdiff plan` counts them: 3 for a prediction
-        with gradients, and 1 for one without. `steps` is the length of trajectories."""
-        return 3
-
-    def phase(self, round: int, reports: Sequence[RoundReport]) -> Phase:
-        """What the round does, given the reports of earlier rounds. The base model's report comes first."""
-        return Phase(sampled_round=round)
+        """The number of predictions with gradients that `loss` holds in memory per example, for `raftdiff plan`."""
+        return 2 if self.pairs else 1
 
     @abstractmethod
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """Choose the examples to train on. Depends on the arguments alone. An empty list skips training."""
+        """Choose the examples to train on in this round.
 
-    def measure_rounding(self, policy: Any, examples: Iterable[Example]) -> float:
-        """Measure how far rounding alone moves what the loss clips. The loss gets the result as `Batch.rounding`.
-
-        It is called before a round of several updates, until a result is not 0.
+        The result must depend on the arguments alone, because every process and a resumed run compute it again.
 
         Args:
-            policy: the policy, still as it was when it sampled.
-            examples: some of the round's examples. Each is read from disk when it is asked for.
+            groups: the scored samples, one group for each prompt. Images, latents and trajectories have their shapes
+                but no data (see `Sample`).
+            round: the number of the round, from 1.
+            seed: the seed of the run. Derive random choices from it and `round`.
+            phase: the result of `phase` for this round.
 
         Returns:
-            The smallest clip range that rounding seldom exceeds, or 0 if it does not matter.
-
-        Raises:
-            ConfigError: the configured clip range is smaller.
+            The training examples. If there are none, the round does not train.
         """
-        return 0.0
 
     @abstractmethod
     def loss(self, policy: Any, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """Per-example losses [B] with gradients, and metrics [B] to log."""
+        """Compute the loss of each example of a micro-batch.
+
+        The training loop averages the losses as they are. Applying `batch.weight_B` is up to this method.
+
+        Args:
+            policy: the `Policy` being trained. A subclass may annotate it as one of its `supported_policies`.
+            batch: B examples with their tensors, their weights, and the noise of this training step.
+
+        Returns:
+            The losses, [B], with gradients, and the metrics to log by name, each [B].
+        """
+
+    def validate(self, config: Any) -> None:
+        """Check the options of the algorithm against each other and against the settings of the run.
+
+        Args:
+            config: the `raftdiff.RunConfig` of the run. Subclasses annotate it as such; `core` is below `config` and
+                does not import it.
+
+        Raises:
+            ConfigError: the algorithm cannot run with these settings.
+        """
+        return None
+
+    def phase(self, round: int, reports: Sequence[RoundReport]) -> Phase:
+        """Decide which samples a round selects from, and its learning rate factor and KL coefficient.
+
+        Args:
+            round: the number of the round, from 1.
+            reports: the reports of all earlier rounds, starting with that of the base model (round 0).
+
+        Returns:
+            The phase of the round. By default, every round generates new samples.
+        """
+        return Phase(sampled_round=round)
+
+    def noise(self, round: int, steps: int) -> NoiseLevel | None:
+        """Return the noise level at which a round samples its trajectories.
+
+        Args:
+            round: the number of the round, from 1.
+            steps: the number of denoising steps in a trajectory.
+
+        Returns:
+            One level for all steps, one for each step, or None to keep no trajectories. By default, `noise_level`.
+        """
+        return self.noise_level
+
+    def num_samples_needed(self, samples_per_prompt: int) -> int:
+        """Return how many samples of each prompt `select` needs.
+
+        The others may be pruned (`sampling.pruning`). The best candidates are finished, and with `pairs` also the
+        worst.
+
+        Args:
+            samples_per_prompt: the number of candidates for each prompt.
+
+        Returns:
+            The number of candidates to finish. By default, all of them.
+        """
+        return samples_per_prompt
+
+    def passes(self, steps: int) -> int:
+        """Count the denoiser passes that `loss` takes for each sample of an example, for `raftdiff plan`.
+
+        Args:
+            steps: the number of denoising steps in a trajectory.
+
+        Returns:
+            3 for each prediction with gradients, plus 1 for each prediction without.
+        """
+        return 3
+
+    def measure_rounding(self, policy: Any, examples: Iterable[Example]) -> float:
+        """Measure the rounding error of the quantity that the loss clips, such as the probability ratio.
+
+        It is called before each round of more than one optimizer step, until it returns a value other than 0. `loss`
+        gets the result as `Batch.rounding`.
+
+        Args:
+            policy: the `Policy` being trained, not updated since it sampled.
+            examples: some of the round's examples, read lazily from disk.
+
+        Returns:
+            The smallest clip range that rounding errors seldom exceed, or 0 if they do not matter.
+
+        Raises:
+            ConfigError: the configured clip range is smaller than that.
+        """
+        return 0.0

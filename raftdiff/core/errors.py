@@ -1,6 +1,7 @@
-"""Errors that say what happened, in which file or value, and what to do next.
+"""The exceptions of raftdiff, and helpers to format their messages.
 
-Each inherits from `RaftdiffError` and from the built-in exception that fits, so you can catch either one.
+A message is one line that names the problem, the file or setting, and the remedy. Each exception inherits from
+`RaftdiffError` and from the matching built-in exception, so you can catch either one.
 """
 
 import errno
@@ -8,29 +9,45 @@ import re
 import reprlib
 
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-_VALUES = reprlib.Repr()
-_VALUES.maxstring = _VALUES.maxother = 100
-_VALUES.maxlong = 60
+
+_SHORT_REPR = reprlib.Repr()
+_SHORT_REPR.maxstring = 100
+_SHORT_REPR.maxother = 100
+_SHORT_REPR.maxlong = 60
+
+# C0 except tab and line feed, DEL and C1, line and paragraph separators, bidirectional text marks, surrogates.
+_CONTROL_CHARACTERS = re.compile(
+    "[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
+)
 
 
 def short_repr(value: object) -> str:
-    """Return the `repr` of a value for an error message, cut to about 100 characters."""
+    """Format a value for an error message.
+
+    Args:
+        value: any object.
+
+    Returns:
+        Its `repr`, truncated to about 100 characters.
+    """
     try:
-        return _VALUES.repr(value)
-    except ValueError:  # Python refuses to print an integer of more than 4300 digits
+        return _SHORT_REPR.repr(value)
+    except ValueError:  # Python does not convert integers of more than 4300 digits to strings
         return "an integer with thousands of digits"
 
 
 def truncate(text: str, most: int = 400) -> str:
-    """Put a text on one line for an error message and cut it to about `most` characters."""
+    """Shorten a text to one line for an error message.
+
+    Args:
+        text: any text.
+        most: the maximum number of characters to keep.
+
+    Returns:
+        The text with its whitespace collapsed, followed by "..." if it was truncated.
+    """
     line = " ".join(text.split())
     return line if len(line) <= most else f"{line[:most]}..."
-
-
-# C0 except tab and line feed, DEL and C1, line and paragraph separators, marks of text direction, surrogates.
-_CONTROL = re.compile(
-    "[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
-)
 
 
 def escape_control_characters(text: str) -> str:
@@ -38,17 +55,29 @@ def escape_control_characters(text: str) -> str:
 
     >>> escape_control_characters("\x1b[2J")
     '\\x1b[2J'
+
+    Args:
+        text: untrusted text.
+
+    Returns:
+        Text that is safe to print. Tabs and line feeds are kept.
     """
-    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+    return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def mask_passwords(text: str) -> str:
-    """Hide the password of each address in a text.
+    """Hide the password of each URL in a text.
 
     >>> mask_passwords("cannot open sftp://me:secret@example.com/runs")
     'cannot open sftp://me:[hidden]@example.com/runs'
+
+    Args:
+        text: any text.
+
+    Returns:
+        The text with `[hidden]` in place of each password.
     """
-    return re.sub(r"(://[^/:\s]*:)(?!\d+/)\S*@", r"\1[hidden]@", text)  # digits and a slash are a port
+    return re.sub(r"(://[^/:\s]*:)(?!\d+/)\S*@", r"\1[hidden]@", text)  # digits followed by a slash are a port
 
 
 class RaftdiffError(Exception):
@@ -77,7 +106,7 @@ class WeightsError(RaftdiffError, ValueError):
 
 
 class MissingExtraError(RaftdiffError, ImportError):
-    """An optional package is missing. The message says how to install it."""
+    """An optional package is missing. The message has the command that installs it."""
 
 
 class RunLockedError(RaftdiffError, RuntimeError):
@@ -97,7 +126,7 @@ class ScoringError(RaftdiffError, RuntimeError):
 
 
 class EndpointError(RaftdiffError, ConnectionError):
-    """A server does not answer."""
+    """A server does not respond."""
 
 
 class TrainingError(RaftdiffError, ArithmeticError):

@@ -1,6 +1,7 @@
-"""Names of rewards, judges, algorithms and other units, and where to import each one. A unit is imported on first use.
+"""The registries of plugins (rewards, algorithms, judges, policies, prompts, models), and validation of their options.
 
-To add a unit, write one file and add one line to a table below. Another package adds one with an entry point:
+A plugin is imported on first use. To add one, write one file and add one line to a table below. Another package adds
+one with an entry point:
 
     [project.entry-points."raftdiff.rewards"]
     my-reward = "my_package.rewards:MyReward"
@@ -20,18 +21,15 @@ from difflib import get_close_matches
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
-from .errors import ConfigError, MissingExtraError, WeightsError, short_repr
+from .errors import ConfigError, MissingExtraError, short_repr
 from .renames import find_new_name
 
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig, PreTrainedModel
-
-Value = TypeVar("Value")
+_ValueT = TypeVar("_ValueT")
 
 # What other trainers call our settings and algorithms. They are suggested in errors, not accepted.
-OTHER_NAMES = {
+_SYNONYMS = {
     "lr": "learning_rate",
     "lr_scheduler": "schedule",
     "lr_scheduler_type": "schedule",
@@ -59,96 +57,136 @@ OTHER_NAMES = {
 
 
 def find_closest_name(name: str, names: Iterable[str]) -> str | None:
-    """Return the known name that an unknown one may mean, if any is similar."""
-    known = {other.lower(): other for other in names}
-    close = get_close_matches(OTHER_NAMES.get(name.lower(), name.lower()), known, n=1)
-    return known[close[0]] if close else None
+    """Find the valid name that a misspelled name or a synonym may mean, ignoring case.
+
+    Args:
+        name: a name that was not recognized.
+        names: the valid names.
+
+    Returns:
+        The most similar of `names`, or None if none is similar.
+    """
+    by_lowercase = {known.lower(): known for known in names}
+    query = _SYNONYMS.get(name.lower(), name.lower())
+    matches = get_close_matches(query, by_lowercase, n=1)
+    return by_lowercase[matches[0]] if matches else None
 
 
 def suggest_name(name: str, names: Collection[str]) -> str:
-    """Suggest the known name nearest to an unknown one, as the end of an error message. Empty if none is similar.
+    """Suggest a valid name in place of an unknown one.
 
     >>> suggest_name("asthetic", ["clip", "aesthetic"])
     "; did you mean 'aesthetic'?"
+
+    Args:
+        name: a name that was not recognized.
+        names: the valid names.
+
+    Returns:
+        A suffix for an error message with the new or the most similar name, or "" if there is none.
     """
     if new_name := find_new_name(name, names):
         return f"; it was renamed to {new_name!r}"
-    found = find_closest_name(name, names)
-    return f"; did you mean {found!r}?" if found else ""
+    closest = find_closest_name(name, names)
+    return f"; did you mean {closest!r}?" if closest else ""
 
 
 def check_choice(option: str, value: object, choices: object) -> None:
-    """Raise ConfigError unless the value of an option is one of `choices`, a Literal type."""
-    known = get_args(choices)
-    if value not in known:
-        raise ConfigError(f"{option} is {value!r}{suggest_name(str(value), known)} (choose from {', '.join(known)})")
+    """Check that an option has one of the allowed values.
+
+    Args:
+        option: the name of the option, for the error message.
+        value: its value.
+        choices: a `Literal` type of strings.
+
+    Raises:
+        ConfigError: the value is not one of `choices`.
+    """
+    allowed = get_args(choices)
+    if value not in allowed:
+        suggestion = suggest_name(str(value), allowed)
+        raise ConfigError(f"{option} is {value!r}{suggestion} (choose from {', '.join(allowed)})")
 
 
 def validate_options(
-    unit: Callable[..., object], options: Mapping[str, object], where: str, *, page: str
+    plugin: Callable[..., object], options: Mapping[str, object], where: str, *, page: str
 ) -> dict[str, object]:
-    """Validate the options of a unit and convert each to the type of its parameter.
+    """Validate the options of a plugin against its signature.
 
     Args:
-        unit: the class or function that takes the options.
-        where: names the unit in errors.
-        page: the page that documents the options.
+        plugin: the class or function that takes the options.
+        options: the keyword arguments from the configuration.
+        where: the name of the plugin in error messages.
+        page: the documentation page of the options, for error messages.
+
+    Returns:
+        The options, each converted to the type of its parameter. `~` is expanded where that type includes `Path`.
 
     Raises:
-        ConfigError: an option is unknown, missing or of the wrong type.
+        ConfigError: an option is unknown, missing, NaN or of the wrong type.
     """
-    accepted = inspect.signature(unit).parameters
-    takes_any = any(p.kind is p.VAR_KEYWORD for p in accepted.values())
+    parameters = inspect.signature(plugin).parameters
+    takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     for name in options:
-        if name not in accepted and (not takes_any or find_new_name(name, accepted)):
-            raise ConfigError(
-                f"{where} has no option {name!r}{suggest_name(name, accepted)} (it has {', '.join(accepted) or 'none'})"
-            )
-    for name, parameter in accepted.items():
-        if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD and name not in options:
+        # An old name is an error even if **kwargs would accept it.
+        if name not in parameters and (not takes_kwargs or find_new_name(name, parameters)):
+            available = ", ".join(parameters) or "none"
+            raise ConfigError(f"{where} has no option {name!r}{suggest_name(name, parameters)} (it has {available})")
+    for name, parameter in parameters.items():
+        is_required = parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
+        if is_required and name not in options:
             raise ConfigError(f"{where} needs the option {name!r}; see {page}")
-    hints = get_type_hints(unit if is_dataclass(unit) else unit.__init__, include_extras=True)
+
+    hints = get_type_hints(plugin if is_dataclass(plugin) else plugin.__init__, include_extras=True)
     converted = {
-        name: validate_type(value, hints.get(name, object), f"{where}: option {name!r}", parts=False)
+        name: validate_type(value, hints.get(name, object), f"{where}: option {name!r}", show_location=False)
         for name, value in options.items()
     }
     for name, value in converted.items():
-        if isinstance(value, float) and math.isnan(value):  # a plain `float` lets it through
+        if isinstance(value, float) and math.isnan(value):  # pydantic accepts NaN for a plain `float`
             raise ConfigError(f"{where}: option {name!r} is NaN; give a number")
         if isinstance(value, str) and Path in get_args(hints.get(name)):
             converted[name] = os.path.expanduser(value)
     return converted
 
 
-def validate_type(value: object, hint: type[Value], where: str, *, parts: bool = True) -> Value:
+def validate_type(value: object, hint: type[_ValueT], where: str, *, show_location: bool = True) -> _ValueT:
     """Convert a value to a type with pydantic.
 
-    Values of types that pydantic does not know are returned unchanged. With `parts`, `where` is a dotted path, and
-    errors extend it to the part of the value that is wrong.
+    Args:
+        value: the value to convert.
+        hint: the type.
+        where: the name of the value in error messages.
+        show_location: append the dotted path of the invalid item to `where`, as in `include.0.count`.
+
+    Returns:
+        The converted value, or `value` itself if pydantic does not support the type.
 
     Raises:
         ConfigError: the value is not of this type.
     """
-    from pydantic import PydanticUserError, TypeAdapter, ValidationError  # not needed until a unit is built
+    from pydantic import PydanticUserError, TypeAdapter, ValidationError  # not needed until a plugin is built
 
     if get_origin(hint) is Literal:
         check_choice(where, value, hint)
     try:
         return TypeAdapter(hint).validate_python(value)
     except ValidationError as error:
-        first = error.errors(include_url=False)[0]
-        key = "".join(f".{part}" for part in first["loc"]) if parts else ""
-        raise ConfigError(
-            f"{where}{key}: {first['msg'].removeprefix('Value error, ')}, found {short_repr(first['input'])}"
-        ) from None
-    except PydanticUserError:  # a type that only the unit knows
-        return cast(Value, value)
+        details = error.errors(include_url=False)[0]
+        location = "".join(f".{key}" for key in details["loc"]) if show_location else ""
+        message = details["msg"].removeprefix("Value error, ")
+        raise ConfigError(f"{where}{location}: {message}, found {short_repr(details['input'])}") from None
+    except PydanticUserError:  # an unsupported type, which the plugin validates itself
+        return cast(_ValueT, value)
 
 
 class Registry:
-    """The units of one kind, by name: name -> "module:Class".
+    """A table of plugins that are imported by name.
 
-    `kind` names them in errors. An entry point cannot replace a built-in name.
+    Args:
+        kind: what error messages call the plugins, such as "reward".
+        targets: the "module:Class" of each built-in plugin, by name.
+        entry_point_group: the group in which other packages register plugins. They cannot replace built-in ones.
     """
 
     def __init__(self, kind: str, targets: Mapping[str, str], *, entry_point_group: str) -> None:
@@ -157,39 +195,52 @@ class Registry:
         self._entry_point_group = entry_point_group
 
     def names(self) -> list[str]:
-        """Sorted names of all units, built in or from entry points of other packages."""
-        return sorted(self._all_targets())
+        """Return the sorted names of all plugins, built in or from other packages."""
+        return sorted(self._find_all_targets())
 
     def load(self, name: str, *, allow_code: bool = False) -> Any:
-        """Import the class or function registered as `name`. With `allow_code`, also accept "module:Class".
+        """Import a plugin.
+
+        Args:
+            name: a registered name, or "module:Class".
+            allow_code: whether "module:Class" is allowed. Importing it runs arbitrary code.
+
+        Returns:
+            The class or function.
 
         Raises:
             ConfigError: the name is unknown, or "module:Class" is not allowed or does not exist.
-            MissingExtraError: the unit needs a package that is not installed.
+            MissingExtraError: the plugin needs a package that is not installed.
         """
         if ":" in name:
             if not allow_code:
                 raise ConfigError(
                     f"{self._kind} {name!r} imports code, which a file cannot allow by itself; add --allow-code to the "
-                    f"command line, or choose from {self._listing()}"
+                    f"command line, or choose from {self._format_names()}"
                 )
             return self._import(name, name)
-        if name in self._targets:  # without reading the entry points of all installed packages
+        if name in self._targets:  # avoids reading the entry points of all installed packages
             return self._import(name, self._targets[name])
-        targets = self._all_targets()
+        targets = self._find_all_targets()
         if name not in targets:
             raise ConfigError(
-                f"unknown {self._kind} {name!r}{suggest_name(name, targets)} (choose from {self._listing()})"
+                f"unknown {self._kind} {name!r}{suggest_name(name, targets)} (choose from {self._format_names()})"
             )
         return self._import(name, targets[name])
 
     def describe(self, name: str) -> str:
-        """One line about a unit: the first of its docstring, or how to install the package that it needs.
+        """Describe a plugin in one line.
 
-        The source of a built-in unit is read, not imported, so that listing all of them is fast.
+        The source of a built-in plugin is parsed instead of imported, so that listing all of them is fast.
+
+        Args:
+            name: a registered name.
+
+        Returns:
+            The first line of its docstring or, if it needs a missing package, how to install that.
 
         Raises:
-            ConfigError: an unknown name.
+            ConfigError: the name is unknown.
         """
         try:
             docstring = self._read_docstring(name) if name in self._targets else self.load(name).__doc__
@@ -198,69 +249,74 @@ class Registry:
         return (docstring or "").strip().split("\n")[0]
 
     def _read_docstring(self, name: str) -> str | None:
-        """The docstring of a built-in unit. Raises MissingExtraError if its module could not be imported."""
-        module_name, _, unit_name = self._targets[name].partition(":")
+        """Parse the docstring of a built-in plugin. Raises MissingExtraError if its module needs a missing package."""
+        module_name, _, class_name = self._targets[name].partition(":")
         spec = find_spec(module_name)
         assert spec is not None and spec.origin is not None
-        statements = ast.parse(Path(spec.origin).read_text(encoding="utf-8")).body
-        for statement in statements:
-            if isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
+        source = Path(spec.origin).read_text(encoding="utf-8")
+        definitions = {}
+        for statement in ast.parse(source).body:
+            if isinstance(statement, ast.ClassDef | ast.FunctionDef):
+                definitions[statement.name] = statement
+            elif isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
                 package = statement.module.partition(".")[0]
                 if find_spec(package) is None:
-                    raise self._missing_extra(name, package)
-        units = (s for s in statements if isinstance(s, ast.ClassDef | ast.FunctionDef) and s.name == unit_name)
-        return ast.get_docstring(next(units))
+                    raise self._missing_extra_error(name, package)
+        return ast.get_docstring(definitions[class_name])
 
-    def _all_targets(self) -> dict[str, str]:
-        others = {point.name: point.value for point in metadata.entry_points(group=self._entry_point_group)}
-        return others | self._targets
+    def _find_all_targets(self) -> dict[str, str]:
+        entry_points = metadata.entry_points(group=self._entry_point_group)
+        external = {entry_point.name: entry_point.value for entry_point in entry_points}
+        return external | self._targets
 
-    def _listing(self) -> str:
+    def _format_names(self) -> str:
         return ", ".join(self.names())
 
     def _import(self, name: str, target: str) -> Any:
         module_name, _, class_name = target.partition(":")
-        if not all(part.isidentifier() for part in [*module_name.split("."), class_name]):
+        identifiers = [*module_name.split("."), class_name]
+        if not all(identifier.isidentifier() for identifier in identifiers):
             raise ConfigError(f"{self._kind} {name!r}: {target!r} is not of the form package.module:Class")
         try:
             module = importlib.import_module(module_name)
         except ModuleNotFoundError as error:
             missing = error.name or module_name
-            if f"{module_name}.".startswith(f"{missing}."):
+            if module_name == missing or module_name.startswith(f"{missing}."):  # the plugin itself, not a dependency
                 raise ConfigError(
                     f"{self._kind} {name!r}: there is no module {missing!r}; install its package or add its folder "
                     "to PYTHONPATH"
                 ) from error
-            raise self._missing_extra(name, missing) from error
-        unit = getattr(module, class_name, None)
-        if not callable(unit):
+            raise self._missing_extra_error(name, missing) from error
+        plugin = getattr(module, class_name, None)
+        if not callable(plugin):
             raise ConfigError(
                 f"{self._kind} {name!r}: module {module_name!r} has no class {class_name!r}"
                 f"{suggest_name(class_name, vars(module))}"
             )
-        return unit
+        return plugin
 
-    def _missing_extra(self, name: str, package: str) -> MissingExtraError:
+    def _missing_extra_error(self, name: str, package: str) -> MissingExtraError:
+        command = _get_install_command(package)
         return MissingExtraError(
-            f"{self._kind} {name!r} needs the package {package!r}, which is not installed: {_install_command(package)}"
+            f"{self._kind} {name!r} needs the package {package!r}, which is not installed: {command}"
         )
 
 
-def _install_command(module: str) -> str:
-    """The pip command that installs `module`, as an extra of this package if there is one for it."""
-    package = _normalize(module.partition(".")[0])
+def _get_install_command(module: str) -> str:
+    """Return the pip command that installs `module`, through an extra of raftdiff if one includes it."""
+    package = _normalize_package_name(module.partition(".")[0])
     try:
         requirements = metadata.requires("raftdiff") or []
     except metadata.PackageNotFoundError:  # run from a checkout that is not installed
         requirements = []
     for requirement in requirements:
-        match = re.match(r"([\w.-]+).*\bextra == [\"']([\w.-]+)[\"']", requirement)
-        if match and _normalize(match[1]) == package:
-            return f"pip install 'raftdiff[{match[2]}]'"
+        match = re.match(r"(?P<package>[\w.-]+).*\bextra == [\"'](?P<extra>[\w.-]+)[\"']", requirement)
+        if match and _normalize_package_name(match["package"]) == package:
+            return f"pip install 'raftdiff[{match['extra']}]'"
     return f"pip install {package}"
 
 
-def _normalize(package: str) -> str:
+def _normalize_package_name(package: str) -> str:
     return re.sub(r"[-_.]+", "-", package).lower()
 
 
@@ -321,7 +377,7 @@ ALGORITHMS = Registry(
     entry_point_group="raftdiff.algorithms",
 )
 ALGORITHM_ALIASES = dict.fromkeys(("grpo", "flow-grpo", "ddpo"), "policy-gradient")
-"""Methods that an algorithm is with its defaults, by the names of their papers."""
+"""Names from papers that are accepted for a registered algorithm, whose defaults implement them."""
 JUDGES = Registry(
     "judge",
     {
@@ -359,67 +415,16 @@ MODELS = Registry(
 
 
 def model_path(name: str, part: str) -> str:
-    """Return the folder of a packaged model.
+    """Resolve the name of a packaged model to its folder.
 
     Args:
-        name: a model that ships with a package, such as `shapes`. Any other name is returned, with `~` expanded.
-        part: the part that is needed: `pipeline`, `text`, `clip` or `aesthetic`.
+        name: a model that ships with a package, such as `shapes`, or any path or Hub id.
+        part: the component of a packaged model: `pipeline`, `text`, `clip` or `aesthetic`.
+
+    Returns:
+        The folder of that component. If `name` is not a packaged model, `name` itself with `~` expanded.
     """
-    return str(MODELS.load(name)(part)) if name in MODELS.names() else os.path.expanduser(name)
-
-
-_TASKS = {  # the tasks by which transformers lists its models; a model that several lists name has the first
-    "SEQ_TO_SEQ_CAUSAL_LM": "an encoder-decoder",
-    "CAUSAL_LM": "a causal language model",
-    "IMAGE_TEXT_TO_TEXT": "a vision-language model",
-    "SEQUENCE_CLASSIFICATION": "a text classifier",
-    "MASKED_LM": "a text encoder",
-    "TEXT_ENCODING": "a text encoder",
-    "ZERO_SHOT_IMAGE_CLASSIFICATION": "a CLIP or its like",
-    "IMAGE_CLASSIFICATION": "an image classifier",
-    "IMAGE": "an image encoder",
-    "OBJECT_DETECTION": "an object detector",
-    "ZERO_SHOT_OBJECT_DETECTION": "an object detector that reads prompts",
-    "SPEECH_SEQ_2_SEQ": "a speech recognizer",
-}
-
-
-def describe_architecture(config: PreTrainedConfig) -> str:
-    """Say what a model of transformers is by its configuration: `an encoder-decoder (T5ForConditionalGeneration)`."""
-    published = _published(config)
-    kind = next((words for task, words in _TASKS.items() if published in _models(task, "_NAMES")), None)
-    return f"{kind or f'of type {config.model_type}'} ({published or type(config).__name__})"
-
-
-def check_architecture(kind: type[PreTrainedModel], config: PreTrainedConfig, place: str) -> None:
-    """Check by its configuration alone that a model is of the kind that is needed, before its weights are downloaded.
-
-    Args:
-        kind: the class of transformers that will load it, such as `AutoModelForCausalLM` or `CLIPModel`.
-        config: its configuration, as transformers reads it.
-        place: its hub id or folder, for the error message.
-
-    Raises:
-        WeightsError: it is of another kind.
-    """
-    mapping = getattr(kind, "_model_mapping", None)  # of the Auto classes
-    needed = next((task for task in _TASKS if mapping is _models(task)), None)
-    fits = isinstance(config, kind.config_class) if mapping is None else type(config) in mapping
-    if fits and needed and _published(config) not in _models(needed, "_NAMES"):
-        fits = not any(_published(config) in _models(task, "_NAMES") for task in _TASKS)  # an architecture of its own
-    if not fits:
-        wanted = _TASKS[needed] if needed else f"a {kind.__name__}"
-        raise WeightsError(f"{place} is {describe_architecture(config)}, but {wanted} is needed here")
-
-
-def _published(config: PreTrainedConfig) -> str:
-    architectures: list[str] | None = getattr(config, "architectures", None)
-    return architectures[0] if architectures else ""
-
-
-def _models(task: str, suffix: str = "") -> Collection[object]:
-    """What transformers lists for a task: model classes by configuration, or with `_NAMES` the names of the classes."""
-    from transformers.models.auto import modeling_auto
-
-    models: Mapping[object, object] = getattr(modeling_auto, f"MODEL_FOR_{task}_MAPPING{suffix}")
-    return models.values() if suffix else models
+    if name not in MODELS.names():
+        return os.path.expanduser(name)
+    get_folder = MODELS.load(name)
+    return str(get_folder(part))

@@ -24,13 +24,27 @@ RENAMED = {
 
 
 def find_new_name(name: str, known_names: Collection[str]) -> str | None:
-    """Return the new name of `name` if it is one of `known_names`, and None otherwise."""
+    """Look up the new name of a renamed setting, option, reward or command.
+
+    Args:
+        name: a name that was not recognized.
+        known_names: the names that are valid where `name` was given.
+
+    Returns:
+        The new name if it is one of `known_names`, and None otherwise.
+    """
     new_name = RENAMED.get(name)
     return new_name if new_name in known_names else None
 
 
 def describe_old_run(path: object, old_name: str, new_name: str) -> str:
-    """Return the error message for a file of a run folder that has an old name in it."""
+    """Return the error message for a file of a run folder that has an old name in it.
+
+    Args:
+        path: the file.
+        old_name: the name that was found in it.
+        new_name: the name that replaces it.
+    """
     return (
         f"{path} was written by an earlier version of raftdiff: {old_name!r} was renamed to {new_name!r}, among others "
         "(CHANGELOG.md). Open the run with that version, or train its LoRA further with adapter.init_from"

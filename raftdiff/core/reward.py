@@ -1,4 +1,11 @@
-"""The contract of a reward."""
+"""The contracts of rewards.
+
+    Reward                      scores a batch of samples
+    ├── SampleReward            scores one sample at a time
+    └── DifferentiableReward    also scores image tensors, with gradients
+
+docs/extending.md has examples.
+"""
 
 from __future__ import annotations
 
@@ -9,93 +16,107 @@ from typing import Literal
 
 import torch
 
-from raftdiff.config.sections import FrameSelection
-
+from .fields import FrameSelection
 from .types import Modality, Sample
 
 DistanceMetric = Literal["rms", "cosine", "squared"]
 """Distance between feature vectors: root mean square difference, one minus the cosine, or squared distance."""
 
 
-def split_frames(sample: Sample, frames: FrameSelection) -> list[Sample]:
-    """Take a video apart into samples of one image each. Any other sample is returned as it is."""
-    if sample.image is None or sample.image.dim() == 3:
-        return [sample]
-    last = len(sample.image) - 1
-    if isinstance(frames, int):
-        places = torch.linspace(0, last, min(frames, last + 1)).round().long().tolist()
-    else:
-        places = [{"first": 0, "middle": last // 2, "last": last}[frames]]
-    return [replace(sample, image=sample.image[i]) for i in places]
-
-
-class Features(ABC):
-    """Feature vectors of samples, to measure diversity with."""
-
-    metric: DistanceMetric = "cosine"
-    weights_from: str | None = None
-    """Where the weights come from, for the record in checkpoints."""
-    models: Sequence[torch.nn.Module] = ()
-    """As `Reward.models`."""
-
-    @abstractmethod
-    def __call__(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """float32 [B, D] on the CPU."""
-
-
 class Reward(ABC):
-    """Scores samples; higher is better."""
+    """A function that scores samples. Higher is better.
+
+    A subclass sets `name` and implements `score`. The other attributes are optional. Return raw values on any scale:
+    the training loop weights and combines the rewards of a run, as the setting `combine` specifies.
+    """
 
     name: str
-    """What reports call it."""
+    """Its name in reports and metrics."""
     modality: Modality | None = None
-    """What it scores; None for images and texts alike."""
+    """The modality that it can score, or None for both."""
     weights_from: str | None = None
-    """Where its weights come from, for the record in checkpoints."""
+    """The source of its weights, which is recorded in checkpoints."""
     frames: FrameSelection = 4
-    """Frames of a video that it scores, one by one. The score of the video is their mean."""
+    """The frames of a video to score. Each is scored as an image, and the score of the video is their mean."""
     features: Features | None = None
-    """Features to measure diversity with in place of pixels."""
+    """A feature extractor that measures diversity instead of pixels."""
     is_statistic: bool = False
-    """Whether it only describes samples, such as their size, and does not say which are better. As a held-out reward it
-    is shown, and no verdict on a run depends on it."""
+    """Whether it only describes samples, such as their file size, and does not measure quality. As a held-out reward it
+    is then reported, but does not affect the verdict on a run."""
     scorings: int = 0
-    """Samples scored so far, for the ledger. The loop counts them."""
+    """Samples scored so far, for cost tracking. The training loop updates it."""
     models: Sequence[torch.nn.Module] = ()
-    """Its frozen models. They can leave the GPU while it does not score, and come back when they are called."""
+    """Its frozen models. They may be offloaded to the CPU between uses, and return to the GPU when they are called."""
     is_remote: bool = False
-    """Whether another machine or device computes it, so that it can score some samples while the model generates
-    more."""
+    """Whether it runs on another machine or device, so that scoring can overlap with sampling."""
 
     @abstractmethod
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score one or more samples, float32 [B] on the CPU. NaN marks one that could not be scored, never 0."""
+        """Score a batch of samples.
+
+        Args:
+            samples: B samples, at least one. Each has its `prompt`, and an `image` (uint8 [3, H, W] on the CPU) or a
+                `text`.
+
+        Returns:
+            float32 [B] on the CPU. A sample that cannot be scored gets NaN, never 0, which would count as a score.
+        """
 
 
 class SampleReward(Reward):
-    """A reward that scores each sample by itself."""
+    """A reward that scores one sample at a time. A subclass sets `name` and implements `score_sample`.
+
+    >>> from raftdiff.core.types import Prompt
+    >>> class Brevity(SampleReward):
+    ...     name = "brevity"
+    ...     modality = "text"
+    ...
+    ...     def score_sample(self, sample):
+    ...         return -len(sample.text.split())
+    >>> Brevity().score([Sample(id="0", prompt=Prompt(text="Name a shape."), seed=0, text="a circle")])
+    tensor([-2.])
+    """
 
     @abstractmethod
     def score_sample(self, sample: Sample) -> float:
-        """Score one sample; NaN if it cannot be scored."""
+        """Score one sample.
+
+        Args:
+            sample: a sample with its image or text.
+
+        Returns:
+            The score, or NaN if the sample cannot be scored.
+        """
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Call `score_sample` on each sample. See `Reward.score`."""
         return torch.tensor([self.score_sample(sample) for sample in samples], dtype=torch.float32)
 
 
 class DifferentiableReward(Reward):
-    """A reward of images that also has gradients, which `reward-gradient` trains on."""
+    """An image reward that the algorithm `reward-gradient` can backpropagate through."""
 
     modality: Modality | None = "image"
 
     @classmethod
     def check_gradients(cls, options: Mapping[str, object]) -> None:
-        """Raise ConfigError if the reward has no gradients with these options. Called before it is built."""
+        """Check that the reward is differentiable with these options, before it is built.
+
+        Args:
+            options: the options of the reward in the configuration.
+
+        Raises:
+            ConfigError: the reward has no gradients with these options.
+        """
         return None
 
     @abstractmethod
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
-        """Score images, float32 [B, 3, H, W] in [0, 1] on any device, as `score` does up to rounding.
+        """Score image tensors differentiably. The result must equal that of `score` up to rounding.
+
+        Args:
+            images: float32 [B, 3, H, W] in [0, 1], on any device.
+            prompts: the text of each image's prompt.
 
         Returns:
             float32 [B] on any device, with gradients to `images`.
@@ -104,10 +125,55 @@ class DifferentiableReward(Reward):
 
 @dataclass(frozen=True, kw_only=True)
 class WeightedReward:
-    """A reward and its weight in the combination. With weight 0 its values are only recorded.
+    """A reward with its weight in the combined reward.
 
     WeightedReward(reward=ClipReward(), weight=0.5)
     """
 
     reward: Reward
     weight: float = 1.0
+    """With 0, the reward is recorded but not trained on."""
+
+
+class Features(ABC):
+    """A feature extractor. Diversity is measured by the distances between the features of samples."""
+
+    metric: DistanceMetric = "cosine"
+    """The distance between two feature vectors."""
+    weights_from: str | None = None
+    """The source of its weights, which is recorded in checkpoints."""
+    models: Sequence[torch.nn.Module] = ()
+    """Its frozen models. See `Reward.models`."""
+
+    @abstractmethod
+    def __call__(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Compute a feature vector for each sample.
+
+        Args:
+            samples: B samples with their images or texts.
+
+        Returns:
+            float32 [B, D] on the CPU.
+        """
+
+
+def split_frames(sample: Sample, frames: FrameSelection) -> list[Sample]:
+    """Split a video into samples of one frame each.
+
+    Args:
+        sample: any sample.
+        frames: `first`, `middle`, `last`, or the maximum number of evenly spaced frames.
+
+    Returns:
+        A copy of the sample for each selected frame, or `[sample]` if it is not a video.
+    """
+    if sample.image is None or sample.image.dim() == 3:
+        return [sample]
+    num_frames = len(sample.image)
+    last = num_frames - 1
+    if isinstance(frames, int):
+        indices = torch.linspace(0, last, min(frames, num_frames)).round().long().tolist()
+    else:
+        named_indices = {"first": 0, "middle": last // 2, "last": last}
+        indices = [named_indices[frames]]
+    return [replace(sample, image=sample.image[index]) for index in indices]

@@ -11,30 +11,9 @@ from typing import Literal
 
 import pytest
 import torch
-from transformers import (
-    AutoModel,
-    AutoModelForCausalLM,
-    AutoModelForImageTextToText,
-    AutoModelForSequenceClassification,
-    BartConfig,
-    BertConfig,
-    CLIPConfig,
-    CLIPModel,
-    GPT2Config,
-    PreTrainedConfig,
-    T5Config,
-)
 
-from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
-from raftdiff.core.registry import (
-    ALGORITHMS,
-    POLICIES,
-    REWARDS,
-    Registry,
-    check_architecture,
-    suggest_name,
-    validate_options,
-)
+from raftdiff.core.errors import ConfigError, MissingExtraError
+from raftdiff.core.registry import ALGORITHMS, POLICIES, REWARDS, Registry, suggest_name, validate_options
 
 
 @pytest.fixture
@@ -84,44 +63,6 @@ def test_listing_the_names_imports_no_unit():
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "'shapes-oracle'" in done.stdout and "'raft'" in done.stdout and "'text'" in done.stdout
-
-
-def published(config: PreTrainedConfig, architecture: str) -> PreTrainedConfig:
-    config.architectures = [architecture]
-    return config
-
-
-@pytest.mark.parametrize(
-    ("kind", "config", "words"),
-    [
-        (AutoModelForCausalLM, published(T5Config(), "T5ForConditionalGeneration"), "an encoder-decoder"),
-        (AutoModelForCausalLM, published(BartConfig(), "BartForConditionalGeneration"), "an encoder-decoder"),
-        (AutoModelForCausalLM, published(BertConfig(), "BertForMaskedLM"), "a text encoder"),
-        (AutoModelForSequenceClassification, published(GPT2Config(), "GPT2LMHeadModel"), "a causal language model"),
-        (AutoModelForSequenceClassification, published(BertConfig(), "BertModel"), "a text encoder"),
-        (AutoModelForImageTextToText, published(CLIPConfig(), "CLIPModel"), "a CLIP or its like"),
-        (CLIPModel, published(BertConfig(), "BertForSequenceClassification"), "a text classifier"),
-        (CLIPModel, BertConfig(), "of type bert"),
-    ],
-)
-def test_a_model_of_another_kind_is_told_by_its_configuration_alone(kind, config, words: str):
-    with pytest.raises(WeightsError, match=rf"\Aowner/name is {words} \(\w+\), but .* is needed here\Z"):
-        check_architecture(kind, config, "owner/name")
-
-
-@pytest.mark.parametrize(
-    ("kind", "config"),
-    [
-        (AutoModelForCausalLM, published(GPT2Config(), "GPT2LMHeadModel")),
-        (AutoModelForCausalLM, GPT2Config()),
-        (AutoModelForSequenceClassification, published(BartConfig(), "BartForSequenceClassification")),
-        (AutoModelForSequenceClassification, published(GPT2Config(), "RewardModelOfItsOwn")),
-        (CLIPModel, published(CLIPConfig(), "CLIPModel")),
-        (AutoModel, published(BertConfig(), "BertForMaskedLM")),
-    ],
-)
-def test_a_model_of_the_kind_that_is_needed_is_not_refused(kind, config):
-    check_architecture(kind, config, "owner/name")
 
 
 @pytest.mark.slow

@@ -1,0 +1,59 @@
+"""A model of the wrong architecture is rejected by its configuration, before its weights are downloaded."""
+
+from __future__ import annotations
+
+import pytest
+from transformers import (
+    AutoModel,
+    AutoModelForCausalLM,
+    AutoModelForImageTextToText,
+    AutoModelForSequenceClassification,
+    BartConfig,
+    BertConfig,
+    CLIPConfig,
+    CLIPModel,
+    GPT2Config,
+    PreTrainedConfig,
+    T5Config,
+)
+
+from raftdiff.core.errors import WeightsError
+from raftdiff.runtime.architectures import check_architecture
+
+
+def published(config: PreTrainedConfig, architecture: str) -> PreTrainedConfig:
+    config.architectures = [architecture]
+    return config
+
+
+@pytest.mark.parametrize(
+    ("kind", "config", "words"),
+    [
+        (AutoModelForCausalLM, published(T5Config(), "T5ForConditionalGeneration"), "an encoder-decoder"),
+        (AutoModelForCausalLM, published(BartConfig(), "BartForConditionalGeneration"), "an encoder-decoder"),
+        (AutoModelForCausalLM, published(BertConfig(), "BertForMaskedLM"), "a text encoder"),
+        (AutoModelForSequenceClassification, published(GPT2Config(), "GPT2LMHeadModel"), "a causal language model"),
+        (AutoModelForSequenceClassification, published(BertConfig(), "BertModel"), "a text encoder"),
+        (AutoModelForImageTextToText, published(CLIPConfig(), "CLIPModel"), "a CLIP-like model"),
+        (CLIPModel, published(BertConfig(), "BertForSequenceClassification"), "a text classifier"),
+        (CLIPModel, BertConfig(), "of type bert"),
+    ],
+)
+def test_a_model_of_another_kind_is_told_by_its_configuration_alone(kind, config, words: str):
+    with pytest.raises(WeightsError, match=rf"\Aowner/name is {words} \(\w+\), but .* is needed here\Z"):
+        check_architecture(kind, config, "owner/name")
+
+
+@pytest.mark.parametrize(
+    ("kind", "config"),
+    [
+        (AutoModelForCausalLM, published(GPT2Config(), "GPT2LMHeadModel")),
+        (AutoModelForCausalLM, GPT2Config()),
+        (AutoModelForSequenceClassification, published(BartConfig(), "BartForSequenceClassification")),
+        (AutoModelForSequenceClassification, published(GPT2Config(), "RewardModelOfItsOwn")),
+        (CLIPModel, published(CLIPConfig(), "CLIPModel")),
+        (AutoModel, published(BertConfig(), "BertForMaskedLM")),
+    ],
+)
+def test_a_model_of_the_kind_that_is_needed_is_not_refused(kind, config):
+    check_architecture(kind, config, "owner/name")

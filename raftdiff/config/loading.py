@@ -6,25 +6,34 @@ import re
 from collections.abc import Callable
 from importlib import resources
 from pathlib import Path
-from typing import get_args
+from typing import TypeVar, get_args
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
+from pydantic_core import ErrorDetails
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
+from raftdiff.core.fields import BaseConfig
 from raftdiff.core.registry import find_closest_name, suggest_name
 from raftdiff.core.renames import describe_old_run, find_new_name
 
-from .schema import RunConfig
-from .sections import BaseConfig, Kind, ServerConfig
+from .schema import RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
 PRESETS_DIR = resources.files("raftdiff") / "presets"
 MAX_REPORTED_ERRORS = 20  # in one message
 
+_ConfigT = TypeVar("_ConfigT", bound=BaseConfig)
+
 
 def load_config(path: Path | str) -> RunConfig:
     """Load a configuration from a YAML file.
+
+    Args:
+        path: the file. Settings that it omits have their defaults.
+
+    Returns:
+        The validated configuration.
 
     Raises:
         ConfigError: the file or one of its settings is invalid. The message names the file, the key and the nearest
@@ -35,6 +44,12 @@ def load_config(path: Path | str) -> RunConfig:
 
 def load_saved_config(path: Path) -> RunConfig:
     """Load the config.yaml that a run wrote.
+
+    Args:
+        path: the file.
+
+    Returns:
+        The validated configuration.
 
     Raises:
         ConfigError: as in `load_config`, or the run is from before the settings and stored names were renamed.
@@ -53,107 +68,185 @@ def _read_mapping(path: Path | str) -> dict[str, object]:
 
 
 def parse_config(values: object, *, where: str) -> RunConfig:
-    """Validate the settings of a run. `where` names their source in errors."""
+    """Validate the settings of a run.
+
+    Args:
+        values: the settings as nested mappings.
+        where: their source, for error messages.
+
+    Returns:
+        The validated configuration.
+
+    Raises:
+        ConfigError: as in `validate_settings`.
+    """
     return validate_settings(RunConfig, values, where=where)
 
 
-def validate_settings(kind: type[Kind], values: object, *, where: str, key: str = "") -> Kind:
-    """Validate settings as a `kind`. `where` names their source in errors.
+def validate_settings(schema: type[_ConfigT], values: object, *, where: str, key: str = "") -> _ConfigT:
+    """Validate settings with pydantic, and report all errors in one line.
 
     Args:
-        key: the dotted key of the setting that the values are for, if they are not a whole configuration.
+        schema: the class of the settings or, with `key`, the type of that setting.
+        values: the values to validate.
+        where: their source, for error messages.
+        key: if the values are for one setting of `RunConfig`, its dotted key.
+
+    Returns:
+        The values as an instance of `schema`.
 
     Raises:
-        ConfigError: some settings are invalid. One line gives key, reason and value of the first mistakes, and the
-            nearest known names.
+        ConfigError: settings are invalid. For the first `MAX_REPORTED_ERRORS` of them, the message has the key, the
+            reason and the value, or the most similar known keys.
     """
     try:
-        return TypeAdapter(kind).validate_python(values)
+        return TypeAdapter(schema).validate_python(values)
     except ValidationError as error:
-        mistakes = error.errors(include_url=False, include_context=False)
-    whole = RunConfig if key else kind
-    lines = [
-        _describe(whole, ".".join(map(str, [*filter(None, [key]), *m["loc"]])), m["type"], m["msg"], m["input"])
-        for m in mistakes[:MAX_REPORTED_ERRORS]
-    ]
-    if len(mistakes) > MAX_REPORTED_ERRORS:
-        lines.append(f"and {len(mistakes) - MAX_REPORTED_ERRORS} more")
-    raise ConfigError(f"{where}: {'; '.join(lines)}")
+        errors = error.errors(include_url=False, include_context=False)
+    root_schema = RunConfig if key else schema
+    messages = [_format_error(details, root_schema, key) for details in errors[:MAX_REPORTED_ERRORS]]
+    if len(errors) > MAX_REPORTED_ERRORS:
+        messages.append(f"and {len(errors) - MAX_REPORTED_ERRORS} more")
+    raise ConfigError(f"{where}: {'; '.join(messages)}")
 
 
-def _describe(kind: type[BaseConfig], key: str, problem: str, message: str, value: object) -> str:
-    if problem == "extra_forbidden":
+def _format_error(details: ErrorDetails, root_schema: type[BaseConfig], parent_key: str) -> str:
+    """Format one pydantic error, whose location is relative to `parent_key` in `root_schema`."""
+    location = (parent_key, *details["loc"]) if parent_key else details["loc"]
+    key = ".".join(str(name) for name in location)
+    if details["type"] == "extra_forbidden":
         section = normalize_list_indices(key).rpartition(".")[0]
-        near = suggest_keys(kind, key, lambda other: repr(other.removeprefix(f"{section}.")))
-        return truncate(f"unknown key {key!r}{near}")
-    message = message.removeprefix("Value error, ")
-    # Without a key, these are all conflicts between settings.
-    return truncate(f"{key}: {message}, found {short_repr(value)}") if key else truncate(message, most=2000)
+        suggestion = suggest_keys(root_schema, key, lambda known: repr(known.removeprefix(f"{section}.")))
+        return truncate(f"unknown key {key!r}{suggestion}")
+    message = details["msg"].removeprefix("Value error, ")
+    if not key:  # one error holds all conflicts between settings
+        return truncate(message, most=2000)
+    return truncate(f"{key}: {message}, found {short_repr(details['input'])}")
 
 
-def suggest_keys(kind: type[BaseConfig], key: str, show: Callable[[str], str] = repr) -> str:
-    """Suggest the keys that an unknown one may mean, as the end of an error message: the one in the same section, or
-    else those in the outermost sections.
+def suggest_keys(schema: type[BaseConfig], key: str, format_key: Callable[[str], str] = repr) -> str:
+    """Suggest valid keys in place of an unknown one.
+
+    A similar key in the same section is preferred. Otherwise the least nested of the similar keys are suggested.
 
     >>> suggest_keys(RunConfig, "batch_sise")
     "; did you mean 'sampling.batch_size' or 'training.batch_size'?"
+
+    Args:
+        schema: the class of the settings.
+        key: the unknown dotted key.
+        format_key: formats each suggested key.
+
+    Returns:
+        A suffix for an error message, or "" if no key is similar.
     """
     section, dot, name = normalize_list_indices(key).rpartition(".")
-    everywhere = {known: known.rpartition(".")[2] for known in list_settings(kind)}
-    beside = {known: last for known, last in everywhere.items() if known == section + dot + last}
-    if new_name := find_new_name(name, beside.values()):
-        return f"; it was renamed to {show(section + dot + new_name)}"
-    for names in (beside, everywhere):
-        if found := find_closest_name(name, names.values()):
-            same = [known for known, last in names.items() if last == found]
-            outermost = min(known.count(".") for known in same)
-            return f"; did you mean {' or '.join(show(known) for known in same if known.count('.') == outermost)}?"
+    prefix = section + dot
+    # Both map a dotted key to its last name.
+    all_names = {known: known.rpartition(".")[2] for known in list_settings(schema)}
+    sibling_names = {known: last for known, last in all_names.items() if known == prefix + last}
+    if new_name := find_new_name(name, sibling_names.values()):
+        return f"; it was renamed to {format_key(prefix + new_name)}"
+    for candidates in (sibling_names, all_names):
+        closest = find_closest_name(name, candidates.values())
+        if closest:
+            matches = [known for known, last in candidates.items() if last == closest]
+            min_depth = min(match.count(".") for match in matches)
+            suggestions = [format_key(match) for match in matches if match.count(".") == min_depth]
+            return f"; did you mean {' or '.join(suggestions)}?"
     return ""
 
 
 def normalize_list_indices(key: str) -> str:
-    """Replace each position in a list by 0, as in `list_settings`."""
+    """Return a key with each list index replaced by 0, as in `list_settings`.
+
+    Args:
+        key: a dotted key, such as `rewards.2.weight`.
+    """
     return re.sub(r"\.\d+\b", ".0", key)
 
 
-def list_settings(kind: type[BaseConfig], section: str = "") -> dict[str, FieldInfo]:
-    """All settings and sections by their dotted keys. A list of sections has those of its first item."""
-    found = {}
-    for name, field in kind.model_fields.items():
-        found[section + name] = field
-        if inner := get_section_class(field.annotation):
-            found |= list_settings(inner, f"{section}{name}.{'0.' if isinstance(field.default, list) else ''}")
-    return found
+def list_settings(schema: type[BaseConfig], prefix: str = "") -> dict[str, FieldInfo]:
+    """List all settings and sections recursively.
+
+    Args:
+        schema: the class of the settings.
+        prefix: a string to prepend to each key.
+
+    Returns:
+        The pydantic fields by dotted key. A list of sections has the keys of its first item, such as `rewards.0.name`.
+    """
+    fields = {}
+    for name, field in schema.model_fields.items():
+        key = prefix + name
+        fields[key] = field
+        section_class = get_section_class(field.annotation)
+        if section_class is not None:
+            section_prefix = f"{key}.0." if isinstance(field.default, list) else f"{key}."
+            fields |= list_settings(section_class, section_prefix)
+    return fields
+
+
+def describe_setting(field: FieldInfo) -> str:
+    """Return the help text of a setting: the modality that it is restricted to, if any, and its docstring.
+
+    >>> describe_setting(list_settings(RunConfig)["sampling.max_new_tokens"])
+    'Text models only. Maximum number of tokens in a completion.'
+
+    Args:
+        field: the pydantic field of the setting.
+    """
+    description = field.description or ""
+    modality = get_field_modality(field)
+    return f"{modality.capitalize()} models only. {description}" if modality else description
 
 
 def get_section_class(annotation: object) -> type[BaseConfig] | None:
-    """The class of settings that a type names, alone, in a list or beside None."""
+    """Return the `BaseConfig` subclass in a type annotation, or None if it has none.
+
+    Args:
+        annotation: a type, such as `DataConfig`, `DataConfig | None` or `list[RewardConfig]`.
+    """
     if isinstance(annotation, type) and issubclass(annotation, BaseConfig):
         return annotation
-    return next((found for part in get_args(annotation) if (found := get_section_class(part))), None)
+    for argument in get_args(annotation):
+        section_class = get_section_class(argument)
+        if section_class is not None:
+            return section_class
+    return None
 
 
 def list_presets() -> list[str]:
-    """Names of the built-in configurations."""
+    """Return the sorted names of the built-in configurations."""
     return sorted(file.name.removesuffix(".yaml") for file in PRESETS_DIR.iterdir() if file.name.endswith(".yaml"))
 
 
 def load_preset(name: str) -> RunConfig:
     """Load a built-in configuration.
 
+    Args:
+        name: one of `list_presets()`.
+
+    Returns:
+        The validated configuration.
+
     Raises:
         ConfigError: there is no preset of this name.
     """
-    if name not in list_presets():
-        raise ConfigError(
-            f"unknown preset {name!r}{suggest_name(name, list_presets())} (choose from {', '.join(list_presets())})"
-        )
+    presets = list_presets()
+    if name not in presets:
+        raise ConfigError(f"unknown preset {name!r}{suggest_name(name, presets)} (choose from {', '.join(presets)})")
     text = (PRESETS_DIR / f"{name}.yaml").read_text(encoding="utf-8")
-    return parse_config(parse_yaml(text, where=f"preset {name}"), where=f"preset {name}")
+    where = f"preset {name}"
+    return parse_config(parse_yaml(text, where=where), where=where)
 
 
 def dump_config(config: RunConfig) -> str:
-    """Return the configuration as YAML, with the value of every field."""
+    """Return a configuration as YAML that `load_config` reads.
+
+    Args:
+        config: the configuration. Every setting is written, including those that have their defaults.
+    """
     return dump_yaml(config.model_dump(mode="json"))
 
 
@@ -187,43 +280,83 @@ IMMUTABLE_SETTINGS = (
     "training.optimizer",
 )
 MUTABLE_SETTINGS = (
-    *(f"model.{n}" for n in ("device", "attention", "gradient_checkpointing", "offload", "vae_slicing")),
-    *("model.channels_last", "model.compile"),
+    "model.device",
+    "model.attention",
+    "model.gradient_checkpointing",
+    "model.offload",
+    "model.vae_slicing",
+    "model.channels_last",
+    "model.compile",
     "model.revision",  # to return to a model that has changed on the Hub; resuming compares the weights
     "prompts.writer.batch_size",
     "algorithm.options.clip",  # a run finds out only in its first round that rounding exceeds it
-    *(f"algorithm.server.{n}" for n in ServerConfig.model_fields if n not in ("model", "extra")),
+    *(f"algorithm.server.{name}" for name in ServerConfig.model_fields if name not in ("model", "extra")),
 )
 
 
 def is_immutable(key: str) -> bool:
-    """Whether a resumed run must keep the value of this dotted key."""
+    """Return whether a resumed run must keep the value of a setting.
+
+    Args:
+        key: the dotted key of the setting.
+    """
     if key in MUTABLE_SETTINGS:
         return False
-    return any(key == fixed or key.startswith(f"{fixed}.") for fixed in IMMUTABLE_SETTINGS)
+    return any(key == immutable or key.startswith(f"{immutable}.") for immutable in IMMUTABLE_SETTINGS)
 
 
 def diff_configs(old: RunConfig, new: RunConfig) -> dict[str, tuple[object, object]]:
-    """Map the dotted key of each setting that differs to its (old, new) values."""
-    a, b = _flatten(old.model_dump(mode="json")), _flatten(new.model_dump(mode="json"))
-    return {key: (a.get(key), b.get(key)) for key in sorted(a.keys() | b.keys()) if a.get(key) != b.get(key)}
+    """Find the settings that differ between two configurations. Lists are compared as a whole.
 
+    Args:
+        old: the earlier configuration.
+        new: the later configuration.
 
-def find_url_with_password(values: object, key: str = "") -> str | None:
-    """The dotted key of the first setting that is an address with a password, or None.
-
-    >>> find_url_with_password({"remote_uri": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
-    'rewards.0.url'
+    Returns:
+        The old and the new value of each of these settings, by dotted key, sorted. A missing value is None.
     """
-    if isinstance(values, str):
-        return key if re.match(r"[\w+.:-]+://", values) and mask_passwords(values) != values else None
-    parts = values.items() if isinstance(values, dict) else enumerate(values) if isinstance(values, list) else ()
-    return next(
-        filter(None, (find_url_with_password(value, f"{key}.{name}".lstrip(".")) for name, value in parts)), None
-    )
+    old_values = _flatten(old.model_dump(mode="json"))
+    new_values = _flatten(new.model_dump(mode="json"))
+    differences = {}
+    for key in sorted(old_values.keys() | new_values.keys()):
+        old_value = old_values.get(key)
+        new_value = new_values.get(key)
+        if old_value != new_value:
+            differences[key] = (old_value, new_value)
+    return differences
 
 
 def _flatten(values: object, prefix: str = "") -> dict[str, object]:
-    if isinstance(values, dict) and values:
-        return {k: v for name, value in values.items() for k, v in _flatten(value, f"{prefix}{name}.").items()}
-    return {prefix.rstrip("."): values}
+    """Convert nested mappings to one mapping by dotted key. An empty mapping counts as a value."""
+    if not isinstance(values, dict) or not values:
+        return {prefix.rstrip("."): values}
+    flat: dict[str, object] = {}
+    for name, value in values.items():
+        flat |= _flatten(value, f"{prefix}{name}.")
+    return flat
+
+
+def find_url_with_password(values: object, key: str = "") -> str | None:
+    """Find a setting whose value is a URL with a password.
+
+    >>> find_url_with_password({"remote_uri": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
+    'rewards.0.url'
+
+    Args:
+        values: settings as nested mappings and lists.
+        key: the dotted key of `values`, if they are nested in other settings.
+
+    Returns:
+        The dotted key of the first such setting, or None.
+    """
+    if isinstance(values, str):
+        is_url = re.match(r"[\w+.:-]+://", values) is not None
+        return key if is_url and mask_passwords(values) != values else None
+    if isinstance(values, list):
+        values = dict(enumerate(values))
+    if isinstance(values, dict):
+        for name, value in values.items():
+            found = find_url_with_password(value, f"{key}.{name}".lstrip("."))
+            if found:
+                return found
+    return None

@@ -1,4 +1,4 @@
-"""Read configurations for commands: from a file or a preset, options that change its settings, or a run folder."""
+"""Build the configuration of a command from a file, a preset or a run folder, with overrides from the command line."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 from pydantic import TypeAdapter
 
 from raftdiff.config.loading import (
+    describe_setting,
     get_section_class,
     list_settings,
     load_config,
@@ -22,12 +23,14 @@ from raftdiff.config.loading import (
     suggest_keys,
     validate_settings,
 )
-from raftdiff.config.schema import RunConfig, find_inapplicable_settings
-from raftdiff.config.sections import PathString, RewardConfig
+from raftdiff.config.schema import ModalityRestriction, RewardConfig, RunConfig, find_inapplicable_settings
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.fields import PathString
 
-# The settings that decide what a model generates, but for its weights.
+_STRING_TYPES = (str, str | None, PathString, PathString | None)
+
+# The settings that determine what a model generates, apart from its weights.
 GENERATION_SETTINGS = {
     "model": (
         "scheduler",
@@ -44,167 +47,234 @@ GENERATION_SETTINGS = {
 
 
 def parse_config_arguments(arguments: Sequence[str], args: Namespace, *, parser: ArgumentParser) -> RunConfig:
-    """Read the configuration that a command line describes.
+    """Build the configuration that a command line describes.
 
     Args:
-        arguments: a YAML file, which is optional, then settings: `["run.yaml", "--rounds", "8"]`.
-        args: the options that `options.add_settings` defines.
+        arguments: an optional YAML file, followed by overrides: `["run.yaml", "--rounds", "8"]`.
+        args: the parsed options that `options.add_settings` defines.
         parser: the parser of the command, whose options appear in the help.
 
+    Returns:
+        The file, preset or defaults, with the overrides applied.
+
     Raises:
-        ConfigError: a file, preset or setting does not exist, or a value does not fit.
+        ConfigError: a file, preset or setting does not exist, or a value is invalid.
         SystemExit: help was printed.
     """
     if args.help is not None:
-        print(explain(args.help) if args.help else f"{parser.format_help()}\n{overview()}")
+        if args.help:
+            print(_format_settings_help(args.help))
+        else:
+            print(f"{parser.format_help()}\n{_format_settings_overview()}")
         parser.exit()
     # The file has to come first: after an option it could be the value of that option.
     file = arguments[0] if arguments and not arguments[0].startswith("-") else None
     values = load_base_config(file, args.preset).model_dump(mode="json")
-    given = _pair(arguments[1:] if file else arguments)
-    if given.get("model.path"):
-        _replace_model(values["model"], given["model.path"][0])
-    for key in sorted(given, key=lambda key: key.count(".")):  # sections as a whole come before the settings in them
-        _change(values, key, given[key])
+    overrides = _parse_overrides(arguments[1:] if file else arguments)
+    if overrides.get("model.path"):
+        _prepare_model_replacement(values["model"], overrides["model.path"][0])
+    for key in sorted(overrides, key=lambda key: key.count(".")):  # whole sections before the settings in them
+        _apply_override(values, key, overrides[key])
     return validate_settings(RunConfig, values, where="command line")
 
 
-def _replace_model(model: dict, path: str) -> None:
-    """Change what belongs to the model that a `path` on the command line replaces. A single file takes its
-    configuration, and the parts that it lacks, from the model of a preset or file, unless that is a packaged one."""
-    before = model["path"]
-    if not _is_single_file(path):
+def load_base_config(file: str | None, preset: str | None) -> RunConfig:
+    """Load the configuration that overrides are applied to.
+
+    Args:
+        file: the path of a YAML file, or None.
+        preset: the name of a preset, or None.
+
+    Returns:
+        The file or the preset, or the defaults if neither is given.
+
+    Raises:
+        ConfigError: both are given, or the one that is given cannot be loaded.
+    """
+    if file and preset:
+        raise ConfigError("give a file or a --preset, not both")
+    if file:
+        return load_config(file)
+    if preset:
+        return load_preset(preset)
+    return RunConfig()
+
+
+def _prepare_model_replacement(model: dict, new_path: str) -> None:
+    """Update, in place, the settings that belong to the model that `--model.path` replaces.
+
+    A single file takes its configuration and its missing components from the replaced model, unless that is a packaged
+    model or a single file too.
+    """
+    old_path = model["path"]
+    if not _is_single_file(new_path):
         model |= {"config": None, "variant": None, "revision": None}
-    elif "/" in before and not _is_single_file(before):
-        model["config"] = before
+    elif "/" in old_path and not _is_single_file(old_path):
+        model["config"] = old_path
 
 
 def _is_single_file(path: str) -> bool:
     return Path(path).suffix in (".safetensors", ".gguf")
 
 
-def load_base_config(file: str | None, preset: str | None) -> RunConfig:
-    """Load a file or a preset, or the defaults if neither is given. Raises ConfigError if both are."""
-    if file and preset:
-        raise ConfigError("give a file or a --preset, not both")
-    return load_config(file) if file else load_preset(preset) if preset else RunConfig()
-
-
-def _pair(arguments: Sequence[str]) -> dict[str, list[str]]:
-    """Map the key of each option to its values, which follow `=` or the option."""
-    given: dict[str, list[str]] = {}
-    waiting = list(arguments)
-    while waiting:
-        option, equals, text = waiting.pop(0).partition("=")
+def _parse_overrides(arguments: Sequence[str]) -> dict[str, list[str]]:
+    """Map the dotted key of each option to its values, from `--key=value` or `--key value ...`."""
+    overrides: dict[str, list[str]] = {}
+    remaining = list(arguments)
+    while remaining:
+        option, equals, text = remaining.pop(0).partition("=")
         if not option.startswith("--"):
             raise ConfigError(f"{option!r} is not an option: give the file first, then settings as --name=value")
         key = option.removeprefix("--").replace("-", "_")
-        if key in given:
+        if key in overrides:
             raise ConfigError(f"{option} is given twice; remove one of them")
-        given[key] = [text] if equals else []
-        while not equals and waiting and not waiting[0].startswith("--"):
-            given[key].append(waiting.pop(0))
-    return given
+        if equals:
+            overrides[key] = [text]
+            continue
+        overrides[key] = []
+        while remaining and not remaining[0].startswith("--"):
+            overrides[key].append(remaining.pop(0))
+    return overrides
 
 
-def _change(values: dict, key: str, texts: Sequence[str]) -> None:
-    """Set the value of a dotted key such as `training.learning_rate`."""
+def _apply_override(values: dict, key: str, texts: Sequence[str]) -> None:
+    """Parse the values of one option and store them in `values`, at a dotted key such as `training.learning_rate`."""
     section, dot, name = key.rpartition(".")
-    if negated := not texts and name.startswith("no_"):
+    is_negated = not texts and name.startswith("no_")  # a flag such as --model.no-channels-last
+    if is_negated:
         key = section + dot + name.removeprefix("no_")
-    option, kind = _option(key), _type_of(key)
-    if not texts and kind is not bool:
-        raise ConfigError(f"{option} needs a value: {option}=...")
-    read = [_read(text, kind, option) for text in texts] or [not negated]
-    value = validate_settings(kind, read if len(read) > 1 else read[0], where="command line", key=key)
-    *outer, last = [int(part) if part.isdecimal() else part for part in key.split(".")]
+    option = _format_option(key)
+    annotation = _get_annotation(key)
+
+    parsed: object
+    if not texts:
+        if annotation is not bool:
+            raise ConfigError(f"{option} needs a value: {option}=...")
+        parsed = not is_negated
+    elif len(texts) == 1:
+        parsed = _parse_value(texts[0], annotation, option)
+    else:
+        parsed = [_parse_value(text, annotation, option) for text in texts]
+    value = validate_settings(annotation, parsed, where="command line", key=key)
+
+    *parents, last = [int(name) if name.isdecimal() else name for name in key.split(".")]
+    container = values
     try:
-        for part in outer:
-            if values[part] is None:
-                values[part] = {}
-            values = values[part]
-        values[last] = TypeAdapter(object).dump_python(value, mode="json")
+        for parent in parents:
+            if container[parent] is None:  # an optional section, such as `data`
+                container[parent] = {}
+            container = container[parent]
+        container[last] = TypeAdapter(object).dump_python(value, mode="json")
     except (LookupError, TypeError):
         raise ConfigError(f"{option}: there is no {section} to change") from None
 
 
-def _type_of(key: str) -> Any:
-    """The type of a setting: `object` for a key of a mapping such as `model.call_kwargs`."""
-    known, outer = list_settings(RunConfig), normalize_list_indices(key)
-    if field := known.get(outer):
-        return Annotated[field.annotation, *field.metadata] if field.metadata else field.annotation
-    while outer and outer not in known:
-        outer = outer.rpartition(".")[0]
-    if outer and not get_section_class(known[outer].annotation):
+def _get_annotation(key: str) -> Any:
+    """Return the type of a setting with its constraints, or `object` for a key inside a free-form mapping."""
+    fields = list_settings(RunConfig)
+    normalized_key = normalize_list_indices(key)
+    if field := fields.get(normalized_key):
+        # Callers compare the result with plain types such as `bool`, so leave out what does not validate the value.
+        constraints = [item for item in field.metadata if not isinstance(item, ModalityRestriction)]
+        return Annotated[field.annotation, *constraints] if constraints else field.annotation
+
+    parent_key = normalized_key
+    while parent_key and parent_key not in fields:
+        parent_key = parent_key.rpartition(".")[0]
+    if parent_key and not get_section_class(fields[parent_key].annotation):  # such as `model.call_kwargs`
         return object
-    raise ConfigError(f"there is no setting {_option(key)}{suggest_keys(RunConfig, key, _option)}")
+    raise ConfigError(f"there is no setting {_format_option(key)}{suggest_keys(RunConfig, key, _format_option)}")
 
 
-def _read(text: str, kind: object, option: str) -> object:
-    """Read a mapping, a section or a list as YAML, and leave words for pydantic to convert."""
+def _parse_value(text: str, annotation: object, option: str) -> object:
+    """Parse mappings, lists and values of unknown type as YAML. Other text is left for pydantic to convert."""
     if text in ("null", "None"):
         return None
-    if kind is not object and (
-        kind in (str, str | None, PathString, PathString | None) or not text.startswith(("{", "["))
-    ):
+    if annotation in _STRING_TYPES:
+        return text
+    if annotation is not object and not text.startswith(("{", "[")):
         return text
     value = parse_yaml(text, where=option)
-    if isinstance(value, dict) and any(":" in str(key) and held is None for key, held in value.items()):
+    # YAML reads `{name:value}`, which is what a shell leaves of unquoted JSON, as one key without a value.
+    if isinstance(value, dict) and any(":" in str(key) and item is None for key, item in value.items()):
         raise ConfigError(f"{option}: put it in quotes, with a space after each colon: {option}='{{name: value}}'")
     return value
 
 
-def _option(key: str) -> str:
+def _format_option(key: str) -> str:
     return f"--{key.replace('_', '-')}"
 
 
-def overview() -> str:
-    """List all settings, with a paragraph for each section."""
-    lists_and_values = [
-        key
-        for key, field in list_settings(RunConfig).items()
-        if ".0." not in key and (isinstance(field.default, list) or not get_section_class(field.annotation))
-    ]
-    sections = groupby(lists_and_values, key=lambda key: key.partition(".")[0] if "." in key else "")
-    lines = [_fill(" ".join(map(_option, section)), "  ") for _, section in sections]
-    return "\n".join(["settings (mappings and sections are YAML: --model.call-kwargs='{clip_skip: 1}'):", *lines])
+# -- help -------------------------------------------------------------------------------------------------------------
 
 
-def explain(word: str) -> str:
-    """Explain the settings whose names contain a word, in the words of the configuration."""
-    word = word.removeprefix("--").replace("-", "_")
-    found = {key: field for key, field in list_settings(RunConfig).items() if word in key and field.description}
-    if not found:
-        raise ConfigError(f"there is no setting {word}{suggest_keys(RunConfig, word, _option)}")
-    return "\n".join(
-        f"{_option(key)}{_choices(field.annotation)}\n{_fill(field.description or '', '      ')}"
-        for key, field in found.items()
-    )
+def _format_settings_overview() -> str:
+    """List the options of all settings, with a paragraph for each section."""
+    keys = []
+    for key, field in list_settings(RunConfig).items():
+        is_in_list = ".0." in key
+        is_section = get_section_class(field.annotation) is not None and not isinstance(field.default, list)
+        if not is_in_list and not is_section:
+            keys.append(key)
+
+    lines = ["settings (mappings and sections are YAML: --model.call-kwargs='{clip_skip: 1}'):"]
+    for _, section_keys in groupby(keys, key=lambda key: key.partition(".")[0] if "." in key else ""):
+        options = " ".join(_format_option(key) for key in section_keys)
+        lines.append(_wrap(options, indent="  "))
+    return "\n".join(lines)
 
 
-def _choices(kind: object) -> str:
-    """The named values of a type, as in `=fp32|bf16`."""
-    if get_origin(kind) is Literal:
-        return f"={'|'.join(map(str, get_args(kind)))}"
-    return next(filter(None, map(_choices, get_args(kind))), "")
+def _format_settings_help(query: str) -> str:
+    """Describe each setting whose dotted key contains `query`."""
+    query = query.removeprefix("--").replace("-", "_")
+    lines = []
+    for key, field in list_settings(RunConfig).items():
+        if query in key and field.description:
+            lines.append(_format_option(key) + _format_choices(field.annotation))
+            lines.append(_wrap(describe_setting(field), indent="      "))
+    if not lines:
+        raise ConfigError(f"there is no setting {query}{suggest_keys(RunConfig, query, _format_option)}")
+    return "\n".join(lines)
 
 
-def _fill(text: str, indent: str) -> str:
+def _format_choices(annotation: object) -> str:
+    """Format the values of the first `Literal` in a type, as in `=fp32|bf16`. Empty if there is none."""
+    if get_origin(annotation) is Literal:
+        return "=" + "|".join(str(choice) for choice in get_args(annotation))
+    for argument in get_args(annotation):
+        if choices := _format_choices(argument):
+            return choices
+    return ""
+
+
+def _wrap(text: str, indent: str) -> str:
     width = shutil.get_terminal_size().columns
     return textwrap.fill(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
 
 
-# -- the configuration of a finished run, and parts of one
+# -- commands that take a run folder or only some settings ------------------------------------------------------------
 
 
 def read_rewards(args: Namespace) -> list[RewardConfig]:
-    """Read the rewards and their options that `add_rewards` defines."""
-    if code := [name for name in args.reward if ":" in name]:
-        raise ConfigError(
-            f"--reward {code[0]}: this command imports no code; register the class by a name (docs/extending.md)"
-        )
-    if repeated := [name for name in args.reward if args.reward.count(name) > 1]:
-        raise ConfigError(f"--reward {repeated[0]} is given more than once; remove the others")
+    """Read rewards from `--reward NAME` and `--option REWARD.NAME=VALUE`.
+
+    Args:
+        args: the parsed options that `options.add_rewards` defines.
+
+    Returns:
+        The rewards with their options, in the order of the command line.
+
+    Raises:
+        ConfigError: a reward is `module:Class` or is repeated, or an option is malformed or for another reward.
+    """
+    for name in args.reward:
+        if ":" in name:
+            raise ConfigError(
+                f"--reward {name}: this command imports no code; register the class by a name (docs/extending.md)"
+            )
+    for name in args.reward:
+        if args.reward.count(name) > 1:
+            raise ConfigError(f"--reward {name} is given more than once; remove the others")
     options: dict[str, dict] = {name: {} for name in args.reward}
     for entry in args.option:
         key, equals, value = entry.partition("=")
@@ -216,24 +286,41 @@ def read_rewards(args: Namespace) -> list[RewardConfig]:
 
 
 def read_run_config(folder: Path) -> RunConfig:
-    """Read the configuration of a run folder, even if the folder was moved after the run.
+    """Read the configuration of a run folder.
+
+    Args:
+        folder: the run folder.
+
+    Returns:
+        The saved configuration. If the folder was moved, `output` and `name` point to where it is now.
 
     Raises:
         DataError: the folder has no config.yaml.
+        ConfigError: as in `load_saved_config`.
     """
-    if not (folder / "config.yaml").is_file():
+    path = folder / "config.yaml"
+    if not path.is_file():
         raise DataError(f"{folder} is not a run folder: it has no config.yaml")
-    config = load_saved_config(folder / "config.yaml")
-    if folder.resolve() == config.folder.resolve():
+    config = load_saved_config(path)
+    resolved = folder.resolve()
+    if resolved == config.folder.resolve():
         return config
-    return config.model_copy(update={"output": str(folder.resolve().parent), "name": folder.resolve().name})
+    return config.model_copy(update={"output": str(resolved.parent), "name": resolved.name})
 
 
 def override_config(config: RunConfig, where: str = "command line", **sections: Mapping[str, object]) -> RunConfig:
-    """Copy a configuration with other settings in some sections. None leaves a setting as it is.
+    """Copy a configuration with some settings changed.
+
+    Args:
+        config: the configuration to copy.
+        where: the source of the changes, for error messages.
+        **sections: the new values in each section, as in `sampling={"batch_size": 4}`. None keeps the old value.
+
+    Returns:
+        The validated copy.
 
     Raises:
-        ConfigError: a setting does not fit. `where` names the source of the changes.
+        ConfigError: the result is invalid.
     """
     values = config.model_dump(mode="json")
     for section, settings in sections.items():
@@ -242,12 +329,19 @@ def override_config(config: RunConfig, where: str = "command line", **sections: 
 
 
 def format_generation_settings(config: RunConfig) -> str:
-    """The settings that decide what a model generates, in one line, without those that are left to the model."""
-    unavailable = find_inapplicable_settings(config)
-    found = {
-        name: getattr(getattr(config, section), name)
-        for section, names in GENERATION_SETTINGS.items()
-        for name in names
-        if f"{section}.{name}" not in unavailable
-    }
-    return ", ".join(f"{name}: {value}" for name, value in found.items() if value not in (None, False, {}, []))
+    """Format the `GENERATION_SETTINGS` of a configuration in one line.
+
+    Args:
+        config: the configuration.
+
+    Returns:
+        `name: value` pairs, without the settings that are unset, turned off, or for the other modality.
+    """
+    inapplicable = find_inapplicable_settings(config)
+    entries = []
+    for section, names in GENERATION_SETTINGS.items():
+        for name in names:
+            value = getattr(getattr(config, section), name)
+            if f"{section}.{name}" not in inapplicable and value not in (None, False, {}, []):
+                entries.append(f"{name}: {value}")
+    return ", ".join(entries)

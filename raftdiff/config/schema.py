@@ -1,51 +1,228 @@
-"""The settings of a run, as a frozen pydantic model of `sections`."""
+"""The settings of a run, as frozen pydantic models. `RunConfig` is the root.
+
+The docstring under each field is its help on the command line and its description in docs/reference.md. A field that is
+annotated with `IMAGE_ONLY` or `TEXT_ONLY` must keep its default for models of the other modality. Settings that exclude
+each other are checked in `_find_conflicts`, at the end of this file.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import BeforeValidator, Discriminator, Field, Tag, field_validator, model_validator
+from pydantic.fields import FieldInfo
 
-from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import ALGORITHM_ALIASES
-
-from .sections import (
-    AdapterConfig,
-    AutoDtype,
+from raftdiff.core.errors import ConfigError, short_repr
+from raftdiff.core.fields import (
     BaseConfig,
-    CombineMethod,
-    DataConfig,
     FractionBelowOne,
-    ModelConfig,
+    FrameSelection,
     NonNegativeFloat,
     OneOrMany,
     PathString,
     PositiveFloat,
     PositiveFraction,
     PositiveInt,
-    RewardConfig,
-    RewardConfigList,
-    SamplingConfig,
-    ServerConfig,
-    ShorthandConfig,
-    TrainingConfig,
+    PruningStage,
     UnitInterval,
 )
+from raftdiff.core.registry import ALGORITHM_ALIASES
+
+from .yaml_io import read_yaml
+
+Dtype = Literal["fp32", "bf16", "fp16"]
+AutoDtype = Literal["auto", "fp32", "bf16", "fp16"]
+TimestepDistribution = Literal["auto", "uniform", "high-noise", "highest-noise", "logit-normal", "mode", "sampler"]
+TrajectorySampler = Literal["sde", "cps"]
+CombineMethod = Literal[
+    "sum",
+    "standardized",
+    "weighted-linear",
+    "worst-case",
+    "soft-max-min",
+    "uncertainty-weighted",
+    "lower-quantile",
+    "max-median",
+    "bernoulli-nash",
+]
+DataColumn = Literal["image", "caption", "chosen", "rejected", "prompt", "completion"]
 
 NO_REWARD_MESSAGE = "rewards: at least one reward needs a weight other than 0"
-MEASURED = ("reward", "diversity", "kl", "truncated", "prediction_norm", "best_of_group", "log_ratio", "drift")
-"""What reports measure beside the rewards, under names of the same kind."""
-SHAPES_CLIP = [RewardConfig(name="clip", options={"model": "shapes"})]
+BUILTIN_METRICS = ("reward", "diversity", "kl", "truncated", "prediction_norm", "best_of_group", "log_ratio", "drift")
+"""Metrics that are reported next to the rewards, so that a reward cannot have one of their names."""
+
+
+@dataclass(frozen=True)
+class ModalityRestriction:
+    """Field metadata for a setting that applies to one modality only, as in `Annotated[bool, IMAGE_ONLY]`."""
+
+    modality: Literal["image", "text"]
+
+
+IMAGE_ONLY = ModalityRestriction("image")
+TEXT_ONLY = ModalityRestriction("text")
+
+
+def get_field_modality(field: FieldInfo) -> Literal["image", "text"] | None:
+    """Return the modality that a setting is restricted to, or None if it applies to both.
+
+    Args:
+        field: the pydantic field of the setting.
+    """
+    for item in field.metadata:
+        if isinstance(item, ModalityRestriction):
+            return item.modality
+    return None
+
+
+class ShorthandConfig(BaseConfig):
+    """A section that can be given as just its `path`, `name` or `source`: `dpo` is short for `{name: dpo}`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def from_text(cls, value: object) -> object:
+        """Expand a string or a list to a mapping. Other values are returned unchanged."""
+        key = next(key for key in ("path", "name", "source") if key in cls.model_fields)
+        return {key: value} if isinstance(value, str | list) else value
+
+
+class BaseLoraConfig(ShorthandConfig):
+    """A LoRA to merge into the base model (`model.loras`)."""
+
+    path: PathString
+    """A safetensors file in the format of diffusers, kohya-ss or peft, or a folder with one."""
+    weight: float = 1.0
+    """Strength of the LoRA."""
+
+
+class EmbeddingConfig(ShorthandConfig):
+    """A textual inversion to load (`model.embeddings`)."""
+
+    path: PathString
+    """A safetensors file with the vectors of a textual inversion."""
+    token: str | None = None
+    """Placeholder token to use in prompts; the name of the file if absent."""
+
+
+class ModelConfig(ShorthandConfig):
+    """The model to align, and how it is loaded (`model`)."""
+
+    modality: Literal["image", "text"] = "image"
+    """Type of output: `image` for a diffusers pipeline, `text` for a language model of transformers."""
+    path: str = "shapes"
+    """The model to align: `shapes` (the built-in toy model of this modality), a local folder saved by diffusers or
+    transformers, a hub id, or for images a single `.safetensors` or `.gguf` file (docs/models.md#single-files)."""
+    config: Annotated[str | None, IMAGE_ONLY] = None
+    """For a single file, the folder or hub id of a pipeline in diffusers' format. It provides the configuration, and
+    the components that the file lacks. By default, diffusers detects the model family and uses its repository; if
+    `--model.path` replaces the model of a preset, that model is used."""
+    vae: Annotated[PathString | None, IMAGE_ONLY] = None
+    """Folder, hub id or `.safetensors` file of another VAE, such as `madebyollin/sdxl-vae-fp16-fix`."""
+    text_encoders: Annotated[dict[str, PathString], IMAGE_ONLY] = {}
+    """Folders, hub ids or `.safetensors` files of other text encoders, by their names in the pipeline, as in
+    `{text_encoder_2: ./t5}`."""
+    loras: Annotated[OneOrMany[BaseLoraConfig], IMAGE_ONLY] = []
+    """LoRAs to merge into the frozen weights before training, as in `[{path: style.safetensors, weight: 0.8}]`. They
+    become part of the base model (docs/models.md#loras-in-the-base)."""
+    embeddings: Annotated[OneOrMany[EmbeddingConfig], IMAGE_ONLY] = []
+    """Textual inversions that prompts can use, as in `[{path: my-style.safetensors}]`."""
+    revision: str | None = None
+    """Hub revision: a branch, tag or commit."""
+    variant: Annotated[str | None, IMAGE_ONLY] = None
+    """File variant to load, such as `fp16`."""
+    dtype: AutoDtype = "auto"
+    """Data type of the frozen weights. `auto` is bf16 on an NVIDIA GPU, fp16 if that GPU does not support bf16, and
+    fp32 on other devices. Trained weights stay in fp32."""
+    quantization: Literal["nf4", "int8", "fp8"] | None = None
+    """Number format of the frozen weights in the linear layers of the denoiser, large text encoders and language models
+    (QLoRA). `nf4` has 4 bits and needs an NVIDIA GPU, the others have 8 (docs/gpu.md#quantization)."""
+    device: str = "auto"
+    """`auto` for the GPU of this process if there is one, or `cpu`, `cuda`, `cuda:1`, `mps`."""
+    scheduler: Annotated[PathString | None, IMAGE_ONLY] = None
+    """Scheduler to sample with. A diffusers class name reuses the configuration of the model's scheduler; a folder or
+    hub id brings its own."""
+    height: Annotated[PositiveInt | None, IMAGE_ONLY] = None
+    """Height in pixels; the pipeline's default if absent."""
+    width: Annotated[PositiveInt | None, IMAGE_ONLY] = None
+    """Width in pixels; the pipeline's default if absent."""
+    negative_prompt: Annotated[str | None, IMAGE_ONLY] = None
+    """Negative prompt for sampling, training and evaluation."""
+    call_kwargs: Annotated[dict[str, object], IMAGE_ONLY] = {}
+    """Additional arguments for the pipeline's `__call__`, such as `clip_skip: 2`."""
+    chat_template: Annotated[bool, TEXT_ONLY] = True
+    """Wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one."""
+    attention: Literal["sdpa", "xformers", "flash"] = "sdpa"
+    """Attention kernels: PyTorch's own, xformers or flash-attn. The last two need an NVIDIA GPU and a model that
+    supports them (docs/gpu.md#make-it-faster)."""
+    gradient_checkpointing: bool = False
+    """Recompute activations in the backward pass. Saves memory; training takes about a third longer."""
+    offload: Literal["auto", "none", "stages", "components"] = "auto"
+    """Which models are offloaded to the CPU while they are not used, on an NVIDIA GPU. `stages`: text encoders, the VAE
+    and rewards; each is moved to the GPU as a whole for its stage. `components`: the same, but text encoders and the
+    VAE are moved layer by layer, which is slower and takes the least memory. `none`: no models. `auto` is `stages` if
+    the weights of the model being aligned take more than a quarter of the GPU's memory, and `none` otherwise."""
+    vae_slicing: Annotated[bool, IMAGE_ONLY] = False
+    """Decode a batch one image at a time. Saves memory; the images are the same."""
+    vae_tiling: Annotated[bool, IMAGE_ONLY] = False
+    """Decode images of more than 512 pixels in tiles. Saves memory; changes the images, and so their rewards."""
+    channels_last: Annotated[bool, IMAGE_ONLY] = True
+    """Store the convolutions of UNets and VAEs in the channels-last memory format, which is faster in half precision on
+    an NVIDIA GPU with torch 2.15 or newer. Has no effect elsewhere."""
+    compile: bool = False
+    """Compile the denoiser's blocks, or the sampling of a language model, with torch.compile. Faster, after minutes of
+    compilation. Needs a C++ compiler on the CPU, Triton on a GPU."""
+
+    @property
+    def base(self) -> ModelConfig:
+        """A copy with only the settings that determine the weights. Equal copies mean the same base model."""
+        return ModelConfig(modality=self.modality, **{name: getattr(self, name) for name in WEIGHT_SETTINGS})
+
+
+WEIGHT_SETTINGS = ("path", "config", "vae", "text_encoders", "loras", "embeddings", "revision", "variant")
+"""The settings of a model that determine its weights."""
+
+
+class AdapterConfig(BaseConfig):
+    """The weights that are trained (`adapter`)."""
+
+    method: Literal["lora", "dora", "full"] = "lora"
+    """Train a LoRA (`lora`), a LoRA and the magnitude of each output channel (`dora`, arXiv 2402.09353), or all weights
+    of the denoiser (`full`)."""
+    init_from: PathString | None = None
+    """LoRA to continue from: a safetensors file in the format of diffusers, kohya or peft, a folder with one, or the
+    folder of a finished run (docs/lora.md#continue-from-a-lora)."""
+    reference: Literal["start", "base"] = "start"
+    """What evaluations, preference losses and KL penalties compare the model with: the model with the LoRA
+    `init_from`, or the base model. They are the same without `init_from`."""
+    rank: PositiveInt | None = None
+    """LoRA rank; 16 if absent, or the rank of `init_from`."""
+    alpha: PositiveFloat | None = None
+    """LoRA alpha; the rank if absent, for a scale of 1."""
+    rank_stabilized: bool = False
+    """Scale the LoRA by alpha / sqrt(rank) instead of alpha / rank (rsLoRA, arXiv 2312.03732)."""
+    dropout: FractionBelowOne = 0.0
+    """LoRA dropout."""
+    targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
+    """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
+    every linear and convolution layer, or a list of layer-name suffixes. If absent, those of `init_from`, or
+    `attention`."""
+    text_encoders: Annotated[bool, IMAGE_ONLY] = False
+    """Also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
+    (docs/lora.md#rank-layers-and-variants)."""
 
 
 class WriterConfig(ShorthandConfig):
+    """A language model that writes the prompts of an image model (`prompts.writer`)."""
+
     path: str = "shapes"
-    """The language model: `shapes` (the embedded one), a folder saved by transformers, or a hub id."""
+    """The language model: `shapes` (the built-in toy model), a folder saved by transformers, or a hub id."""
     revision: str | None = None
     """Hub revision: a branch, tag or commit."""
     dtype: AutoDtype = "auto"
@@ -53,7 +230,7 @@ class WriterConfig(ShorthandConfig):
     lora: PathString | None = None
     """LoRA in peft's format to load into the model, such as `runs/prompt-writer/lora`."""
     chat_template: bool = True
-    """Wrap each opening in the tokenizer's chat template as a user message, if the tokenizer has one."""
+    """Wrap each source prompt in the tokenizer's chat template as a user message, if the tokenizer has one."""
     temperature: PositiveFloat = 1.0
     """Sampling temperature. The logits are divided by it."""
     top_p: PositiveFraction = 1.0
@@ -63,40 +240,119 @@ class WriterConfig(ShorthandConfig):
     stop: OneOrMany[Annotated[str, Field(min_length=1)]] = []
     """Strings that end a prompt, which does not include them."""
     batch_size: PositiveInt = 32
-    """Prompts written at the same time."""
+    """Prompts generated at the same time."""
 
 
 class PromptsConfig(ShorthandConfig):
+    """The training prompts (`prompts`)."""
+
     source: str | list[str] = "shapes:bare/24"
     """A file (.txt, .jsonl, .csv, .parquet), a list of prompts, or prompts that come with raftdiff: `packaged:train`
-    and `packaged:held-out` for any image model, and those of the embedded world. These are captions with
-    `shapes:KIND/COUNT/SEED`, instructions with pictures with `shapes-edit:KIND/COUNT/SEED`, and for language models
-    `shapes-text:TASK/COUNT/SEED`. A model without prompts takes `[]`, or one text for the rewards to read."""
+    and `packaged:held-out` for any image model, and those of the built-in toy models: `shapes:KIND/COUNT/SEED` for
+    captions, `shapes-edit:KIND/COUNT/SEED` for editing instructions with input images, and
+    `shapes-text:TASK/COUNT/SEED` for language models. A model without prompts takes `[]`, or one text for the rewards
+    to read."""
     per_round: PositiveInt | None = 32
     """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used."""
-    writer: WriterConfig | None = None
-    """Images: a language model that writes a new prompt from each of these in every round
+    writer: Annotated[WriterConfig | None, IMAGE_ONLY] = None
+    """A language model that writes a new prompt from each of these in every round
     (docs/language-models.md#prompts-for-an-image-model). Requires `evaluation.prompts`."""
 
 
+class RewardConfig(ShorthandConfig):
+    """One reward (`rewards`, `evaluation.held_out_rewards`)."""
+
+    name: str
+    """A registered reward (`raftdiff list`), or `module:Class` with --allow-code."""
+    weight: float = 1.0
+    """Weight in the combined reward. With 0 the reward is measured and reported, but not trained on."""
+    options: dict[str, object] = {}
+    """Arguments of the reward, such as `model: ViT-L-14-quickgelu` for `clip`."""
+    floor: Literal["base"] | float | None = None
+    """Minimum value for a sample: a number, or `base` for the base model's mean on the held-out prompts. Samples below
+    it rank below all others. The reward may have weight 0. With a negative weight, the floor is a maximum."""
+    frames: FrameSelection | None = None
+    """The frames of a video to score: `first`, `middle`, `last` or a number of evenly spaced ones; 4 if absent."""
+    label: str | None = None
+    """Name in reports; `name` if absent."""
+
+    @property
+    def reported_name(self) -> str:
+        """The name of the reward in reports: `label`, or else `name`."""
+        return self.label or self.name
+
+
+def _read_rewards(value: object) -> object:
+    """Replace `{from: FILE}` with the list `rewards` of a YAML file."""
+    if not isinstance(value, dict) or list(value) != ["from"]:
+        return value
+    file = value["from"]
+    if not isinstance(file, str):
+        raise ConfigError(f"from is {short_repr(file)}; give the path of a YAML file")
+    values = read_yaml(file, if_missing="`raftdiff preference weights` writes one")
+    if not isinstance(values, dict) or not isinstance(values.get("rewards"), list):
+        raise ConfigError(f"{file} has no list `rewards`")
+    return values["rewards"]
+
+
+RewardConfigList = Annotated[OneOrMany[RewardConfig], BeforeValidator(_read_rewards)]
+"""Rewards as a list, or `{from: FILE}` for those of a YAML file."""
+DEFAULT_REWARDS = [RewardConfig(name="clip", options={"model": "shapes"})]
+
+
+class ServerConfig(BaseConfig):
+    """A model on an HTTP server, with the limits and retries of requests (`algorithm.server`)."""
+
+    model: str
+    """Name of the model on the server."""
+    api_key_env: str = "OPENAI_API_KEY"
+    """Environment variable that holds the API key. It may be unset."""
+    concurrency: PositiveInt = 8
+    """Maximum number of simultaneous requests, out of the `sampling.batch_size` in a batch."""
+    timeout_s: PositiveFloat = 120.0
+    """Seconds to wait for a reply before the request is sent again."""
+    deadline_s: PositiveFloat = 600.0
+    """Seconds for a request including all its retries."""
+    retries: Annotated[int, Field(ge=0)] = 6
+    """Maximum number of retries after a rate limit, a server error or a broken connection."""
+    backoff_s: PositiveFloat = 0.5
+    """Seconds before the first retry, doubled for each further one. A longer `Retry-After` of the server takes
+    precedence."""
+    extra: dict[str, object] = {}
+    """Additional fields of each request, such as `top_k: 50`."""
+
+
+class VllmConfig(ServerConfig):
+    """A vLLM server that samples from the model being trained (`sampling.vllm`)."""
+
+    base_url: str
+    """URL of a vLLM server up to and including `/v1`, such as `http://localhost:8000/v1`."""
+    adapter_folder: PathString
+    """Folder in which the server finds the LoRA. It must have the same path there."""
+    concurrency: PositiveInt = 256
+    """Maximum number of simultaneous requests, out of the `sampling.batch_size` in a batch."""
+
+
 class AlgorithmConfig(ShorthandConfig):
+    """The algorithm, and where its samples come from (`algorithm`)."""
+
     name: str = "raft"
     """A registered algorithm (`raftdiff list`), or `module:Class` with --allow-code. `grpo`, `flow-grpo` and `ddpo` are
     `policy-gradient`."""
     options: dict[str, object] = {}
     """Options of the algorithm; docs/reference.md#options-of-algorithms lists them."""
     replay: FractionBelowOne = 0.0
-    """Share of the training set taken from samples that earlier rounds selected."""
+    """Fraction of the training set taken from samples that earlier rounds selected."""
     teacher: str | None = None
     """Distillation: sample with this model instead of the one being trained. A path or hub id of a model with the same
-    prompt encoders and latent space, or the same tokens; for texts also the address of an OpenAI-compatible server,
-    such as `http://localhost:8000/v1`."""
-    server: ServerConfig | None = None
-    """Text: settings for the server at the address `teacher` (docs/language-models.md#a-teacher-behind-a-server)."""
+    prompt encoders and latent space, or the same tokens; for text also the URL of an OpenAI-compatible server, such as
+    `http://localhost:8000/v1`."""
+    server: Annotated[ServerConfig | None, TEXT_ONLY] = None
+    """Settings for the server at the URL in `teacher` (docs/language-models.md#a-teacher-behind-a-server)."""
 
     @field_validator("name")
     @classmethod
-    def _as_registered(cls, name: str) -> str:
+    def _resolve_alias(cls, name: str) -> str:
         return ALGORITHM_ALIASES.get(name.lower(), name)
 
     @property
@@ -105,7 +361,121 @@ class AlgorithmConfig(ShorthandConfig):
         return (self.teacher or "").startswith(("http://", "https://"))
 
 
+PruningSchedule = Annotated[
+    Annotated[Literal["auto"], Tag("auto")] | Annotated[list[PruningStage], Tag("stages")],
+    # Without a discriminator, pydantic reports the errors of both alternatives.
+    Discriminator(lambda value: "auto" if isinstance(value, str) else "stages"),
+]
+
+
+class ImageSize(BaseConfig):
+    """One of several image sizes (`sampling.sizes`)."""
+
+    height: PositiveInt
+    """Height of the images in pixels."""
+    width: PositiveInt
+    """Width of the images in pixels."""
+    weight: PositiveFloat = 1.0
+    """Fraction of the prompts that get this size, relative to the weights of the others."""
+
+
+class SamplingConfig(BaseConfig):
+    """How samples are generated (`sampling`)."""
+
+    samples_per_prompt: PositiveInt = 8
+    """K: samples for each prompt in a round."""
+    batch_size: PositiveInt = 8
+    """Images denoised, or completions generated, at the same time."""
+    num_inference_steps: Annotated[PositiveInt, IMAGE_ONLY] = 25
+    """Number of denoising steps."""
+    trajectory_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
+    """Number of denoising steps while policy gradients and `reward-gradient` sample the images that they train on;
+    `num_inference_steps` if absent. Fewer steps are enough for training (Flow-GRPO)."""
+    trajectory_sampler: Annotated[TrajectorySampler, IMAGE_ONLY] = "sde"
+    """How flow-matching models add noise to the trajectories: `sde` as in Flow-GRPO, or `cps`, coefficients-preserving
+    sampling (arXiv 2509.05952), which leaves none of the added noise in the images."""
+    sizes: Annotated[OneOrMany[ImageSize], IMAGE_ONLY] = []
+    """Several sizes to generate and train on, as in `[{height: 1024, width: 1024, weight: 2}, {height: 832, width:
+    1216}]`, in place of `model.height` and `model.width`. In each round, every prompt gets one of them for all its
+    samples."""
+    pruning: Annotated[PruningSchedule, IMAGE_ONLY] = []
+    """Prune candidates, as in `[{after: 2, keep: 4}, {after: 4, keep: 1}]`. After these steps, previews are scored, and
+    only the best of each prompt are continued. `auto` chooses the steps by a probe on the first prompts of the run
+    (docs/algorithms.md#pruning)."""
+    guidance_scale: Annotated[NonNegativeFloat | None, IMAGE_ONLY] = None
+    """Classifier-free guidance scale for sampling; the pipeline's default if absent, 1 for no guidance."""
+    temperature: Annotated[PositiveFloat, TEXT_ONLY] = 1.0
+    """Sampling temperature. The logits are divided by it, so values below 1 favor likely tokens."""
+    top_p: Annotated[PositiveFraction, TEXT_ONLY] = 1.0
+    """Sample from the smallest set of most likely tokens that together have this probability; 1 for all tokens."""
+    max_new_tokens: Annotated[PositiveInt, TEXT_ONLY] = 64
+    """Maximum number of tokens in a completion."""
+    stop: Annotated[OneOrMany[Annotated[str, Field(min_length=1)]], TEXT_ONLY] = []
+    """Strings that end a completion, which does not include them. The model's own end token always ends it."""
+    vllm: Annotated[VllmConfig | None, TEXT_ONLY] = None
+    """A vLLM server that samples, with each LoRA (docs/language-models.md#sampling-on-a-vllm-server)."""
+
+
+class TrainingConfig(BaseConfig):
+    """The optimizer, its schedule and the training loss (`training`)."""
+
+    learning_rate: PositiveFloat = 1e-4
+    """Peak learning rate. Prodigy multiplies it with the step size that it estimates, so set it to 1 there."""
+    text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
+    """Peak learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
+    optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"
+    """`adamw`; `adamw8bit`, with 8-bit moments (bitsandbytes); `adafactor`, which has no first moment and almost no
+    second one; or `prodigy`, which estimates its step size (prodigyopt)."""
+    epochs: PositiveInt | None = None
+    """Passes over the round's training set; 1 without `steps`. With both, a round ends at whichever comes first."""
+    steps: PositiveInt | None = None
+    """Optimizer steps in each round."""
+    batch_size: PositiveInt = 8
+    """Samples in each optimizer step, over all processes."""
+    micro_batch_size: PositiveInt | None = None
+    """Samples in one forward pass of one process; the whole batch if absent."""
+    schedule: Literal["constant", "linear", "cosine"] = "constant"
+    """Learning rate schedule over the whole run, after the warm-up."""
+    warmup_steps: Annotated[int, Field(ge=0)] = 0
+    """Optimizer steps of linear warm-up at the start of the run."""
+    weight_decay: NonNegativeFloat = 1e-2
+    """Decoupled weight decay, as in AdamW."""
+    betas: tuple[FractionBelowOne, FractionBelowOne] = (0.9, 0.999)
+    """Decay rates of the two moments of AdamW and Prodigy."""
+    max_grad_norm: PositiveFloat = 1.0
+    """Maximum norm of the gradient. Larger gradients are scaled down to it."""
+    precision: AutoDtype = "auto"
+    """Data type of the forward pass in training; `auto` as in `model.dtype`."""
+    guidance_scale: Annotated[float, Field(ge=1), IMAGE_ONLY] = 1.0
+    """Guidance scale inside the training loss; 1 for none. With 1, training on guided samples moves guidance into the
+    model, and sampling with guidance then applies it twice. Set it to the sampling scale to avoid that, at the cost of
+    an extra pass and a noisier gradient. docs/algorithms.md#guidance compares both."""
+    caption_dropout: Annotated[UnitInterval, IMAGE_ONLY] = 0.1
+    """Fraction of training examples that get an empty prompt, so that guidance keeps working."""
+    snr_gamma: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
+    """Min-SNR weighting (arXiv 2303.09556) of the loss of eps- and v-prediction models; 5 is common. Not available for
+    flow-matching models."""
+    error_space: Annotated[Literal["prediction", "noise"], IMAGE_ONLY] = "prediction"
+    """The space of the denoising loss: the model's own prediction, or the noise that the prediction implies. `noise`
+    gives the `exact` weights of Diffusion-DPO for v-prediction and flow matching. For eps-prediction both are the
+    same."""
+    timesteps: Annotated[TimestepDistribution, IMAGE_ONLY] = "auto"
+    """Distribution of training timesteps. `high-noise` draws each in proportion to its time, and `highest-noise` to the
+    cube of it. Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
+    have the scheduler's shift. `sampler` uses only the timesteps that sampling visits, each equally often; for a model
+    distilled to a few steps, the plain loss at other timesteps would undo the distillation. `auto` is `sampler` if the
+    pipeline marks its model as distilled, and `uniform` otherwise. The pipelines of FLUX.1 schnell and Z-Image-Turbo do
+    not (docs/models.md)."""
+    ema_decay: UnitInterval = 0.0
+    """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
+    instead of the latest weights; 0 for none."""
+    save_every_steps: PositiveInt | None = None
+    """Optimizer steps between checkpoints within a round. The end of each round always has one."""
+
+
 class EvaluationConfig(BaseConfig):
+    """Evaluation on held-out prompts, and early stopping (`evaluation`)."""
+
     every: PositiveInt = 1
     """Rounds between evaluations. The base model and the last round are always evaluated."""
     prompts: str | list[str] | None = None
@@ -114,7 +484,7 @@ class EvaluationConfig(BaseConfig):
     hold_out: bool = True
     """Without `evaluation.prompts`: hold out a fifth of `prompts.source`, at most 48 prompts, if it has at least 40. If
     it has fewer, or with `false`, the training prompts are evaluated with seeds that training never uses, and the
-    result says so. Algorithms that train only on your data evaluate on all of `prompts.source`."""
+    result notes this. Algorithms that train only on your data evaluate on all of `prompts.source`."""
     verify_rewards: bool = True
     """When a run resumes, score some of the base model's samples again, and stop if a reward has changed. Turn it off
     for a reward that keeps state between calls."""
@@ -123,19 +493,65 @@ class EvaluationConfig(BaseConfig):
     held_out_rewards: RewardConfigList = []
     """Rewards that are measured but never trained on. If one falls while the trained reward rises, the reward is being
     hacked. Statistics such as `jpeg` are only shown (docs/troubleshooting.md#reward-hacking)."""
-    lpips: str | None = None
-    """Images: folder with the published weights of LPIPS, which then measures diversity instead of pixels
+    lpips: Annotated[str | None, IMAGE_ONLY] = None
+    """Folder with the published weights of LPIPS, which then measures diversity instead of pixels
     (docs/rewards.md#diversity)."""
-    guidance_scales: OneOrMany[NonNegativeFloat] = []
-    """Images: guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the
-    best."""
+    guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
+    """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best."""
     on_reward_hacking: Literal["warn", "stop", "rollback", "off"] = "warn"
     """What to do if an evaluation shows that the reward is being hacked (docs/troubleshooting.md#reward-hacking):
     `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
     rewards; `off` does nothing."""
     plateau_rounds: PositiveInt | None = None
-    """Stop after this many evaluations in which the trained reward does not rise beyond its interval; 3 in the RAFT
-    paper."""
+    """Stop after this many evaluations in which the trained reward does not rise beyond its confidence interval; 3 in
+    the RAFT paper."""
+
+
+class DataConfig(ShorthandConfig):
+    """The user's own training data (`data`)."""
+
+    path: str
+    """Your own images with captions, preferences between images, or texts (docs/data.md): a folder, a .jsonl, .json,
+    .csv, .parquet or .tar file, a dataset of the Hugging Face Hub (`owner/name`, or `owner/name:split`), or .parquet
+    files at a URI such as `s3://bucket/*.parquet`. `raftdiff data PATH` shows what is found there."""
+    columns: dict[DataColumn, str] = {}
+    """Names of your data's columns, if they are not detected: `{image: jpg, caption: title}`."""
+    uncaptioned: Annotated[Literal["skip", "empty"] | None, IMAGE_ONLY] = None
+    """What to do with images that have no caption: skip them, or train on them with an empty prompt. If absent, the run
+    does not start."""
+    limit: PositiveInt | None = None
+    """Number of examples to use, from the first one on; all if absent."""
+    eval_fraction: FractionBelowOne = 0.0
+    """Fraction of prompts whose preference pairs are held out for evaluation
+    (docs/dpo-and-policy-gradients.md#held-out-pairs)."""
+    mix_ratio: FractionBelowOne = 0.25
+    """Fraction of each round's training set that comes from this data. Algorithms that train on it alone (`sft`,
+    offline `dpo`) use all of it, and ReST selects from it as from generated samples."""
+    background: Annotated[str, IMAGE_ONLY] = "white"
+    """Color to show behind transparent parts, as the name of a CSS color or `#rrggbb`."""
+    aspect_ratio_buckets: Annotated[bool, IMAGE_ONLY] = False
+    """Train on each image in the size closest to its own aspect ratio, with about as many pixels as the model
+    generates. Otherwise all images are cropped to the size that the model generates, or to the closest of
+    `sampling.sizes`."""
+
+    @field_validator("background")
+    @classmethod
+    def _check_opaque(cls, name: str) -> str:
+        if len(_parse_color(name)) != 3:
+            raise ValueError("must be a color without transparency")
+        return name
+
+    @property
+    def background_color(self) -> tuple[int, int, int]:
+        """Red, green and blue, 0 to 255."""
+        red, green, blue = _parse_color(self.background)[:3]
+        return red, green, blue
+
+
+def _parse_color(name: str) -> tuple[int, ...]:
+    from PIL import ImageColor  # slow to import, and few commands need it
+
+    return ImageColor.getrgb(name)
 
 
 class RunConfig(BaseConfig):
@@ -154,7 +570,7 @@ class RunConfig(BaseConfig):
     model: ModelConfig = ModelConfig()
     adapter: AdapterConfig = AdapterConfig()
     prompts: PromptsConfig = PromptsConfig()
-    rewards: RewardConfigList = SHAPES_CLIP
+    rewards: RewardConfigList = DEFAULT_REWARDS
     """Rewards to train on, as a weighted combination. `{from: runs/demo/preference/weights.yaml}` takes the list
     `rewards` of another file (docs/ai-feedback.md#how-to-run-it)."""
     combine: CombineMethod = "standardized"
@@ -175,22 +591,24 @@ class RunConfig(BaseConfig):
     """Samples of earlier rounds that stay on disk: all, those that were trained on, or none. The newest rounds, which a
     resumed run can need, always keep all."""
     cache_gb: PositiveFloat = 100
-    """Disk space, in GB, for encoded prompts and data that runs reuse, in `.cache` inside `output`. Beyond it, what was
-    not used for the longest time is deleted when a run starts."""
+    """Disk space, in GB, for encoded prompts and data that runs reuse, in `.cache` inside `output`. Beyond it, the
+    least recently used entries are deleted when a run starts."""
     tracker: Literal["tensorboard", "wandb", "none"] = "tensorboard"
     """Where to log curves, in addition to metrics.jsonl and report.html."""
     max_failed: UnitInterval = 0.25
-    """Maximum share of a round's samples that may fail to be scored, or hold NaN. Above it the run stops."""
+    """Maximum fraction of a round's samples that may fail to be scored, or contain NaN. Above it the run stops."""
 
     @model_validator(mode="after")
-    def _consistent(self) -> RunConfig:
+    def _check_consistency(self) -> RunConfig:
         check_folder_name("name", self.name)
-        if conflicts := [*_conflicts(self)]:
+        conflicts = list(_find_conflicts(self))
+        if conflicts:
             raise ValueError("; ".join(conflicts))
         return self
 
     @property
     def folder(self) -> Path:
+        """The run folder, `output/name`."""
         return Path(os.path.expanduser(self.output)) / self.name
 
     @property
@@ -200,75 +618,148 @@ class RunConfig(BaseConfig):
 
     @property
     def penalties(self) -> list[str]:
-        """The reported names of the rewards with a negative weight, of which less is better."""
+        """The reported names of the rewards with a negative weight, for which lower is better."""
         return [reward.reported_name for reward in self.rewards if reward.weight < 0]
 
     @property
     def trajectory_length(self) -> int:
-        """The number of denoising steps where algorithms train on the steps themselves."""
+        """The number of denoising steps for algorithms that train on trajectories or rollouts."""
         return self.sampling.trajectory_steps or self.sampling.num_inference_steps
 
 
+def check_folder_name(setting: str, name: str) -> None:
+    """Check that a name can be used for a single folder: it is not a path, and needs no quotes in a shell.
+
+    Args:
+        setting: the setting or option that gave the name, for the error message.
+        name: the name to check.
+
+    Raises:
+        ConfigError: it is not such a name.
+    """
+    if not re.fullmatch(r"[\w.-]+", name) or name in (".", ".."):
+        raise ConfigError(f"{setting}: {name!r} is not a folder name; use letters, digits, '.', '_' and '-'")
+
+
 def find_inapplicable_settings(config: RunConfig) -> dict[str, bool]:
-    """The settings that a model of this modality does not have, as their descriptions say: by the dotted key of each,
-    whether it has its default."""
-    start = "Images:" if config.model.modality == "text" else "Text:"
-    return {
-        f"{section}.{name}": getattr(settings, name) == field.default
-        for section, settings in config
-        if isinstance(settings, BaseConfig)
-        for name, field in type(settings).model_fields.items()
-        if (field.description or "").startswith(start)
-    }
+    """Find the settings that are restricted to the other modality than that of the model.
+
+    Args:
+        config: the settings of a run.
+
+    Returns:
+        Whether each of these settings has its default value, by dotted key.
+    """
+    has_default = {}
+    for section_name, section in config:
+        if not isinstance(section, BaseConfig):
+            continue
+        for name, field in type(section).model_fields.items():
+            if get_field_modality(field) not in (None, config.model.modality):
+                has_default[f"{section_name}.{name}"] = getattr(section, name) == field.default
+    return has_default
 
 
-def _conflicts(config: RunConfig) -> Iterator[str]:
-    """Say which settings exclude each other, and what to do."""
-    model, adapter, training, sampling = config.model, config.adapter, config.training, config.sampling
-    algorithm, evaluation, rewards = config.algorithm, config.evaluation, config.rewards
+# -- conflicts between settings ---------------------------------------------------------------------------------------
+
+
+def _find_conflicts(config: RunConfig) -> Iterator[str]:
+    """Yield an error message, with the remedy, for each combination of settings that cannot run."""
+    yield from _find_reward_conflicts(config)
+    yield from _find_evaluation_conflicts(config)
+    yield from _find_modality_conflicts(config)
+    yield from _find_sample_source_conflicts(config)
+    yield from _find_size_conflicts(config)
+    yield from _find_pruning_conflicts(config)
+    yield from _find_adapter_conflicts(config)
+    yield from _find_training_conflicts(config)
+    yield from _find_text_encoder_conflicts(config)
+
+
+def _find_reward_conflicts(config: RunConfig) -> Iterator[str]:
     if not config.trained_rewards and config.data is None:
         yield NO_REWARD_MESSAGE
-    labels = [reward.reported_name for reward in (*rewards, *evaluation.held_out_rewards)]
-    for label in dict.fromkeys(label for label in labels if labels.count(label) > 1):
-        yield f"rewards: two rewards are called {label!r}; give one of them a `label`"
-    alone = config.trained_rewards == ["reward"] and min(reward.weight for reward in rewards) >= 0  # it ranks alike
-    for label in (label for label in labels if label in MEASURED and not (label == "reward" and alone)):
-        yield f"rewards: reports have their own {label!r}; give the reward another `label`, or rename its function"
+    labels = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
+    for label, count in Counter(labels).items():
+        if count > 1:
+            yield f"rewards: two rewards are called {label!r}; give one of them a `label`"
+
+    reserved_names = set(BUILTIN_METRICS)
+    if config.trained_rewards == ["reward"] and not config.penalties:
+        reserved_names.remove("reward")  # the only trained reward ranks samples as the combined reward does
+    for label in labels:
+        if label in reserved_names:
+            yield f"rewards: {label!r} is a built-in metric; give the reward another `label`, or rename its function"
+
+
+def _find_evaluation_conflicts(config: RunConfig) -> Iterator[str]:
+    evaluation = config.evaluation
     if any(reward.floor is not None for reward in evaluation.held_out_rewards):
         yield (
             "evaluation.held_out_rewards: a floor affects selection only; set it under rewards, with weight 0 if you "
             "do not train on that reward"
         )
     if len(set(evaluation.guidance_scales)) < len(evaluation.guidance_scales):
-        yield "evaluation.guidance_scales: a scale is there twice; remove one"
+        yield "evaluation.guidance_scales: a scale is listed twice; remove one"
     if evaluation.on_reward_hacking == "rollback" and not evaluation.held_out_rewards:
         yield "evaluation.on_reward_hacking: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
-    if given := [key for key, is_default in find_inapplicable_settings(config).items() if not is_default]:
-        yield f"{', '.join(given)}: not available for model.modality: {model.modality}; remove it"
-    if model.offload == "components" and model.modality == "text":
-        yield "model.offload: components is for text encoders and VAEs; set it to stages"
-    if algorithm.is_served and model.modality == "image":
-        yield "algorithm.teacher: a server can only teach a text model; give a path or hub id"
-    if algorithm.is_served != bool(algorithm.server):
-        yield (
-            "algorithm.server: set it, with the name of the model, if algorithm.teacher is the address of a server; "
-            "remove it otherwise"
-        )
-    if sampling.vllm and algorithm.teacher:
-        yield "sampling.vllm samples from the model being trained; remove it, or algorithm.teacher"
     if config.prompts.writer and not evaluation.prompts:
         yield "prompts.writer: the training prompts change in every round; set evaluation.prompts to evaluate on"
+
+
+def _find_modality_conflicts(config: RunConfig) -> Iterator[str]:
+    model = config.model
+    changed_keys = [key for key, has_default in find_inapplicable_settings(config).items() if not has_default]
+    if changed_keys:
+        yield f"{', '.join(changed_keys)}: not available for model.modality: {model.modality}; remove it"
+    if model.offload == "components" and model.modality == "text":
+        yield "model.offload: components is for text encoders and VAEs; set it to stages"
+    if config.algorithm.is_served and model.modality == "image":
+        yield "algorithm.teacher: a server can only teach a text model; give a path or hub id"
+
+
+def _find_sample_source_conflicts(config: RunConfig) -> Iterator[str]:
+    algorithm = config.algorithm
+    if algorithm.is_served != bool(algorithm.server):
+        yield (
+            "algorithm.server: set it, with the name of the model, if algorithm.teacher is the URL of a server; "
+            "remove it otherwise"
+        )
+    if config.sampling.vllm and algorithm.teacher:
+        yield "sampling.vllm samples from the model being trained; remove it, or algorithm.teacher"
     if config.data and algorithm.replay + config.data.mix_ratio >= 1:
         yield "algorithm.replay + data.mix_ratio must be below 1 to leave room for the round's samples"
-    if sampling.sizes and (model.height or model.width):
+    if algorithm.replay and config.keep_samples == "none":
+        yield "algorithm.replay trains on samples of earlier rounds; set keep_samples: selected"
+
+
+def _find_size_conflicts(config: RunConfig) -> Iterator[str]:
+    model = config.model
+    if config.sampling.sizes and (model.height or model.width):
         yield "sampling.sizes replaces model.height and model.width; remove them, or sampling.sizes"
     if (model.height is None) != (model.width is None):  # Stable Diffusion ignores one without the other
         yield "model.height and model.width: set both, or neither for the size of the pipeline"
-    yield from _pruning_conflicts(sampling)
-    if sampling.pruning and any(reward.floor is not None for reward in rewards):
+
+
+def _find_pruning_conflicts(config: RunConfig) -> Iterator[str]:
+    sampling = config.sampling
+    if sampling.pruning == "auto":
+        if sampling.num_inference_steps < 2:
+            yield "sampling.pruning: auto needs at least 2 denoising steps to prune candidates in between"
+    elif sampling.pruning:
+        steps = [0, *(stage.after for stage in sampling.pruning), sampling.num_inference_steps]
+        if any(earlier >= later for earlier, later in pairwise(steps)):
+            yield f"sampling.pruning: each `after` must be higher than the one before and below {steps[-1]} steps"
+        counts = [sampling.samples_per_prompt, *(stage.keep for stage in sampling.pruning)]
+        if any(earlier <= later for earlier, later in pairwise(counts)):
+            yield f"sampling.pruning: each `keep` must be lower than the one before, the first below {counts[0]}"
+    if sampling.pruning and any(reward.floor is not None for reward in config.rewards):
         yield "sampling.pruning ranks previews without the floors of rewards; remove one of them"
-    if algorithm.replay and config.keep_samples == "none":
-        yield "algorithm.replay trains on samples of earlier rounds; set keep_samples: selected"
+
+
+def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
+    model = config.model
+    adapter = config.adapter
     if model.attention == "flash" and adapter.method == "full":
         yield "model.attention: flash computes in 16 bits but adapter.method: full needs fp32; use sdpa"
     if adapter.init_from and adapter.method == "full":
@@ -280,39 +771,30 @@ def _conflicts(config: RunConfig) -> Iterator[str]:
         yield f"adapter.init_from is inside {config.folder}, which this run writes to; give the run another name"
     if model.quantization and adapter.method == "full":
         yield "model.quantization: quantized weights cannot be trained; set adapter.method: lora"
+
+
+def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
+    model = config.model
+    training = config.training
     if training.optimizer == "prodigy" and training.learning_rate < 0.1:
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
     if training.snr_gamma is not None and training.error_space == "noise":
         yield "training.snr_gamma already weights errors as errors of the noise; remove training.error_space"
     if model.device == "cpu" and "fp16" in (model.dtype, training.precision):
         yield "fp16 needs a GPU; on the CPU, set model.dtype and training.precision to bf16 or fp32"
-    own_rate = training.text_encoder_learning_rate
+
+
+def _find_text_encoder_conflicts(config: RunConfig) -> Iterator[str]:
+    adapter = config.adapter
+    training = config.training
+    text_encoder_lr = training.text_encoder_learning_rate
     if not adapter.text_encoders:
-        if own_rate is not None:
+        if text_encoder_lr is not None:
             yield "training.text_encoder_learning_rate: text encoders train only with adapter.text_encoders: true"
         return
     if adapter.method != "lora":
         yield f"adapter.text_encoders trains a LoRA, not a {adapter.method}; set adapter.method: lora"
-    if model.offload in ("stages", "components"):
+    if config.model.offload in ("stages", "components"):
         yield "model.offload: text encoders that are trained stay on the GPU; set it to none"
-    if training.optimizer == "prodigy" and own_rate not in (None, training.learning_rate):
+    if training.optimizer == "prodigy" and text_encoder_lr not in (None, training.learning_rate):
         yield "training.text_encoder_learning_rate: prodigy has one learning rate for all weights; remove it"
-
-
-def _pruning_conflicts(sampling: SamplingConfig) -> Iterator[str]:
-    if sampling.pruning == "auto":
-        if sampling.num_inference_steps < 2:
-            yield "sampling.pruning: auto needs at least 2 denoising steps to prune candidates in between"
-        return
-    after = [0, *(pruning.after for pruning in sampling.pruning), sampling.num_inference_steps]
-    keep = [sampling.samples_per_prompt, *(pruning.keep for pruning in sampling.pruning)]
-    if sampling.pruning and not all(a < b for a, b in pairwise(after)):
-        yield f"sampling.pruning: each `after` must be higher than the one before and below {after[-1]} steps"
-    if not all(a > b for a, b in pairwise(keep)):
-        yield f"sampling.pruning: each `keep` must be lower than the one before, the first below {keep[0]}"
-
-
-def check_folder_name(setting: str, name: str) -> None:
-    """Raise ConfigError unless `name` can be one folder: no path, and nothing that a shell would have to quote."""
-    if not re.fullmatch(r"[\w.-]+", name) or name in (".", ".."):
-        raise ConfigError(f"{setting}: {name!r} is not a folder name; use letters, digits, '.', '_' and '-'")

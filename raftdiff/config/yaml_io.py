@@ -1,8 +1,8 @@
 """Read YAML strictly: only values that JSON also has, and one short error line for each mistake.
 
-PyYAML's safe loader accepts some mistakes silently, and others crash it. This reader refuses duplicate keys, endless
-nesting, aliases that multiply or contain themselves, numbers with thousands of digits, and tags for anything but null,
-booleans, numbers, texts, lists and mappings. A date is read as text.
+PyYAML's safe loader accepts some mistakes silently, and others crash it. This reader rejects duplicate keys, very deep
+nesting, recursive aliases and alias bombs, very long numbers, and tags for anything but null, booleans, numbers,
+strings, lists and mappings. A date is read as a string.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import json
 import os
 import re
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
 from typing import ClassVar
 
@@ -18,15 +19,18 @@ import yaml
 
 from raftdiff.core.errors import ConfigError, short_repr, truncate
 
-MAX_FILE_BYTES = 1 << 26  # bytes
+MAX_FILE_BYTES = 1 << 26  # 64 MiB
 MAX_DEPTH = 100  # levels of nested lists and mappings
 MAX_ALIAS_COPIES = 100_000  # values that aliases may repeat
 MAX_NUMBER_LENGTH = 100  # characters
 
-_TAG = "tag:yaml.org,2002:"
-_NUMBERS = (f"{_TAG}int", f"{_TAG}float")
-_RESOLVED = {_TAG + name for name in ("null", "bool", "int", "float", "merge")}
-_CONSTRUCTED = {_TAG + name for name in ("null", "bool", "int", "float", "str", "seq", "map")}
+_TAG_PREFIX = "tag:yaml.org,2002:"
+_FLOAT_TAG = f"{_TAG_PREFIX}float"
+_MERGE_TAG = f"{_TAG_PREFIX}merge"
+_NUMBER_TAGS = (f"{_TAG_PREFIX}int", _FLOAT_TAG)
+_IMPLICIT_TAGS = {_TAG_PREFIX + name for name in ("null", "bool", "int", "float", "merge")}
+_ALLOWED_TAGS = {_TAG_PREFIX + name for name in ("null", "bool", "int", "float", "str", "seq", "map")}
+_SCIENTIFIC_NOTATION = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+$")
 
 
 def read_yaml(
@@ -35,11 +39,15 @@ def read_yaml(
     """Read a YAML file.
 
     Args:
-        where: names the file in errors; its path if absent.
-        if_missing: what to do if there is no such file, for the error.
+        path: the file. `~` is expanded.
+        where: the name of the file in error messages. By default, its path.
+        if_missing: the remedy in the error message if the file does not exist.
+
+    Returns:
+        The content, as in `parse_yaml`.
 
     Raises:
-        ConfigError: the file cannot be read, or is not YAML in UTF-8. The message has the line.
+        ConfigError: the file cannot be read, is too large, or is not valid YAML in UTF-8.
     """
     where = where or str(path)
     try:
@@ -60,17 +68,26 @@ def read_yaml(
 
 
 def parse_yaml(text: str, *, where: str, what: str = "YAML") -> object:
-    """Parse a YAML text. In errors, `where` names its source, and `what` says what it should have been.
+    """Parse a YAML document.
+
+    Args:
+        text: the document.
+        where: its source, for error messages.
+        what: what it should have been, for error messages: "{where}: not {what}".
+
+    Returns:
+        None, a boolean, a number, a string, or nested lists and dicts of these.
 
     Raises:
-        ConfigError: the text is not valid YAML. The message has the line.
+        ConfigError: the text is not valid YAML. The message has the line number.
     """
     try:
         data: object = _Loader(text).get_single_data()
         return data
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        line, reason = mark.line + 1 if mark else 1, ", ".join(filter(None, (error.context, error.problem)))
+        line = mark.line + 1 if mark else 1
+        reason = ", ".join(message for message in (error.context, error.problem) if message)
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         reason = f"the character U+{error.character:04X} is not allowed"
@@ -81,16 +98,16 @@ class _Loader(yaml.SafeLoader):
     """PyYAML's safe loader with the limits above."""
 
     yaml_constructors: ClassVar = {
-        tag: construct for tag, construct in yaml.SafeLoader.yaml_constructors.items() if tag in _CONSTRUCTED
+        tag: construct for tag, construct in yaml.SafeLoader.yaml_constructors.items() if tag in _ALLOWED_TAGS
     }
     yaml_implicit_resolvers: ClassVar = {
-        first: [(tag, pattern) for tag, pattern in resolvers if tag in _RESOLVED]
-        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+        first_character: [(tag, pattern) for tag, pattern in resolvers if tag in _IMPLICIT_TAGS]
+        for first_character, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
 
     def __init__(self, text: str) -> None:
         self._depth = 0
-        self._sizes: dict[int, int] = {}  # number of values in each finished node, with those that aliases repeat
+        self._sizes: dict[int, int] = {}  # number of values in each finished node, by its id, with aliases expanded
         self._copies = 0  # number of values that aliases have repeated so far
         super().__init__(text)
 
@@ -114,16 +131,14 @@ class _Loader(yaml.SafeLoader):
             if self._copies > MAX_ALIAS_COPIES:
                 raise _error(f"aliases repeat more than {MAX_ALIAS_COPIES} values", event)
         else:
-            inside = () if isinstance(node, yaml.ScalarNode) else node.value
-            children = inside if isinstance(node, yaml.SequenceNode) else [child for pair in inside for child in pair]
-            self._sizes[id(node)] = 1 + sum(self._sizes[id(child)] for child in children)
+            self._sizes[id(node)] = 1 + sum(self._sizes[id(child)] for child in _list_children(node))
         return node
 
     def compose_mapping_node(self, anchor: str | None) -> yaml.Node:
         node: yaml.Node = super().compose_mapping_node(anchor)
         lines: dict[object, int] = {}
         for key_node, _ in node.value:
-            if not isinstance(key_node, yaml.ScalarNode) or key_node.tag == f"{_TAG}merge":
+            if not isinstance(key_node, yaml.ScalarNode) or key_node.tag == _MERGE_TAG:
                 continue
             key = self.construct_object(key_node)
             if key in lines:
@@ -133,15 +148,15 @@ class _Loader(yaml.SafeLoader):
 
     def compose_scalar_node(self, anchor: str | None) -> yaml.Node:
         node: yaml.Node = super().compose_scalar_node(anchor)
-        if node.tag in _NUMBERS and len(node.value) > MAX_NUMBER_LENGTH:
-            raise _error(f"a number with {len(node.value)} characters; put it in quotes if it is a text", node)
+        if node.tag in _NUMBER_TAGS and len(node.value) > MAX_NUMBER_LENGTH:
+            raise _error(f"a number with {len(node.value)} characters; put it in quotes if it is a string", node)
         try:
             # JSON writes a character beyond U+FFFF as a pair of escapes.
             node.value = node.value.encode("utf-16", "surrogatepass").decode("utf-16")
         except UnicodeDecodeError:
-            raise _error("half of a surrogate pair in a text", node) from None
+            raise _error("half of a surrogate pair in a string", node) from None
         if "\0" in node.value:
-            raise _error("a NUL character in a text", node)
+            raise _error("a NUL character in a string", node)
         return node
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> object:
@@ -149,33 +164,51 @@ class _Loader(yaml.SafeLoader):
             value: object = super().construct_object(node, deep=deep)
             return value
         except (ValueError, LookupError, OverflowError):  # such as `!!int ""`
-            raise _error(f"{short_repr(node.value)} is not a valid {node.tag.removeprefix(_TAG)}", node) from None
+            type_name = node.tag.removeprefix(_TAG_PREFIX)
+            raise _error(f"{short_repr(node.value)} is not a valid {type_name}", node) from None
 
 
-def _refuse_tag(loader: _Loader, node: yaml.Node) -> None:
-    tag = node.tag.replace(_TAG, "!!", 1)
-    raise _error(f"unknown tag {tag!r}; use null, booleans, numbers, texts, lists and mappings", node)
+def _list_children(node: yaml.Node) -> list[yaml.Node]:
+    """Return the items of a sequence, or the keys and values of a mapping."""
+    if isinstance(node, yaml.ScalarNode):
+        return []
+    if isinstance(node, yaml.SequenceNode):
+        return node.value
+    return list(chain.from_iterable(node.value))
 
 
-_Loader.add_constructor(None, _refuse_tag)
+def _reject_tag(loader: _Loader, node: yaml.Node) -> None:
+    tag = node.tag.replace(_TAG_PREFIX, "!!", 1)
+    raise _error(f"unknown tag {tag!r}; use null, booleans, numbers, strings, lists and mappings", node)
+
+
+_Loader.add_constructor(None, _reject_tag)
 
 
 class _Dumper(yaml.SafeDumper):
-    """PyYAML's safe dumper, which puts texts in quotes that `_Loader` would read as numbers."""
+    """PyYAML's safe dumper, which also quotes the strings that `_Loader` would read as numbers."""
 
 
-for _class in (_Loader, _Dumper):  # `1e-4` is a number in YAML 1.2 and JSON, and a text in YAML 1.1 and PyYAML
-    _class.add_implicit_resolver(f"{_TAG}float", re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+$"), [*"-+0123456789"])
+# `1e-4` is a number in YAML 1.2 and JSON, but a string in YAML 1.1 and PyYAML.
+for _class in (_Loader, _Dumper):
+    _class.add_implicit_resolver(_FLOAT_TAG, _SCIENTIFIC_NOTATION, list("-+0123456789"))
 
 
 def dump_yaml(values: object) -> str:
-    """Return JSON values as YAML that `parse_yaml` reads as the same values, in the order of the keys."""
-    return _dump(json.dumps(values))
+    """Serialize values as YAML.
+
+    Args:
+        values: anything that `json.dumps` accepts.
+
+    Returns:
+        YAML that `parse_yaml` reads as the same values. Keys keep their order.
+    """
+    return _convert_json_to_yaml(json.dumps(values))
 
 
 @lru_cache(maxsize=4)  # a run writes its settings with each checkpoint and report
-def _dump(values: str) -> str:
-    text: str = yaml.dump(json.loads(values), Dumper=_Dumper, sort_keys=False, allow_unicode=True)
+def _convert_json_to_yaml(json_text: str) -> str:
+    text: str = yaml.dump(json.loads(json_text), Dumper=_Dumper, sort_keys=False, allow_unicode=True)
     return text
 
 

@@ -182,6 +182,12 @@ def test_help_lists_the_settings_on_two_screens_and_explains_them_in_the_words_o
     assert "there is no setting learnin_rat; did you mean" in run_cli_failing("train", "--help", "learnin-rat")
 
 
+def test_help_shows_the_modality_of_a_setting():
+    assert "Image models only." in run_cli("train", "--help", "vae-slicing").out
+    assert "Text models only." in run_cli("train", "--help", "sampling.top-p").out
+    assert "models only." not in run_cli("train", "--help", "samples-per-prompt").out
+
+
 def test_a_file_or_preset_that_does_not_exist_is_refused(tmp_path, write):
     assert "unknown preset 'dmo'; did you mean 'demo'?" in run_cli_failing("train", "--preset", "dmo")
     assert "give a file or a --preset, not both" in run_cli_failing("train", write(), "--preset", "demo")

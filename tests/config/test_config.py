@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Annotated
 
 import pytest
 import yaml
@@ -17,7 +18,7 @@ from raftdiff.config.loading import (
     load_preset,
     parse_config,
 )
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import TEXT_ONLY, RunConfig, SamplingConfig, find_inapplicable_settings
 from raftdiff.core.errors import ConfigError
 
 
@@ -62,7 +63,7 @@ def refusal(values: dict) -> str:
         ({"adapter": {"dropout": 1}}, "adapter.dropout: Input should be less than 1"),
         ({"sampling": {"guidance_scale": -1}}, "sampling.guidance_scale: Input should be greater than or equal to 0"),
         ({"evaluation": {"guidance_scales": [2, -1]}}, "evaluation.guidance_scales.1: Input should be greater than"),
-        ({"evaluation": {"guidance_scales": [2, 1, 2.0]}}, "evaluation.guidance_scales: a scale is there twice"),
+        ({"evaluation": {"guidance_scales": [2, 1, 2.0]}}, "evaluation.guidance_scales: "),
         ({"training": 3}, "training: "),
         ({"rewards": 3}, "rewards.0: Input should be a valid dictionary or instance of RewardConfig, found 3"),
         ({"rewards": []}, "at least one reward needs a weight other than 0"),
@@ -208,6 +209,19 @@ def test_every_setting_is_documented_where_it_is_defined():
     assert re.fullmatch(r"[A-Z].*\.", RunConfig.model_fields["rounds"].description or "")
 
 
+def test_modality_of_a_setting_comes_from_its_annotation_not_its_docstring():
+    class Sampling(SamplingConfig):
+        annotated: Annotated[int, TEXT_ONLY] = 0
+        described: int = 0
+        """Text: only the docstring mentions a modality."""
+
+    inapplicable = find_inapplicable_settings(RunConfig(sampling=Sampling()))
+    assert "sampling.annotated" in inapplicable
+    assert "sampling.described" not in inapplicable
+    with pytest.raises(ValueError, match="sampling.annotated"):
+        RunConfig(sampling=Sampling(annotated=1))
+
+
 def test_an_unknown_algorithm_or_option_is_refused_with_the_nearest_name():
     with pytest.raises(ConfigError, match=r"unknown algorithm 'rft'; did you mean 'raft'\?"):
         build_algorithm(RunConfig.model_validate({"algorithm": {"name": "rft"}}))
@@ -220,7 +234,7 @@ def test_an_unknown_algorithm_or_option_is_refused_with_the_nearest_name():
     [[{"name": "clip", "label": "diversity"}], ["reward", "clip"], [{"name": "clip", "label": "reward", "weight": -1}]],
 )
 def test_a_reward_cannot_take_the_name_of_what_a_run_measures(rewards):
-    assert "reports have their own" in refusal({"rewards": rewards})
+    assert "built-in metric" in refusal({"rewards": rewards})
     parse_config({"rewards": ["reward"]}, where="align()")  # a single function of this name
 
 

@@ -77,10 +77,10 @@ def measure(width: int, output: Path) -> dict[str, int]:
     trainer.optimizer.zero_grad()
 
     weights = sum(parameter.nbytes for parameter in trainer.parameters)
-    save = measure_peak(lambda: session.save(0, 0, reports))
+    save = measure_peak(lambda: session.save_checkpoint(0, 0, reports))
     trainer.optimizer.state.clear()
     trainer.ema = []
-    load = measure_peak(lambda: session.load(session.load_checkpoint(0))) - 3 * weights
+    load = measure_peak(lambda: session.restore_trainer(session.load_checkpoint(0))) - 3 * weights
     export = measure_peak(lambda: finish_run(session, reports))
     return {"weights": weights, "save": save, "load": load, "export": export}
 

@@ -136,6 +136,13 @@ class TrainingError(RaftdiffError, ArithmeticError):
 class StorageError(RaftdiffError, OSError):
     """A file could not be written. The message names it and the bytes that it needs."""
 
+    retry_hint: str | None = None
+    """For a full disk, what to do after making room. It ends the message, and a caller can replace it."""
+
+    def __str__(self) -> str:
+        message = super().__str__()
+        return f"{message}, then {mask_passwords(self.retry_hint)}" if self.retry_hint else message
+
 
 class OutageError(StorageError):
     """An object store stayed unreachable through all retries."""

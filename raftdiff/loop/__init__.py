@@ -1,0 +1,1 @@
+"""The alignment loop: sample, score, select, train, evaluate and publish, round by round."""

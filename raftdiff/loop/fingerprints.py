@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, ResumeError, truncate
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
@@ -39,6 +40,9 @@ NOISE_TOLERANCE = 3.0  # times the difference between two scorings of the same s
 
 def compute_fingerprints(run: Run) -> dict[str, str]:
     """Hash the inputs of a run.
+
+    Args:
+        run: the run.
 
     Returns:
         A hash or a short value for each input, by the name that error messages use for it.
@@ -75,14 +79,26 @@ def _hash(value: object) -> str:
 
 
 def save_fingerprints(folder: Path, fingerprints: Mapping[str, str]) -> None:
-    """Write the fingerprints to a run folder, with a checksum."""
+    """Write the fingerprints to a run folder, with a checksum.
+
+    Args:
+        folder: the run folder.
+        fingerprints: the result of `compute_fingerprints`.
+    """
     path = folder / FINGERPRINTS_FILE
     content = json.dumps({"sha256": CHECKSUM_PLACEHOLDER.decode(), "inputs": fingerprints}, indent=2)
     write_file(path, add_checksum(path, content.encode()))
 
 
 def load_fingerprints(folder: Path) -> dict[str, str] | None:
-    """Read the fingerprints of a run folder. Returns None if they are missing or corrupt."""
+    """Read the fingerprints of a run folder.
+
+    Args:
+        folder: the run folder.
+
+    Returns:
+        What `save_fingerprints` wrote, or None if the file is missing or corrupt.
+    """
     try:
         return json.loads(read_verified(folder / FINGERPRINTS_FILE))["inputs"]
     except OSError:
@@ -93,7 +109,7 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
     """Compare the inputs of each process with those that the run started with. All processes must call this.
 
     Args:
-        session: the run.
+        session: the run in progress.
         fingerprints: the result of `compute_fingerprints` in this process.
         started: whether the run folder has a run. If not, the inputs of the main process are the reference.
 
@@ -121,6 +137,10 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
 def check_same_evaluation(folder: Path, run: Run) -> None:
     """Check that a new run evaluates as the run in `folder` did, so that their gains can be compared.
 
+    Args:
+        folder: the folder of the earlier run.
+        run: the new run.
+
     Raises:
         ResumeError: the evaluation prompts or the components of the model differ.
     """
@@ -141,12 +161,12 @@ def _recorded_fingerprints(session: Session) -> dict[str, str]:
         f"{session.folder / FINGERPRINTS_FILE} is missing or corrupt, so changes to prompts and models may go unnoticed"
     )
     try:
-        reports = read_metrics(session.metrics)
+        reports = read_metrics(session.metrics_path)
     except DataError:  # it is restored from the checkpoint later
         return {}
     if not reports:
         return {}
-    samples = session.evaluation_store(session.guidance_scales[0]).list_samples(0)
+    samples = session.open_evaluation_store().list_samples(0)
     num_evaluated = max(map(len, reports[0].evaluations[0].per_sample.values()), default=0)
     if len(samples) != num_evaluated:  # some are lost
         return {}
@@ -159,6 +179,9 @@ def _recorded_fingerprints(session: Session) -> dict[str, str]:
 def check_rewards_unchanged(session: Session) -> None:
     """Score some stored samples of the base model again, and compare. All processes must call this.
 
+    Args:
+        session: the run in progress.
+
     Raises:
         ResumeError: a reward gives other scores than it did, beyond rounding and its own randomness.
     """
@@ -166,12 +189,12 @@ def check_rewards_unchanged(session: Session) -> None:
         return
     changes: dict[str, str] = {}
     if session.is_main:
-        store = session.evaluation_store(session.guidance_scales[0])
+        store = session.open_evaluation_store()
         stored_scores = store.read_scores(0)
         samples = store.list_samples(0) if stored_scores else []
         for weighted in (*session.run.rewards, *session.run.held_out_rewards):
             reward = weighted.reward
-            change = _describe_change(reward, samples, stored_scores.get(reward.name, {}), session)
+            change = _describe_change(reward, samples, stored_scores.get(reward.name, {}), session.config)
             if change is not None:
                 changes[reward.name] = change
     changes = all_gather(changes)
@@ -184,7 +207,7 @@ def check_rewards_unchanged(session: Session) -> None:
 
 
 def _describe_change(
-    reward: Reward, samples: Sequence[Sample], stored: Mapping[str, float], session: Session
+    reward: Reward, samples: Sequence[Sample], stored: Mapping[str, float], config: RunConfig
 ) -> str | None:
     """Return how the reward's scores differ from the stored ones, or None if they do not."""
     scored = [sample for sample in samples if math.isfinite(stored.get(sample.id, math.nan))]
@@ -197,9 +220,9 @@ def _describe_change(
 
     rtol = MODEL_RTOL if reward.models or reward.is_remote else FUNCTION_RTOL
     tolerance = STD_TOLERANCE * float(stored_N.std(correction=0)) + rtol * _rms(stored_B)
-    current_B = score_in_batches(chosen, reward, batch_size=session.config.sampling.batch_size, max_failed=1.0)
+    current_B = score_in_batches(chosen, reward, batch_size=config.sampling.batch_size, max_failed=1.0)
     difference_B = (current_B - stored_B)[current_B.isfinite()].abs()
-    if not len(difference_B) and session.config.max_failed < 1:  # 1 accepts a reward that always fails
+    if not len(difference_B) and config.max_failed < 1:  # 1 accepts a reward that always fails
         return f"reward {reward.name!r} now fails on all {len(chosen)} stored samples that it was given"
     max_changed = MAX_CHANGED_FRACTION * len(difference_B)
     if (difference_B > tolerance).sum() <= max_changed:

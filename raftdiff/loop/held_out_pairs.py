@@ -1,4 +1,4 @@
-"""How often the model prefers what people chose, on pairs that it was not trained on."""
+"""Measure the preference accuracy of the policy on held-out pairs."""
 
 from __future__ import annotations
 
@@ -7,76 +7,97 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from raftdiff.core.types import Evaluation, Interval
+from raftdiff.core.policy import Policy
+from raftdiff.core.types import Evaluation, Example, Interval
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS
 from raftdiff.functional.preferences import pairwise_accuracy
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_gather, rank_slice
+from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.sharding import count_padding_passes, should_shard
 from raftdiff.storage.sample_shards import read_examples
 
-from .run import Session
+from .run import Run, Session
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each pair of images, the same for every model
 
 
-def add_pair_accuracy(session: Session, number: int, evaluation: Evaluation) -> Evaluation:
-    """Add the share of the held-out pairs in which the model prefers the chosen side more than the base model does.
+def add_pair_accuracy(session: Session, round: int, evaluation: Evaluation) -> Evaluation:
+    """Add the preference accuracy on the held-out pairs to an evaluation. All processes must call this.
 
-    This is the accuracy that DPO logs on the pairs that it trains on: a pair counts if h > 0, where h is the difference
-    in `functional.losses.preference`. The base model has 50%, because a tie counts half.
+    This is the accuracy that DPO logs on its training pairs: the fraction of pairs in which the policy prefers the
+    chosen sample more than the base model does. A pair counts if its margin h is above 0, where h is the difference in
+    `functional.losses.preference`. The base model has 50%, because a tie counts half.
 
     Args:
-        number: the number of the round; 0 for the base model.
+        session: the run in progress.
+        round: the evaluated round; 0 for the base model.
+        evaluation: the evaluation of that round.
+
+    Returns:
+        A copy of `evaluation` with the metric `HELD_OUT_PAIRS` and, after round 0, its gain.
     """
     pairs = session.run.held_out_data
-    if not number:
-        share = Interval(mean=0.5, low=0.5, high=0.5, count=len(pairs))
-        return replace(evaluation, metrics={HELD_OUT_PAIRS: share, **evaluation.metrics})
-    with session.stage(number, "judge", len(pairs)):
-        share = pairwise_accuracy(_differences(session), [pair.sample.prompt.id for pair in pairs])
-    gain = Interval(mean=share.mean - 0.5, low=share.low - 0.5, high=share.high - 0.5, count=share.count)
+    if round == 0:
+        accuracy = Interval(mean=0.5, low=0.5, high=0.5, count=len(pairs))
+        return replace(evaluation, metrics={HELD_OUT_PAIRS: accuracy, **evaluation.metrics})
+
+    with session.stage(round, "judge", len(pairs)):
+        margin_N = _compute_margins(session.run, session.stop)
+        accuracy = pairwise_accuracy(margin_N, [pair.sample.prompt.id for pair in pairs])
+    gain = Interval(mean=accuracy.mean - 0.5, low=accuracy.low - 0.5, high=accuracy.high - 0.5, count=accuracy.count)
     return replace(
         evaluation,
-        metrics={HELD_OUT_PAIRS: share, **evaluation.metrics},
+        metrics={HELD_OUT_PAIRS: accuracy, **evaluation.metrics},
         gains={HELD_OUT_PAIRS: gain, **evaluation.gains},
     )
 
 
 @torch.no_grad()
-def _differences(session: Session) -> np.ndarray:
-    """h of each held-out pair, [N]. Each process takes a share of them."""
-    run, accelerator = session.run, session.run.accelerator
-    policy, pairs = run.policy, run.held_out_data
-    draws = NUM_NOISE_DRAWS if policy.modality == "image" else 1  # the error of a text has no noise
-    size = session.config.sampling.batch_size
-    batches = AdaptiveBatcher(
-        size, "images at once (sampling.batch_size)", "set model.dtype: bf16", fixed=should_shard(accelerator)
+def _compute_margins(run: Run, stop: StopRequest) -> np.ndarray:
+    """Compute the margin h of each held-out pair, [N]. The pairs are split across processes."""
+    pairs = run.held_out_data
+    batcher = AdaptiveBatcher(
+        run.config.sampling.batch_size,
+        "images at once (sampling.batch_size)",
+        "set model.dtype: bf16",
+        fixed=should_shard(run.accelerator),
     )
 
-    def difference(i: int) -> float:
-        session.stop.check()
-        [pair] = read_examples([pairs[i]])
-        chosen, rejected = pair.samples
-        seed = derive_sample_seed(session.config.seed, 0, HELD_OUT_PAIRS, i)
-        noise = policy.draw_noise([chosen] * draws, torch.Generator().manual_seed(seed))
-        spread_B = (torch.arange(draws) + noise.quantile_B) / draws  # over all timesteps
-        noise = replace(noise, quantile_B=spread_B, dropped_B=torch.zeros_like(noise.dropped_B))
-        both, noise = [chosen] * draws + [rejected] * draws, noise.rows([*range(draws)] * 2)
-
-        def gained(rows: slice) -> list[float]:
-            error_B = policy.per_sample_loss(both[rows], noise.rows(rows))
-            with policy.reference():
-                return (policy.per_sample_loss(both[rows], noise.rows(rows)) - error_B).tolist()
-
-        gained_2D = np.reshape(batches.run(len(both), gained), (2, draws))
+    def compute_margin(index: int) -> float:
+        stop.check()
+        [pair] = read_examples([pairs[index]])
+        seed = derive_sample_seed(run.config.seed, 0, HELD_OUT_PAIRS, index)
+        margin = _compute_margin(run.policy, pair, seed, batcher)
         run.display.advance(1)
-        return float(gained_2D[0].mean() - gained_2D[1].mean())
+        return margin
 
-    work = range(len(pairs))
-    found = {i: difference(i) for i in rank_slice(accelerator, work)}
-    for _ in range(count_padding_passes(len(work), accelerator)):
-        difference(0)
-    found = all_gather(found)
-    return np.array([found[i] for i in work])
+    indices = range(len(pairs))
+    margins = {index: compute_margin(index) for index in rank_slice(run.accelerator, indices)}
+    for _ in range(count_padding_passes(len(pairs), run.accelerator)):
+        compute_margin(0)
+    margins = all_gather(margins)
+    return np.array([margins[index] for index in indices])
+
+
+def _compute_margin(policy: Policy, pair: Example, seed: int, batcher: AdaptiveBatcher) -> float:
+    """Compute the log-ratio of the chosen sample minus that of the rejected one, on the same noise."""
+    chosen, rejected = pair.samples
+    num_draws = NUM_NOISE_DRAWS if policy.modality == "image" else 1  # the loss of a text has no noise
+    noise = policy.draw_noise([chosen] * num_draws, torch.Generator().manual_seed(seed))
+    stratified_B = (torch.arange(num_draws) + noise.quantile_B) / num_draws  # spreads the draws over all timesteps
+    noise = replace(noise, quantile_B=stratified_B, dropped_B=torch.zeros_like(noise.dropped_B))
+
+    samples = [chosen] * num_draws + [rejected] * num_draws
+    noise = noise.rows(list(range(num_draws)) * 2)
+
+    def compute_log_ratios(rows: slice) -> list[float]:
+        loss_B = policy.per_sample_loss(samples[rows], noise.rows(rows))
+        with policy.reference():
+            reference_loss_B = policy.per_sample_loss(samples[rows], noise.rows(rows))
+            return (reference_loss_B - loss_B).tolist()
+
+    log_ratios = batcher.run(len(samples), compute_log_ratios)
+    chosen_log_ratios, rejected_log_ratios = np.reshape(log_ratios, (2, num_draws))
+    return float(chosen_log_ratios.mean() - rejected_log_ratios.mean())

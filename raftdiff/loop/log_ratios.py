@@ -1,4 +1,4 @@
-"""How much more likely samples are under the policy than under its reference."""
+"""Compute the log-likelihood ratios of samples between the policy and its reference."""
 
 from __future__ import annotations
 
@@ -8,92 +8,124 @@ from dataclasses import replace
 from functools import partial
 
 import torch
+from accelerate import Accelerator
 
 from raftdiff.core.policy import Policy, TextPolicy
 from raftdiff.core.types import Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.distributed import all_gather, rank_slice
+from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.sharding import count_padding_passes, should_shard
 from raftdiff.storage.sample_shards import read_tensors
 
-from .run import Session
+from .run import Run
+
+_SliceFn = Callable[[slice], list[float]]  # computes a value for each row in a slice of one batch
 
 
 @torch.no_grad()
-def add_log_ratios(session: Session, scored: Sequence[ScoredSample], round: int) -> list[ScoredSample]:
-    """Add an estimate of log p_current / p_reference to each sample.
+def add_log_ratios(run: Run, scored: Sequence[ScoredSample], round: int, *, stop: StopRequest) -> list[ScoredSample]:
+    """Add an estimate of log p_current / p_reference to each sample. All processes must call this.
 
-    The estimate is the reference's error minus the current policy's, on the same noise and timesteps. For text, the
-    error is the negative log-likelihood, so this is the log-ratio itself. For images, it is a difference of surrogates
-    of evidence lower bounds on a scale of its own, so choose `kl_beta` by its effect. Each process takes a share of the
-    batches.
-    """
-    policy, samples = session.run.policy, [s.sample for s in scored]
-
-    def measure(rows: Sequence[int]) -> Callable[[slice], list[float]]:
-        batch = [samples[i] for i in rows]
-        seed = derive_sample_seed(session.config.seed, round, "log-ratio", rows[0])
-        noise = policy.draw_noise(batch, torch.Generator().manual_seed(seed))
-        return partial(_log_ratio, policy, batch, replace(noise, dropped_B=torch.zeros_like(noise.dropped_B)))
-
-    ratios = _in_shares(session, samples, measure)
-    return [replace(s, log_ratio=ratio) for s, ratio in zip(scored, ratios, strict=True)]
-
-
-def _log_ratio(policy: Policy, samples: Sequence[Sample], noise: TrainingNoise, rows: slice) -> list[float]:
-    batch = read_tensors(samples[rows], images=False)
-    current_B = policy.per_sample_loss(batch, noise.rows(rows))
-    with policy.reference():
-        reference_B = policy.per_sample_loss(batch, noise.rows(rows))
-    return (reference_B - current_B).tolist()
-
-
-@torch.no_grad()
-def compute_text_log_ratios(session: Session, samples: Sequence[Sample], *, is_base: bool) -> list[float]:
-    """log p(text) - log p_reference(text) of texts that the policy has sampled, in nats. Empty for images.
-
-    Both are at the temperature of sampling. Unless `top_p` cuts tokens off, the mean estimates KL(p || p_reference).
+    The estimate is the reference's per-sample loss minus the current policy's, on the same noise and timesteps. For
+    text, the loss is the negative log-likelihood, so this is the log-ratio itself. For images, it is a difference of
+    surrogate evidence lower bounds with an arbitrary scale, so choose `kl_beta` by its effect.
 
     Args:
-        is_base: whether the reference has sampled them.
+        run: the run, whose policy is measured.
+        scored: the samples.
+        round: the round that generated them. It seeds the noise.
+        stop: checked before each batch.
+
+    Returns:
+        Copies of `scored` with `log_ratio` set, in the same order.
     """
-    policy = session.run.policy
+    samples = [item.sample for item in scored]
+
+    def prepare_batch(indices: Sequence[int]) -> _SliceFn:
+        # Noise is drawn for the whole batch, so that it stays the same if the batch is split to fit into memory.
+        batch = [samples[index] for index in indices]
+        seed = derive_sample_seed(run.config.seed, round, "log-ratio", indices[0])
+        noise = run.policy.draw_noise(batch, torch.Generator().manual_seed(seed))
+        noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
+        return partial(_estimate_log_ratios, run.policy, batch, noise)
+
+    log_ratios = _map_batches(samples, prepare_batch, run.config.sampling.batch_size, run.accelerator, stop)
+    return [replace(item, log_ratio=log_ratio) for item, log_ratio in zip(scored, log_ratios, strict=True)]
+
+
+def _estimate_log_ratios(policy: Policy, samples: Sequence[Sample], noise: TrainingNoise, rows: slice) -> list[float]:
+    batch = read_tensors(samples[rows], images=False)
+    loss_B = policy.per_sample_loss(batch, noise.rows(rows))
+    with policy.reference():
+        reference_loss_B = policy.per_sample_loss(batch, noise.rows(rows))
+    return (reference_loss_B - loss_B).tolist()
+
+
+@torch.no_grad()
+def compute_text_log_ratios(run: Run, samples: Sequence[Sample], *, is_base: bool, stop: StopRequest) -> list[float]:
+    """Compute log p(text) - log p_reference(text) of texts that the policy sampled. All processes must call this.
+
+    Both terms use the sampling temperature. Unless `top_p` truncates the distribution, the mean estimates
+    KL(p || p_reference).
+
+    Args:
+        run: the run, whose policy is measured.
+        samples: the texts.
+        is_base: whether the reference sampled them, so that all log-ratios are 0.
+        stop: checked before each batch.
+
+    Returns:
+        The log-ratio of each sample in nats, or an empty list if the policy does not generate text.
+    """
+    policy = run.policy
     if not isinstance(policy, TextPolicy):
         return []
     if is_base:
         return [0.0] * len(samples)
-    if session.run.algorithm.value_head:  # the reference has read them already
+    if run.algorithm.value_head:  # the log-ratios were computed during sampling
         return [sample.completion.log_ratio if sample.completion else math.nan for sample in samples]
 
-    def measure(rows: Sequence[int], part: slice) -> list[float]:
-        batch = [samples[i] for i in rows[part]]
-        with policy.reference():
-            reference_B = policy.log_prob(batch, [None] * len(batch)).sum(1).tolist()
-        return [float(s.log_prob_T(None).sum()) - reference for s, reference in zip(batch, reference_B, strict=True)]
+    def prepare_batch(indices: Sequence[int]) -> _SliceFn:
+        return partial(_compute_exact_log_ratios, policy, [samples[index] for index in indices])
 
-    return _in_shares(session, samples, lambda rows: partial(measure, rows))
+    return _map_batches(samples, prepare_batch, run.config.sampling.batch_size, run.accelerator, stop)
 
 
-def _in_shares(
-    session: Session, samples: Sequence[Sample], measure: Callable[[Sequence[int]], Callable[[slice], list[float]]]
+def _compute_exact_log_ratios(policy: TextPolicy, samples: Sequence[Sample], rows: slice) -> list[float]:
+    batch = samples[rows]
+    with policy.reference():
+        reference_log_probs = policy.log_prob(batch, [None] * len(batch)).sum(1).tolist()
+    log_probs = [float(sample.log_prob_T(None).sum()) for sample in batch]
+    return [log_prob - reference for log_prob, reference in zip(log_probs, reference_log_probs, strict=True)]
+
+
+def _map_batches(
+    samples: Sequence[Sample],
+    prepare_batch: Callable[[Sequence[int]], _SliceFn],
+    batch_size: int,
+    accelerator: Accelerator,
+    stop: StopRequest,
 ) -> list[float]:
-    """A value of the policy for each sample. Each process takes a share of the batches, and all return all values.
+    """Compute a value for each sample. The batches are split across processes, and all return all values."""
+    batcher = AdaptiveBatcher(
+        batch_size,
+        "samples at once (sampling.batch_size)",
+        "set model.dtype: bf16",
+        fixed=should_shard(accelerator),  # with sharded weights, no process can run smaller batches than the others
+    )
 
-    Args:
-        measure: takes the rows of a batch, and returns what computes a slice of them.
-    """
-    accelerator, batch_size = session.run.accelerator, session.config.sampling.batch_size
-    split = should_shard(accelerator)  # then no process can run smaller batches than the others
-    batches = AdaptiveBatcher(batch_size, "samples at once (sampling.batch_size)", "set model.dtype: bf16", fixed=split)
+    def compute_batch(indices: Sequence[int]) -> dict[int, float]:
+        stop.check()
+        batch_values = batcher.run(len(indices), prepare_batch(indices))
+        return dict(zip(indices, batch_values, strict=True))
 
-    def compute(rows: Sequence[int]) -> dict[int, float]:
-        session.stop.check()
-        return dict(zip(rows, batches.run(len(rows), measure(rows)), strict=True))
-
-    work = group_indices([sample.size for sample in samples], batch_size)
-    values = {i: value for rows in rank_slice(accelerator, work) for i, value in compute(rows).items()}
-    for _ in range(count_padding_passes(len(work), accelerator)):
-        compute(work[0])
+    batches = group_indices([sample.size for sample in samples], batch_size)
+    values: dict[int, float] = {}
+    for indices in rank_slice(accelerator, batches):
+        values.update(compute_batch(indices))
+    for _ in range(count_padding_passes(len(batches), accelerator)):
+        compute_batch(batches[0])
     values = all_gather(values)
-    return [values[i] for i in range(len(samples))]
+    return [values[index] for index in range(len(samples))]

@@ -1,4 +1,4 @@
-"""Start a run, or continue the one in its folder."""
+"""Start a run, or resume the one in its folder."""
 
 from __future__ import annotations
 
@@ -7,8 +7,12 @@ import secrets
 import socket
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
+
+from accelerate import Accelerator
 
 from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ResumeError, mask_passwords
 from raftdiff.runtime.distributed import all_gather
 from raftdiff.storage.checkpoints import Checkpoint
@@ -24,14 +28,14 @@ from .fingerprints import (
     compute_fingerprints,
     save_fingerprints,
 )
-from .run import Session
-from .sampling import choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
+from .run import Display, Run, Session, get_reward_sources
+from .sampling import PRUNING_FILE, choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
 
 logger = logging.getLogger(__name__)
 
-# In a run folder, with `lock`.
-FILES = ("config.yaml", "copied.json", FINGERPRINTS_FILE, "pruning.json", "metrics.jsonl", "report.html")
-FOLDERS = (
+# What a run writes to its folder, besides `lock`.
+RUN_FILES = ("config.yaml", "copied.json", FINGERPRINTS_FILE, PRUNING_FILE, "metrics.jsonl", "report.html")
+RUN_SUBFOLDERS = (
     "checkpoints",
     "evaluation",
     "lora",
@@ -45,7 +49,14 @@ FOLDERS = (
 
 
 def check_unused(folder: Path) -> None:
-    """Raise ResumeError if the folder contains a run."""
+    """Check that a folder contains no run.
+
+    Args:
+        folder: the folder of a new run.
+
+    Raises:
+        ResumeError: it already contains one.
+    """
     if (folder / "config.yaml").exists():
         raise ResumeError(
             f"{folder} already contains a run: continue it with `raftdiff resume {folder}`, or choose another --name "
@@ -53,93 +64,11 @@ def check_unused(folder: Path) -> None:
         )
 
 
-def start_or_resume(session: Session, *, resume: bool) -> int:
-    """Prepare the run folder and load the newest checkpoint.
-
-    Returns:
-        Number of optimizer steps that the next round has already taken.
-
-    Raises:
-        ResumeError: the folder contains a run and `resume` is False, or no run that these settings, prompts,
-            models and rewards can resume.
-    """
-    folder, config_file = session.folder, session.folder / "config.yaml"
-    check_writable(folder, files=FILES, folders=FOLDERS)
-    if not resume:
-        check_unused(folder)
-    _connect_machines(session)
-    started = config_file.exists()
-    if resume and not started:
-        raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
-    checkpoint = _checkpoint_to_resume(session) if started else None
-    if checkpoint is not None:
-        _check_base(session, checkpoint)
-    fingerprints = compute_fingerprints(session.run)
-    check_fingerprints(session, fingerprints, started=started)
-    check_rewards_unchanged(session)  # a new run of `compare` has the base model's scores from an earlier one
-    session.wait()  # no process writes before all have read
-    with wrap_os_errors(folder):
-        if session.is_main:
-            clean_staging(folder)
-            save_fingerprints(folder, fingerprints)
-            _discard_later_samples(session, checkpoint.round if checkpoint else 0)
-        if session.has_folder:
-            _restore_metrics(session, checkpoint)
-            write_file(config_file, dump_config(session.config).encode())
-    session.wait()
-    if checkpoint is None:
-        return 0
-    session.load(checkpoint)
-    where = f"round {checkpoint.round}" + (f" and {checkpoint.step} steps" if checkpoint.step else "")
-    session.run.display.log(f"resumed after {where} from {checkpoint.folder}")
-    return checkpoint.step
-
-
-def _connect_machines(session: Session) -> None:
-    """Let the processes exchange files through `remote_uri` if they do not all see the main process's run folder.
-
-    Raises:
-        ResumeError: they do not, and there is no `remote_uri`, or another machine has a run of its own in this folder.
-    """
-    accelerator, folder = session.run.accelerator, session.folder
-    if accelerator.num_processes == 1:
-        return
-    me, mark = accelerator.process_index, folder / f".seen.{secrets.token_hex(6)}.tmp"
-    if session.is_main:
-        write_file(mark, b"")
-    mark = folder / all_gather({me: mark.name})[0]
-    found = all_gather({me: (socket.gethostname(), mark.exists(), (folder / "lock").exists())})
-    if session.is_main:
-        remove(mark)
-    apart = sorted({host for host, sees, _ in found.values() if not sees})
-    if not apart:
-        return
-    where = f"{folder} is not the same folder on {', '.join(apart)} as on {found[0][0]}"
-    if session.config.remote_uri is None:
-        raise ResumeError(
-            f"{where}: set `output` to a disk that all machines share, or `remote_uri` to an address that all can open"
-        )
-    if session.run.data:
-        raise ResumeError(f"{where}: your own data needs an `output` on a disk that all machines share")
-    if led := sorted({host for host, sees, locked in found.values() if locked and not sees}):
-        raise ResumeError(
-            f"{where}, and {', '.join(led)} was the first machine of a run there: delete it, or choose another --name"
-        )
-    session.check_copy()
-    session.copy(required=True)
-    if not found[me][1]:
-        for name in (*FILES, *FOLDERS):  # what an earlier start has left
-            with suppress(FileNotFoundError):  # another process of this machine was faster
-                remove(folder / name)
-    session.wait()
-    session.connect(sees_main=found[me][1])
-    for name in ("config.yaml", "metrics.jsonl", "checkpoints", "prompts"):
-        session.fetch(folder / name)
-    session.wait()
-
-
 def discard_run(folder: Path) -> None:
     """Delete a run folder with everything in it. Does nothing if it contains no run.
+
+    Args:
+        folder: the run folder.
 
     Raises:
         RunLockedError: a process is writing to it.
@@ -150,120 +79,266 @@ def discard_run(folder: Path) -> None:
             remove(folder)
 
 
-def _checkpoint_to_resume(session: Session) -> Checkpoint | None:
-    """Find the newest checkpoint that the run can continue from. None means to start from the base model."""
-    folder, log = session.folder, session.run.display.log
-    checkpoint, skipped = session.checkpoints.newest()
-    _check_same_checkpoint(session, checkpoint)
-    _check_settings(session, checkpoint)
-    for line in skipped:
-        log(line)
-    if checkpoint is not None and checkpoint.step and (reason := _reason_to_repeat_round(session, checkpoint)):
-        log(f"round {checkpoint.round + 1} starts again: {reason}")
-        checkpoint = session.checkpoints.load(checkpoint.round) if checkpoint.round else None
-        skipped = []
-    # The metrics of the first round are written just before its checkpoint.
-    further = _metrics_bytes(session).count(b"\n") > 2 or any(later > 1 for later in session.store.rounds())
-    if checkpoint is None and (skipped or further):
-        raise ResumeError(f"{folder}: no checkpoint can be read; start a new run with another --name")
+def start_or_resume(session: Session, *, resume: bool) -> int:
+    """Prepare the run folder and load the newest checkpoint, if there is one. All processes must call this.
+
+    Args:
+        session: the run to start.
+        resume: whether to resume the run in the folder. Otherwise, the folder must not contain one.
+
+    Returns:
+        The number of optimizer steps that the next round has already taken.
+
+    Raises:
+        ResumeError: the folder contains a run and `resume` is False, or no run that these settings, prompts,
+            models and rewards can resume.
+    """
+    run = session.run
+    folder = session.folder
+    config_file = folder / "config.yaml"
+    check_writable(folder, files=RUN_FILES, folders=RUN_SUBFOLDERS)
+    if not resume:
+        check_unused(folder)
+    _set_up_file_exchange(session)
+
+    started = config_file.exists()
+    if resume and not started:
+        raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
+    checkpoint = _find_checkpoint_to_resume(session) if started else None
+    if checkpoint is not None:
+        _check_checkpoint_inputs(run, checkpoint)
+    fingerprints = compute_fingerprints(run)
+    check_fingerprints(session, fingerprints, started=started)
+    check_rewards_unchanged(session)  # even a new run of `compare` has the base model's scores from an earlier one
+    session.wait_for_everyone()  # no process writes before all have read
+
+    with wrap_os_errors(folder):
+        if session.is_main:
+            clean_staging(folder)
+            save_fingerprints(folder, fingerprints)
+            _discard_later_samples(folder, session.store, checkpoint.round if checkpoint else 0)
+        if session.maintains_folder:
+            _restore_metrics(session.metrics_path, checkpoint, run.display)
+            write_file(config_file, dump_config(run.config).encode())
+    session.wait_for_everyone()
+
+    if checkpoint is None:
+        return 0
+    session.restore_trainer(checkpoint)
+    position = f"round {checkpoint.round}"
+    if checkpoint.step:
+        position += f" and {checkpoint.step} steps"
+    run.display.log(f"resumed after {position} from {checkpoint.folder}")
+    return checkpoint.step
+
+
+# -- several machines -------------------------------------------------------------------------------------------------
+
+
+class _FolderView(NamedTuple):
+    """What one process finds at the path of the run folder."""
+
+    host: str
+    sees_main_folder: bool
+    has_lock_file: bool
+
+
+def _gather_folder_views(folder: Path, accelerator: Accelerator) -> dict[int, _FolderView]:
+    """Return each rank's view of the run folder. A marker file shows which ranks share that of the main process."""
+    rank = accelerator.process_index
+    marker = folder / f".seen.{secrets.token_hex(6)}.tmp"
+    if accelerator.is_main_process:
+        write_file(marker, b"")
+    marker = folder / all_gather({rank: marker.name})[0]
+    view = _FolderView(socket.gethostname(), sees_main_folder=marker.exists(), has_lock_file=(folder / "lock").exists())
+    views = all_gather({rank: view})
+    if accelerator.is_main_process:
+        remove(marker)
+    return views
+
+
+def _set_up_file_exchange(session: Session) -> None:
+    """Let the processes exchange files through `remote_uri` if they do not all see the main process's run folder.
+
+    Raises:
+        ResumeError: they do not, and there is no `remote_uri`, the run has user-supplied data, or another machine has
+            a different run in this folder.
+    """
+    accelerator = session.run.accelerator
+    folder = session.folder
+    if accelerator.num_processes == 1:
+        return
+    views = _gather_folder_views(folder, accelerator)
+    separate_views = [view for view in views.values() if not view.sees_main_folder]
+    if not separate_views:
+        return
+
+    separate_hosts = sorted({view.host for view in separate_views})
+    problem = f"{folder} is not the same folder on {', '.join(separate_hosts)} as on {views[0].host}"
+    if session.config.remote_uri is None:
+        raise ResumeError(
+            f"{problem}: set `output` to a disk that all machines share, or `remote_uri` to a URI that all can access"
+        )
+    if session.run.data:
+        raise ResumeError(f"{problem}: your own data needs an `output` on a disk that all machines share")
+    former_main_hosts = sorted({view.host for view in separate_views if view.has_lock_file})
+    if former_main_hosts:
+        raise ResumeError(
+            f"{problem}, and {', '.join(former_main_hosts)} was the main machine of a run there: delete it, or choose "
+            "another --name"
+        )
+
+    session.check_remote_copy_unused()
+    session.update_remote_copy(required=True)
+    sees_main_folder = views[accelerator.process_index].sees_main_folder
+    if not sees_main_folder:
+        for name in (*RUN_FILES, *RUN_SUBFOLDERS):  # left over from an earlier start
+            with suppress(FileNotFoundError):  # another process of this machine was faster
+                remove(folder / name)
+    session.wait_for_everyone()
+    session.enable_file_exchange(sees_main_folder=sees_main_folder)
+    for name in ("config.yaml", "metrics.jsonl", "checkpoints", "prompts"):
+        session.fetch_from_main(folder / name)
+    session.wait_for_everyone()
+
+
+def _check_same_checkpoint(checkpoint: Checkpoint | None, folder: Path, rank: int, remote_uri: str) -> None:
+    """Raise ResumeError if the processes found different checkpoints, which would deadlock them."""
+    name = checkpoint.folder.name if checkpoint else "none"
+    names = all_gather({rank: name})
+    other_names = sorted(set(names.values()) - {names[0]})
+    if other_names:
+        raise ResumeError(
+            f"the newest checkpoint is {names[0]} in {folder}, but {other_names[0]} in its copy: delete "
+            f"{folder} and continue with `raftdiff resume {remote_uri}`"
+        )
+
+
+# -- choosing the checkpoint ------------------------------------------------------------------------------------------
+
+
+def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
+    """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
+    run = session.run
+    checkpoint, skip_messages = session.checkpoints.newest()
+    if session.store.remote_uri:
+        _check_same_checkpoint(checkpoint, session.folder, run.accelerator.process_index, session.store.remote_uri)
+    _check_settings(run.config, checkpoint, run.display)
+    for message in skip_messages:
+        run.display.log(message)
+
+    if checkpoint is not None and checkpoint.step:
+        reason = _get_reason_to_repeat_round(session, checkpoint)
+        if reason:
+            run.display.log(f"round {checkpoint.round + 1} starts again: {reason}")
+            checkpoint = session.checkpoints.load(checkpoint.round) if checkpoint.round else None
+            skip_messages = []
+
+    # The metrics of round 1 are written just before its checkpoint, so two lines do not imply that one existed.
+    num_reports = _read_bytes_or_empty(session.metrics_path).count(b"\n")
+    is_past_first_round = num_reports > 2 or any(round > 1 for round in session.store.rounds())
+    if checkpoint is None and (skip_messages or is_past_first_round):
+        raise ResumeError(f"{session.folder}: no checkpoint can be read; start a new run with another --name")
     return checkpoint
 
 
-def _check_same_checkpoint(session: Session, checkpoint: Checkpoint | None) -> None:
-    """Raise ResumeError if the processes found different checkpoints. They would wait for each other forever."""
-    if not session.exchanges_files:
-        return
-    name = checkpoint.folder.name if checkpoint else "none"
-    names = all_gather({session.run.accelerator.process_index: name})
-    others = sorted(set(names.values()) - {names[0]})
-    if others:
-        raise ResumeError(
-            f"the newest checkpoint is {names[0]} in {session.folder}, but {others[0]} in its copy: delete "
-            f"{session.folder} and continue with `raftdiff resume {session.store.remote_uri}`"
-        )
-
-
-def _check_settings(session: Session, checkpoint: Checkpoint | None) -> None:
-    """Announce settings that have changed. Raises ResumeError for one that identifies the run."""
-    folder, config = session.folder, session.config
-    # The one in the run folder may have been edited; that of the checkpoint has the settings it was made with.
-    original = load_saved_config((checkpoint.folder if checkpoint else folder) / "config.yaml")
+def _check_settings(config: RunConfig, checkpoint: Checkpoint | None, display: Display) -> None:
+    """Log the settings that have changed, and raise ResumeError if one of them is immutable."""
+    folder = config.folder
+    # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
+    original_folder = checkpoint.folder if checkpoint else folder
+    original = load_saved_config(original_folder / "config.yaml")
     if checkpoint and config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
-    changed = diff_configs(original.model_copy(update={"output": config.output, "name": config.name}), config)
-    fixed = {key: values for key, values in changed.items() if is_immutable(key)}
-    if fixed:
-        lines = "; ".join(f"{key}: {old!r} -> {new!r}" for key, (old, new) in fixed.items())
+
+    original = original.model_copy(update={"output": config.output, "name": config.name})  # the folder may have moved
+    changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in diff_configs(original, config).items()}
+    forbidden = [change for key, change in changes.items() if is_immutable(key)]
+    if forbidden:
         raise ResumeError(
-            f"{folder} was started with different settings ({lines}): choose another --name for the new ones"
+            f"{folder} was started with different settings ({'; '.join(forbidden)}): choose another --name for the "
+            "new ones"
         )
-    for key, (old, new) in changed.items():
-        session.run.display.log(mask_passwords(f"resuming with {key}: {old!r} -> {new!r}"))
+    for change in changes.values():
+        display.log(mask_passwords(f"resuming with {change}"))
 
 
-def _reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:
-    """Why a round that was interrupted in training must start again, or None.
+def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:
+    """Return why a round that was interrupted during training must start again, or None if it can resume.
 
-    It must if it needs samples or measurements of the model from before the round, which is no longer available.
+    It must if it needs samples or measurements from the model before the round, which is no longer available.
     """
-    algorithm = session.run.algorithm
-    if algorithm.needs_log_ratio:
+    run = session.run
+    if run.algorithm.needs_log_ratio:
         return "its log-ratios must be measured before its first step"
-    reports = parse_metrics(checkpoint.file(session.metrics.name), session.metrics)
-    phase = algorithm.phase(checkpoint.round + 1, reports)
-    if not phase.improve:
-        if session.run.writer is not None and not get_round_prompts_path(session, phase.sampled_round).exists():
-            return "its prompts are missing"
-        prompts = choose_prompts(session, phase.sampled_round) if algorithm.samples else []
-        jobs = make_round_jobs(session, prompts, phase.sampled_round)
-        if count_stored(session, jobs, session.store, phase.sampled_round) < len(jobs):
-            return "some of its samples are damaged or missing"
+    reports = parse_metrics(checkpoint.file(session.metrics_path.name), session.metrics_path)
+    phase = run.algorithm.phase(checkpoint.round + 1, reports)
+    if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
+        return None
+
+    round = phase.sampled_round
+    if run.writer is not None and not get_round_prompts_path(session.folder, round).exists():
+        return "its prompts are missing"
+    prompts = choose_prompts(session, round) if run.algorithm.samples else []
+    jobs = make_round_jobs(run.config, prompts, round)
+    if count_stored(jobs, session.store, round, run.accelerator) < len(jobs):
+        return "some of its samples are corrupt or missing"
     return None
 
 
-def _metrics_bytes(session: Session) -> bytes:
-    return session.metrics.read_bytes() if session.metrics.is_file() else b""
-
-
-def _restore_metrics(session: Session, checkpoint: Checkpoint | None) -> None:
-    """Reset metrics.jsonl to its content at the checkpoint, because it decides which round is exported. Without a
-    checkpoint, the base model is evaluated again, from its stored samples."""
-    present = _metrics_bytes(session)
-    wanted = checkpoint.file(session.metrics.name) if checkpoint else b""
-    if not present.startswith(wanted):
-        session.run.display.log(
-            f"{session.metrics} was changed or truncated; it is restored from the newest checkpoint"
-        )
-    if present != wanted:
-        write_file(session.metrics, wanted)
-
-
-def _discard_later_samples(session: Session, round: int) -> None:
-    """Discard the samples and evaluations of rounds after `round`. Only the samples of the next round stay: they are
-    still valid, because the checkpoint's model generated them."""
-    remote_uri, stores = session.store.remote_uri, {session.store: round + 1}
-    for folder in (session.folder / "evaluation").glob("guidance-*"):
-        stores[SampleStore(folder, remote_uri and f"{remote_uri}/evaluation/{folder.name}")] = round
-    for store, last in stores.items():
-        for later in store.rounds():
-            if later > last:
-                store.discard_round(later)
-
-
-def _check_base(session: Session, checkpoint: Checkpoint) -> None:
-    """Raise ResumeError if the checkpoint was trained from another base model or on other data."""
-    fingerprint = session.run.policy.fingerprint()
+def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
+    """Raise ResumeError if the base model or the data changed, and warn if the source of a reward did."""
+    fingerprint = run.policy.fingerprint()
     if checkpoint.meta["fingerprint"] != fingerprint:
         raise ResumeError(
             f"{checkpoint.folder} was made from another base model or adapter.init_from "
             f"({checkpoint.meta['fingerprint']}, here {fingerprint}); if the model has changed on the Hub, set "
             "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
         )
-    if checkpoint.meta["data"] != session.run.data_fingerprint:
+    if checkpoint.meta["data"] != run.data_fingerprint:
+        data_path = run.config.data.path if run.config.data else None
         raise ResumeError(
-            f"the data in {session.config.data and session.config.data.path} changed since {checkpoint.folder} was "
-            "written: restore them, or start a new run with another --name"
+            f"the data in {data_path} changed since {checkpoint.folder} was written: restore them, or start a new run "
+            "with another --name"
         )
-    for name, now in session.reward_weights().items():
-        if (before := checkpoint.meta["rewards"].get(name, now)) != now:
-            logger.warning("the reward %s was %s and is now %s: its scores may differ", name, before, now)
+    for name, source in get_reward_sources(run).items():
+        saved_source = checkpoint.meta["rewards"].get(name, source)
+        if saved_source != source:
+            logger.warning("the reward %s was %s and is now %s: its scores may differ", name, saved_source, source)
+
+
+# -- resetting the run folder to the checkpoint -----------------------------------------------------------------------
+
+
+def _read_bytes_or_empty(path: Path) -> bytes:
+    return path.read_bytes() if path.is_file() else b""
+
+
+def _restore_metrics(metrics_path: Path, checkpoint: Checkpoint | None, display: Display) -> None:
+    """Reset metrics.jsonl to its content at the checkpoint, because it decides which round is exported.
+
+    Without a checkpoint, the file is emptied, and the base model is evaluated again from its stored samples.
+    """
+    current = _read_bytes_or_empty(metrics_path)
+    saved = checkpoint.file(metrics_path.name) if checkpoint else b""
+    if not current.startswith(saved):
+        display.log(f"{metrics_path} was changed or truncated; it is restored from the newest checkpoint")
+    if current != saved:
+        write_file(metrics_path, saved)
+
+
+def _discard_later_samples(folder: Path, store: SampleStore, round: int) -> None:
+    """Discard the samples and evaluations of the rounds after `round`.
+
+    The training samples of the next round stay: they are still valid, because the checkpoint's model generated them.
+    """
+    _discard_rounds_after(store, round + 1)
+    for evaluation_folder in list((folder / "evaluation").glob("guidance-*")):
+        remote_uri = store.remote_uri and f"{store.remote_uri}/evaluation/{evaluation_folder.name}"
+        _discard_rounds_after(SampleStore(evaluation_folder, remote_uri), round)
+
+
+def _discard_rounds_after(store: SampleStore, last_round: int) -> None:
+    for round in store.rounds():
+        if round > last_round:
+            store.discard_round(round)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import math
+import signal
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
 import numpy as np
+import torch
+from accelerate import Accelerator
 
 from raftdiff.config.schema import RunConfig
+from raftdiff.config.sections import CombineMethod
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, SamplingError, StorageError
-from raftdiff.core.reward import Features
+from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Evaluation, Example, Group, Phase, Prompt, RoundReport, Sample
 from raftdiff.functional.diversity import compute_diversity, group_by_prompt
 from raftdiff.functional.evaluation import summarize_evaluation
@@ -24,9 +28,8 @@ from raftdiff.reporting.result import Result
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.distributed import detect_lost_peers, parallel_map, shared_temporary_directory
 from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.interrupts import Interrupted, handle_stop_signals
+from raftdiff.runtime.interrupts import Interrupted, StopRequest, handle_stop_signals
 from raftdiff.storage.checkpoints import CheckpointManager
-from raftdiff.storage.files import RETRY_HINT
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
@@ -41,44 +44,52 @@ from .resume import start_or_resume
 from .run import Run, Session, load_export_adapter
 from .training import count_steps_and_rows
 
-EMPTY_ROUNDS = 2  # rounds in a row that select nothing, after which the run stops
+MAX_EMPTY_ROUNDS = 2  # the run stops after this many consecutive rounds that select nothing
 
 
 @block_hub_kernels()
 def run_rounds(run: Run, *, resume: bool = False) -> Result:
-    """Align `run.policy`.
+    """Align `run.policy`: evaluate the base model, run the rounds, and export the adapter of the best round.
 
     Args:
-        resume: continue the run in the run folder; otherwise the folder must be new.
+        run: the objects of the run, as `raftdiff.build` returns them.
+        resume: whether to resume the run in the run folder. Otherwise, the folder must not contain one.
+
+    Returns:
+        The reports of all rounds, the verdict, and the location of the exported adapter.
 
     Raises:
         ResumeError: the folder already contains a run, or none that can be resumed with these settings.
         RunLockedError: another process is writing to the folder.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
+        StorageError: a file cannot be written.
         OutageError: the object store of `remote_uri` stayed unreachable.
         PeerError: another process of the run has exited or cannot be reached.
     """
     try:
         lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
         with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading:
-            return _rounds(Session(run, stop, lock), resume=resume)
-    except Interrupted as stopped:
-        started = (run.config.folder / "config.yaml").exists()
-        advice = f"continue with {run.resume_hint}" if started else "nothing was written yet"
-        raise Interrupted(stopped.signum, advice) from None
+            return _run_session(Session(run, stop, lock), resume=resume)
+    except Interrupted as interrupt:
+        advice = f"continue with {run.resume_hint}" if _has_started(run.config) else "nothing was written yet"
+        raise Interrupted(interrupt.signum, advice) from None
     except (OutageError, PeerError) as error:
-        raise type(error)(f"{error}; {_resume_advice(run)}") from error
+        raise type(error)(f"{error}; {_format_resume_advice(run)}") from error
     except StorageError as error:
-        if str(error).endswith(f"make room, then {RETRY_HINT}") and (run.config.folder / "config.yaml").exists():
-            error.args = (str(error).replace(RETRY_HINT, f"continue with {run.resume_hint}"),)  # a new start is refused
+        if error.retry_hint and _has_started(run.config):  # the same command would now fail, as the folder has a run
+            error.retry_hint = f"continue with {run.resume_hint}"
         raise
 
 
-def _resume_advice(run: Run) -> str:
-    """Return how to continue a run that lost its object store or one of its processes."""
+def _has_started(config: RunConfig) -> bool:
+    return (config.folder / "config.yaml").exists()
+
+
+def _format_resume_advice(run: Run) -> str:
+    """Return how to resume a run that lost its object store or one of its processes."""
     config = run.config
-    if not (config.folder / "config.yaml").exists():
+    if not _has_started(config):
         return "run the same command again"
     advice = f"continue with {run.resume_hint}"
     if run.accelerator.num_processes > 1:
@@ -89,59 +100,69 @@ def _resume_advice(run: Run) -> str:
     return advice
 
 
-def _rounds(session: Session, *, resume: bool) -> Result:
+def _run_session(session: Session, *, resume: bool) -> Result:
+    """Start or resume the run and finish it, updating the remote copy before and after."""
     if not resume:
-        session.check_copy()
-    step = start_or_resume(session, resume=resume)
-    session.copy(required=False)  # an address that cannot be written to is known before the first round
+        session.check_remote_copy_unused()
+    first_step = start_or_resume(session, resume=resume)
+    session.update_remote_copy(required=False)  # warns of a URI that is not writable before the first round
     try:
-        reports = read_metrics(session.metrics) or [publish_base(session, evaluate_base(session))]
-        try:
-            if reason := take_rounds(session, reports, first_step=step):
-                session.run.display.log(f"stopped after round {reports[-1].round}: {reason}")
-            if not reports[-1].evaluations:  # the run ends earlier than was planned then
-                reports[-1] = evaluate_again(session, reports)
-        except SamplingError as error:
-            if not any(report.evaluations for report in reports[1:]):
-                raise
-            # A resume would fail in the same way, so this is the only chance to export the earlier rounds.
-            result = finish_run(session, reports)
-            raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
-        result = finish_run(session, reports)
+        result = _train_and_export(session, first_step)
     except OutageError:
         raise
     except BaseException:
         with session.stop.deferred():
-            session.copy(required=False)  # a run that was stopped in the middle of a round has no time for retries
+            session.update_remote_copy(required=False)  # an interrupted run has no time for retries
         raise
     try:
-        session.copy(required=True)  # no later copy makes up for this one
+        session.update_remote_copy(required=True)  # no later update makes up for this one
     except OutageError as error:
         raise OutageError(f"the LoRA is in {result.lora_path}, but its copy is incomplete: {error}") from error
     return result
 
 
+def _train_and_export(session: Session, first_step: int) -> Result:
+    reports = read_metrics(session.metrics_path)
+    if not reports:
+        reports = [publish_base(session, evaluate_base(session))]
+    try:
+        stop_reason = take_rounds(session, reports, first_step=first_step)
+        if stop_reason:
+            session.run.display.log(f"stopped after round {reports[-1].round}: {stop_reason}")
+        if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
+            reports[-1] = _evaluate_last_round(session, reports)
+    except SamplingError as error:
+        if not any(report.evaluations for report in reports[1:]):
+            raise
+        # A resume would fail in the same way, so this is the only chance to export the earlier rounds.
+        result = finish_run(session, reports)
+        raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
+    return finish_run(session, reports)
+
+
 def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int = 0) -> str | None:
-    """Take the rounds that follow `reports`, and append the report of each.
+    """Run the remaining rounds.
 
     Args:
-        first_step: the optimizer step at which the first of these rounds continues.
+        session: the run in progress.
+        reports: the reports of the base model and of the finished rounds. The report of each new round is appended.
+        first_step: the optimizer step at which the first of the remaining rounds resumes.
 
     Returns:
-        Why the run ended before its last round, or None.
+        Why the run stopped before its last round, or None if it did not.
     """
     run = session.run
-    for number in range(reports[-1].round + 1, run.config.rounds + 1):
-        if reason := _reason_to_stop(session, reports):
+    for round in range(reports[-1].round + 1, run.config.rounds + 1):
+        if reason := _get_early_stop_reason(run.config, reports):
             return reason
-        phase = run.algorithm.phase(number, reports)
+        phase = run.algorithm.phase(round, reports)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
         samples = sampling.sample_round(session, phase, prompts)
         groups, moments = scoring.score_round(session, phase, samples, reports)
-        examples = select(session, number, phase, prompts, groups, reports)
-        training = train(session, number, phase, examples, reports, first_step=first_step)
-        evaluations = evaluate(session, number, reports)
-        report = summarize_round(session, number, phase, groups, moments, examples, training, evaluations)
+        examples = select(session, round, phase, prompts, groups, reports)
+        training = train(session, round, phase, examples, reports, first_step=first_step)
+        evaluations = evaluate(session, round, reports)
+        report = summarize_round(session, round, phase, groups, moments, examples, training, evaluations)
         publish_round(session, report, reports)
         reports.append(report)
         first_step = 0
@@ -149,23 +170,33 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
 
 
 def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> str | None:
-    """Why a run ends after `spent` denoiser passes, whatever its rewards are, or None."""
-    latest = reports[1:][-EMPTY_ROUNDS:]
-    if len(latest) == EMPTY_ROUNDS and not any(report.selected for report in latest):
-        return f"{EMPTY_ROUNDS} rounds in a row selected nothing to train on"
+    """Check the stopping conditions that do not depend on evaluations: empty rounds and the compute budget.
+
+    Args:
+        config: the configuration of the run.
+        reports: the reports of the base model and of the finished rounds.
+        spent: the number of denoiser passes so far, without those of evaluations.
+
+    Returns:
+        Why the run stops, or None if it continues.
+    """
+    latest = reports[1:][-MAX_EMPTY_ROUNDS:]
+    if len(latest) == MAX_EMPTY_ROUNDS and not any(report.selected for report in latest):
+        return f"{MAX_EMPTY_ROUNDS} rounds in a row selected nothing to train on"
     if spent >= (config.budget or math.inf):
         return f"the budget of {config.budget} passes is used up ({spent} passes)"
     return None
 
 
-def _reason_to_stop(session: Session, reports: Sequence[RoundReport]) -> str | None:
-    """Why the run ends before its last round, or None."""
-    if reason := get_stop_reason(session.config, reports, count_training_passes(reports)):
+def _get_early_stop_reason(config: RunConfig, reports: Sequence[RoundReport]) -> str | None:
+    """Return the reason of `get_stop_reason`, or that of a plateau or of reward hacking, or None."""
+    reason = get_stop_reason(config, reports, count_training_passes(reports))
+    if reason:
         return reason
-    settings, verdict = session.config.evaluation, session.verdict(reports)
-    plateau = settings.plateau_rounds is not None and verdict.kind == "plateau"
-    alarm = settings.on_reward_hacking in ("stop", "rollback") and verdict.alarm
-    return verdict.message if plateau or alarm else None
+    verdict = compute_run_verdict(config.evaluation, reports)
+    stop_on_plateau = config.evaluation.plateau_rounds is not None and verdict.kind == "plateau"
+    stop_on_hacking = config.evaluation.on_reward_hacking in ("stop", "rollback") and verdict.alarm
+    return verdict.message if stop_on_plateau or stop_on_hacking else None
 
 
 # -- the stages of a round --------------------------------------------------------------------------------------------
@@ -173,83 +204,131 @@ def _reason_to_stop(session: Session, reports: Sequence[RoundReport]) -> str | N
 
 def select(
     session: Session,
-    number: int,
+    round: int,
     phase: Phase,
     prompts: Sequence[Prompt],
     groups: Sequence[Group],
     reports: Sequence[RoundReport],
 ) -> Sequence[Example]:
-    """Choose the examples to train on, and record which of the round's samples are among them."""
-    run, config = session.run, session.config
+    """Choose the examples to train on, and record which of the round's samples are among them.
+
+    Args:
+        session: the run in progress.
+        round: the round number.
+        phase: the round's position in the schedule of the algorithm.
+        prompts: the prompts of the round.
+        groups: the scored samples by prompt.
+        reports: the reports of the base model and of the earlier rounds.
+
+    Returns:
+        The algorithm's selection, followed by replayed and user-supplied examples. If the algorithm trains on rollouts,
+        the examples have only prompts and seeds; if it trains on data, they are `run.data`.
+    """
+    run = session.run
     if run.algorithm.trains_on == "rollouts":
-        return [Example(sample=planned) for planned in sampling.make_round_jobs(session, prompts, number)]
+        return [Example(sample=job) for job in sampling.make_round_jobs(run.config, prompts, round)]
     if run.algorithm.trains_on == "data":
         return run.data
     with session.cost_tracker.stage("select"):
-        examples = run.algorithm.select(groups, round=number, seed=config.seed, phase=phase)
+        examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
         if session.is_main:
-            session.store.write_selection(number, examples, sampled_round=phase.sampled_round)
-        # Earlier rounds and the user's own data are mixed in, each in its configured share.
-        earlier = _Earlier(session.store, [report.round for report in reports[1:]] if config.algorithm.replay else [])
-        data = () if run.algorithm.trains_on == "samples and data" else run.data
-        shares = config.algorithm.replay, config.data.mix_ratio if config.data else 0.0
-        counts = compute_mix_counts(len(examples), [(len(earlier), shares[0]), (len(data), shares[1])])
-        for i, (pool, wanted) in enumerate(zip((earlier, data), counts, strict=True)):
-            if wanted:
-                rng = np.random.default_rng([config.seed, number, i])
-                indices = rng.choice(len(pool), size=wanted, replace=wanted > len(pool))
-                examples = [*examples, *(pool[j] for j in indices)]
-        return examples
+            session.store.write_selection(round, examples, sampled_round=phase.sampled_round)
+        replayed_rounds = [report.round for report in reports[1:]] if run.config.algorithm.replay else []
+        replay_buffer = _ReplayBuffer(session.store, replayed_rounds)
+        data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
+        return _mix_examples(examples, replay_buffer, data, run.config, round)
 
 
-class _Earlier(Sequence[Example]):
-    """The examples that earlier rounds selected. Only those that are asked for are read."""
+def _mix_examples(
+    examples: Sequence[Example],
+    replay_buffer: Sequence[Example],
+    data: Sequence[Example],
+    config: RunConfig,
+    round: int,
+) -> Sequence[Example]:
+    """Append random examples of earlier rounds and of the user's data, each in its configured fraction."""
+    data_fraction = config.data.mix_ratio if config.data else 0.0
+    pools = [(replay_buffer, config.algorithm.replay), (data, data_fraction)]
+    counts = compute_mix_counts(len(examples), [(len(pool), fraction) for pool, fraction in pools])
+    for pool_index, (pool, _) in enumerate(pools):
+        count = counts[pool_index]
+        if count:
+            rng = np.random.default_rng([config.seed, round, pool_index])
+            indices = rng.choice(len(pool), size=count, replace=count > len(pool))
+            drawn = [pool[index] for index in indices]
+            examples = [*examples, *drawn]
+    return examples
+
+
+class _ReplayBuffer(Sequence[Example]):
+    """The examples that earlier rounds selected, read from the store on access."""
 
     def __init__(self, store: SampleStore, rounds: Sequence[int]):
-        self._store, self._rounds = store, rounds
-        self._ends = np.cumsum([0, *(store.selection_size(round) for round in rounds)])
+        self._store = store
+        self._rounds = rounds
+        sizes = [store.selection_size(round) for round in rounds]
+        self._offsets = np.cumsum([0, *sizes])
 
     def __len__(self) -> int:
-        return int(self._ends[-1])
+        return int(self._offsets[-1])
 
     def __getitem__(self, index: int) -> Example:  # type: ignore[override]
-        i = int(np.searchsorted(self._ends, index, side="right")) - 1
-        [example] = self._store.read_selection(self._rounds[i], [index - int(self._ends[i])])
+        round_index = int(np.searchsorted(self._offsets, index, side="right")) - 1
+        index_in_round = index - int(self._offsets[round_index])
+        [example] = self._store.read_selection(self._rounds[round_index], [index_in_round])
         return example
 
 
 def train(
     session: Session,
-    number: int,
+    round: int,
     phase: Phase,
     examples: Sequence[Example],
     reports: Sequence[RoundReport],
     *,
     first_step: int,
 ) -> dict[str, float]:
-    """Train on the examples from optimizer step `first_step` on. Returns the mean metrics of the round."""
-    run, trainer, every = session.run, session.trainer, session.config.training.save_every_steps
+    """Take the optimizer steps of a round, with a checkpoint every `training.save_every_steps`.
+
+    Args:
+        session: the run in progress.
+        round: the round number.
+        phase: the round's position in the schedule of the algorithm.
+        examples: the examples to train on.
+        reports: the reports of the base model and of the earlier rounds.
+        first_step: the optimizer step to resume from.
+
+    Returns:
+        The mean metrics of the round. See `Trainer.train`.
+
+    Raises:
+        Interrupted: a process was asked to stop. A checkpoint is saved first.
+    """
+    run = session.run
+    trainer = session.trainer
+    save_every = run.config.training.save_every_steps
 
     def after_step(step: int, metrics: Mapping[str, float]) -> None:
         run.display.advance(1, metrics)
         # All processes must agree to stop: one that continued alone would wait for the others forever.
-        stopping = bool(trainer.total(float(bool(session.stop))))
-        if stopping or (every and step % every == 0):
-            session.save(number - 1, step, reports)
-        if stopping:
-            session.wait()
-            session.stop.signum = session.stop.signum or 15
+        should_stop = trainer.all_reduce_sum(1.0 if session.stop else 0.0) > 0
+        if should_stop or (save_every and step % save_every == 0):
+            session.save_checkpoint(round - 1, step, reports)
+        if should_stop:
+            session.wait_for_everyone()
+            if not session.stop:  # only another process received the signal
+                session.stop.signum = signal.SIGTERM.value
             session.stop.check()
 
     reward = None
     if run.algorithm.trains_on == "rollouts":
-        references = compute_base_moments(reports[0].evaluations[0], session.weights)
-        reward = partial(scoring.compute_differentiable_reward, run.rewards, session.config.combine, references)
-    steps, _ = count_steps_and_rows(session.config.training, len(examples))
-    with session.stage(number, "train", steps - first_step), session.stop.deferred():
+        base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
+        reward = partial(scoring.compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
+    num_steps, _ = count_steps_and_rows(run.config.training, len(examples))
+    with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         return trainer.train(
             examples,
-            round=number,
+            round=round,
             learning_rate=phase.learning_rate,
             first_step=first_step,
             after_step=after_step,
@@ -257,128 +336,196 @@ def train(
         )
 
 
-def evaluate(session: Session, number: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
-    """Evaluate the policy after a round if an evaluation is due or the round is the last one."""
+def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
+    """Evaluate the policy, with its EMA weights if it has any, if an evaluation is due or the round is the last one.
+
+    Args:
+        session: the run in progress.
+        round: the round that was just trained.
+        earlier: the reports of the base model and of the earlier rounds.
+
+    Returns:
+        An evaluation for each guidance scale, or an empty tuple if none is due.
+    """
     config = session.config
-    spent = count_training_passes(earlier) + int(session.trainer.total(session.cost_tracker.passes))
-    last = number == config.rounds or spent >= (config.budget or math.inf)
-    if number % config.evaluation.every and not last:
+    round_passes = int(session.trainer.all_reduce_sum(session.cost_tracker.passes))
+    total_passes = count_training_passes(earlier) + round_passes
+    is_last = round == config.rounds or total_passes >= (config.budget or math.inf)
+    is_due = round % config.evaluation.every == 0
+    if not (is_due or is_last):
         return ()
     with session.trainer.use_ema():
-        return evaluations(session, number, earlier[0].evaluations)
+        return _evaluate_all_scales(session, round, earlier[0].evaluations)
 
 
 # -- evaluation -------------------------------------------------------------------------------------------------------
 
 
 def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
-    """Evaluate the base model at each guidance scale."""
+    """Evaluate the base model.
+
+    Args:
+        session: the run in progress.
+
+    Returns:
+        An evaluation for each guidance scale.
+    """
     with session.run.policy.reference():
-        return evaluations(session, 0)
-
-
-def evaluate_again(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
-    """Evaluate the last round, which was published without, and publish it again."""
-    last = reports[-1]
-    session.load(session.load_checkpoint(last.round))  # the policy may be some steps into the next round
-    with session.trainer.use_ema():
-        evaluated = evaluations(session, last.round, reports[0].evaluations)
-    report = replace(last, evaluations=evaluated, costs=(*last.costs, *session.costs()))
-    republish_round(session, report, reports[:-1])
-    return report
+        return _evaluate_all_scales(session, 0)
 
 
 def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
     """Evaluate the base model and the exported adapter of a finished run on `run.held_out`.
 
-    Generates all samples again, so prompts, seeds and guidance scales may differ from those of the run. Does not write
-    to the run folder.
+    All samples are generated again, so prompts, seeds and guidance scales may differ from those of the run. Nothing is
+    written to the run folder.
+
+    Args:
+        run: the run. The exported round's adapter is loaded into its policy.
+
+    Returns:
+        The evaluations of the base model and those of the adapter, one for each guidance scale.
+
+    Raises:
+        ResumeError: the run has no finished round, or the checkpoint of the exported one is missing or corrupt.
     """
-    reports = read_finished_reports(run.config.folder)
+    folder = run.config.folder
+    reports = read_finished_reports(folder)
     if len(reports) < 2:
-        raise ResumeError(f"{run.config.folder} has no finished round to evaluate")
-    best = choose_export_round(reports, compute_run_verdict(run.config.evaluation, reports)).round
-    run.policy.load_adapter(load_export_adapter(CheckpointManager(run.config.folder / "checkpoints").load(best)))
-    return evaluate_policy(run, best)
+        raise ResumeError(f"{folder} has no finished round to evaluate")
+    verdict = compute_run_verdict(run.config.evaluation, reports)
+    exported_round = choose_export_round(reports, verdict).round
+    checkpoint = CheckpointManager(folder / "checkpoints").load(exported_round)
+    run.policy.load_adapter(load_export_adapter(checkpoint))
+    return evaluate_policy(run, exported_round)
 
 
 @detect_lost_peers()
 def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
-    """Evaluate the reference and the policy as it is on `run.held_out`, without a run folder.
+    """Evaluate the reference and the current policy on `run.held_out`, without a run folder.
 
-    With `adapter.init_from` and `adapter.reference: base`, this judges a LoRA of any trainer as a run judges its own.
+    With `adapter.init_from` and `adapter.reference: base`, this evaluates a LoRA from any trainer in the same way as
+    a run evaluates its result.
 
     Args:
-        number: the round that the display names.
+        run: the run.
+        number: the round number to display.
+
+    Returns:
+        The evaluations of the reference and those of the policy, one for each guidance scale.
     """
     # The processes exchange samples and scores through files.
     directory = shared_temporary_directory(run.accelerator, run.config.folder.parent)
     with directory as scratch, handle_stop_signals() as stop, run.offloading:
-        session = Session(replace(run, config=run.config.model_copy(update={"output": scratch})), stop)
+        config = run.config.model_copy(update={"output": scratch})
+        session = Session(replace(run, config=config), stop)
         base = evaluate_base(session)
-        return base, evaluations(session, number, base)
+        return base, _evaluate_all_scales(session, number, base)
 
 
-def evaluations(session: Session, number: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
-    """Evaluate the policy at each guidance scale.
+def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+    """Evaluate the last round, which was published without an evaluation, and publish it again."""
+    last = reports[-1]
+    session.restore_trainer(session.load_checkpoint(last.round))  # the policy may be some steps into the next round
+    with session.trainer.use_ema():
+        evaluations = _evaluate_all_scales(session, last.round, reports[0].evaluations)
+    report = replace(last, evaluations=evaluations, costs=(*last.costs, *session.collect_costs()))
+    republish_round(session, report, reports[:-1])
+    return report
+
+
+def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+    """Evaluate the policy at each guidance scale, with its gains over `base`, which is empty for the base model."""
+    run = session.run
+    stop = session.stop
+    weights = session.reward_weights
+    jobs = sampling.make_held_out_jobs(run.config, run.held_out)
+    rewards = [*run.rewards, *run.held_out_rewards]
+    features = run.features or _find_features(rewards)
+    judges = _find_judges(rewards, weights)
+    steps_per_scale = len(jobs) * (1 + len(rewards))  # each sample is generated, then scored by each reward
+    run.display.stage(round, "evaluate", steps_per_scale * len(session.guidance_scales))
+
+    evaluations = []
+    for index, scale in enumerate(session.guidance_scales):
+        with session.cost_tracker.stage("evaluate"):
+            store = session.open_evaluation_store(scale)
+            base_evaluation = base[index] if base else None
+            samples = sampling.run_jobs(
+                run, run.policy, jobs, store, round, stop=stop, rewards=rewards, guidance_scale=scale
+            )
+            check_finite(samples, run.config, trained_rounds=round)
+            if not base:
+                check_any_valid(samples)
+            values = scoring.compute_reward_values(run, samples, rewards, store, round, stop=stop)
+            evaluation = summarize_evaluation(
+                samples,
+                _add_combined_reward(values, weights, run.config.combine, base_evaluation),
+                guidance_scale=scale,
+                diversity=_compute_prompt_diversity(samples, features, run.accelerator),
+                kl=compute_text_log_ratios(run, samples, is_base=not base, stop=stop),
+                judges=judges,
+                base=base_evaluation,
+            )
+            evaluations.append(evaluation)
+            if base:
+                _restore_base_samples(run, jobs, store, scale, stop)
+    if run.held_out_data:  # the accuracy does not depend on the guidance scale
+        evaluations[0] = add_pair_accuracy(session, round, evaluations[0])
+    return tuple(evaluations)
+
+
+def _find_features(rewards: Sequence[WeightedReward]) -> Features | None:
+    """Return the features of the first reward that has any."""
+    for weighted in rewards:
+        if weighted.reward.features:
+            return weighted.reward.features
+    return None
+
+
+def _find_judges(rewards: Sequence[WeightedReward], weights: Mapping[str, float]) -> list[str]:
+    """Return the names of the rewards that are neither trained on nor plain statistics."""
+    names = []
+    for weighted in rewards:
+        reward = weighted.reward
+        if not weights.get(reward.name) and not reward.is_statistic:
+            names.append(reward.name)
+    return names
+
+
+def _add_combined_reward(
+    values: dict[str, torch.Tensor], weights: Mapping[str, float], combine: CombineMethod, base: Evaluation | None
+) -> dict[str, torch.Tensor]:
+    """Return `values` with the combined reward, [N], as "reward", unless no reward has a weight.
 
     Unless `combine` is `sum`, each reward is standardized by the base model's mean and std, so that all rounds share a
     scale. The mean combined reward of the base model is then 0 under a weighted sum.
-
-    Args:
-        number: the number of the round; 0 for the base model.
-        base: the evaluations of the base model, to compute gains over.
     """
-    run, config, weights = session.run, session.config, session.weights
-    jobs = sampling.make_held_out_jobs(config, run.held_out)
-    rewards = [*run.rewards, *run.held_out_rewards]
-    features = run.features or next((w.reward.features for w in rewards if w.reward.features), None)
-    judges = [w.reward.name for w in rewards if not (weights.get(w.reward.name) or w.reward.is_statistic)]
-    run.display.stage(number, "evaluate", len(jobs) * len(session.guidance_scales) * (1 + len(rewards)))
-    measured = []
-    for i, scale in enumerate(session.guidance_scales):
-        with session.cost_tracker.stage("evaluate"):
-            store, before = session.evaluation_store(scale), base[i] if base else None
-            samples = sampling.run_jobs(session, run.policy, jobs, store, number, rewards=rewards, guidance_scale=scale)
-            check_finite(samples, config, trained_rounds=number)
-            if not base:
-                check_any_valid(samples)
-            values = scoring.compute_reward_values(session, samples, rewards, store, number)
-            references = (
-                compute_base_moments(before, weights) if before else {n: compute_moments(values[n]) for n in weights}
-            )
-            reward = (
-                {"reward": compute_combined_reward(values, weights, config.combine, references)}
-                if any(weights.values())
-                else {}
-            )
-            evaluation = summarize_evaluation(
-                samples,
-                reward | values,
-                guidance_scale=scale,
-                diversity=_diversity(run, samples, features),
-                kl=compute_text_log_ratios(session, samples, is_base=not base),
-                judges=judges,
-                base=before,
-            )
-            measured.append(evaluation)
-            if base:
-                _restore_base_samples(session, jobs, store, scale)
-    if run.held_out_data:  # they do not depend on the guidance scale
-        measured[0] = add_pair_accuracy(session, number, measured[0])
-    return tuple(measured)
+    if base:
+        base_moments = compute_base_moments(base, weights)
+    else:  # these are the values of the base model
+        base_moments = {name: compute_moments(values[name]) for name in weights}
+    if not any(weights.values()):
+        return values
+    return {"reward": compute_combined_reward(values, weights, combine, base_moments), **values}
 
 
-def _restore_base_samples(session: Session, jobs: Sequence[Sample], store: SampleStore, scale: float) -> None:
-    """Generate the base model's held-out samples again if some are damaged or missing. Reports compare with them."""
-    if sampling.count_stored(session, jobs, store, 0) < len(jobs):
-        with session.run.policy.reference():
-            sampling.run_jobs(session, session.run.policy, jobs, store, 0, guidance_scale=scale)
+def _restore_base_samples(
+    run: Run, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float, stop: StopRequest
+) -> None:
+    """Generate the base model's held-out samples again if some are corrupt or missing, because reports show them."""
+    if sampling.count_stored(jobs, store, 0, run.accelerator) < len(jobs):
+        with run.policy.reference():
+            sampling.run_jobs(run, run.policy, jobs, store, 0, stop=stop, guidance_scale=guidance_scale)
 
 
-def _diversity(run: Run, samples: Sequence[Sample], features: Features | None) -> dict[str, float]:
-    """The diversity of the samples of each prompt, by its id."""
+def _compute_prompt_diversity(
+    samples: Sequence[Sample], features: Features | None, accelerator: Accelerator
+) -> dict[str, float]:
+    """Compute the diversity of the samples of each prompt, by the prompt's id."""
     groups = group_by_prompt(samples)
-    return parallel_map(
-        run.accelerator, list(groups), lambda prompt: compute_diversity(read_tensors(groups[prompt]), features)
-    )
+
+    def compute_for_prompt(prompt_id: str) -> float:
+        return compute_diversity(read_tensors(groups[prompt_id]), features)
+
+    return parallel_map(accelerator, list(groups), compute_for_prompt)

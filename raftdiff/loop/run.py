@@ -1,4 +1,4 @@
-"""A run: its objects, and the state that its stages share."""
+"""The objects of a run, and the state that its stages share."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
-from raftdiff.functional.verdict import Verdict, choose_export_round, compute_run_verdict, find_best_held_out
+from raftdiff.functional.verdict import choose_export_round, compute_run_verdict, find_best_held_out
 from raftdiff.reporting.tracking import TrackFn, no_op_tracker
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.interrupts import StopRequest
@@ -35,22 +35,45 @@ from .training import Trainer
 
 logger = logging.getLogger(__name__)
 
-REPORTING = 0.05  # of a run's time; the report has all rounds, so it takes longer after each
+MAX_REPORT_TIME_FRACTION = 0.05  # of a run's time; the report covers all rounds, so it takes longer after each
 
 
 class Display(Protocol):
-    """Shows the progress of a run."""
+    """A progress display for a run. By default, it only logs messages."""
 
     def stage(self, round: int, name: str, total: int) -> None:
+        """Show that a stage has started.
+
+        Args:
+            round: the round that the stage belongs to.
+            name: the name of the stage, such as `sample` or `train`.
+            total: the number of steps in the stage.
+        """
         return None
 
     def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
+        """Advance the current stage.
+
+        Args:
+            count: the number of steps finished since the last call.
+            metrics: in training, the metrics of the last optimizer step.
+        """
         return None
 
     def on_round_end(self, report: RoundReport) -> None:
+        """Show the result of a round.
+
+        Args:
+            report: the report of the round.
+        """
         return None
 
     def log(self, message: str) -> None:
+        """Show a message.
+
+        Args:
+            message: one line of text.
+        """
         logger.info(message)
 
 
@@ -59,18 +82,27 @@ class LoggingDisplay(Display):
 
 
 class Writer(Protocol):
-    """Writes the prompts of a round."""
+    """A generator of the prompts of each round."""
 
     def __call__(self, prefixes: Sequence[Prompt], *, round: int) -> list[Prompt]:
-        """Write distinct prompts, at most one for each opening. They depend only on the openings and the round.
+        """Write the prompts of a round. They depend only on the prefixes and the round.
 
-        Raises DataError if it writes none."""
+        Args:
+            prefixes: the prompt prefixes to continue.
+            round: the round number.
+
+        Returns:
+            Distinct prompts, at most one for each prefix.
+
+        Raises:
+            DataError: no prompt was written.
+        """
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
-    """The objects of a run. `raftdiff.build` makes them from a configuration."""
+    """The objects of a run. `raftdiff.build` creates them from a configuration."""
 
     config: RunConfig
     policy: Policy
@@ -82,27 +114,29 @@ class Run:
     features: Features | None = None
     """Features to measure diversity with. By default those of the first reward that has any."""
     prompts: Sequence[Prompt]
+    """The training prompts."""
     held_out: Sequence[Prompt]
+    """The evaluation prompts."""
     data: Sequence[Example] = ()
-    """The user's own outputs or preferences, mixed into each round's examples or trained on alone."""
+    """User-supplied outputs or preference pairs, mixed into each round's examples or trained on alone."""
     held_out_data: Sequence[Example] = ()
-    """Preferences that are not trained on, and judge the model."""
+    """Preference pairs that are only used for evaluation."""
     data_fingerprint: str = ""
-    """A hash of all these data, so that a resumed run does not go on with others."""
+    """A hash of `data` and `held_out_data`, so that a run cannot resume with other data."""
     teacher: Sampler | None = None
-    """Generates the samples instead of the policy."""
+    """A model that generates the samples instead of the policy."""
     writer: Writer | None = None
-    """Writes the prompts of each round; `prompts` are then openings."""
+    """A generator of the prompts of each round; `prompts` are then prompt prefixes."""
     accelerator: Accelerator = field(default_factory=Accelerator)
     offloading: AbstractContextManager[object] = field(default_factory=nullcontext)
-    """Open during the run. It keeps frozen models off the GPU while they are not used."""
+    """A context manager around the run, which offloads frozen models from the GPU while they are not used."""
     display: Display = field(default_factory=LoggingDisplay)
     track: TrackFn = no_op_tracker
-    """Sends a round's curves and images to the tracker."""
+    """A function that sends a round's metrics and images to the experiment tracker."""
     load_snippet: str = ""
     """The line of Python that loads the result."""
     has_user_objects: bool = False
-    """Whether the model or a reward is an object of the calling program, which no command can load."""
+    """Whether the model or a reward is an object of the calling program, which the command line cannot load."""
 
     @cached_property
     def overlap_warning(self) -> str | None:
@@ -121,170 +155,260 @@ class Run:
 
     @property
     def resume_hint(self) -> str:
-        """The command or the call that continues the run."""
+        """The command or the Python call that resumes the run."""
         if self.has_user_objects:
             return f"`align(..., name={self.config.name!r}, resume=True)`"
         return f"`raftdiff resume {self.config.folder}`"
 
 
 class Session:
-    """A run in progress in this process: the run with the state that its stages share.
+    """A run in progress in this process, with the state that its stages share.
 
     Args:
-        stop: a request to stop, which stages check where they can.
+        run: the objects of the run.
+        stop: the stop request, which stages check at their safe points.
         lock: the lock of the run folder, in the process that writes to it.
     """
 
     def __init__(self, run: Run, stop: StopRequest, lock: RunLock | None = None):
-        self.run, self.config, self.stop = run, run.config, stop
-        self._lock = lock
+        self.run = run
+        self.config = run.config
+        self.stop = stop
         self.folder = run.config.folder
-        self.metrics = self.folder / "metrics.jsonl"
+        self.metrics_path = self.folder / "metrics.jsonl"
         self.store = SampleStore(self.folder)
         self.checkpoints = CheckpointManager(self.folder / "checkpoints")
-        self.cost_tracker = CostTracker(self._work)
-        self.reporting = TimeBudget(REPORTING)
-        self._copy = RemoteCopy(self.folder, run.config.remote_uri)
-        self._address_of_main = ""
+        self.cost_tracker = CostTracker(self._count_work)
+        self.report_budget = TimeBudget(MAX_REPORT_TIME_FRACTION)
+        self.wait_for_everyone = run.accelerator.wait_for_everyone
         self.is_main = run.accelerator.is_main_process
-        """Whether this process writes checkpoints, metrics, the report and the copy."""
-        self.wait = run.accelerator.wait_for_everyone
-        self.weights = {weighted.reward.name: weighted.weight for weighted in run.rewards}
-        """The weight of each reward by its name."""
+        """Whether this process writes the checkpoints, the metrics, the report and the remote copy."""
+        self.reward_weights = {weighted.reward.name: weighted.weight for weighted in run.rewards}
+        """The weight of each training reward by its name."""
         self.guidance_scales = run.config.evaluation.guidance_scales or [run.policy.guidance_scale]
         """The guidance scales of evaluations. The first one decides which round is best."""
+        self._lock = lock
+        self._remote_copy = RemoteCopy(self.folder, run.config.remote_uri)
+        self._download_uri = ""  # set if this process cannot see the run folder of the main process
 
-    def _work(self) -> dict[str, int]:
-        """The work of this process so far."""
+    @cached_property
+    def trainer(self) -> Trainer:
+        """The trainer of the policy, created on first use."""
+        return Trainer(
+            self.run.policy,
+            self.run.algorithm,
+            self.config.training,
+            seed=self.config.seed,
+            rounds=self.config.rounds,
+            accelerator=self.run.accelerator,
+        )
+
+    def open_evaluation_store(self, guidance_scale: float | None = None) -> SampleStore:
+        """Open the store of the held-out samples.
+
+        Args:
+            guidance_scale: the scale that they are generated with. Defaults to the first of `guidance_scales`.
+
+        Returns:
+            The store for that scale.
+        """
+        if guidance_scale is None:
+            guidance_scale = self.guidance_scales[0]
+        return open_evaluation_store(self.folder, guidance_scale, self.store.remote_uri)
+
+    # -- progress and costs ---------------------------------------------------------------------------------------
+
+    def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
+        """Show the start of a stage, and track its cost.
+
+        Args:
+            round: the round that the stage belongs to.
+            name: the name of the stage.
+            total: the number of steps in the stage.
+
+        Returns:
+            A context manager that adds the cost of its block to the stage.
+        """
+        self.run.display.stage(round, name, total)
+        return self.cost_tracker.stage(name)
+
+    def collect_costs(self) -> tuple[StageCost, ...]:
+        """Return the costs of the stages since the last call, with the work summed over all processes."""
+        all_reduce = self.trainer.all_reduce_sum
+        return tuple(
+            replace(
+                cost,
+                passes=int(all_reduce(cost.passes)),
+                decodes=int(all_reduce(cost.decodes)),
+                scorings=int(all_reduce(cost.scorings)),
+            )
+            for cost in self.cost_tracker.take()
+        )
+
+    def _count_work(self) -> dict[str, int]:
+        """Count the work of this process so far."""
         run = self.run
-        samplers = [run.policy, *([run.teacher] if run.teacher else [])]
+        samplers: list[Sampler] = [run.policy]
+        if run.teacher:
+            samplers.append(run.teacher)
         return {
             "passes": sum(sampler.passes for sampler in samplers),
             "decodes": sum(sampler.decodes for sampler in samplers),
             "scorings": sum(weighted.reward.scorings for weighted in (*run.rewards, *run.held_out_rewards)),
         }
 
-    @cached_property
-    def trainer(self) -> Trainer:
-        run, config = self.run, self.config
-        return Trainer(
-            run.policy,
-            run.algorithm,
-            config.training,
-            seed=config.seed,
-            rounds=config.rounds,
-            accelerator=run.accelerator,
-        )
-
-    def verdict(self, reports: Sequence[RoundReport]) -> Verdict:
-        """The verdict on the rounds so far."""
-        return compute_run_verdict(self.config.evaluation, reports)
-
-    def evaluation_store(self, scale: float) -> SampleStore:
-        """The held-out samples at a guidance scale."""
-        return open_evaluation_store(self.folder, scale, self.store.remote_uri)
-
-    def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
-        """Show a stage of `total` steps, and add the cost of the block to it."""
-        self.run.display.stage(round, name, total)
-        return self.cost_tracker.stage(name)
-
-    def costs(self) -> tuple[StageCost, ...]:
-        """The costs of the stages since the last call, with the work of all processes."""
-        total = self.trainer.total
-        return tuple(
-            replace(
-                cost,
-                passes=int(total(cost.passes)),
-                decodes=int(total(cost.decodes)),
-                scorings=int(total(cost.scorings)),
-            )
-            for cost in self.cost_tracker.take()
-        )
+    # -- the run folder and its remote copy -----------------------------------------------------------------------
 
     def check_lock(self) -> None:
-        """Raise RunLockedError if another process may write to the run folder. Called before anything is published."""
+        """Check that this process still holds the lock, if it took one. Call this before publishing anything.
+
+        Raises:
+            RunLockedError: another process may write to the run folder.
+        """
         if self._lock is not None:
             self._lock.check()
 
-    def check_copy(self) -> None:
-        """Raise ResumeError if the copy of this new run would replace another run's."""
-        if self.is_main:
-            self._copy.check_new()
+    def check_remote_copy_unused(self) -> None:
+        """Check in the main process that the remote copy of this new run would not overwrite that of another run.
 
-    def copy(self, *, required: bool) -> None:
-        """Bring the copy of the run folder up to date, if the run has one. See `RemoteCopy.update` for `required`."""
+        Raises:
+            ResumeError: it would.
+        """
         if self.is_main:
-            self._copy.update(with_samples=not self.exchanges_files, required=required)
+            self._remote_copy.check_new()
+
+    def update_remote_copy(self, *, required: bool) -> None:
+        """Update the remote copy of the run folder from the main process, if the run has one.
+
+        Args:
+            required: whether to retry through an outage. Otherwise, a failure is only logged.
+
+        Raises:
+            OutageError: the update is required, and the object store stayed unreachable.
+        """
+        if self.is_main:
+            self._remote_copy.update(with_samples=not self.exchanges_files, required=required)
 
     @property
     def exchanges_files(self) -> bool:
-        """Whether other machines read this run's files from the copy, because they share no disk."""
+        """Whether other machines read this run's files from the remote copy, because they share no disk."""
         return bool(self.store.remote_uri)
 
-    def connect(self, *, sees_main: bool) -> None:
-        """Exchange files through the copy, because not all processes see the run folder of the main one.
+    def enable_file_exchange(self, *, sees_main_folder: bool) -> None:
+        """Exchange files through the remote copy, because not all processes see the run folder of the main process.
 
         Args:
-            sees_main: whether this process does.
+            sees_main_folder: whether this process sees it.
         """
-        self.store = SampleStore(self.folder, self._copy.remote_uri)
-        self._address_of_main = "" if sees_main else self._copy.remote_uri
+        self.store = SampleStore(self.folder, self._remote_copy.remote_uri)
+        self._download_uri = "" if sees_main_folder else self._remote_copy.remote_uri
 
     @property
-    def has_folder(self) -> bool:
+    def maintains_folder(self) -> bool:
         """Whether this process keeps a run folder up to date: the main one, and those that do not see its folder."""
-        return self.is_main or bool(self._address_of_main)
+        return self.is_main or bool(self._download_uri)
 
-    def fetch(self, path: Path) -> None:
-        """Copy a file or folder of the main process here, unless this process sees it."""
-        if self._address_of_main:
-            shared_files.download_path(path, f"{self._address_of_main}/{path.relative_to(self.folder).as_posix()}")
+    def fetch_from_main(self, path: Path) -> None:
+        """Download a file or folder of the main process from the remote copy, unless this process already sees it.
 
-    def load_checkpoint(self, round: int) -> Checkpoint:
-        """Return the checkpoint from the end of a round. Raises ResumeError if it is missing or damaged."""
-        self.fetch(self.checkpoints.path(round))
-        return self.checkpoints.load(round)
+        Args:
+            path: a path inside the run folder.
+        """
+        if self._download_uri:
+            relative_path = path.relative_to(self.folder).as_posix()
+            shared_files.download_path(path, f"{self._download_uri}/{relative_path}")
 
-    def save(self, round: int, step: int, reports: Sequence[RoundReport]) -> None:
-        """Save a checkpoint after `round` rounds, which have these reports, and `step` optimizer steps of the next one.
+    # -- checkpoints ----------------------------------------------------------------------------------------------
 
-        All processes call this, because they may have to gather the state. The main one writes it.
+    def save_checkpoint(self, round: int, step: int, reports: Sequence[RoundReport]) -> None:
+        """Save a checkpoint.
+
+        All processes must call this, because sharded state has to be gathered. The main process writes the files.
+
+        Args:
+            round: the number of finished rounds.
+            step: the number of optimizer steps taken in the next round.
+            reports: the reports of the base model and of the finished rounds.
         """
         run = self.run
         if not self.is_main and not should_shard(run.accelerator):
             return
-        parts = self.trainer.state()
+        state = self.trainer.state()
         if not self.is_main:
-            for tensors in parts.values():  # take part in each gather of the main process, in its order
+            for tensors in state.values():  # join each gather of the main process, in the same order
                 for name in get_write_order(tensors):
                     gather_to_cpu(tensors[name])
             return
+
         self.check_lock()
         meta = {
             "fingerprint": run.policy.fingerprint(),
             "data": run.data_fingerprint,
-            "parts": sorted(parts),
-            "rewards": self.reward_weights(),
+            "parts": sorted(state),
+            "rewards": get_reward_sources(run),
             "diversity": run.features and run.features.weights_from,
         }
-        kept = [choose_export_round(reports, self.verdict(reports)).round]
-        if self.config.evaluation.on_reward_hacking == "rollback":  # the round that a rollback would export
-            evaluated = [report for report in reports if report.evaluations]
-            kept.append(evaluated[find_best_held_out([report.evaluations[0] for report in evaluated])].round)
-        beside = {"config.yaml": dump_config(self.config).encode(), self.metrics.name: self.metrics.read_bytes()}
-        self.checkpoints.save(round, step, parts, meta, kept, beside, to_cpu=gather_to_cpu)
+        rounds_to_keep = _find_export_candidates(self.config, reports)
+        extra_files = {
+            "config.yaml": dump_config(self.config).encode(),
+            self.metrics_path.name: self.metrics_path.read_bytes(),
+        }
+        self.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, to_cpu=gather_to_cpu)
 
-    def reward_weights(self) -> dict[str, str | None]:
-        """Where the weights of each reward come from."""
-        scorers = [weighted.reward for weighted in (*self.run.rewards, *self.run.held_out_rewards)]
-        return {reward.name: reward.weights_from for reward in scorers}
+    def load_checkpoint(self, round: int) -> Checkpoint:
+        """Open the checkpoint from the end of a round, downloading it if necessary.
 
-    def load(self, checkpoint: Checkpoint) -> None:
-        """Continue training from a checkpoint."""
+        Args:
+            round: the round number.
+
+        Returns:
+            The checkpoint. Pass it to `restore_trainer` to continue training from it.
+
+        Raises:
+            ResumeError: it is missing or corrupt.
+        """
+        self.fetch_from_main(self.checkpoints.path(round))
+        return self.checkpoints.load(round)
+
+    def restore_trainer(self, checkpoint: Checkpoint) -> None:
+        """Restore the adapter and the rest of the training state.
+
+        Args:
+            checkpoint: the checkpoint to continue from.
+        """
         self.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
 
 
+def _find_export_candidates(config: RunConfig, reports: Sequence[RoundReport]) -> list[int]:
+    """Return the round that would be exported now and, if rollback is enabled, the one that a rollback would export."""
+    verdict = compute_run_verdict(config.evaluation, reports)
+    rounds = [choose_export_round(reports, verdict).round]
+    if config.evaluation.on_reward_hacking == "rollback":
+        evaluated = [report for report in reports if report.evaluations]
+        best_index = find_best_held_out([report.evaluations[0] for report in evaluated])
+        rounds.append(evaluated[best_index].round)
+    return rounds
+
+
+def get_reward_sources(run: Run) -> dict[str, str | None]:
+    """Return where the model weights of each reward come from.
+
+    Args:
+        run: the run.
+
+    Returns:
+        `Reward.weights_from` of each training and held-out reward, by its name.
+    """
+    return {weighted.reward.name: weighted.reward.weights_from for weighted in (*run.rewards, *run.held_out_rewards)}
+
+
 def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
-    """The adapter that is exported: the moving average if there is one."""
+    """Load the adapter weights to export.
+
+    Args:
+        checkpoint: a checkpoint of the run.
+
+    Returns:
+        The tensors by name: the EMA weights if the checkpoint has them, otherwise the trained ones.
+    """
     return checkpoint.tensors("ema" if "ema" in checkpoint.meta["parts"] else "adapter")

@@ -1,33 +1,35 @@
 """Generate K samples for each prompt, in batches and on all processes.
 
-Each process generates its share of the batches and writes every batch to the store as one part. Only the lists of
-samples are exchanged, not their images. Batches that an interrupted run has written are not generated again. The
-content of a batch does not depend on the number of processes, so neither do the samples.
+The batches are split across processes, and each is written to the store as one shard. Processes exchange only lists of
+samples, not their images. Batches that an interrupted run has written are not generated again. The content of a batch
+does not depend on the number of processes, so neither do the samples.
 
-With `sampling.pruning: auto`, the first prompts of the first round are a probe. All their candidates are finished, and
-previews are scored on the way. The schedule that this suggests is written to the run folder, and the run keeps to it.
+With `sampling.pruning: auto`, the first prompts of the first round serve as a probe: all their candidates are fully
+denoised, and previews are scored on the way. The resulting schedule is saved in the run folder and used for the rest of
+the run.
 
-Rewards that other machines or devices compute score the first samples while the model generates the next ones.
+Remote rewards, which other machines or devices compute, score the first samples while the model generates the next.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import count, filterfalse
 from pathlib import Path
 from queue import Full, Queue
 from threading import Lock, Thread
 
 import torch
+from accelerate import Accelerator
 
 from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ImageSize, PruningStage
+from raftdiff.config.sections import ImageSize, PruningStage, SamplingConfig
 from raftdiff.config.yaml_io import read_yaml
 from raftdiff.core.errors import DataError
 from raftdiff.core.policy import RankFn, Sampler
@@ -46,384 +48,527 @@ from raftdiff.storage.checkpoints import RESTORE_HINT
 from raftdiff.storage.files import write_file
 from raftdiff.storage.samples import SampleStore
 
-from .run import Session
+from .run import Run, Session
 from .scoring import score_samples, score_shard
 
 HELD_OUT_ROUND = 1 << 30  # the round number in the seeds of evaluations; no run reaches it
-WAITING = 4  # batches that can wait for a reward; the model waits before it generates more
-PAUSE_S = 0.1  # between checks of the request to stop
-PROBED = 16  # prompts
-RECORD = "pruning.json"  # in the run folder
-CHOSEN = {"pruning", "samples_per_prompt", "num_inference_steps"}  # settings in it
-
-
-def jobs(
-    prompts: Sequence[Prompt],
-    samples_per_prompt: int,
-    *,
-    run_seed: int,
-    round: int,
-    sizes: Sequence[ImageSize] = (),
-) -> list[Sample]:
-    """List the samples to generate in a round, ordered by prompt. Each has its own seed.
-
-    Samples of a prompt have one size. If it is not the configured one, their images have a shape but no data.
-    """
-    of_prompts = choose_image_sizes(sizes, len(prompts), run_seed=run_seed, round=round)
-    return [
-        Sample(
-            id=f"{round:04d}-{prompt.id}-{k:03d}",
-            prompt=prompt,
-            seed=derive_sample_seed(run_seed, round, prompt.id, k),
-            image=torch.empty(3, *size, dtype=torch.uint8, device="meta") if size else None,
-        )
-        for prompt, size in zip(prompts, of_prompts, strict=True)
-        for k in range(samples_per_prompt)
-    ]
+MAX_QUEUED_BATCHES = 4  # for each remote reward; generation blocks while its queue is full
+POLL_INTERVAL_S = 0.1  # between checks of the stop request
+NUM_PROBE_PROMPTS = 16
+PRUNING_FILE = "pruning.json"  # in the run folder
+PRUNING_FILE_SETTINGS = {"pruning", "samples_per_prompt", "num_inference_steps"}  # of the section `sampling`
 
 
 def make_held_out_jobs(
     config: RunConfig, prompts: Sequence[Prompt], seeds_per_prompt: int | None = None
 ) -> list[Sample]:
-    """The samples of an evaluation, the same for every model.
+    """List the samples to generate in an evaluation. They are the same for every model.
 
     Args:
-        seeds_per_prompt: replaces the configured number.
+        config: the configuration of the run.
+        prompts: the evaluation prompts.
+        seeds_per_prompt: overrides `evaluation.seeds_per_prompt`.
+
+    Returns:
+        Jobs as in `make_round_jobs`.
     """
-    count = seeds_per_prompt or config.evaluation.seeds_per_prompt
-    return jobs(prompts, count, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes)
+    samples_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt
+    return _make_jobs(
+        prompts, samples_per_prompt, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes
+    )
 
 
-def make_round_jobs(session: Session, prompts: Sequence[Prompt], round: int) -> list[Sample]:
-    """The samples to generate in a round, for its prompts."""
-    settings, seed = session.config.sampling, session.config.seed
-    return jobs(prompts, settings.samples_per_prompt, run_seed=seed, round=round, sizes=settings.sizes)
+def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) -> list[Sample]:
+    """List the samples to generate in a round.
+
+    Args:
+        config: the configuration of the run.
+        prompts: the prompts of the round.
+        round: the round number.
+
+    Returns:
+        The jobs, ordered by prompt: samples with an id, a prompt and a distinct seed, but no output yet. The jobs of a
+        prompt have one size. With `sampling.sizes`, it is the shape of their image, which is on the meta device.
+    """
+    settings = config.sampling
+    return _make_jobs(prompts, settings.samples_per_prompt, run_seed=config.seed, round=round, sizes=settings.sizes)
+
+
+def _make_jobs(
+    prompts: Sequence[Prompt], samples_per_prompt: int, *, run_seed: int, round: int, sizes: Sequence[ImageSize]
+) -> list[Sample]:
+    prompt_sizes = choose_image_sizes(sizes, len(prompts), run_seed=run_seed, round=round)
+    jobs = []
+    for prompt, size in zip(prompts, prompt_sizes, strict=True):
+        for index in range(samples_per_prompt):
+            job = Sample(
+                id=f"{round:04d}-{prompt.id}-{index:03d}",
+                prompt=prompt,
+                seed=derive_sample_seed(run_seed, round, prompt.id, index),
+                image=torch.empty(3, *size, dtype=torch.uint8, device="meta") if size else None,
+            )
+            jobs.append(job)
+    return jobs
 
 
 def choose_prompts(session: Session, round: int) -> list[Prompt]:
-    """The prompts of a round. With a writer, the main process writes them once, and later calls read the file."""
-    run, settings = session.run, session.config.prompts
-    prompts = choose_round_prompts(run.prompts, round=round - 1, per_round=settings.per_round, seed=session.config.seed)
+    """Choose the prompts of a round. All processes must call this.
+
+    With a prompt writer, the main process generates them once and saves them, and later calls read the file.
+
+    Args:
+        session: the run in progress.
+        round: the round number, from 1.
+
+    Returns:
+        The prompts to sample for.
+    """
+    run = session.run
+    config = run.config
+    prompts = choose_round_prompts(run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed)
     if run.writer is None:
         return prompts
-    file = get_round_prompts_path(session, round)
+
+    path = get_round_prompts_path(session.folder, round)
     with session.stage(round, "write", len(prompts)):
-        if session.is_main and not file.exists():
-            save_prompts(file, run.writer(prompts, round=round))
-            session.copy(required=session.exchanges_files)
-        session.wait()
-        session.fetch(file)
+        if session.is_main and not path.exists():
+            save_prompts(path, run.writer(prompts, round=round))
+            session.update_remote_copy(required=session.exchanges_files)
+        session.wait_for_everyone()
+        session.fetch_from_main(path)
     run.display.advance(len(prompts))
-    return load_prompts(file, pictures={name for prompt in prompts for name in prompt.input_images})
+    return load_prompts(path, pictures={name for prompt in prompts for name in prompt.input_images})
 
 
-def get_round_prompts_path(session: Session, round: int) -> Path:
-    """The file of the prompts that the writer wrote for a round."""
-    return session.folder / "prompts" / f"round-{round:04d}.jsonl"
+def get_round_prompts_path(folder: Path, round: int) -> Path:
+    """Return where the prompt writer's prompts of a round are saved.
+
+    Args:
+        folder: the run folder.
+        round: the round number.
+
+    Returns:
+        The path of a JSON Lines file, which may not exist yet.
+    """
+    return folder / "prompts" / f"round-{round:04d}.jsonl"
 
 
-def find_parts(session: Session, wanted: Sequence[Sample], store: SampleStore, round: int) -> dict[int, list[Sample]]:
-    """List the undamaged parts of a round that hold samples `wanted`, by number. Each process checks its
-    share of them."""
-    ids = {job.id for job in wanted}
-    listed = parallel_map(session.run.accelerator, store.parts(round), lambda part: store.list_shard(round, part) or [])
-    return {part: s for part, s in listed.items() if s and ids.issuperset(one.id for one in s)}
+def count_stored(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> int:
+    """Count the jobs whose samples are in the store and intact. All processes must call this.
+
+    Args:
+        jobs: the samples to look for.
+        store: the store to search.
+        round: the round that they are stored under.
+        accelerator: splits the verification of the shards across processes.
+
+    Returns:
+        A number from 0 to `len(jobs)`.
+    """
+    shards = _find_stored_shards(jobs, store, round, accelerator)
+    return len(_index_by_id(shards))
 
 
-def count_stored(session: Session, wanted: Sequence[Sample], store: SampleStore, round: int) -> int:
-    """The number of these samples that are in the store, undamaged."""
-    return len({sample.id for samples in find_parts(session, wanted, store, round).values() for sample in samples})
+def _find_stored_shards(
+    jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator
+) -> dict[int, list[Sample]]:
+    """List the samples of each intact shard that holds only samples of `jobs`, by shard number."""
+    job_ids = {job.id for job in jobs}
+    listed = parallel_map(accelerator, store.parts(round), lambda shard: store.list_shard(round, shard) or [])
+    shards = {}
+    for shard, samples in listed.items():
+        if samples and all(sample.id in job_ids for sample in samples):
+            shards[shard] = samples
+    return shards
+
+
+def _index_by_id(shards: dict[int, list[Sample]]) -> dict[str, Sample]:
+    return {sample.id: sample for sample in itertools.chain.from_iterable(shards.values())}
 
 
 def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> list[Sample]:
-    """Sample for the prompts of the round `phase.sampled_round`, or read its samples if an earlier round has sampled
-    them. The moving average of the policy samples, or its teacher."""
-    run, round, store = session.run, phase.sampled_round, session.store
+    """Generate the samples of round `phase.sampled_round`, or list them if they are stored already.
+
+    The teacher samples if there is one; otherwise the policy does, with its EMA weights if it has any.
+
+    Args:
+        session: the run in progress.
+        phase: the round's position in the schedule of the algorithm.
+        prompts: the prompts of round `phase.sampled_round`.
+
+    Returns:
+        The samples, ordered by prompt, or an empty list if the algorithm does not sample.
+
+    Raises:
+        DataError: the phase reuses the samples of an earlier round, and some of them are missing.
+        SamplingError: the model generates NaN or infinite values.
+    """
+    run = session.run
+    store = session.store
+    round = phase.sampled_round
     if not run.algorithm.samples:
         return []
-    wanted = make_round_jobs(session, prompts, round)
-    if phase.improve and (found := count_stored(session, wanted, store, round)) < len(wanted):
-        raise DataError(
-            f"{store.samples_folder} has {found} of the {len(wanted)} samples of round {round}: a part is damaged or "
-            "missing, or sampling.samples_per_prompt has changed, and the model that generated them has since been "
-            f"trained further; set that back, or else {RESTORE_HINT}"
-        )
-    sampler = run.teacher or run.policy
-    noise_level = run.algorithm.noise(round, session.config.trajectory_length)
-    with session.trainer.use_ema():
-        pruning = _pruning(session, sampler, wanted, round)
-        with session.stage(round, "sample", len(wanted)):
-            samples = run_jobs(
-                session, sampler, wanted, store, round, rewards=run.rewards, noise_level=noise_level, pruning=pruning
+    jobs = make_round_jobs(run.config, prompts, round)
+    if phase.improve:
+        num_stored = count_stored(jobs, store, round, run.accelerator)
+        if num_stored < len(jobs):
+            raise DataError(
+                f"{store.samples_folder} has {num_stored} of the {len(jobs)} samples of round {round}: a shard is "
+                "corrupt or missing, or sampling.samples_per_prompt has changed, and the model that generated them has "
+                f"since been trained further; set that back, or else {RESTORE_HINT}"
             )
-    check_finite(samples, session.config, trained_rounds=0 if run.teacher else round - 1)
+
+    sampler = run.teacher or run.policy
+    noise_level = run.algorithm.noise(round, run.config.trajectory_length)
+    with session.trainer.use_ema():
+        pruning = _resolve_pruning(session, sampler, jobs, round)
+        with session.stage(round, "sample", len(jobs)):
+            samples = run_jobs(
+                run,
+                sampler,
+                jobs,
+                store,
+                round,
+                stop=session.stop,
+                rewards=run.rewards,
+                noise_level=noise_level,
+                pruning=pruning,
+            )
+    check_finite(samples, run.config, trained_rounds=0 if run.teacher else round - 1)
     return samples
 
 
 def run_jobs(
-    session: Session,
+    run: Run,
     sampler: Sampler,
-    wanted: Sequence[Sample],
+    jobs: Sequence[Sample],
     store: SampleStore,
     round: int,
     *,
+    stop: StopRequest,
     rewards: Sequence[WeightedReward] = (),
     guidance_scale: float | None = None,
     noise_level: NoiseLevel | None = None,
     pruning: Sequence[PruningStage] = (),
 ) -> list[Sample]:
-    """Return the samples `wanted`. Processes share the work of generating those that are not in the store.
+    """Generate and store the samples of the jobs that are not in the store yet. All processes must call this.
 
     Args:
-        rewards: those that other machines or devices compute score the first samples while the next ones are generated.
-        pruning: when to prune candidates, by all rewards with a weight.
+        run: the run.
+        sampler: the model to sample from.
+        jobs: the samples to generate.
+        store: the store to read from and write to.
+        round: the round to store them under.
+        stop: checked before each batch.
+        rewards: the remote ones among them score each batch while the next ones are generated.
+        guidance_scale: passed to `Sampler.sample`. Not used with `pruning`.
+        noise_level: passed to `Sampler.sample`. Not used with `pruning`.
+        pruning: when to prune candidates, which are ranked by all training rewards with a weight.
+
+    Returns:
+        The stored sample of each job, in the order of `jobs`.
+
+    Raises:
+        Interrupted: the process was asked to stop. Finished batches stay in the store.
     """
-    settings = session.config.sampling
-    size = settings.batch_size
-    if pruning:  # whole prompts, and so many that the last steps fill a batch, but not more than four batches
-        prompts_at_once = min(size // pruning[-1].keep, 4 * size // settings.samples_per_prompt)
-        size = max(1, prompts_at_once) * settings.samples_per_prompt
+    settings = run.config.sampling
+    batch_size = settings.batch_size
+    if pruning:
+        # Take whole prompts: enough for their remaining candidates to fill a batch, but at most four batches at first.
+        prompts_to_fill_batch = settings.batch_size // pruning[-1].keep
+        max_prompts = 4 * settings.batch_size // settings.samples_per_prompt
+        num_prompts = max(1, min(prompts_to_fill_batch, max_prompts))
+        batch_size = num_prompts * settings.samples_per_prompt
 
     def generate(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
         if not pruning:
             return sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
-        rank, algorithm = rank_by_rewards(session), session.run.algorithm
         return sampler.sample_best(
-            prompts, seeds, pruning=pruning, rank=rank, pairs=algorithm.pairs, keep_previews=algorithm.needs_previews
+            prompts,
+            seeds,
+            pruning=pruning,
+            rank=_make_rank_fn(run.rewards, run.config),
+            pairs=run.algorithm.pairs,
+            keep_previews=run.algorithm.needs_previews,
         )
 
     score_batch = partial(score_shard, store=store, round=round, batch_size=settings.batch_size)
-    with scoring_ahead([weighted.reward for weighted in rewards], score_batch, session.stop) as on_samples:
-        return _generate_missing(session, sampler, wanted, store, round, size, generate, on_samples=on_samples)
+    with _score_in_background([weighted.reward for weighted in rewards], score_batch, stop) as submit:
+        return _generate_missing(run, sampler, jobs, store, round, batch_size, generate, stop=stop, on_stored=submit)
 
 
 def _generate_missing(
-    session: Session,
+    run: Run,
     sampler: Sampler,
-    wanted: Sequence[Sample],
+    jobs: Sequence[Sample],
     store: SampleStore,
     round: int,
     batch_size: int,
     generate: Callable[[Sequence[Prompt], Sequence[int]], list[Sample]],
     *,
-    on_samples: Callable[[Sequence[Sample]], None] = lambda samples: None,
+    stop: StopRequest,
+    on_stored: Callable[[Sequence[Sample]], None] = lambda samples: None,
 ) -> list[Sample]:
-    """Generate the samples `wanted` that are not in the store. List all of them, in that order.
+    """Generate the samples that are not in the store, and return those of all jobs in order.
 
-    Args:
-        generate: returns a sample for each prompt and seed of a batch. All of them have one size.
-        on_samples: called with the samples of each batch that this process has generated and stored.
-
-    Raises:
-        Interrupted: the process was asked to stop. Finished batches stay in the store.
+    `generate` returns a sample for each prompt and seed of a batch, which has one image size. `on_stored` is called
+    with each batch that this process has generated and stored.
     """
-    accelerator, advance = session.run.accelerator, session.run.display.advance
-    parts = find_parts(session, wanted, store, round)
-    stored = {sample.id: sample for samples in parts.values() for sample in samples}
-    # The longest first: what fits into memory is then known from the start.
-    missing = sorted((job for job in wanted if job.id not in stored), key=lambda job: -sampler.length(job.prompt))
-    advance(len(wanted) - len(missing))
+    accelerator = run.accelerator
+    stored_shards = _find_stored_shards(jobs, store, round, accelerator)
+    samples_by_id = _index_by_id(stored_shards)
+    missing = [job for job in jobs if job.id not in samples_by_id]
+    # Longest prompts first, so that the batch size that fits into memory is known from the start.
+    missing.sort(key=lambda job: -sampler.length(job.prompt))
+    run.display.advance(len(jobs) - len(missing))
 
-    def run_batch(batch: Sequence[Sample]) -> list[Sample]:
+    batches = _assign_shards(missing, batch_size, used_shards=stored_shards)
+    local_shards = rank_slice(accelerator, list(batches))
+    # With pruning, `batch_size` is several times what the model takes at once, and too much for a large text encoder.
+    _encode_prompts(sampler, [batches[shard] for shard in local_shards], run.config.sampling.batch_size, stop)
+
+    def generate_batch(batch: Sequence[Sample]) -> list[Sample]:
         with sampler.use_size(batch[0].size):
             samples = generate([job.prompt for job in batch], [job.seed for job in batch])
         return [replace(sample, id=job.id) for sample, job in zip(samples, batch, strict=True)]
 
-    free = filterfalse(parts.__contains__, count())
-    batches = {
-        next(free): [missing[i] for i in rows] for rows in group_indices([job.size for job in missing], batch_size)
-    }
-    written: dict[int, list[Sample]] = {}
+    written_shards: dict[int, list[Sample]] = {}
 
-    def finish(part: int, writing: Future[list[Sample]]) -> None:
-        written[part] = writing.result()
-        advance(len(written[part]))
-        on_samples(written[part])
+    def finish_write(shard: int, future: Future[list[Sample]]) -> None:
+        written_shards[shard] = future.result()
+        run.display.advance(len(written_shards[shard]))
+        on_stored(written_shards[shard])
 
-    own = rank_slice(accelerator, list(batches))
-    prompts = list({job.prompt.id: job.prompt for part in own for job in batches[part]}.values())
-    # With pruning, `batch_size` is several times what the model takes at once, and too much for a large text encoder.
-    encode_batch_size = session.config.sampling.batch_size
-    for start in range(0, len(prompts), encode_batch_size):
-        session.stop.check()
-        sampler.encode(prompts[start : start + encode_batch_size])
-    with ThreadPoolExecutor(1) as writer:  # a batch is written while the next one is generated
-        last: tuple[int, Future[list[Sample]]] | None = None
-        for part in own:
-            session.stop.check()
-            samples = run_batch(batches[part])
-            if last is not None:
-                finish(*last)
+    with ThreadPoolExecutor(1) as executor:  # a batch is written while the next one is generated
+        pending_write: tuple[int, Future[list[Sample]]] | None = None
+        for shard in local_shards:
+            stop.check()
+            samples = generate_batch(batches[shard])
+            if pending_write is not None:
+                finish_write(*pending_write)
                 release_memory()  # only between batches: training reuses what the last one frees
-            last = part, writer.submit(store.write_samples, round, part, samples)
+            pending_write = (shard, executor.submit(store.write_samples, round, shard, samples))
             del samples
-        if last is not None:
-            finish(*last)
+        if pending_write is not None:
+            finish_write(*pending_write)
     for _ in range(count_padding_passes(len(batches), accelerator)):
-        run_batch(next(iter(batches.values())))  # with split weights, other processes need this one in every pass
-    stored |= {sample.id: sample for samples in all_gather(written).values() for sample in samples}
-    return [stored[job.id] for job in wanted]
+        generate_batch(next(iter(batches.values())))  # with sharded weights, every process must join every pass
+
+    samples_by_id.update(_index_by_id(all_gather(written_shards)))
+    return [samples_by_id[job.id] for job in jobs]
 
 
-# -- scoring ahead ---------------------------------------------------------------------------------------------------
+def _assign_shards(jobs: Sequence[Sample], batch_size: int, *, used_shards: Container[int]) -> dict[int, list[Sample]]:
+    """Split jobs into batches of one image size, keyed by the lowest unused shard numbers."""
+    free_shards = (shard for shard in itertools.count() if shard not in used_shards)
+    batches = {}
+    for indices in group_indices([job.size for job in jobs], batch_size):
+        batches[next(free_shards)] = [jobs[index] for index in indices]
+    return batches
 
-Score = Callable[[Sequence[Sample], Reward], Callable[[], None]]
-"""Scores a batch, and returns a function that stores the values. It is called in a thread of the reward."""
+
+def _encode_prompts(sampler: Sampler, batches: Sequence[Sequence[Sample]], batch_size: int, stop: StopRequest) -> None:
+    """Encode each distinct prompt of the batches, `batch_size` prompts at a time."""
+    prompts_by_id = {job.prompt.id: job.prompt for job in itertools.chain.from_iterable(batches)}
+    prompts = list(prompts_by_id.values())
+    for start in range(0, len(prompts), batch_size):
+        stop.check()
+        sampler.encode(prompts[start : start + batch_size])
+
+
+# -- scoring in the background ----------------------------------------------------------------------------------------
+
+_ScoreFn = Callable[[Sequence[Sample], Reward], Callable[[], None]]
+"""A function that scores a batch in the reward's thread, and returns a function that saves the scores."""
 
 
 @contextmanager
-def scoring_ahead(
-    rewards: Sequence[Reward], score: Score, stop: StopRequest
+def _score_in_background(
+    rewards: Sequence[Reward], score: _ScoreFn, stop: StopRequest
 ) -> Iterator[Callable[[Sequence[Sample]], None]]:
-    """Context that gives a function to call with each batch of samples. Each reward scores the batches in turn.
+    """Context manager that scores batches with each remote reward, in one thread for each reward.
 
-    When the block ends, it waits for the rewards. If the block raises, it does not wait, and stores nothing more: what
-    was not scored is scored later.
+    On exit, it waits for the threads. If the block raises, it does not wait and saves no more scores; the remaining
+    samples are scored later.
+
+    Yields:
+        A function that submits a batch to all threads.
 
     Raises:
-        Exception: what `score` raised first, from the next call or at the end.
+        Exception: the first exception of `score`, at the next submission or on exit.
     """
-    workers = [_Worker(reward, score, stop) for reward in rewards if reward.is_remote]
+    threads = [_RewardThread(reward, score, stop) for reward in rewards if reward.is_remote]
 
-    def add(samples: Sequence[Sample]) -> None:
-        for worker in workers:
-            worker.add(samples)
+    def submit(samples: Sequence[Sample]) -> None:
+        for thread in threads:
+            thread.submit(samples)
 
     try:
-        yield add
-        add(())
-        for worker in workers:
-            worker.wait()
+        yield submit
+        submit(())  # an empty batch ends the threads
+        for thread in threads:
+            thread.wait()
     finally:
-        for worker in workers:
-            worker.abandon()
+        for thread in threads:
+            thread.cancel()
 
 
-class _Worker(Thread):
-    """Scores batches in their order. It is a daemon, so an interrupted run does not wait for it."""
+class _RewardThread(Thread):
+    """A thread that scores batches in order. It is a daemon, so an interrupted run does not wait for it."""
 
-    def __init__(self, reward: Reward, score: Score, stop: StopRequest):
+    def __init__(self, reward: Reward, score: _ScoreFn, stop: StopRequest):
         super().__init__(name=f"reward {reward.name}", daemon=True)
-        self._reward, self._score, self._request = reward, score, stop
+        self._reward = reward
+        self._score = score
+        self._stop_request = stop
         self._error: Exception | None = None
-        self._abandoned = False
-        self._storing = Lock()
-        self._batches: Queue[Sequence[Sample]] = Queue(WAITING)
+        self._cancelled = False
+        self._save_lock = Lock()
+        self._batches: Queue[Sequence[Sample]] = Queue(MAX_QUEUED_BATCHES)
         self.start()
 
     def run(self) -> None:
         try:
             while samples := self._batches.get():
-                store = self._score(samples, self._reward)
-                with self._storing:
-                    if self._abandoned:
+                save_scores = self._score(samples, self._reward)
+                with self._save_lock:
+                    if self._cancelled:
                         return
-                    store()
+                    save_scores()
         except Exception as error:
             self._error = error
 
-    def _check(self) -> None:
-        self._request.check()
+    def _raise_if_stopped_or_failed(self) -> None:
+        self._stop_request.check()
         if self._error is not None:
             raise self._error
 
-    def add(self, samples: Sequence[Sample]) -> None:
-        """Wait until there is room for a batch, and queue it. An empty one is the last."""
+    def submit(self, samples: Sequence[Sample]) -> None:
+        """Queue a batch, blocking while the queue is full. An empty batch ends the thread."""
         while True:
-            self._check()
+            self._raise_if_stopped_or_failed()
             with suppress(Full):
-                return self._batches.put(samples, timeout=PAUSE_S)
+                self._batches.put(samples, timeout=POLL_INTERVAL_S)
+                return
 
     def wait(self) -> None:
-        """Wait for the end of the last batch."""
+        """Wait until the last batch is scored."""
         while self.is_alive():
-            self._check()
-            self.join(PAUSE_S)
-        self._check()
+            self._raise_if_stopped_or_failed()
+            self.join(POLL_INTERVAL_S)
+        self._raise_if_stopped_or_failed()
 
-    def abandon(self) -> None:
-        """End after the current batch, whose values are not stored."""
-        with self._storing:
-            self._abandoned = True
-        with suppress(Full):  # then there is a batch to take, and the thread ends with it
+    def cancel(self) -> None:
+        """End the thread after the current batch, without saving its scores."""
+        with self._save_lock:
+            self._cancelled = True
+        with suppress(Full):  # then the thread is not blocked on the queue, and ends after its next batch
             self._batches.put_nowait(())
 
 
 # -- pruning ----------------------------------------------------------------------------------------------------------
 
 
-def rank_by_rewards(session: Session) -> RankFn:
-    """Rank previews by the rewards with a weight, combined as in the run."""
-    config = session.config
-    weighted = [reward for reward in session.run.rewards if reward.weight]
+def _make_rank_fn(rewards: Sequence[WeightedReward], config: RunConfig) -> RankFn:
+    """Return a function that scores previews with the rewards that have a weight, combined as in the run."""
+    weighted_rewards = [weighted for weighted in rewards if weighted.weight]
 
     def rank(previews: Sequence[Sample]) -> list[float | None]:
         scored = score_samples(
-            previews, weighted, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=1
+            previews, weighted_rewards, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=1
         )
-        return [s.reward for s in scored]
+        return [item.reward for item in scored]
 
     return rank
 
 
-def _pruning(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: int) -> Sequence[PruningStage]:
-    """After which steps to prune candidates of a round. With `auto`, a probe decides it once for the whole run."""
-    settings, file = session.config.sampling, session.folder / RECORD
+def _resolve_pruning(session: Session, sampler: Sampler, jobs: Sequence[Sample], round: int) -> Sequence[PruningStage]:
+    """Return the pruning schedule of a round. With `auto`, a probe chooses it once for the whole run."""
+    settings = session.config.sampling
     if settings.pruning != "auto":
         return settings.pruning
-    if {sample.id for sample in session.store.list_samples(round)}.issuperset(job.id for job in wanted):
+    stored_ids = {sample.id for sample in session.store.list_samples(round)}
+    if all(job.id in stored_ids for job in jobs):
         return []  # nothing is left to sample
-    known = {}
-    if session.is_main and file.exists():  # machines may have run folders of their own
-        record = read_yaml(file)
-        values = record.get("sampling") if isinstance(record, dict) else record
-        known[RECORD] = parse_config({"sampling": values}, where=str(file)).sampling
-    chosen = all_gather(known).get(RECORD, settings)
-    if chosen.pruning != "auto" and chosen.samples_per_prompt == settings.samples_per_prompt:
-        return chosen.pruning
+
+    path = session.folder / PRUNING_FILE
+    saved_by_rank = {}
+    if session.is_main and path.exists():  # other machines may have separate run folders
+        saved_by_rank[0] = _load_pruning_settings(path)
+    saved = all_gather(saved_by_rank).get(0, settings)
+    if saved.pruning != "auto" and saved.samples_per_prompt == settings.samples_per_prompt:
+        return saved.pruning
+
     with session.cost_tracker.stage("probe"):
-        found = probe_pruning(session, sampler, wanted, round)
-    pruning = found.propose()
+        preview_rewards = probe_pruning(session, sampler, jobs, round)
+    pruning = preview_rewards.propose()
     if session.is_main:
-        record = settings.model_copy(update={"pruning": pruning}).model_dump(include=CHOSEN)
-        write_file(file, json.dumps({"sampling": record, "probe": found.table()}, indent=2).encode())
-    session.run.display.log(f"sampling.pruning: {found.describe(pruning)}")
+        values = settings.model_copy(update={"pruning": pruning}).model_dump(include=PRUNING_FILE_SETTINGS)
+        content = json.dumps({"sampling": values, "probe": preview_rewards.table()}, indent=2)
+        write_file(path, content.encode())
+    session.run.display.log(f"sampling.pruning: {preview_rewards.describe(pruning)}")
     return pruning
 
 
-def probe_pruning(session: Session, sampler: Sampler, wanted: Sequence[Sample], round: int) -> PreviewRewards:
-    """Finish the samples of the first PROBED prompts, and score their previews. The round keeps the samples."""
-    run, settings = session.run, session.config.sampling
-    count, steps = settings.samples_per_prompt, choose_preview_steps(settings.num_inference_steps)
-    wanted = wanted[: PROBED * count]
-    rank = rank_by_rewards(session)
-    rewards: dict[tuple[str, int], list[float | None]] = {}  # of a prompt and seed: the previews', then the sample's
+def _load_pruning_settings(path: Path) -> SamplingConfig:
+    content = read_yaml(path)
+    values = content.get("sampling") if isinstance(content, dict) else content
+    return parse_config({"sampling": values}, where=str(path)).sampling
 
-    def record(samples: Sequence[Sample]) -> Sequence[float | None]:
+
+def probe_pruning(session: Session, sampler: Sampler, jobs: Sequence[Sample], round: int) -> PreviewRewards:
+    """Fully denoise the samples of the first `NUM_PROBE_PROMPTS` prompts, and score their previews on the way.
+
+    The samples replace any stored ones of the round, which then uses them. All processes must call this.
+
+    Args:
+        session: the run in progress.
+        sampler: the model to sample from.
+        jobs: the jobs of the round, ordered by prompt.
+        round: the round number.
+
+    Returns:
+        The rewards of the previews at each probed step and of the final samples, each [P, K].
+    """
+    run = session.run
+    settings = run.config.sampling
+    samples_per_prompt = settings.samples_per_prompt
+    preview_steps = choose_preview_steps(settings.num_inference_steps)
+    jobs = jobs[: NUM_PROBE_PROMPTS * samples_per_prompt]
+    rank = _make_rank_fn(run.rewards, run.config)
+    # By prompt id and seed: the reward of each preview, then that of the final sample.
+    histories: dict[tuple[str, int], list[float | None]] = {}
+
+    def rank_and_record(samples: Sequence[Sample]) -> Sequence[float | None]:
         reward_N = rank(samples)
         for sample, reward in zip(samples, reward_N, strict=True):
-            rewards.setdefault((sample.prompt.id, sample.seed), []).append(reward)
+            histories.setdefault((sample.prompt.id, sample.seed), []).append(reward)
         return reward_N
 
     def generate(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
-        pruning = [PruningStage(after=after, keep=count) for after in steps]
-        samples = sampler.sample_best(prompts, seeds, pruning=pruning, rank=record)
-        record(samples)
+        keep_all = [PruningStage(after=step, keep=samples_per_prompt) for step in preview_steps]
+        samples = sampler.sample_best(prompts, seeds, pruning=keep_all, rank=rank_and_record)
+        rank_and_record(samples)
         return samples
 
-    if session.is_main:  # samples that an interrupted probe has left have no previews
+    if session.is_main:  # samples left by an interrupted probe have no preview rewards
         session.store.discard_round(round)
-    session.wait()
-    run.display.stage(round, "probe", len(wanted))
-    size = max(1, settings.batch_size // count) * count
-    _generate_missing(session, sampler, wanted, session.store, round, size, generate)
-    rewards = all_gather(rewards)
-    columns = zip(*(rewards[job.prompt.id, job.seed] for job in wanted), strict=True)
-    *previews, finished = ([column[i : i + count] for i in range(0, len(wanted), count)] for column in columns)
+    session.wait_for_everyone()
+    run.display.stage(round, "probe", len(jobs))
+    batch_size = max(1, settings.batch_size // samples_per_prompt) * samples_per_prompt
+    _generate_missing(run, sampler, jobs, session.store, round, batch_size, generate, stop=session.stop)
+
+    histories = all_gather(histories)
+    job_histories = [histories[job.prompt.id, job.seed] for job in jobs]
+    prompt_starts = range(0, len(jobs), samples_per_prompt)
+    rewards_by_step = []
+    for reward_N in zip(*job_histories, strict=True):
+        reward_PK = [reward_N[start : start + samples_per_prompt] for start in prompt_starts]
+        rewards_by_step.append(reward_PK)
     return PreviewRewards(
-        preview_PK=dict(zip(steps, previews, strict=True)),
-        reward_PK=finished,
+        preview_PK=dict(zip(preview_steps, rewards_by_step[:-1], strict=True)),
+        reward_PK=rewards_by_step[-1],
         steps=settings.num_inference_steps,
-        needed=run.algorithm.num_samples_needed(count),
+        needed=run.algorithm.num_samples_needed(samples_per_prompt),
         pairs=run.algorithm.pairs,
     )

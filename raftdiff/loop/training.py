@@ -1,7 +1,7 @@
 """The optimizer loop, for any algorithm and any model.
 
 A step depends only on (run seed, round, step). Its rows, noise and timesteps are sampled for the whole batch on the
-CPU, and each process takes its share of the rows. So the steps are the same for any number of processes, and for a run
+CPU, and the rows are then split across processes. So the steps are the same for any number of processes, and for a run
 that is interrupted and resumed.
 """
 
@@ -29,16 +29,21 @@ from raftdiff.runtime.optimizer import build_optimizer, get_optimizer_tensors, l
 from raftdiff.runtime.sharding import should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
-ImageReward = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
-SKIPS = 3  # the run stops after this many steps in a row without a finite gradient
-ROUNDING_ROWS = 32  # examples that `Algorithm.measure_rounding` gets
+ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
+MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many steps in a row without a finite loss and gradient
+NUM_ROUNDING_EXAMPLES = 32  # passed to `Algorithm.measure_rounding`
 
 
 class Trainer:
-    """Trains the policy. It keeps the optimizer for the whole run; `train` takes the steps of one round.
+    """The trainer of a policy. It keeps the optimizer for the whole run; `train` takes the steps of one round.
 
     Args:
-        rounds: number of rounds in the run, for the learning rate schedule.
+        policy: the model to train.
+        algorithm: provides the loss.
+        config: the training settings.
+        seed: the seed of the run.
+        rounds: the number of rounds in the run, for the learning rate schedule.
+        accelerator: connects the processes.
     """
 
     def __init__(
@@ -51,18 +56,24 @@ class Trainer:
         rounds: int,
         accelerator: Accelerator,
     ):
-        self.policy, self.algorithm, self.config = policy, algorithm, config
-        self.seed, self.rounds, self.accelerator = seed, rounds, accelerator
+        self.policy = policy
+        self.algorithm = algorithm
+        self.config = config
+        self.seed = seed
+        self.rounds = rounds
+        self.accelerator = accelerator
+
         self.parameters = policy.parameters()
-        encoders = policy.text_encoder_parameters()
-        groups = [self.parameters[: len(self.parameters) - len(encoders)], encoders]
-        self.optimizer = build_optimizer([group for group in groups if group], config)
+        encoder_parameters = policy.text_encoder_parameters()  # the last of `self.parameters`
+        model_parameters = self.parameters[: len(self.parameters) - len(encoder_parameters)]
+        groups = [group for group in (model_parameters, encoder_parameters) if group]
+        self.optimizer = build_optimizer(groups, config)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16")
         self.ema = self._copy_parameters() if config.ema_decay else None
         self.micro_batch_size = config.micro_batch_size or config.batch_size
         self.steps_done = 0
         self.rounding = 0.0
-        self._tally: dict[str, float] = {}  # this round's steps, skipped steps, and sums of metrics
+        self._round_totals: dict[str, float] = {}  # this round's steps, skipped steps, and sums of metrics
 
     @property
     def device(self) -> torch.device:
@@ -70,7 +81,7 @@ class Trainer:
         return self.policy.device
 
     def _copy_parameters(self) -> list[torch.Tensor]:
-        return [p.detach().to(self.device, copy=True) for p in self.parameters]
+        return [parameter.detach().to(self.device, copy=True) for parameter in self.parameters]
 
     # -- one round ------------------------------------------------------------------------------------------------
 
@@ -82,83 +93,139 @@ class Trainer:
         learning_rate: float = 1.0,
         first_step: int = 0,
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
-        reward: ImageReward | None = None,
+        reward: ImageRewardFn | None = None,
     ) -> dict[str, float]:
-        """Take the optimizer steps of one round.
+        """Take the optimizer steps of one round. All processes must call this with the same examples.
 
         Args:
-            learning_rate: factor for the configured learning rate.
-            first_step: the step to continue from, after `load_state`.
+            examples: the examples to train on.
+            round: the round number, from 1.
+            learning_rate: a factor on the configured learning rate.
+            first_step: the step to resume from, after `load_state`.
             after_step: called with the number of steps taken and the metrics of the last one.
-            reward: for the batches, see `Batch.reward`.
+            reward: passed to the loss as `Batch.reward`.
 
         Returns:
-            The mean of each metric over the whole round, including the steps before `first_step`, and the numbers of
-            steps and of skipped steps.
+            The mean of each metric over the whole round, including the steps before `first_step`, and the counts
+            `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite.
 
         Raises:
-            TrainingError: several steps in a row produced values that are not finite.
-            ConfigError: the device ran out of memory with one sample.
+            TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
+            ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
         """
-        steps, _ = count_steps_and_rows(self.config, len(examples))
+        num_steps, _ = count_steps_and_rows(self.config, len(examples))
         self._reward = reward
-        order = lru_cache(maxsize=2)(partial(self._order, examples, round))  # a step can reach into the next epoch
-        if first_step == 0 and steps > 1 and not self.rounding:
-            self._measure_rounding([examples[i] for i in order(0)[:ROUNDING_ROWS]])
-        self.policy.cache_reference(self._repeated(examples))
+        # Two epochs are cached, because a batch can reach into the next one.
+        epoch_order = lru_cache(maxsize=2)(partial(self._shuffle, examples, round))
+        if first_step == 0 and num_steps > 1 and not self.rounding:
+            self._measure_rounding([examples[index] for index in epoch_order(0)[:NUM_ROUNDING_EXAMPLES]])
+        self.policy.cache_reference(self._iter_reference_batches(examples))
         if first_step == 0:
-            self._tally = {"steps": 0.0, "skipped_steps": 0.0}
-        in_a_row = 0
-        for step in range(first_step, steps):
-            self._set_learning_rate(round, step / steps, learning_rate)
-            metrics = self._step([examples[i] for i in self._rows(order, len(examples), step)], round, step)
-            finite = math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"])
-            for name, value in (metrics | {"steps": 1.0} if finite else {"skipped_steps": 1.0}).items():
-                self._tally[name] = self._tally.get(name, 0.0) + value
-            in_a_row = 0 if finite else in_a_row + 1
-            if in_a_row >= SKIPS:
+            self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
+
+        consecutive_skips = 0
+        for step in range(first_step, num_steps):
+            self._set_learning_rate(round, step / num_steps, learning_rate)
+            indices = self._get_batch_indices(epoch_order, len(examples), step)
+            metrics = self._step([examples[index] for index in indices], round, step)
+            if _is_finite(metrics):
+                self._add_to_totals({**metrics, "steps": 1.0})
+                consecutive_skips = 0
+            else:
+                self._add_to_totals({"skipped_steps": 1.0})
+                consecutive_skips += 1
+            if consecutive_skips >= MAX_CONSECUTIVE_SKIPS:
                 raise TrainingError(
-                    f"round {round}, step {step}: the gradient was not finite {SKIPS} times in a row; lower "
-                    "training.learning_rate, or train in bf16 or fp32. The last checkpoint is intact"
+                    f"round {round}, step {step}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a row; "
+                    "lower training.learning_rate, or train in bf16 or fp32. The last checkpoint is intact"
                 )
             after_step(step + 1, metrics)
-        counts = {name: self._tally[name] for name in ("steps", "skipped_steps")}
-        return {name: total / counts["steps"] for name, total in self._tally.items() if name not in counts} | counts
+
+        counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
+        means = {name: total / counts["steps"] for name, total in self._round_totals.items() if name not in counts}
+        return means | counts
+
+    def _add_to_totals(self, values: Mapping[str, float]) -> None:
+        for name, value in values.items():
+            self._round_totals[name] = self._round_totals.get(name, 0.0) + value
 
     @torch.no_grad()
     def _measure_rounding(self, examples: Sequence[Example]) -> None:
         # All processes take the same rows, since sharded weights need the same passes in each.
         loaded = (read_examples([example])[0] for example in examples)
         rounding = self.algorithm.measure_rounding(self.policy, loaded)
-        self.rounding = self.total(rounding) / self.accelerator.num_processes
+        self.rounding = self.all_reduce_sum(rounding) / self.accelerator.num_processes
 
-    def _repeated(self, examples: Sequence[Example]) -> Iterator[list[Sample]]:
-        """The samples of the examples in batches, if each process trains on them more than once."""
-        if count_steps_and_rows(self.config, len(examples))[1] > len(examples) * self.accelerator.num_processes:
-            samples = [*{sample.id: sample for example in examples for sample in example.samples}.values()]
-            for start in range(0, len(samples), self.micro_batch_size):
-                yield samples[start : start + self.micro_batch_size]
+    def _iter_reference_batches(self, examples: Sequence[Example]) -> Iterator[list[Sample]]:
+        """Yield the distinct samples in micro-batches, but only if each process trains on them more than once."""
+        _, num_rows = count_steps_and_rows(self.config, len(examples))
+        if num_rows <= len(examples) * self.accelerator.num_processes:
+            return
+        samples_by_id = {}
+        for example in examples:
+            for sample in example.samples:
+                samples_by_id[sample.id] = sample
+        samples = list(samples_by_id.values())
+        for start in range(0, len(samples), self.micro_batch_size):
+            yield samples[start : start + self.micro_batch_size]
+
+    def _shuffle(self, examples: Sequence[Example], round: int, epoch: int) -> list[int]:
+        """Return the indices of all examples in the order of an epoch."""
+        generator = _make_generator(self.seed, round, epoch, "order")
+        order = torch.randperm(len(examples), generator=generator).tolist()
+        if not self.policy.shares_prompts:
+            return order
+        # Keep the examples of a prompt together, so that the policy can compute the prompt once for all of them.
+        grouped_order = []
+        for positions in group_indices(examples[index].sample.prompt.id for index in order):
+            grouped_order += [order[position] for position in positions]
+        return grouped_order
+
+    def _get_batch_indices(
+        self, epoch_order: Callable[[int], Sequence[int]], num_examples: int, step: int
+    ) -> list[int]:
+        """Return the indices of a step's examples. Only the last batch of a round may be smaller."""
+        _, num_rows = count_steps_and_rows(self.config, num_examples)
+        start = step * self.config.batch_size
+        end = min(start + self.config.batch_size, num_rows)
+        indices = []
+        for row in range(start, end):
+            epoch, position = divmod(row, num_examples)
+            indices.append(epoch_order(epoch)[position])
+        return indices
+
+    def _set_learning_rate(self, round: int, progress_in_round: float, round_factor: float) -> None:
+        config = self.config
+        progress = (round - 1 + progress_in_round) / self.rounds
+        schedule_factors = {"constant": 1.0, "linear": 1 - progress, "cosine": 0.5 * (1 + math.cos(math.pi * progress))}
+        warmup_factor = min(1.0, (self.steps_done + 1) / (config.warmup_steps + 1))
+        peak_rates = [config.learning_rate, config.text_encoder_learning_rate or config.learning_rate]
+        for group, peak_rate in zip(self.optimizer.param_groups, peak_rates, strict=False):
+            group["lr"] = peak_rate * schedule_factors[config.schedule] * warmup_factor * round_factor
+
+    # -- one step -------------------------------------------------------------------------------------------------
 
     def _step(self, examples: Sequence[Example], round: int, step: int) -> dict[str, float]:
-        # In the order of their sizes, so that as few passes as possible are cut short where the size changes.
+        """Take one optimizer step, or skip it if the loss or gradient is not finite. Return its metrics."""
+        # Sorted by size, so that as few micro-batches as possible end early because the size changes.
         rows = sorted(examples, key=lambda example: example.sample.size)
-        noise = self.policy.draw_noise([row.sample for row in rows], _generator(self.seed, round, step, "draw"))
+        noise = self.policy.draw_noise([row.sample for row in rows], _make_generator(self.seed, round, step, "draw"))
         initial_scale = self.scaler.get_scale()  # 1 unless the precision is fp16
         scale = initial_scale
         metrics = self._compute_gradients(rows, noise, step)
-        # Scaled gradients overflow until the loss scale is low enough. To skip these steps, as is usual, would lose
-        # whole rounds, which may have only a few.
+        # Scaled gradients overflow until the loss scale is low enough. Skipping these steps, as is usual, would lose
+        # whole rounds, which may have only a few steps. So the step is repeated with a lower scale.
         while scale > 1 and math.isfinite(metrics["loss"]) and not math.isfinite(metrics["gradient_norm"]):
             scale /= 2
             self.scaler.update(scale)
             self.optimizer.zero_grad(set_to_none=True)
             metrics = self._compute_gradients(rows, noise, step)
 
-        if math.isfinite(metrics["gradient_norm"]) and math.isfinite(metrics["loss"]):
+        if _is_finite(metrics):
             self.scaler.step(self.optimizer)
             self.scaler.update()
             self.steps_done += 1
-            self._update_average()
+            self._update_ema()
         else:
             self.scaler.update(initial_scale)  # the scale was not the cause
         self.optimizer.zero_grad(set_to_none=True)
@@ -167,198 +234,242 @@ class Trainer:
     def _compute_gradients(self, rows: Sequence[Example], noise: TrainingNoise, step: int) -> dict[str, float]:
         """Compute the unscaled and clipped gradients of a batch over all processes, and return its metrics."""
         while True:
-            found = self._accumulate(rows, noise, step)
-            if not self.total(float(found is None)):  # all processes agree on the size
+            partial_sums = self._accumulate_gradients(rows, noise, step)
+            # If any process ran out of memory, all retry, so that they agree on the micro-batch size.
+            num_out_of_memory = self.all_reduce_sum(float(partial_sums is None))
+            if not num_out_of_memory:
                 break
             self.optimizer.zero_grad(set_to_none=True)
-            self._shrink(len(rows))
+            self._halve_micro_batch_size(len(rows))
             self.policy.cache_reference(())  # its batches may be too large as well
-        assert found is not None
-        self._sum_gradients()
+        assert partial_sums is not None
+
+        self._all_reduce_gradients()
         self.scaler.unscale_(self.optimizer)
         norm = torch.nn.utils.clip_grad_norm_(self.parameters, self.config.max_grad_norm)
-        norm = norm.full_tensor() if isinstance(norm, DTensor) else norm
+        if isinstance(norm, DTensor):
+            norm = norm.full_tensor()
+
         # The CPU waits for the device only here, once in a step.
-        gradient_norm, *values = torch.stack([norm, *(value for _, value in found)]).tolist()
+        scalars = [norm] + [value for _, value in partial_sums]
+        gradient_norm, *values = torch.stack(scalars).tolist()
         sums = {"loss": 0.0}
-        for (name, _), value in zip(found, values, strict=True):
+        for (name, _), value in zip(partial_sums, values, strict=True):
             sums[name] = sums.get(name, 0.0) + value
-        metrics = {name: total / len(rows) for name, total in self._sum_over_processes(sums).items()}
+        metrics = {name: total / len(rows) for name, total in self._all_reduce_metrics(sums).items()}
         metrics["gradient_norm"] = gradient_norm
         metrics["learning_rate"] = self.optimizer.param_groups[0]["lr"]
         return metrics
 
-    def _shrink(self, rows: int) -> None:
-        """Halve the micro-batch size, or a process's share of the batch's `rows` if that is smaller."""
+    def _halve_micro_batch_size(self, num_rows: int) -> None:
+        """Halve the micro-batch size, or the number of rows per process if that is smaller."""
+        rows_per_process = math.ceil(num_rows / self.accelerator.num_processes)
         self.micro_batch_size = halve_batch_size(
-            min(self.micro_batch_size, math.ceil(rows / self.accelerator.num_processes)),
+            min(self.micro_batch_size, rows_per_process),
             "samples at once (training.micro_batch_size)",
             "set model.dtype: bf16 or model.gradient_checkpointing, or use smaller images or shorter texts",
             fixed=should_shard(self.accelerator),
         )
 
-    def _accumulate(
+    def _accumulate_gradients(
         self, rows: Sequence[Example], noise: TrainingNoise, step: int
     ) -> list[tuple[str, torch.Tensor]] | None:
-        """Accumulate the gradients of this process's share of the rows in micro-batches.
+        """Accumulate the gradients of this process's rows in micro-batches.
 
         Returns:
-            The sums of the loss and of each metric over each micro-batch, float32 scalars on the device. None if the
-            device ran out of memory.
+            The name and sum of the loss and of each metric for each micro-batch, as float32 scalars on the device.
+            None if the device ran out of memory.
         """
-        found: list[tuple[str, torch.Tensor]] = []
+        partial_sums: list[tuple[str, torch.Tensor]] = []
         try:
-            for turns in self._micro_batches([row.sample.size for row in rows]):
-                part, own = [min(i, len(rows) - 1) for i in turns], slice(sum(i < len(rows) for i in turns))
+            for micro_batch in self._micro_batches([row.sample.size for row in rows]):
+                # Under FSDP every rank must run the same passes, so short ranks repeat the last row and drop its loss.
+                indices = [min(index, len(rows) - 1) for index in micro_batch]
+                num_real_rows = sum(index < len(rows) for index in micro_batch)
+                examples = [rows[index] for index in indices]
                 batch = Batch(
-                    examples=read_examples([rows[i] for i in part]),
-                    weight_B=to_device(torch.tensor([rows[i].weight for i in part]), self.device),
-                    noise=noise.rows(part),
+                    examples=read_examples(examples),
+                    weight_B=to_device(torch.tensor([example.weight for example in examples]), self.device),
+                    noise=noise.rows(indices),
                     updates=step,
                     rounding=self.rounding,
                     use_ema=self.use_ema,
                     reward=self._reward,
                 )
                 loss_B, metrics = self.algorithm.loss(self.policy, batch)
-                self.scaler.scale(loss_B[own].sum() / len(rows)).backward()
+                self.scaler.scale(loss_B[:num_real_rows].sum() / len(rows)).backward()
                 for name, value_B in {"loss": loss_B, **metrics}.items():
-                    found.append((name, value_B.detach()[own].sum().float()))
+                    partial_sums.append((name, value_B.detach()[:num_real_rows].sum().float()))
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
             if should_shard(self.accelerator):  # the other processes are waiting in the middle of their pass
-                self._shrink(len(rows))  # raises ConfigError
+                self._halve_micro_batch_size(len(rows))  # raises ConfigError
             return None
-        return found
+        return partial_sums
 
     def _micro_batches(self, sizes: Sequence[tuple[int, ...]]) -> list[list[int]]:
-        """The indices of this process's rows in each pass. The images of a pass have one size.
+        """Return the indices of this process's rows in each micro-batch. The images of a micro-batch have one size.
 
-        With split weights, all processes need the same passes. The last turn then has indices beyond the end, for
-        processes that have no row left.
+        The batch is cut into blocks of one row per process. With sharded weights, all processes need the same passes,
+        so they group the blocks in the same way, and a process without a row in the last block gets an index beyond the
+        end.
         """
-        process, processes = self.accelerator.process_index, self.accelerator.num_processes
-        starts = range(0, len(sizes), processes)
+        rank = self.accelerator.process_index
+        num_processes = self.accelerator.num_processes
+        block_starts = list(range(0, len(sizes), num_processes))
         if should_shard(self.accelerator):
-            padded = [*sizes, *sizes[-1:] * processes]
-            keys: list[Hashable] = [tuple(padded[start : start + processes]) for start in starts]
+            padded_sizes = list(sizes) + list(sizes[-1:]) * num_processes
+            keys: list[Hashable] = [tuple(padded_sizes[start : start + num_processes]) for start in block_starts]
         else:
-            starts = starts[: len(sizes[process::processes])]
-            keys = [sizes[start + process] for start in starts]
-        return [[starts[i] + process for i in rows] for rows in group_indices(keys, self.micro_batch_size)]
+            block_starts = [start for start in block_starts if start + rank < len(sizes)]
+            keys = [sizes[start + rank] for start in block_starts]
+        micro_batches = []
+        for blocks in group_indices(keys, self.micro_batch_size):
+            micro_batches.append([block_starts[block] + rank for block in blocks])
+        return micro_batches
 
-    def _sum_over_processes(self, sums: Mapping[str, float]) -> dict[str, float]:
-        """Add up the loss and metrics of all processes. A process without rows in a small batch has only the loss."""
-        if self.accelerator.num_processes == 1:
-            return dict(sums)
-        gathered = gather_object([dict(sums)])
-        names = sorted({name for own_sums in gathered for name in own_sums})
-        return {name: math.fsum(own_sums.get(name, 0.0) for own_sums in gathered) for name in names}
+    # -- EMA ------------------------------------------------------------------------------------------------------
 
-    def _rows(self, order: Callable[[int], Sequence[int]], examples: int, step: int) -> list[int]:
-        """Return the indices of a step's examples, given the order of each epoch. Only the round's last batch may be
-        smaller."""
-        size, total = self.config.batch_size, count_steps_and_rows(self.config, examples)[1]
-        places = [divmod(position, examples) for position in range(step * size, min((step + 1) * size, total))]
-        return [order(epoch)[place] for epoch, place in places]
-
-    def _order(self, examples: Sequence[Example], round: int, epoch: int) -> list[int]:
-        """The indices of all examples in the order of an epoch."""
-        order = torch.randperm(len(examples), generator=_generator(self.seed, round, epoch, "order")).tolist()
-        if not self.policy.shares_prompts:
-            return order
-        return [order[i] for rows in group_indices(examples[i].sample.prompt.id for i in order) for i in rows]
-
-    def _set_learning_rate(self, round: int, progress_in_round: float, share: float) -> None:
-        progress = (round - 1 + progress_in_round) / self.rounds
-        factor = {"constant": 1.0, "linear": 1 - progress, "cosine": 0.5 * (1 + math.cos(math.pi * progress))}
-        warm = min(1.0, (self.steps_done + 1) / (self.config.warmup_steps + 1))
-        peaks = self.config.learning_rate, self.config.text_encoder_learning_rate or self.config.learning_rate
-        for group, peak in zip(self.optimizer.param_groups, peaks, strict=False):
-            group["lr"] = peak * factor[self.config.schedule] * warm * share
-
-    def _update_average(self) -> None:
-        """Update the moving average. Its decay warms up as (1 + n) / (10 + n) to the configured value."""
+    def _update_ema(self) -> None:
+        """Update the EMA weights. The decay warms up as (1 + n) / (10 + n) to the configured value."""
         if self.ema is not None:
             decay = min(self.config.ema_decay, (1 + self.steps_done) / (10 + self.steps_done))
-            torch._foreach_lerp_(self.ema, [p.detach() for p in self.parameters], 1 - decay)
+            torch._foreach_lerp_(self.ema, [parameter.detach() for parameter in self.parameters], 1 - decay)
 
     def use_ema(self) -> AbstractContextManager[None]:
-        """Context in which the policy uses the moving average of its weights, if it has one."""
-        return nullcontext() if self.ema is None else swap_parameters(self.parameters, self.ema)
+        """Return a context manager that swaps in the EMA weights, or does nothing if there are none."""
+        if self.ema is None:
+            return nullcontext()
+        return swap_parameters(self.parameters, self.ema)
 
     # -- processes ------------------------------------------------------------------------------------------------
 
-    def total(self, value: float) -> float:
-        """The sum of `value` over the processes."""
+    def all_reduce_sum(self, value: float) -> float:
+        """Sum a number over all processes. All of them must call this.
+
+        Args:
+            value: the number of this process.
+
+        Returns:
+            The sum, computed in float64.
+        """
         if self.accelerator.num_processes == 1:
             return value
-        values = torch.tensor(value, dtype=torch.float64, device=self.accelerator.device)
-        return self.accelerator.reduce(values, "sum").item()
+        tensor = torch.tensor(value, dtype=torch.float64, device=self.accelerator.device)
+        return self.accelerator.reduce(tensor, "sum").item()
 
-    def _sum_gradients(self) -> None:
-        """Add up the gradients of all processes in one exchange.
+    def _all_reduce_metrics(self, sums: Mapping[str, float]) -> dict[str, float]:
+        """Sum the loss and metrics over all processes. A process without rows in a small batch has only the loss."""
+        if self.accelerator.num_processes == 1:
+            return dict(sums)
+        sums_by_rank = gather_object([dict(sums)])
+        totals = {}
+        for name in sorted(set().union(*sums_by_rank)):
+            totals[name] = math.fsum(rank_sums.get(name, 0.0) for rank_sums in sums_by_rank)
+        return totals
+
+    def _all_reduce_gradients(self) -> None:
+        """Sum the gradients over all processes in one all-reduce.
 
         DistributedDataParallel would do this too, but it wraps the denoiser, and the pipeline needs the original.
         """
-        for p in self.parameters:
-            if p.grad is None:
-                p.grad = torch.zeros_like(p)
-        kept_whole = [p for p in self.parameters if not isinstance(p, DTensor)]  # FSDP2 has summed the others
-        if self.accelerator.num_processes == 1 or not kept_whole:
+        for parameter in self.parameters:
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+        # FSDP2 has already summed the gradients of sharded parameters.
+        replicated = [parameter for parameter in self.parameters if not isinstance(parameter, DTensor)]
+        if self.accelerator.num_processes == 1 or not replicated:
             return
-        flat = torch.cat([p.grad.flatten() for p in kept_whole])  # type: ignore[union-attr]
+        flat = torch.cat([parameter.grad.flatten() for parameter in replicated])  # type: ignore[union-attr]
         flat = self.accelerator.reduce(flat, "sum")
-        for p, grad in zip(kept_whole, flat.split([p.numel() for p in kept_whole]), strict=True):
-            p.grad = grad.view_as(p)
+        gradients = flat.split([parameter.numel() for parameter in replicated])
+        for parameter, gradient in zip(replicated, gradients, strict=True):
+            parameter.grad = gradient.view_as(parameter)
 
     # -- state ----------------------------------------------------------------------------------------------------
 
     def state(self) -> dict[str, dict[str, torch.Tensor]]:
-        """Return the state for a checkpoint: adapter, optimizer, counters, and the moving average if there is one.
+        """Return the training state for a checkpoint.
 
-        The tensors are not copied: they stay on their devices, may be sharded, and change with the next step.
+        Returns:
+            The tensors by name of `adapter`, `optimizer`, `counters` and, if it is enabled, `ema`. They are not copied:
+            they stay on their devices, may be sharded, and change with the next step.
         """
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
-        counters |= {f"tally.{name}": torch.tensor(value, dtype=torch.float64) for name, value in self._tally.items()}
+        for name, total in self._round_totals.items():
+            counters[f"tally.{name}"] = torch.tensor(total, dtype=torch.float64)
         counters[f"rounding.{self.config.precision}"] = torch.tensor(self.rounding, dtype=torch.float64)
-        parts = {"adapter": self.policy.adapter_tensors(), "optimizer": get_optimizer_tensors(self.optimizer)}
-        parts["counters"] = counters
+        state = {
+            "adapter": self.policy.adapter_tensors(),
+            "optimizer": get_optimizer_tensors(self.optimizer),
+            "counters": counters,
+        }
         if self.ema is not None:
             with self.use_ema():
-                parts["ema"] = self.policy.adapter_tensors()
-                for name, tensor in parts["ema"].items():
+                state["ema"] = self.policy.adapter_tensors()
+                for name, tensor in state["ema"].items():
                     if isinstance(tensor, DTensor):  # leaving the context overwrites shards in place
-                        parts["ema"][name] = tensor.clone()
-        return parts
+                        state["ema"][name] = tensor.clone()
+        return state
 
     def load_state(self, parts: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
-        """Restore what `state` returned."""
+        """Restore the training state.
+
+        Args:
+            parts: what `state` returned.
+
+        Raises:
+            WeightsError: EMA is enabled, but the state has no EMA weights.
+        """
         if self.ema is not None:
             if "ema" not in parts:
-                raise WeightsError("the checkpoint has no moving average; set training.ema_decay to 0 to resume")
+                raise WeightsError("the checkpoint has no EMA weights; set training.ema_decay to 0 to resume")
             self.policy.load_adapter(parts["ema"])
             self.ema = self._copy_parameters()
         self.policy.load_adapter(parts["adapter"])
         load_optimizer_tensors(self.optimizer, parts["optimizer"], self.device)
+
         counters = parts["counters"]
         self.steps_done = int(counters["steps_done"])
         self.rounding = float(counters.get(f"rounding.{self.config.precision}", 0.0))  # 0 means to measure it again
-        tally = {name.removeprefix("tally."): value for name, value in counters.items() if name.startswith("tally.")}
-        self._tally = {name: float(value) for name, value in tally.items()}
+        self._round_totals = {}
+        for name, value in counters.items():
+            if name.startswith("tally."):
+                self._round_totals[name.removeprefix("tally.")] = float(value)
         if self.scaler.is_enabled():
-            self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": float(counters["loss_scale"])})
+            scaler_state = self.scaler.state_dict()
+            scaler_state["scale"] = float(counters["loss_scale"])
+            self.scaler.load_state_dict(scaler_state)
 
 
 def count_steps_and_rows(config: TrainingConfig, examples: int) -> tuple[int, int]:
-    """Return the number of optimizer steps in a round with this many examples, and the total rows of their batches."""
-    ends = [config.steps * config.batch_size] if config.steps else []
-    if config.epochs or not ends:
-        ends.append((config.epochs or 1) * examples)
-    rows = min(ends) if examples else 0
-    return math.ceil(rows / config.batch_size), rows
+    """Count the optimizer steps of a round.
+
+    A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
+
+    Args:
+        config: the training settings.
+        examples: the number of examples in the round.
+
+    Returns:
+        The number of steps, and the total number of rows in their batches. Both are 0 without examples.
+    """
+    if not examples:
+        return 0, 0
+    row_limits = []
+    if config.steps:
+        row_limits.append(config.steps * config.batch_size)
+    if config.epochs:
+        row_limits.append(config.epochs * examples)
+    num_rows = min(row_limits, default=examples)
+    return math.ceil(num_rows / config.batch_size), num_rows
 
 
-def _generator(seed: int, round: int, step: int, purpose: str) -> torch.Generator:
+def _is_finite(metrics: Mapping[str, float]) -> bool:
+    return math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"])
+
+
+def _make_generator(seed: int, round: int, step: int, purpose: str) -> torch.Generator:
     digest = hashlib.sha256(f"{seed}/{round}/{step}/{purpose}".encode()).digest()
     return torch.Generator().manual_seed(int.from_bytes(digest[:8], "little") >> 1)

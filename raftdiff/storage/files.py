@@ -286,7 +286,9 @@ def make_write_error(path: Path, needed: int, error: Exception) -> StorageError:
     existing = next(folder for folder in path.absolute().parents if folder.exists())
     free = shutil.disk_usage(existing).free
     room = f"It needs {needed} bytes, and {free} are" if needed else f"{free} bytes are"
-    return StorageError(f"cannot write {path}: {reason}. {room} free there; make room, then {RETRY_HINT}")
+    disk_full = StorageError(f"cannot write {path}: {reason}. {room} free there; make room")
+    disk_full.retry_hint = RETRY_HINT
+    return disk_full
 
 
 def _read_manifest(folder: Path) -> JsonObject:

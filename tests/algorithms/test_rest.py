@@ -360,7 +360,7 @@ def test_an_improve_step_stops_if_the_samples_that_it_needs_are_lost(tmp_path):
     config = rest_config(tmp_path, rounds=1)
     folder = finish(config).folder
     min(folder.glob("samples/round-0001/*.arrow")).unlink()
-    with pytest.raises(DataError, match=r"has 4 of the 8 samples of round 1: a part is damaged or missing"):
+    with pytest.raises(DataError, match=r"has 4 of the 8 samples of round 1: .*sampling\.samples_per_prompt"):
         finish(config.model_copy(update={"rounds": 2}), resume=True)
 
 

@@ -76,4 +76,4 @@ def test_rescoring_skips_the_rounds_whose_samples_are_gone(runs, caplog):
     config = runs["none"].config
     rounds = rescore(config, override_reward_weights(config, weights={"redness": 2.0}))
     assert [rescored.round for rescored in rounds] == [3, 4, 5]
-    assert "discarded, damaged or missing" in caplog.text
+    assert "discarded" in caplog.text

@@ -69,14 +69,14 @@ def test_processes_that_do_not_share_the_run_folder_stop_before_anything_is_samp
     def work() -> None:
         own = tmp_path / str(Accelerator().process_index)  # as on two machines without a shared disk
         settings = {"name": "run", "remote_uri": (tmp_path / "store").as_uri()}
-        with pytest.raises(ResumeError, match="not the same folder on .*`remote_uri`"):
+        with pytest.raises(ResumeError, match="not the same folder .*`output`.*`remote_uri`"):
             run_rounds(three_weights_run(tiny_config(own, name="run")))
         [sample] = ThreeWeights().sample([Prompt(text="own")], [0])
         with pytest.raises(ResumeError, match="your own data needs an `output` on a disk that all machines share"):
             run_rounds(three_weights_run(tiny_config(own, **settings), data=[Example(sample=sample)]))
         (own / "run").mkdir(parents=True, exist_ok=True)
         (own / "run" / "lock").touch()
-        with pytest.raises(ResumeError, match="was the first machine of a run there: delete it"):
+        with pytest.raises(ResumeError, match="main machine .*--name"):
             run_rounds(three_weights_run(tiny_config(own, **settings)))
 
     run_distributed(work)
@@ -348,6 +348,6 @@ def test_scores_that_another_process_stored_elsewhere_are_an_error(tmp_path):
             replace(sample, id=str(sample.seed)) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))
         ]
         with pytest.raises(DataError, match="2 of 4 scores"):
-            compute_reward_values(session, samples, run.rewards, session.store, 1)
+            compute_reward_values(run, samples, run.rewards, session.store, 1, stop=session.stop)
 
     run_distributed(work)

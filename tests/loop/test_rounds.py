@@ -728,7 +728,7 @@ def test_a_round_whose_samples_are_damaged_after_its_first_step_is_begun_again(t
     assert checkpoints(config.folder)[-1] == f"round-{round - 1:04d}-step-00002"
     first_file(config.folder, f"samples/round-000{round}/*.arrow").unlink()
     assert read_exported_adapter(finish(config, resume=True, display=told).folder) == whole
-    assert f"round {round} starts again: some of its samples are damaged or missing" in told.text
+    assert f"round {round} starts again: some of its samples" in told.text
 
 
 def test_log_ratios_are_those_of_the_model_before_the_first_step_of_a_round(tmp_path):

@@ -221,8 +221,8 @@ def test_a_run_warns_once_if_most_texts_are_cut_off(tmp_path):
     told = RecordingDisplay()
     result = finish(text_config(tmp_path, sampling={"max_new_tokens": 1}), display=told)
     assert result.base[0].metrics["truncated"].mean > 0.5 < result.reports[1].rewards["truncated"]
-    [line] = [message for message in told.messages if "cut off" in message]
-    assert "% of the texts were cut off at 1 tokens" in line and "raise sampling.max_new_tokens" in line
+    [line] = [message for message in told.messages if "max_new_tokens" in message]
+    assert "truncated at 1 tokens" in line and "raise sampling.max_new_tokens" in line
     assert "truncated" in result.report_path.read_text(encoding="utf-8")
 
 

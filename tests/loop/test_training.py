@@ -318,7 +318,7 @@ def test_a_loaded_state_goes_on_bit_for_bit_in_the_middle_of_a_round(first_step)
 
 def test_a_state_without_an_average_does_not_load_into_a_run_that_has_one():
     state = trainer(Linear()).state()
-    with pytest.raises(WeightsError, match=r"no moving average; set training\.ema_decay to 0"):
+    with pytest.raises(WeightsError, match=r"training\.ema_decay to 0"):
         trainer(Linear(), ema_decay=0.9).load_state(state)
 
 

@@ -14,7 +14,6 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import ScoredSample
 from raftdiff.loop.log_ratios import add_log_ratios
-from raftdiff.loop.run import Session
 from raftdiff.loop.scoring import score_in_batches
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.interrupts import StopRequest
@@ -184,7 +183,7 @@ def test_the_log_ratio_does_not_depend_on_the_memory(tmp_path):
             p += 0.1
 
     def ratios() -> list[float]:
-        found = add_log_ratios(Session(run, StopRequest()), scored, 1)
+        found = add_log_ratios(run, scored, 1, stop=StopRequest())
         return [s.log_ratio for s in found if s.log_ratio is not None]
 
     expected, rows = ratios(), []

@@ -1,0 +1,1 @@
+"""Pure functions: losses, sample selection, reward combination, statistics and evaluation."""

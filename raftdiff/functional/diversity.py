@@ -13,41 +13,79 @@ from torch.nn.functional import adaptive_avg_pool2d
 from raftdiff.core.reward import DistanceMetric, Features, split_frames
 from raftdiff.core.types import Sample
 
-PIXEL_SIDE = 32
+THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 
 
-def pixel_features(samples: Sequence[Sample]) -> torch.Tensor:
-    """Average images down to 32x32 pixels, 0 to 1, and flatten them, float32 [K, 3072]."""
+def compute_pixel_features(samples: Sequence[Sample]) -> torch.Tensor:
+    """Downsample images to 32x32 by average pooling, and flatten them.
+
+    Args:
+        samples: the samples. Those without an image are skipped.
+
+    Returns:
+        Pixel values from 0 to 1, float32 [K, 3072].
+    """
     images = [sample.image for sample in samples if sample.image is not None]
-    return torch.stack([adaptive_avg_pool2d(image.float() / 255, PIXEL_SIDE).flatten() for image in images])
+    return torch.stack([adaptive_avg_pool2d(image.float() / 255, THUMBNAIL_SIZE).flatten() for image in images])
 
 
-def bigrams(text: str) -> list[tuple[str, str]]:
-    """Pairs of neighboring words, in lower case."""
+def _list_bigrams(text: str) -> list[tuple[str, str]]:
+    """Return the pairs of adjacent words, in lower case."""
     return list(pairwise(text.lower().split()))
 
 
 def distinct_2(texts: Sequence[str]) -> float:
-    """Share of distinct bigrams among all bigrams of the texts, 0 to 1 (Li et al., arXiv 1510.03055).
+    """Compute distinct-2, the fraction of distinct bigrams among all bigrams (Li et al., arXiv 1510.03055).
 
-    K equal texts have 1 / K of the value of a single one. NaN if no text has two words.
+    Args:
+        texts: the texts. K copies of a text score 1 / K of the text alone.
+
+    Returns:
+        A value from 0 to 1, or NaN if no text has two words.
     """
-    all_bigrams = [bigram for text in texts for bigram in bigrams(text)]
-    return len(set(all_bigrams)) / len(all_bigrams) if all_bigrams else math.nan
+    bigrams = []
+    for text in texts:
+        bigrams.extend(_list_bigrams(text))
+    if not bigrams:
+        return math.nan
+    return len(set(bigrams)) / len(bigrams)
 
 
-def text_distance(one: str, other: str) -> float:
-    """Share of the bigrams of two texts that only one of them has, 0 to 1. A text without bigrams is compared by its
-    words."""
-    a, b = (set[object](bigrams(text) or text.lower().split()) for text in (one, other))
-    return 1 - len(a & b) / len(a | b) if a | b else 0.0
+def text_distance(first: str, second: str) -> float:
+    """Compute the Jaccard distance between the bigrams of two texts.
+
+    A text without bigrams is compared by its words.
+
+    Args:
+        first: a text.
+        second: the text to compare it with.
+
+    Returns:
+        A value from 0 to 1. Two empty texts have distance 0.
+    """
+    first_ngrams = _collect_ngrams(first)
+    second_ngrams = _collect_ngrams(second)
+    union = first_ngrams | second_ngrams
+    if not union:
+        return 0.0
+    return 1 - len(first_ngrams & second_ngrams) / len(union)
+
+
+def _collect_ngrams(text: str) -> set[object]:
+    """Return the bigrams of a text, or its words if it has no bigram."""
+    return set(_list_bigrams(text) or text.lower().split())
 
 
 def pairwise_distance(feature_KD: torch.Tensor, metric: DistanceMetric) -> float:
-    """Mean distance over all pairs of rows. NaN for fewer than two rows.
+    """Compute the mean distance over all pairs of rows.
 
-    `rms` is the root mean square difference along D, `cosine` is one minus the cosine, 0 to 2, and `squared` is the
-    squared distance.
+    Args:
+        feature_KD: the features of K samples, [K, D], on the CPU.
+        metric: `rms` is the root mean square difference along D, `cosine` is one minus the cosine similarity (0 to 2),
+            and `squared` is the squared Euclidean distance.
+
+    Returns:
+        The mean distance, or NaN for fewer than two rows.
     """
     if len(feature_KD) < 2:
         return math.nan
@@ -58,25 +96,38 @@ def pairwise_distance(feature_KD: torch.Tensor, metric: DistanceMetric) -> float
 
 
 def compute_diversity(samples: Sequence[Sample], features: Features | None = None) -> float:
-    """Diversity of the samples of one prompt.
+    """Compute the diversity of the samples of one prompt.
 
-    This is the mean distance of their `features`. Without features, it is `distinct_2` for texts, and the root mean
-    square difference of pixels (0 to 1) at 32x32 for images. Flawed samples do not count. NaN for fewer than two other
-    samples.
+    Args:
+        samples: the samples of the prompt. Invalid ones are ignored.
+        features: the feature extractor, if any. It gets the middle frame of a video.
+
+    Returns:
+        The mean pairwise distance of the features. Without `features`, `distinct_2` for texts, and for images the mean
+        pairwise RMS difference of pixels (0 to 1) at 32x32. NaN for fewer than two valid samples.
     """
-    samples = [sample for sample in samples if sample.invalid_reason is None]
-    if len(samples) < 2:
+    valid = [sample for sample in samples if sample.invalid_reason is None]
+    if len(valid) < 2:
         return math.nan
     if features is not None:
-        stills = [frame for sample in samples for frame in split_frames(sample, "middle")]
-        return pairwise_distance(features(stills), features.metric)
-    if any(s.image is None for s in samples):
-        return distinct_2([s.text or "" for s in samples])
-    return pairwise_distance(pixel_features(samples), "rms")
+        frames: list[Sample] = []
+        for sample in valid:
+            frames.extend(split_frames(sample, "middle"))
+        return pairwise_distance(features(frames), features.metric)
+    if any(sample.image is None for sample in valid):
+        return distinct_2([sample.text or "" for sample in valid])
+    return pairwise_distance(compute_pixel_features(valid), "rms")
 
 
 def group_by_prompt(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
-    """Group samples by the id of their prompt."""
+    """Group samples by their prompt.
+
+    Args:
+        samples: samples of any prompts.
+
+    Returns:
+        The samples of each prompt in their original order, by prompt id.
+    """
     groups: dict[str, list[Sample]] = {}
     for sample in samples:
         groups.setdefault(sample.prompt.id, []).append(sample)
@@ -84,13 +135,19 @@ def group_by_prompt(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
 
 
 def sample_distance(before: Sample, after: Sample) -> float:
-    """Distance between two samples of the same prompt and seed, 0 to 1.
+    """Compute the distance between two samples of the same prompt and seed.
 
-    For images it is the root mean square difference of pixels at 32x32, for texts `text_distance`. NaN if one of the
-    samples is flawed.
+    Args:
+        before: the sample of one model.
+        after: the sample of another model.
+
+    Returns:
+        A value from 0 to 1: `text_distance` for texts, and the RMS difference of pixels at 32x32 for images. NaN if
+        either sample is invalid.
     """
     if before.invalid_reason is not None or after.invalid_reason is not None:
         return math.nan
     if before.text is not None and after.text is not None:
         return text_distance(before.text, after.text)
-    return float((pixel_features([before]) - pixel_features([after])).square().mean().sqrt())
+    difference = compute_pixel_features([before]) - compute_pixel_features([after])
+    return float(difference.square().mean().sqrt())

@@ -17,16 +17,22 @@ from raftdiff.core.types import Evaluation, Sample
 
 from .intervals import paired_interval
 
-TRUNCATED = "truncated"  # the metric of texts that did not end within `sampling.max_new_tokens`
-KL = "kl"  # the metric of texts: log p(text) - log p_base(text), in nats, whose mean estimates the KL divergence
-PREDICTION_NORM = "prediction_norm"  # the metric of images, see `Sample.prediction_norm`
-HELD_OUT_PAIRS = (
-    "held-out pairs"  # the metric of `data.eval_fraction`: the share in which the model prefers the chosen side
-)
+# Names of metrics
+TRUNCATED = "truncated"  # texts: the fraction that did not end within `sampling.max_new_tokens`
+KL = "kl"  # texts: log p(text) - log p_base(text) in nats, whose mean estimates the KL divergence
+PREDICTION_NORM = "prediction_norm"  # images: see `Sample.prediction_norm`
+HELD_OUT_PAIRS = "held-out pairs"  # the preference accuracy on the pairs that `data.eval_fraction` holds out
 
 
 def is_truncated(sample: Sample) -> bool:
-    """Whether a text was cut off because it had reached its number of tokens."""
+    """Check whether a text was truncated at the token limit.
+
+    Args:
+        sample: any sample.
+
+    Returns:
+        True for a completion that did not end by itself. False for images.
+    """
     return sample.completion is not None and not sample.completion.finished
 
 
@@ -44,51 +50,71 @@ def summarize_evaluation(
 
     Args:
         samples: [N], ordered by prompt, then seed. All models need the same prompts and seeds.
-        values: the values of each reward by its name, [N]. NaN for a sample that is flawed or could not be scored.
+        values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
         guidance_scale: the scale that the samples were generated with; 1 is no guidance.
-        diversity: the diversity of the samples of each prompt, by its id.
-        kl: for texts, [N], see `KL`.
-        judges: `Evaluation.judges`.
+        diversity: the diversity of the samples of each prompt, by prompt id.
+        kl: for texts, log p(text) - log p_base(text) in nats, [N].
+        judges: the names of the held-out rewards. See `Evaluation.judges`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
 
     Returns:
-        A metric for each reward, `diversity` if some prompt has two samples to compare, for images the norm of
-        the predictions, and for texts the share that was cut off and the KL divergence. `failed` counts the samples
-        that lack a value.
+        An evaluation with a metric for each reward, `diversity` if some prompt has two samples to compare, the
+        prediction norm for images, and the truncated fraction and the KL divergence for texts. `failed` counts the
+        samples that lack a score.
 
     Raises:
         DataError: `base` has a different number of samples.
     """
-    counts = {len(values) for values in base.per_sample.values()} if base else set()
-    if others := counts - {len(samples)}:
-        raise DataError(
-            f"the base model was evaluated on {max(others)} samples and this model on {len(samples)}; "
-            "paired gains need the same prompts and seeds, so evaluate the base model again"
-        )
+    if base is not None:
+        _check_same_size(base, len(samples))
+
     per_sample = {name: value_N.tolist() for name, value_N in values.items()}
     assert all(len(column) == len(samples) for column in per_sample.values())
-    failed = sum(any(math.isnan(column[i]) for column in per_sample.values()) for i in range(len(samples)))
-    clusters = [sample.prompt.id for sample in samples]
-    # One value for each sample, as with rewards.
-    spread = [math.nan if sample.invalid_reason else diversity[sample.prompt.id] for sample in samples]
-    if not all(math.isnan(value) for value in spread):
-        per_sample["diversity"] = spread
+    num_failed = 0
+    for scores in zip(*per_sample.values(), strict=True):
+        if any(math.isnan(score) for score in scores):
+            num_failed += 1
+
+    # Each sample gets the diversity of its prompt, so that all metrics have one value per sample.
+    diversities = [math.nan if sample.invalid_reason else diversity[sample.prompt.id] for sample in samples]
+    if not all(math.isnan(value) for value in diversities):
+        per_sample["diversity"] = diversities
     if any(sample.prediction_norm for sample in samples):
-        per_sample[PREDICTION_NORM] = [math.nan if s.invalid_reason else s.prediction_norm or math.nan for s in samples]
+        per_sample[PREDICTION_NORM] = [_get_prediction_norm(sample) for sample in samples]
     if all(sample.completion is not None for sample in samples):
         per_sample[TRUNCATED] = [float(is_truncated(sample)) for sample in samples]
     if kl:
         per_sample[KL] = list(kl)
+
+    prompt_ids = [sample.prompt.id for sample in samples]
+    metrics = {}
+    gains = {}
+    for name, column in per_sample.items():
+        metrics[name] = paired_interval(column, prompt_ids)
+        if base is not None and name in base.per_sample:
+            difference_N = np.asarray(column) - np.asarray(base.per_sample[name])
+            gains[name] = paired_interval(difference_N, prompt_ids)
     return Evaluation(
         guidance_scale=guidance_scale,
-        metrics={name: paired_interval(column, clusters) for name, column in per_sample.items()},
-        gains={
-            name: paired_interval(np.asarray(column) - np.asarray(base.per_sample[name]), clusters)
-            for name, column in per_sample.items()
-            if base is not None and name in base.per_sample
-        },
+        metrics=metrics,
+        gains=gains,
         per_sample={name: tuple(column) for name, column in per_sample.items()},
-        failed=failed,
+        failed=num_failed,
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(judges),
     )
+
+
+def _check_same_size(base: Evaluation, num_samples: int) -> None:
+    other_sizes = {len(column) for column in base.per_sample.values()} - {num_samples}
+    if other_sizes:
+        raise DataError(
+            f"the base model was evaluated on {max(other_sizes)} samples and this model on {num_samples}; "
+            "paired gains need the same prompts and seeds, so evaluate the base model again"
+        )
+
+
+def _get_prediction_norm(sample: Sample) -> float:
+    if sample.invalid_reason or not sample.prediction_norm:
+        return math.nan
+    return sample.prediction_norm

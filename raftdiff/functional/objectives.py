@@ -1,7 +1,7 @@
 """Combine several rewards of a sample into one (MORLAIF, arXiv 2406.07295), and compare the rewards of a round.
 
-A scalarizer takes values z_R, z_i = weight_i * (reward_i - mean_i) / std_i, [R] or [R, N], and returns one number for
-each sample, with gradients where it has any.
+The objectives of a sample are z_i = weight_i * (reward_i - mean_i) / std_i. A scalarizer reduces objectives [R] or
+[R, N] to one number for each sample, and passes gradients through.
 """
 
 from __future__ import annotations
@@ -23,14 +23,40 @@ Scalarizer = Callable[[torch.Tensor], torch.Tensor]
 
 
 def soft_max_min(z_R: torch.Tensor, temperature: float = 1.0) -> torch.Tensor:
-    """sum_i softmax(-z / temperature)_i z_i: near the mean at a high temperature, near the minimum at a low one."""
+    """Compute a soft minimum of the objectives, sum_i softmax(-z / temperature)_i z_i.
+
+    Args:
+        z_R: the objectives, [R] or [R, N].
+        temperature: a high value approaches the mean, and a low value the minimum.
+
+    Returns:
+        A scalar, or [N].
+    """
     return (torch.softmax(-z_R / temperature, dim=0) * z_R).sum(0)
 
 
 def bernoulli_nash(z_R: torch.Tensor) -> torch.Tensor:
-    """(prod_i softplus(z_i))^(1/R). Softplus, log(1 + e^z), makes each value positive and keeps their order."""
+    """Compute the geometric mean of softplus(z). Softplus makes the objectives positive and keeps their order.
+
+    Args:
+        z_R: the objectives, [R] or [R, N].
+
+    Returns:
+        A scalar, or [N].
+    """
     log_R = torch.where(z_R < -30, z_R, F.softplus(z_R.clamp(min=-30)).log())  # far below 0, softplus is e^z
     return log_R.mean(0).exp()
+
+
+def _uncertainty_weighted(z_R: torch.Tensor) -> torch.Tensor:
+    """Return the mean minus half the population variance (uncertainty-weighted optimization, UWO)."""
+    return z_R.mean(0) - 0.5 * z_R.var(0, correction=0)
+
+
+def _lower_quantile(z_R: torch.Tensor) -> torch.Tensor:
+    """Return the mean of the lowest third of the objectives, and of at least one."""
+    count = max(1, len(z_R) // 3)
+    return z_R.sort(0).values[:count].mean(0)
 
 
 SCALARIZERS: Mapping[CombineMethod, Scalarizer] = {
@@ -39,23 +65,33 @@ SCALARIZERS: Mapping[CombineMethod, Scalarizer] = {
     "weighted-linear": lambda z_R: z_R.sum(0),
     "worst-case": lambda z_R: z_R.amin(0),
     "soft-max-min": soft_max_min,
-    "uncertainty-weighted": lambda z_R: z_R.mean(0) - 0.5 * z_R.var(0, correction=0),  # UWO, of the population
-    "lower-quantile": lambda z_R: z_R.sort(0).values[: max(1, len(z_R) // 3)].mean(0),  # the lowest third, or one
+    "uncertainty-weighted": _uncertainty_weighted,
+    "lower-quantile": _lower_quantile,
     "max-median": lambda z_R: z_R.quantile(0.5, dim=0),
     "bernoulli-nash": bernoulli_nash,
 }
 
 
 def scalarize(z: Mapping[str, float], weights: Mapping[str, float], method: CombineMethod) -> float | None:
-    """Combine the weighted rewards of a sample into one number. None if one with a weight other than 0 is missing.
+    """Combine the objectives of one sample into one number.
 
-    >>> scalarize({"clip": 20.0, "aesthetic": -5.0}, {"clip": 0.5, "aesthetic": 1.0}, "worst-case")
-    -5.0
+    Args:
+        z: the objectives, which are already weighted, by reward name.
+        weights: the weight of each reward. Rewards with weight 0 are ignored.
+        method: the name of the scalarizer.
+
+    Returns:
+        The combined reward, or None if a reward with a nonzero weight is missing from `z`.
+
+    Example:
+        >>> scalarize({"clip": 20.0, "aesthetic": -5.0}, {"clip": 0.5, "aesthetic": 1.0}, "worst-case")
+        -5.0
     """
-    needed = [name for name, weight in weights.items() if weight]
-    if any(name not in z for name in needed):
+    names = [name for name, weight in weights.items() if weight]
+    if any(name not in z for name in names):
         return None
-    return float(SCALARIZERS[method](torch.tensor([z[name] for name in needed], dtype=torch.float64)))
+    z_R = torch.tensor([z[name] for name in names], dtype=torch.float64)
+    return float(SCALARIZERS[method](z_R))
 
 
 def compute_combined_reward(
@@ -64,34 +100,44 @@ def compute_combined_reward(
     method: CombineMethod,
     references: Mapping[str, Moments],
 ) -> torch.Tensor:
-    """The combined reward of samples, float64 [N], on a scale that all rounds share. NaN if one is missing.
+    """Compute the combined reward of samples on a fixed scale, so that it is comparable across rounds.
 
     Args:
-        values: the values of each reward by its name, [N]. Gradients pass through.
-        references: moments to standardize each reward with, unless `method` is `sum`.
+        values: the scores [N] of each reward, by name. Gradients pass through.
+        weights: the weight of each reward. Rewards with weight 0 are ignored.
+        method: the name of the scalarizer.
+        references: the moments to standardize each reward with. `sum` does not use them.
+
+    Returns:
+        The combined rewards, float64 [N]. NaN for a sample that lacks a score.
     """
-    z_RN = torch.stack(
-        [
-            weight * (values[name].double() if method == "sum" else standardize(values[name], references[name]))
-            for name, weight in weights.items()
-            if weight
-        ]
-    )
+    objectives = []
+    for name, weight in weights.items():
+        if not weight:
+            continue
+        value_N = values[name].double() if method == "sum" else standardize(values[name], references[name])
+        objectives.append(weight * value_N)
+    z_RN = torch.stack(objectives)
     return torch.where(z_RN.isnan().any(0), math.nan, SCALARIZERS[method](z_RN))
 
 
 def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torch.Tensor:
-    """Subtract the mean and divide by the std, float64 [N]. NaN stays NaN.
+    """Subtract the mean and divide by the std, which is at least `STD_FLOOR`.
 
-    Mean and std are those of `reference`, or of the values that are not NaN. The std is at least STD_FLOOR.
+    Args:
+        value_N: [N]. NaN marks a missing value.
+        reference: the mean and std to use. By default, those of the values that are not NaN.
+
+    Returns:
+        The standardized values, float64 [N]. NaN stays NaN.
     """
-    scale = reference or compute_moments(value_N)
-    return (value_N.double() - scale.mean) / max(scale.deviation, STD_FLOOR)
+    moments = reference or compute_moments(value_N)
+    return (value_N.double() - moments.mean) / max(moments.deviation, STD_FLOOR)
 
 
 @dataclass(frozen=True, kw_only=True)
 class RewardCombination:
-    """How to combine the raw values of several rewards into the one that selection ranks by.
+    """Settings for combining the raw scores of several rewards into the one that selection ranks by.
 
     RewardCombination(weights={"clip": 1.0, "aesthetic": 0.5}, method="worst-case", floors={"clip": 24.0})
     """
@@ -99,7 +145,7 @@ class RewardCombination:
     weights: Mapping[str, float]
     method: CombineMethod = "standardized"
     floors: Mapping[str, float] = field(default_factory=dict)
-    """Lowest acceptable raw value of a reward, or the highest one if its weight is negative. Samples that miss a floor
+    """Lowest acceptable raw score of a reward, or the highest one if its weight is negative. Samples that miss a floor
     rank below all others."""
     moments: Mapping[str, Moments] = field(default_factory=dict)
     """Running statistics of each reward, which all methods but `sum` and `standardized` standardize with. A reward
@@ -109,42 +155,105 @@ class RewardCombination:
 def combine_rewards(
     samples: Sequence[Sample], values: Mapping[str, torch.Tensor], combination: RewardCombination
 ) -> list[ScoredSample]:
-    """Combine the raw values of each reward, [N] by its name, into the reward that selection ranks by.
+    """Combine the raw scores of a round into the reward that selection ranks by.
 
-    `sum` is the weighted sum of the raw values. `standardized` first standardizes each reward by its mean and std over
-    the round, so that a reward on a scale of 100 does not outweigh one on a scale of 1. The other methods use the mean
-    and std over all rounds so far, then apply their formula.
+    `sum` is the weighted sum of the raw scores. `standardized` first standardizes each reward by its mean and std over
+    the round, so that a reward on a scale of 100 does not outweigh one on a scale of 1. The other methods standardize
+    by the mean and std over all rounds so far, then apply their scalarizer.
 
-    A sample has no combined reward if it is flawed or if a reward with a weight failed on it.
+    Args:
+        samples: the N samples of the round.
+        values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
+        combination: the weights, the method and the floors.
+
+    Returns:
+        The scored samples, in order. The reward of a sample is None if it lacks a score with a nonzero weight.
     """
-    method, weights = combination.method, combination.weights
-    running = {} if method == "standardized" else combination.moments
-    objectives = {
-        name: weight * (values[name].double() if method == "sum" else standardize(values[name], running.get(name)))
-        for name, weight in weights.items()
-        if weight
-    }
-    signs = {name: -1.0 if weights.get(name, 0.0) < 0 else 1.0 for name in combination.floors}
-    scored = [
-        ScoredSample(
-            sample=sample,
-            parts=(parts := drop_nan({name: value_N[i].item() for name, value_N in values.items()})),
-            reward=scalarize(z := drop_nan({n: z_N[i].item() for n, z_N in objectives.items()}), weights, method),
-            log_ratio=sample.completion.log_ratio if sample.completion else 0.0,
-            objectives=z,
-            missed_floors=tuple(  # also if the reward failed
-                name
-                for name, floor in combination.floors.items()
-                if not signs[name] * parts.get(name, math.nan) >= signs[name] * floor
-            ),
+    objectives = _compute_objectives(values, combination)
+    scored_samples = []
+    for index, sample in enumerate(samples):
+        scores = drop_nan({name: value_N[index].item() for name, value_N in values.items()})
+        z = drop_nan({name: z_N[index].item() for name, z_N in objectives.items()})
+        scored_samples.append(
+            ScoredSample(
+                sample=sample,
+                parts=scores,
+                reward=scalarize(z, combination.weights, combination.method),
+                log_ratio=sample.completion.log_ratio if sample.completion else 0.0,
+                objectives=z,
+                missed_floors=_find_missed_floors(scores, combination),
+            )
         )
-        for i, sample in enumerate(samples)
-    ]
-    reward_N = below_floors([s.reward for s in scored], [bool(s.missed_floors) for s in scored])
-    return [replace(s, reward=reward) for s, reward in zip(scored, reward_N, strict=True)]
+    return _penalize_missed_floors(scored_samples)
+
+
+def _compute_objectives(values: Mapping[str, torch.Tensor], combination: RewardCombination) -> dict[str, torch.Tensor]:
+    """Return the objective, float64 [N], of each reward with a nonzero weight."""
+    objectives = {}
+    for name, weight in combination.weights.items():
+        if not weight:
+            continue
+        if combination.method == "sum":
+            value_N = values[name].double()
+        elif combination.method == "standardized":
+            value_N = standardize(values[name])
+        else:
+            value_N = standardize(values[name], combination.moments.get(name))
+        objectives[name] = weight * value_N
+    return objectives
+
+
+def _find_missed_floors(scores: Mapping[str, float], combination: RewardCombination) -> tuple[str, ...]:
+    """Return the rewards whose floor a sample misses. A missing score misses its floor."""
+    missed = []
+    for name, floor in combination.floors.items():
+        score = scores.get(name, math.nan)
+        lower_is_better = combination.weights.get(name, 0.0) < 0
+        meets_floor = score <= floor if lower_is_better else score >= floor
+        if not meets_floor:
+            missed.append(name)
+    return tuple(missed)
+
+
+def _penalize_missed_floors(samples: Sequence[ScoredSample]) -> list[ScoredSample]:
+    """Lower the rewards of samples that miss a floor, so that they rank below all others.
+
+    All of them are lowered by the same amount. Afterwards the best of them is at least one std of all rewards, and at
+    least `STD_FLOOR`, below the worst of the others.
+    """
+    rewards = []
+    passing = []
+    failing = []
+    for scored in samples:
+        if scored.reward is None:
+            continue
+        rewards.append(scored.reward)
+        if scored.missed_floors:
+            failing.append(scored.reward)
+        else:
+            passing.append(scored.reward)
+    if not passing or not failing:
+        return list(samples)
+
+    gap = max(float(np.std(rewards)), STD_FLOOR)
+    shift = min(0.0, min(passing) - max(failing) - gap)
+    penalized = []
+    for scored in samples:
+        if scored.reward is not None and scored.missed_floors:
+            scored = replace(scored, reward=scored.reward + shift)
+        penalized.append(scored)
+    return penalized
 
 
 def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
+    """Remove missing values from a mapping.
+
+    Args:
+        values: numbers by name.
+
+    Returns:
+        The entries that are not NaN.
+    """
     return {name: value for name, value in values.items() if not math.isnan(value)}
 
 
@@ -152,7 +261,14 @@ def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
 
 
 def compute_moments(value_N: torch.Tensor) -> Moments:
-    """Moments of the values that are not NaN, in float64."""
+    """Compute the count, mean and population variance of values, in float64.
+
+    Args:
+        value_N: [N]. NaN values are ignored.
+
+    Returns:
+        The moments. All are 0 if there is no value.
+    """
     present = value_N.double()
     present = present[~present.isnan()]
     if not len(present):
@@ -161,47 +277,53 @@ def compute_moments(value_N: torch.Tensor) -> Moments:
 
 
 def compute_base_moments(base: Evaluation, names: Iterable[str]) -> dict[str, Moments]:
-    """Moments of rewards over the held-out samples of the base model, which all rounds are standardized by."""
+    """Compute the moments of rewards on the base model's held-out samples, which standardize all evaluations.
+
+    Args:
+        base: the base model's evaluation.
+        names: the names of the rewards.
+
+    Returns:
+        The moments of each reward, by name.
+    """
     return {name: compute_moments(torch.tensor(base.per_sample[name], dtype=torch.float64)) for name in names}
 
 
 def merge_moments(a: Moments, b: Moments) -> Moments:
-    """Moments of the values of `a` and `b` together (Chan et al., 1979)."""
-    if not (a.count and b.count):
-        return a if a.count else b
-    count, delta = a.count + b.count, b.mean - a.mean
-    squares = a.variance * a.count + b.variance * b.count + delta**2 * a.count * b.count / count
-    return Moments(count=count, mean=a.mean + delta * b.count / count, variance=squares / count)
+    """Merge the moments of two sets of values (Chan et al., 1979).
+
+    Args:
+        a: the moments of one set.
+        b: the moments of the other set.
+
+    Returns:
+        The moments of all values together.
+    """
+    if not a.count:
+        return b
+    if not b.count:
+        return a
+    count = a.count + b.count
+    delta = b.mean - a.mean
+    sum_of_squares = a.variance * a.count + b.variance * b.count + delta**2 * a.count * b.count / count
+    return Moments(count=count, mean=a.mean + delta * b.count / count, variance=sum_of_squares / count)
 
 
 def update_moments(running: Mapping[str, Moments], values: Mapping[str, torch.Tensor]) -> dict[str, Moments]:
-    """Add the values of a round to the running moments of each reward. Values are [N], with NaN for missing ones."""
-    return dict(running) | {
-        name: merge_moments(running[name], compute_moments(value_N)) if name in running else compute_moments(value_N)
-        for name, value_N in values.items()
-    }
+    """Add the scores of a round to the running moments.
 
+    Args:
+        running: the moments of each reward so far, by name. The mapping is not modified.
+        values: the scores [N] of each reward, by name. NaN values are ignored.
 
-# ------------------------------------------------------------------------------------------------ floors
-
-
-def below_floors(reward_N: Sequence[float | None], missed_N: Sequence[bool]) -> list[float | None]:
-    """Lower the rewards of samples that miss a floor, so that they rank below all others.
-
-    All of them are lowered by the same amount. Afterwards the best of them is at least one std of all rewards, and at
-    least STD_FLOOR, below the worst of the others.
+    Returns:
+        The updated moments of each reward.
     """
-    present = [(reward, missed) for reward, missed in zip(reward_N, missed_N, strict=True) if reward is not None]
-    above = [reward for reward, missed in present if not missed]
-    below = [reward for reward, missed in present if missed]
-    if not (above and below):
-        return list(reward_N)
-    gap = max(float(np.std([reward for reward, _ in present])), STD_FLOOR)
-    shift = min(0.0, min(above) - max(below) - gap)
-    return [
-        reward if reward is None or not missed else reward + shift
-        for reward, missed in zip(reward_N, missed_N, strict=True)
-    ]
+    updated = dict(running)
+    for name, value_N in values.items():
+        moments = compute_moments(value_N)
+        updated[name] = merge_moments(running[name], moments) if name in running else moments
+    return updated
 
 
 # ------------------------------------------------------------------------------------------------ objectives of a round
@@ -209,7 +331,7 @@ def below_floors(reward_N: Sequence[float | None], missed_N: Sequence[bool]) -> 
 
 @dataclass(frozen=True, kw_only=True)
 class ObjectiveAgreement:
-    """How the objectives of a round relate to each other.
+    """Statistics of how well the objectives of a round agree with each other.
 
     ObjectiveAgreement(names=("clip", "aesthetic"), correlation=((1.0, 0.2), (0.2, 1.0)), disagreement=0.4, ...)
     """
@@ -218,40 +340,60 @@ class ObjectiveAgreement:
     correlation: tuple[tuple[float, ...], ...]
     """Pearson correlations over the samples that have all objectives. NaN for an objective that does not vary."""
     disagreement: float
-    """Share of prompts on which the objectives disagree about the best sample. NaN without prompts."""
+    """Fraction of prompts on which the objectives disagree about the best sample."""
     missed_floors: Mapping[str, float]
-    """Share of samples below each floor."""
+    """Fraction of samples that miss each floor."""
 
     @property
     def rows(self) -> list[tuple[str, tuple[float, ...]]]:
-        """Each objective with its correlations."""
+        """The name of each objective with its row of the correlation matrix."""
         return list(zip(self.names, self.correlation, strict=True))
 
     @property
     def watched(self) -> dict[str, float]:
-        """`missed_floors` for the rewards that have a floor and no weight."""
-        return {name: share for name, share in self.missed_floors.items() if name not in self.names}
+        """The entries of `missed_floors` for the rewards that have a floor and no weight."""
+        return {name: fraction for name, fraction in self.missed_floors.items() if name not in self.names}
 
 
 def compare_objectives(groups: Sequence[Group], floors: Sequence[str] = ()) -> ObjectiveAgreement | None:
-    """Compare the objectives of a round. None if fewer than two rewards have a weight, or if no sample has them."""
-    samples = [scored for group in groups for scored in group.scored]
-    names = tuple(samples[0].objectives) if samples else ()
-    if len(names) < 2:
-        return None
-    z_NR = np.array([[scored.objectives[name] for name in names] for scored in samples])
-    with np.errstate(invalid="ignore", divide="ignore"):
-        correlation_RR = np.corrcoef(z_NR, rowvar=False)
+    """Measure how well the objectives of a round agree.
+
+    Args:
+        groups: the scored samples of each prompt.
+        floors: the names of the rewards that have a floor.
+
+    Returns:
+        The statistics, or None if fewer than two rewards have a weight or no sample has a reward.
+    """
     scored_groups = [group for group in groups if group.scored]
+    samples: list[ScoredSample] = []
+    for group in scored_groups:
+        samples.extend(group.scored)
+    if not samples or len(samples[0].objectives) < 2:
+        return None
+
+    names = tuple(samples[0].objectives)
+    rows = []
+    for scored in samples:
+        rows.append([scored.objectives[name] for name in names])
+    with np.errstate(invalid="ignore", divide="ignore"):
+        correlation_RR = np.corrcoef(np.array(rows), rowvar=False)
+
+    num_disagreements = sum(not _has_common_best(group.scored) for group in scored_groups)
+    missed_floors = {}
+    for name in floors:
+        missed_floors[name] = sum(name in scored.missed_floors for scored in samples) / len(samples)
     return ObjectiveAgreement(
         names=names,
-        correlation=tuple(map(tuple, correlation_RR.tolist())),
-        disagreement=sum(not _agree(group.scored) for group in scored_groups) / len(scored_groups),
-        missed_floors={name: sum(name in scored.missed_floors for scored in samples) / len(samples) for name in floors},
+        correlation=tuple(tuple(row) for row in correlation_RR.tolist()),
+        disagreement=num_disagreements / len(scored_groups),
+        missed_floors=missed_floors,
     )
 
 
-def _agree(samples: Sequence[ScoredSample]) -> bool:
-    """Whether some sample is the best, or tied for the best, in every objective."""
-    best = {name: max(s.objectives[name] for s in samples) for name in samples[0].objectives}
-    return any(dict(s.objectives) == best for s in samples)
+def _has_common_best(samples: Sequence[ScoredSample]) -> bool:
+    """Return whether some sample is the best, or tied for the best, in every objective."""
+    best = {}
+    for name in samples[0].objectives:
+        best[name] = max(scored.objectives[name] for scored in samples)
+    return any(dict(scored.objectives) == best for scored in samples)

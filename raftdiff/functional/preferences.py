@@ -1,4 +1,4 @@
-"""Preferences between samples: split them, measure how well scores predict them, and fit weights of objectives."""
+"""Pairwise preferences: train/test splits, accuracy and calibration of scores, and fitting weights of objectives."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from raftdiff.core.types import Interval, Sample
 
 from .intervals import prompt_interval, proportion_interval
 
-MIN_SCALE, MAX_SCALE = 1e-3, 1e3
+# Bounds of the calibration factor
+MIN_SCALE = 1e-3
+MAX_SCALE = 1e3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,44 +35,71 @@ class Preference:
 
 
 def split_by_prompt(
-    preferences: Sequence[Preference], share: float, seed: int = 0
+    preferences: Sequence[Preference], fraction: float, seed: int = 0
 ) -> tuple[list[Preference], list[Preference]]:
-    """Split preferences into those to train on and those to hold out, by `choose_held_out_prompts`."""
-    held_out = choose_held_out_prompts((p.winner.prompt.id for p in preferences), share, seed)
-    train = [p for p in preferences if p.winner.prompt.id not in held_out]
-    return train, [p for p in preferences if p.winner.prompt.id in held_out]
-
-
-def choose_held_out_prompts(prompts: Iterable[str], share: float, seed: int = 0) -> set[str]:
-    """Choose about `share` of the prompts to hold out with all their pairs, but at least one, and not all.
-
-    Apart from that, a prompt's side depends on the seed alone. So the models of several principles hold out the same
-    prompts, and so do trainings on more and more votes.
+    """Split preferences so that no prompt is on both sides. See `choose_held_out_prompts`.
 
     Args:
-        prompts: the ids of the prompts, which may repeat.
+        preferences: all preferences.
+        fraction: the approximate fraction of the prompts to hold out, 0 to 1.
+        seed: the seed of the split.
+
+    Returns:
+        The training preferences and the held-out preferences.
 
     Raises:
         DataError: there are fewer than two prompts.
     """
+    prompt_ids = [preference.winner.prompt.id for preference in preferences]
+    held_out_ids = choose_held_out_prompts(prompt_ids, fraction, seed)
+    train = [preference for preference in preferences if preference.winner.prompt.id not in held_out_ids]
+    held_out = [preference for preference in preferences if preference.winner.prompt.id in held_out_ids]
+    return train, held_out
 
-    def place(prompt: str) -> float:
-        return int.from_bytes(hashlib.sha256(f"{seed} {prompt}".encode()).digest()[:8]) / 2**64
 
-    places = sorted((place(prompt), prompt) for prompt in set(prompts))
-    if len(places) < 2:
+def choose_held_out_prompts(prompts: Iterable[str], fraction: float, seed: int = 0) -> set[str]:
+    """Choose the prompts whose pairs are held out: at least one, and never all.
+
+    Within these limits, a hash of the seed and the prompt decides. So the models of several principles hold out the
+    same prompts, and the split stays stable when votes are added.
+
+    Args:
+        prompts: the ids of the prompts, which may repeat.
+        fraction: the approximate fraction of the prompts to hold out, 0 to 1.
+        seed: the seed of the split.
+
+    Returns:
+        The ids of the held-out prompts.
+
+    Raises:
+        DataError: there are fewer than two prompts.
+    """
+    hashed = sorted((_hash_to_uniform(prompt, seed), prompt) for prompt in set(prompts))
+    if len(hashed) < 2:
         raise DataError(
-            f"there are preferences for {len(places)} prompts, but at least 2 are needed, one to train on and one to "
+            f"there are preferences for {len(hashed)} prompts, but at least 2 are needed, one to train on and one to "
             "hold out; label more pairs"
         )
-    count = min(max(1, sum(place < share for place, _ in places)), len(places) - 1)
-    return {prompt for _, prompt in places[:count]}
+    num_held_out = sum(value < fraction for value, _ in hashed)
+    num_held_out = min(max(1, num_held_out), len(hashed) - 1)
+    return {prompt for _, prompt in hashed[:num_held_out]}
+
+
+def _hash_to_uniform(prompt: str, seed: int) -> float:
+    """Map a prompt id to a pseudo-random number from 0 to 1."""
+    digest = hashlib.sha256(f"{seed} {prompt}".encode()).digest()
+    return int.from_bytes(digest[:8]) / 2**64
 
 
 def pairwise_accuracy(difference_N: np.ndarray, prompts: Sequence[str]) -> Interval:
-    """Share of score differences (winner minus loser) that are above 0, with its 95% interval. A tie counts half.
+    """Compute the fraction of pairs in which the winner has the higher score. A tie counts half.
 
-    The interval is by the bootstrap over the prompts [N], because pairs of one prompt are not independent.
+    Args:
+        difference_N: [N], the score of the winner minus that of the loser.
+        prompts: [N], the prompt of each pair.
+
+    Returns:
+        The accuracy with its 95% interval. Prompts are resampled, because pairs of one prompt are not independent.
     """
     return proportion_interval((np.sign(difference_N) + 1) / 2, prompts)
 
@@ -78,119 +107,152 @@ def pairwise_accuracy(difference_N: np.ndarray, prompts: Sequence[str]) -> Inter
 def fit_calibration(difference_N: np.ndarray) -> float:
     """Fit the factor c for which sigmoid(c * difference) is the probability that the winner is preferred.
 
-    This is the maximum of the likelihood. Platt's target of (N + 1)/(N + 2) instead of 1 keeps c finite even if all
-    differences are right.
+    This is Platt scaling without an intercept. Its target of (N + 1) / (N + 2) instead of 1 keeps c finite even if all
+    pairs are ranked correctly.
+
+    Args:
+        difference_N: [N], the score of the winner minus that of the loser.
+
+    Returns:
+        The maximum likelihood estimate of c, between `MIN_SCALE` and `MAX_SCALE`.
     """
     target = (len(difference_N) + 1) / (len(difference_N) + 2)
 
     def negative_log_likelihood(log_scale: float) -> float:
-        z_N = math.exp(log_scale) * difference_N
-        return float((np.logaddexp(0, -z_N) + (1 - target) * z_N).mean())
+        logit_N = math.exp(log_scale) * difference_N
+        return float((np.logaddexp(0, -logit_N) + (1 - target) * logit_N).mean())
 
     bounds = (math.log(MIN_SCALE), math.log(MAX_SCALE))
-    return math.exp(minimize_scalar(negative_log_likelihood, bounds=bounds, method="bounded").x)
+    result = minimize_scalar(negative_log_likelihood, bounds=bounds, method="bounded")
+    return math.exp(result.x)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ObjectiveWeight:
-    """Weight of one objective in overall preferences.
+    """The weight of one objective in overall preferences.
 
-    Weight(name="color", weight=1.2, low=0.8, high=1.6, deviation=3.4)
+    ObjectiveWeight(name="color", weight=1.2, low=0.8, high=1.6, deviation=3.4)
     """
 
     name: str
     weight: float
     """Weight of the standardized difference: the change in log-odds when the scores differ by `deviation`."""
     low: float
+    """Lower bound of the 95% interval of `weight`, by the bootstrap over prompts."""
     high: float
-    """95% interval of `weight`, by the bootstrap over prompts."""
+    """Upper bound of that interval."""
     deviation: float
     """Root mean square of the score differences."""
 
     @property
     def raw(self) -> float:
-        """Weight of the raw scores: the change in log-odds when they differ by 1."""
+        """The weight of the raw scores: the change in log-odds when they differ by 1."""
         return self.weight / self.deviation
 
 
 def fit_objective_weights(
     names: Sequence[str], difference_NR: np.ndarray, prompts: Sequence[str]
 ) -> list[ObjectiveWeight]:
-    """Fit the weights of objectives in overall preferences (MORLAIF, arXiv:2406.07295).
+    """Fit the weights of objectives in overall preferences (MORLAIF, arXiv 2406.07295).
 
-    This is a logistic regression without penalty or intercept. Differences are divided by their root mean square, not
-    by their std around a mean. So swapping the names of the two samples of a pair changes nothing.
+    This is a logistic regression without regularization or intercept. Differences are divided by their root mean square
+    and are not centered, so the result does not depend on the order of the two samples of a pair.
 
-    The intervals resample prompts, because pairs of one prompt are not independent. The effect of a resample is
-    computed from the slope and the curvature of the likelihood at the fitted weights (Kline and Santos, 2012). So it is
-    finite even if some weights explain every pair of the resample.
+    The intervals resample prompts, because pairs of one prompt are not independent. They use the score bootstrap (Kline
+    and Santos, 2012), which needs only the gradient and the Hessian at the fitted weights. So they stay finite even if
+    a resample is linearly separable.
 
     Args:
         names: the names of the R objectives.
-        difference_NR: score differences of N pairs, the sample that is preferred overall minus the other.
+        difference_NR: [N, R], the scores of the sample that is preferred overall minus those of the other sample.
         prompts: [N], the prompt of each pair.
 
+    Returns:
+        The weight of each objective, in the order of `names`.
+
     Raises:
-        DataError: an objective does not differ in any pair, or the pairs are too few or too clear for the weights to be
-            finite.
+        DataError: an objective does not differ in any pair, or the pairs are linearly separable, so that the weights
+            would be infinite.
     """
-    w_R, rms_R, influence_NR = fit_weights(names, difference_NR)
-    intervals = [prompt_interval(float(w), influence_NR[:, i], prompts) for i, w in enumerate(w_R)]
-    return [
-        ObjectiveWeight(name=name, weight=interval.mean, low=interval.low, high=interval.high, deviation=float(rms))
-        for name, interval, rms in zip(names, intervals, rms_R, strict=True)
-    ]
+    weight_R, rms_R, influence_NR = fit_weights(names, difference_NR)
+    weights = []
+    for index, name in enumerate(names):
+        interval = prompt_interval(float(weight_R[index]), influence_NR[:, index], prompts)
+        weights.append(
+            ObjectiveWeight(
+                name=name, weight=interval.mean, low=interval.low, high=interval.high, deviation=float(rms_R[index])
+            )
+        )
+    return weights
 
 
 def fit_weights(names: Sequence[str], difference_NR: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Fit the weights of `fit_objective_weights`, without their intervals.
 
+    Args:
+        names: the names of the R objectives.
+        difference_NR: [N, R], the scores of the preferred sample minus those of the other sample.
+
     Returns:
-        The weights [R], the root mean squares of the differences [R], and how far each pair moves the weights [N, R].
+        The weights [R], the root mean squares of the differences [R], and the influence of each pair on the weights
+        [N, R].
+
+    Raises:
+        DataError: an objective does not differ in any pair, or the pairs are linearly separable.
     """
     rms_R = np.sqrt((difference_NR**2).mean(axis=0)) if len(difference_NR) else np.zeros(len(names))
-    if constant := [name for name, rms in zip(names, rms_R, strict=True) if not rms > 0]:
-        raise DataError(f"{', '.join(constant)}: all pairs have equal scores; remove it, or label more pairs")
+    constant_names = [name for name, rms in zip(names, rms_R, strict=True) if not rms > 0]
+    if constant_names:
+        raise DataError(f"{', '.join(constant_names)}: all pairs have equal scores; remove it, or label more pairs")
     x_NR = difference_NR / rms_R
 
-    def loss(w_R: np.ndarray) -> float:
-        return float(np.logaddexp(0, -x_NR @ w_R).sum())
+    def loss(weight_R: np.ndarray) -> float:
+        return float(np.logaddexp(0, -x_NR @ weight_R).sum())
 
-    def gradient(w_R: np.ndarray) -> np.ndarray:
-        return np.asarray(-x_NR.T @ expit(-x_NR @ w_R))
+    def gradient(weight_R: np.ndarray) -> np.ndarray:
+        return np.asarray(-x_NR.T @ expit(-x_NR @ weight_R))
 
-    def curvature(w_R: np.ndarray) -> np.ndarray:
-        p_N = expit(x_NR @ w_R)
+    def hessian(weight_R: np.ndarray) -> np.ndarray:
+        p_N = expit(x_NR @ weight_R)
         return np.asarray((x_NR * (p_N * (1 - p_N))[:, None]).T @ x_NR)
 
-    w_R = minimize(loss, np.zeros(len(names)), jac=gradient, hess=curvature, method="trust-exact").x
-    if (x_NR @ w_R).min() > 0:
+    weight_R = minimize(loss, np.zeros(len(names)), jac=gradient, hess=hessian, method="trust-exact").x
+    if (x_NR @ weight_R).min() > 0:
         raise DataError(
-            f"some weights explain all {len(x_NR)} overall preferences, so larger weights always fit better; label "
-            "more pairs"
+            f"the {len(x_NR)} overall preferences are linearly separable, so the fitted weights would be infinite; "
+            "label more pairs"
         )
-    slope_NR = x_NR * expit(-x_NR @ w_R)[:, None]
-    return w_R, rms_R, (slope_NR - slope_NR.mean(axis=0)) @ np.linalg.pinv(curvature(w_R))
+    gradient_NR = x_NR * expit(-x_NR @ weight_R)[:, None]  # of each pair's log-likelihood
+    influence_NR = (gradient_NR - gradient_NR.mean(axis=0)) @ np.linalg.pinv(hessian(weight_R))
+    return weight_R, rms_R, influence_NR
 
 
 def cross_validate(
     names: Sequence[str], difference_NR: np.ndarray, groups: Sequence[str], folds: int = 5
 ) -> np.ndarray:
-    """Weighted sum of each pair's differences, [N], with weights that were fitted without the pairs of its group.
+    """Predict each pair with weights that were fitted on the other folds (grouped k-fold cross-validation).
 
     Args:
-        names, difference_NR: as for `fit_objective_weights`.
+        names: the names of the R objectives.
+        difference_NR: [N, R], the scores of the preferred sample minus those of the other sample.
         groups: [N], the group of each pair, such as its prompt. The pairs of a group are held out together.
+        folds: the number of folds.
+
+    Returns:
+        The weighted sum of each pair's differences, [N]: the predicted log-odds of the preferred sample.
 
     Raises:
-        DataError: as for `fit_objective_weights`, or if there are fewer than two groups.
+        DataError: there are fewer than two groups, or `fit_weights` fails on a fold.
     """
-    ordered = list(dict.fromkeys(groups))
-    if len(ordered) < 2:
-        raise DataError(f"there are held-out pairs of {len(ordered)} prompts, but at least 2 are needed; label more")
-    fold_N = np.array([ordered.index(group) % folds for group in groups])
-    sum_N = np.empty(len(groups))
+    unique_groups = list(dict.fromkeys(groups))
+    if len(unique_groups) < 2:
+        raise DataError(
+            f"there are held-out pairs of {len(unique_groups)} prompts, but at least 2 are needed; label more pairs"
+        )
+    fold_N = np.array([unique_groups.index(group) % folds for group in groups])
+    logit_N = np.empty(len(groups))
     for fold in np.unique(fold_N):
-        w_R, rms_R, _ = fit_weights(names, difference_NR[fold_N != fold])
-        sum_N[fold_N == fold] = difference_NR[fold_N == fold] @ (w_R / rms_R)
-    return sum_N
+        in_fold_N = fold_N == fold
+        weight_R, rms_R, _ = fit_weights(names, difference_NR[~in_fold_N])
+        logit_N[in_fold_N] = difference_NR[in_fold_N] @ (weight_R / rms_R)
+    return logit_N

@@ -1,69 +1,103 @@
-"""Pruning: which candidates of a prompt to continue with, and which schedule suits a model and its rewards."""
+"""Candidate pruning: which candidates of a prompt to keep denoising, and which schedule suits a model and rewards."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import combinations, pairwise
+from itertools import combinations
 from statistics import fmean
 
 from scipy.stats import spearmanr
 
 from raftdiff.config.sections import PruningStage
 
-ENOUGH = 0.95  # share of the gain that a proposed schedule keeps
-MAX_PREVIEWS = 8  # steps at which a probe makes previews
-LAST_PREVIEW = 0.7  # share of the steps after which pruning saves too little
+MIN_RETAINED_GAIN = 0.95  # fraction of the gain of selection that a proposed schedule must retain
+MAX_PREVIEWS = 8  # number of steps at which a probe makes previews
+MAX_PREVIEW_FRACTION = 0.7  # of the denoising steps; later pruning saves too little
 
 
 def select_survivors(reward_K: Sequence[float | None], keep: int, *, pairs: bool = False) -> list[int]:
-    """The positions of the `keep` candidates with the highest rewards, in order. Those without one come last.
+    """Select the candidates that survive a pruning stage.
 
     Args:
-        pairs: continue with the best and the worst candidates in turn, for pairs of both.
+        reward_K: the reward of each candidate's preview. Candidates with None are chosen last.
+        keep: the number of candidates to keep.
+        pairs: alternate between the best and the worst candidates, instead of keeping only the best.
 
-    >>> select_survivors([0.1, 0.4, None, 0.3, 0.2], 2)
-    [1, 3]
-    >>> select_survivors([0.1, 0.4, None, 0.3, 0.2], 2, pairs=True)
-    [0, 1]
+    Returns:
+        The indices of the survivors, in ascending order.
+
+    Example:
+        >>> select_survivors([0.1, 0.4, None, 0.3, 0.2], 2)
+        [1, 3]
+        >>> select_survivors([0.1, 0.4, None, 0.3, 0.2], 2, pairs=True)
+        [0, 1]
     """
-    ranked = sorted((k for k, reward in enumerate(reward_K) if reward is not None), key=lambda k: -(reward_K[k] or 0.0))
+    rewards = {index: reward for index, reward in enumerate(reward_K) if reward is not None}
+    unscored = [index for index, reward in enumerate(reward_K) if reward is None]
+    ranked = sorted(rewards, key=lambda index: -rewards[index])
     if pairs:
-        ranked = [k for ends in zip(ranked, reversed(ranked), strict=True) for k in ends][: len(ranked)]
-    return sorted([*ranked, *(k for k, reward in enumerate(reward_K) if reward is None)][:keep])
+        alternating = []
+        for best, worst in zip(ranked, reversed(ranked), strict=True):
+            alternating += [best, worst]
+        ranked = alternating[: len(ranked)]
+    return sorted((ranked + unscored)[:keep])
 
 
 def compute_pass_fraction(pruning: Sequence[PruningStage], samples_per_prompt: int, steps: int) -> float:
-    """The denoiser passes of a schedule, as a share of those of finishing all candidates.
+    """Compute the cost of a pruning schedule, relative to finishing all candidates.
 
-    >>> compute_pass_fraction([PruningStage(after=2, keep=4), PruningStage(after=5, keep=1)], 8, 10)
-    0.4125
+    Args:
+        pruning: the stages of the schedule, in order.
+        samples_per_prompt: the number of candidates at the start.
+        steps: the number of denoising steps.
+
+    Returns:
+        The fraction of the denoiser passes that remain, 0 to 1.
+
+    Example:
+        >>> compute_pass_fraction([PruningStage(after=2, keep=4), PruningStage(after=5, keep=1)], 8, 10)
+        0.4125
     """
-    stops = (0, *(stage.after for stage in pruning), steps)
-    left = (samples_per_prompt, *(stage.keep for stage in pruning))
-    taken = sum(rows * (end - start) for rows, (start, end) in zip(left, pairwise(stops), strict=True))
-    return taken / (samples_per_prompt * steps)
+    num_passes = 0
+    num_candidates = samples_per_prompt
+    steps_done = 0
+    for stage in pruning:
+        num_passes += num_candidates * (stage.after - steps_done)
+        num_candidates = stage.keep
+        steps_done = stage.after
+    num_passes += num_candidates * (steps - steps_done)
+    return num_passes / (samples_per_prompt * steps)
 
 
 def choose_preview_steps(steps: int) -> list[int]:
-    """The steps after which a probe makes previews, at most MAX_PREVIEWS of them, evenly spread.
+    """Choose the steps after which a probe makes previews.
 
-    >>> choose_preview_steps(10), choose_preview_steps(25)
-    ([1, 2, 3, 4, 5, 6, 7], [2, 4, 6, 8, 10, 12, 14, 17])
+    Args:
+        steps: the number of denoising steps.
+
+    Returns:
+        At most `MAX_PREVIEWS` evenly spaced steps, in ascending order.
+
+    Example:
+        >>> choose_preview_steps(10), choose_preview_steps(25)
+        ([1, 2, 3, 4, 5, 6, 7], [2, 4, 6, 8, 10, 12, 14, 17])
     """
-    last = max(1, int(LAST_PREVIEW * steps))
-    return sorted({max(1, last * i // MAX_PREVIEWS) for i in range(1, MAX_PREVIEWS + 1)})
+    last_step = max(1, int(MAX_PREVIEW_FRACTION * steps))
+    return sorted({max(1, last_step * i // MAX_PREVIEWS) for i in range(1, MAX_PREVIEWS + 1)})
 
 
 @dataclass(frozen=True, kw_only=True)
 class PreviewRewards:
-    """The rewards of finished samples and of their previews. None for those that could not be scored.
+    """The rewards of finished samples and of their previews, on which pruning schedules can be simulated.
+
+    A reward is None if its image could not be scored.
 
     PreviewRewards(preview_PK={2: [[0.3, -0.1], ...], 4: ...}, reward_PK=[[0.4, -0.2], ...], steps=10, needed=1)
     """
 
     preview_PK: Mapping[int, Sequence[Sequence[float | None]]]
-    """The rewards of the previews after some of the steps."""
+    """The rewards of the previews, by the step after which they were made."""
     reward_PK: Sequence[Sequence[float | None]]
     """The rewards of the finished samples, all K of each prompt."""
     steps: int
@@ -71,61 +105,110 @@ class PreviewRewards:
     needed: int
     """Number of samples of each prompt that the algorithm needs."""
     pairs: bool = False
-    """Whether it learns from pairs, of the best and the worst sample."""
+    """Whether the algorithm learns from pairs of the best and the worst sample."""
 
     def correlation(self, after: int) -> float:
-        """The rank correlation between the rewards of previews and finished samples, as a mean over the prompts."""
-        found = []
+        """Measure how well the previews of a step predict the final rewards.
+
+        Args:
+            after: the step, a key of `preview_PK`.
+
+        Returns:
+            Spearman's rank correlation, averaged over the prompts for which it is defined. 0 if there is none.
+        """
+        correlations = []
         for preview_K, reward_K in zip(self.preview_PK[after], self.reward_PK, strict=True):
-            both = [(p, r) for p, r in zip(preview_K, reward_K, strict=True) if p is not None and r is not None]
-            previews, rewards = {p for p, _ in both}, {r for _, r in both}
-            if len(previews) > 1 and len(rewards) > 1:
-                found.append(float(spearmanr(both).statistic))
-        return fmean(found) if found else 0.0
+            previews = []
+            rewards = []
+            for preview, reward in zip(preview_K, reward_K, strict=True):
+                if preview is not None and reward is not None:
+                    previews.append(preview)
+                    rewards.append(reward)
+            if len(set(previews)) > 1 and len(set(rewards)) > 1:
+                correlations.append(float(spearmanr(previews, rewards).statistic))
+        return fmean(correlations) if correlations else 0.0
 
     def gain(self, pruning: Sequence[PruningStage]) -> float:
-        """The share of the gain of selection that a schedule keeps. The gain is that of the best samples over the mean,
-        or for pairs the difference between the best and the worst sample."""
-        kept = possible = 0.0
-        for p, reward_K in enumerate(self.reward_PK):
-            left = list(range(len(reward_K)))
-            for stage in pruning:
-                preview_K = self.preview_PK[stage.after][p]
-                left = [left[i] for i in select_survivors([preview_K[k] for k in left], stage.keep, pairs=self.pairs)]
-            every = sorted(reward for reward in reward_K if reward is not None)
-            finished = sorted(reward for k in left if (reward := reward_K[k]) is not None)
-            if finished:
-                kept += self._gain(finished, every)
-            if every:
-                possible += self._gain(every, every)
-        return kept / possible if possible else 0.0
+        """Compute the fraction of the gain of selection that a schedule retains.
 
-    def _gain(self, finished: Sequence[float], every: Sequence[float]) -> float:
-        return finished[-1] - finished[0] if self.pairs else fmean(finished[-self.needed :]) - fmean(every)
+        The gain of selection is the mean reward of the best `needed` samples minus that of all samples. For pairs it is
+        the difference between the best and the worst sample.
+
+        Args:
+            pruning: the stages of the schedule. Their steps must be keys of `preview_PK`.
+
+        Returns:
+            The gain with pruning divided by the gain without it, or 0 if there is no gain without it.
+        """
+        pruned_gain = 0.0
+        full_gain = 0.0
+        for prompt_index, reward_K in enumerate(self.reward_PK):
+            survivor_rewards = [reward_K[index] for index in self._simulate_pruning(prompt_index, pruning)]
+            finished = sorted(reward for reward in survivor_rewards if reward is not None)
+            all_rewards = sorted(reward for reward in reward_K if reward is not None)
+            if finished:
+                pruned_gain += self._compute_selection_gain(finished, all_rewards)
+            if all_rewards:
+                full_gain += self._compute_selection_gain(all_rewards, all_rewards)
+        return pruned_gain / full_gain if full_gain else 0.0
+
+    def _simulate_pruning(self, prompt_index: int, pruning: Sequence[PruningStage]) -> list[int]:
+        """Return the indices of the prompt's candidates that survive all stages."""
+        survivors = list(range(len(self.reward_PK[prompt_index])))
+        for stage in pruning:
+            preview_K = self.preview_PK[stage.after][prompt_index]
+            previews = [preview_K[index] for index in survivors]
+            kept = select_survivors(previews, stage.keep, pairs=self.pairs)
+            survivors = [survivors[position] for position in kept]
+        return survivors
+
+    def _compute_selection_gain(self, finished: Sequence[float], all_rewards: Sequence[float]) -> float:
+        """Return the gain of selecting from the rewards `finished`, which are in ascending order."""
+        if self.pairs:
+            return finished[-1] - finished[0]
+        return fmean(finished[-self.needed :]) - fmean(all_rewards)
 
     def passes(self, pruning: Sequence[PruningStage]) -> float:
-        """The share of the denoiser passes that a schedule takes."""
+        """Compute the fraction of the denoiser passes that a schedule needs. See `compute_pass_fraction`."""
         return compute_pass_fraction(pruning, len(self.reward_PK[0]), self.steps)
 
     def at(self, after: int) -> list[PruningStage]:
-        """The schedule that rejects all samples but the needed ones after one step."""
+        """Build a schedule with a single stage.
+
+        Args:
+            after: the step after which to prune.
+
+        Returns:
+            The schedule that keeps only the `needed` samples after that step.
+        """
         return [PruningStage(after=after, keep=self.needed)]
 
     def propose(self) -> list[PruningStage]:
-        """The schedule of one or two stages with the fewest passes that keeps ENOUGH of the gain, or none."""
-        count = len(self.reward_PK[0])
-        halves = [count >> i for i in range(1, count.bit_length()) if count >> i > self.needed]
+        """Find the cheapest schedule of one or two stages that retains `MIN_RETAINED_GAIN` of the gain.
+
+        Returns:
+            The schedule, or an empty list if there is none.
+        """
+        # The first of two stages keeps a half, a quarter, ... of the candidates.
+        first_stage_sizes = []
+        size = len(self.reward_PK[0]) // 2
+        while size > self.needed:
+            first_stage_sizes.append(size)
+            size //= 2
+
         schedules = [self.at(after) for after in self.preview_PK]
-        schedules += [
-            [PruningStage(after=first, keep=keep), *self.at(second)]
-            for first, second in combinations(self.preview_PK, 2)
-            for keep in halves
-        ]
-        return min((s for s in schedules if self.gain(s) >= ENOUGH), key=self.passes, default=[])
+        for first, second in combinations(self.preview_PK, 2):
+            for keep in first_stage_sizes:
+                schedules.append([PruningStage(after=first, keep=keep), *self.at(second)])
+        acceptable = [schedule for schedule in schedules if self.gain(schedule) >= MIN_RETAINED_GAIN]
+        return min(acceptable, key=self.passes, default=[])
 
     def table(self) -> list[dict[str, float]]:
-        """What a single cut after each of the steps would do, as rows of `after`, `correlation`, `gain` and
-        `passes`."""
+        """Evaluate single-stage pruning at each step that has previews.
+
+        Returns:
+            A row for each step, with the keys `after`, `correlation`, `gain` and `passes`.
+        """
         return [
             {
                 "after": after,
@@ -137,9 +220,17 @@ class PreviewRewards:
         ]
 
     def describe(self, pruning: Sequence[PruningStage]) -> str:
-        """Describe a proposed schedule in one line, as on the prompts of the probe."""
+        """Describe a proposed schedule for the user.
+
+        Args:
+            pruning: the result of `propose`.
+
+        Returns:
+            One line with the stages, and the gain and the cost on the prompts of the probe.
+        """
         if not pruning:
-            return f"no pruning keeps {ENOUGH:.0%} of the gain, so all samples are finished"
+            return f"no pruning schedule retains {MIN_RETAINED_GAIN:.0%} of the gain, so all samples are finished"
         stages = ", ".join(f"{stage.keep} after step {stage.after}" for stage in pruning)
-        gain, passes = self.gain(pruning), self.passes(pruning)
+        gain = self.gain(pruning)
+        passes = self.passes(pruning)
         return f"continue with {stages}: {gain:.0%} of the gain for {passes:.0%} of the passes"

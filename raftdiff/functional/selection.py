@@ -1,9 +1,8 @@
-"""Choose samples of a round and weight them, with pure functions.
+"""Pure functions that select the samples of a round and compute their advantages and weights.
 
-Selections take scored groups and return the samples that they choose. All except the random control rank by `key`, the
-highest first; the default key is the reward. Samples without a reward, or whose key is not finite, are never chosen.
-Ties go to the earlier group, then to the smaller k. The result is in the order of the groups, and by rank within a
-group.
+The `select_*` functions take the scored samples of each prompt, as groups. All except the random control rank by a key,
+highest first, which is the reward by default. Samples without a reward, or whose key is not finite, are never selected.
+Ties go to the earlier group, then to the earlier sample. The result is ordered by group, and by rank within a group.
 """
 
 from __future__ import annotations
@@ -23,242 +22,439 @@ StdScope = Literal["group", "batch"]
 
 
 def reward_key(scored: ScoredSample) -> float:
-    """The combined reward. The sample must have one."""
+    """Get the default ranking key of a sample.
+
+    Args:
+        scored: a sample that has a reward.
+
+    Returns:
+        Its combined reward.
+    """
     assert scored.reward is not None
     return scored.reward
 
 
 def make_kl_regularized_key(beta: float) -> Key:
-    """Rank by r - beta * log(p_current(y|x) / p_reference(y|x)), RAFT's KL-regularized ranking (arXiv 2304.06767)."""
+    """Make the key of RAFT's KL-regularized ranking (arXiv 2304.06767).
+
+    Args:
+        beta: the weight of the log-ratio.
+
+    Returns:
+        A function that maps a sample to r - beta * log(p_current(y|x) / p_reference(y|x)).
+    """
     return lambda scored: reward_key(scored) - beta * scored.log_ratio
 
 
 def rank_group(group: Group, key: Key = reward_key) -> list[ScoredSample]:
-    """The samples of a group that have a finite key, the best first."""
-    return sorted((s for s in group.samples if _has_finite(s, key)), key=key, reverse=True)  # stable: ties stay by k
+    """Sort the samples of a prompt, best first.
+
+    Args:
+        group: the scored samples of the prompt.
+        key: the value to rank by.
+
+    Returns:
+        The samples that have a reward and a finite key. Ties keep their order.
+    """
+    candidates = [scored for scored in group.samples if _has_finite_key(scored, key)]
+    return sorted(candidates, key=key, reverse=True)
+
+
+def _has_finite_key(scored: ScoredSample, key: Key) -> bool:
+    return scored.reward is not None and math.isfinite(key(scored))
+
+
+def _rank_groups(groups: Sequence[Group], key: Key = reward_key) -> list[ScoredSample]:
+    """Concatenate the results of `rank_group`."""
+    ranked = []
+    for group in groups:
+        ranked.extend(rank_group(group, key))
+    return ranked
+
+
+def _keep_top_k(samples: Sequence[ScoredSample], k: int, key: Key) -> list[ScoredSample]:
+    """Return the best k samples in their original order."""
+    ranked_indices = sorted(range(len(samples)), key=lambda index: key(samples[index]), reverse=True)
+    return [samples[index] for index in sorted(ranked_indices[:k])]
 
 
 def select_best_per_group(groups: Sequence[Group], keep: int = 1, *, key: Key = reward_key) -> list[ScoredSample]:
-    """RAFT's `local` selection: the best `keep` samples of each prompt."""
-    return [scored for group in groups for scored in rank_group(group, key)[:keep]]
+    """Select the best samples of each prompt (RAFT's `local` selection).
+
+    Args:
+        groups: the scored samples of each prompt.
+        keep: the number of samples to keep for each prompt.
+        key: the value to rank by.
+
+    Returns:
+        At most `keep` samples of each prompt.
+    """
+    selected = []
+    for group in groups:
+        selected.extend(rank_group(group, key)[:keep])
+    return selected
 
 
 def select_best_overall(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
-    """RAFT's `global` selection: the best `keep` samples of the whole round, whatever their prompts."""
-    return _best([scored for group in groups for scored in rank_group(group, key)], keep, key)
+    """Select the best samples of the whole round, regardless of their prompts (RAFT's `global` selection).
+
+    Args:
+        groups: the scored samples of each prompt.
+        keep: the total number of samples to keep.
+        key: the value to rank by.
+
+    Returns:
+        At most `keep` samples.
+    """
+    return _keep_top_k(_rank_groups(groups, key), keep, key)
 
 
 def select_hybrid(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
-    """The best sample of each prompt, then the best `keep` of those (the RAFT authors' diffusion notebook)."""
-    return _best(select_best_per_group(groups, key=key), keep, key)
+    """Select the best sample of each prompt, then the best of those (the RAFT authors' diffusion notebook).
+
+    Args:
+        groups: the scored samples of each prompt.
+        keep: the total number of samples to keep.
+        key: the value to rank by.
+
+    Returns:
+        At most `keep` samples, all of different prompts.
+    """
+    return _keep_top_k(select_best_per_group(groups, key=key), keep, key)
 
 
 def select_pareto_front(groups: Sequence[Group]) -> list[ScoredSample]:
-    """The samples of each prompt that no other sample dominates.
+    """Select the samples of each prompt that no other sample dominates.
 
     A sample dominates another one if it is at least as good in every objective and better in one. Samples that miss a
     floor are only considered if all samples of the prompt miss one.
+
+    Args:
+        groups: the scored samples of each prompt.
+
+    Returns:
+        The Pareto front of each prompt.
     """
-    chosen = []
+    selected = []
     for group in groups:
         ranked = rank_group(group)
         candidates = [scored for scored in ranked if not scored.missed_floors] or ranked
-        chosen += [s for s in candidates if not any(_dominates(other, s) for other in candidates)]
-    return chosen
+        for scored in candidates:
+            if not any(_dominates(other, scored) for other in candidates):
+                selected.append(scored)
+    return selected
 
 
 def _dominates(a: ScoredSample, b: ScoredSample) -> bool:
-    pairs = [(a.objectives[name], b.objectives[name]) for name in b.objectives]
-    return all(x >= y for x, y in pairs) and any(x > y for x, y in pairs)
+    is_never_worse = all(a.objectives[name] >= value for name, value in b.objectives.items())
+    is_ever_better = any(a.objectives[name] > value for name, value in b.objectives.items())
+    return is_never_worse and is_ever_better
 
 
 def select_above_threshold(groups: Sequence[Group], threshold: float, *, key: Key = reward_key) -> list[ScoredSample]:
-    """Every sample whose key is above `threshold` (the filter of ReST, arXiv 2308.08998)."""
-    return [scored for group in groups for scored in rank_group(group, key) if key(scored) > threshold]
+    """Select the samples above a threshold (the filter of ReST, arXiv 2308.08998).
+
+    Args:
+        groups: the scored samples of each prompt.
+        threshold: the value that the key must exceed.
+        key: the value to compare.
+
+    Returns:
+        Every sample whose key is strictly above `threshold`.
+    """
+    return [scored for scored in _rank_groups(groups, key) if key(scored) > threshold]
 
 
 def select_above_global(groups: Sequence[Group], threshold: float) -> list[ScoredSample]:
-    """ReST's `global` rule: every sample whose reward, `min_max_scale` over all groups, is above `threshold`.
+    """Select by a threshold on rewards that are scaled to [0, 1] over all groups (ReST's `global` rule).
 
-    `threshold` is 0 to below 1. At 0 every sample is kept, even the worst.
+    Args:
+        groups: the scored samples of each prompt.
+        threshold: 0 to below 1. At 0 every sample is kept, even the worst.
+
+    Returns:
+        Every sample whose scaled reward is above `threshold`.
     """
-    scaled_reward = min_max_scale(groups)
-    return select_above_threshold(groups, threshold or -math.inf, key=lambda scored: scaled_reward[scored.sample.id])
+    scaled_rewards = min_max_scale(groups)
+    if threshold == 0:
+        threshold = -math.inf
+    return select_above_threshold(groups, threshold, key=lambda scored: scaled_rewards[scored.sample.id])
 
 
 def min_max_scale(groups: Sequence[Group]) -> dict[str, float]:
-    """Map each sample id to its reward, scaled to [0, 1] over all groups together. 0 if all rewards are equal."""
-    reward_of = {scored.sample.id: reward_key(scored) for group in groups for scored in rank_group(group)}
-    low = min(reward_of.values(), default=0.0)
-    spread = max(reward_of.values(), default=0.0) - low or 1.0
-    return {sample_id: (reward - low) / spread for sample_id, reward in reward_of.items()}
+    """Scale rewards to [0, 1] by their minimum and maximum over all groups.
 
+    Args:
+        groups: the scored samples of each prompt.
 
-def select_above_percentile(groups: Sequence[Group], share: float) -> list[ScoredSample]:
-    """ReST's `percentile` rule: the samples above the quantile `share` of their prompt's rewards.
-
-    `share` is 0 to 1. The quantile is linear between samples. Candidates that were pruned count as worse than
-    all others.
+    Returns:
+        The scaled reward of each sample with a finite reward, by sample id. All are 0 if the rewards are equal.
     """
-    return _above_prompt_threshold(groups, lambda rewards: float(np.quantile(rewards, share)))
+    rewards = {scored.sample.id: reward_key(scored) for scored in _rank_groups(groups)}
+    low = min(rewards.values(), default=0.0)
+    high = max(rewards.values(), default=0.0)
+    reward_range = (high - low) or 1.0
+    return {sample_id: (reward - low) / reward_range for sample_id, reward in rewards.items()}
+
+
+def select_above_percentile(groups: Sequence[Group], quantile: float) -> list[ScoredSample]:
+    """Select the samples above a quantile of their prompt's rewards (ReST's `percentile` rule).
+
+    Args:
+        groups: the scored samples of each prompt. Pruned candidates count as worse than all others.
+        quantile: 0 to 1, with linear interpolation between samples.
+
+    Returns:
+        The samples above the quantile, and at least the best one of each prompt.
+    """
+    return _select_above_prompt_threshold(groups, lambda rewards: float(np.quantile(rewards, quantile)))
 
 
 def select_above_interpolation(groups: Sequence[Group], gamma: float) -> list[ScoredSample]:
-    """ReST's `interpolation` rule: the samples above gamma * max + (1 - gamma) * mean of their prompt's rewards."""
-    return _above_prompt_threshold(groups, lambda r: gamma * max(r) + (1 - gamma) * math.fsum(r) / len(r))
+    """Select the samples above gamma * max + (1 - gamma) * mean of their prompt (ReST's `interpolation` rule).
+
+    Args:
+        groups: the scored samples of each prompt.
+        gamma: from 0 for the mean reward to 1 for the maximum.
+
+    Returns:
+        The samples above the threshold, and at least the best one of each prompt.
+    """
+
+    def compute_threshold(rewards: list[float]) -> float:
+        return gamma * max(rewards) + (1 - gamma) * math.fsum(rewards) / len(rewards)
+
+    return _select_above_prompt_threshold(groups, compute_threshold)
 
 
-def _above_prompt_threshold(
-    groups: Sequence[Group], threshold_of: Callable[[list[float]], float]
+def _select_above_prompt_threshold(
+    groups: Sequence[Group], compute_threshold: Callable[[list[float]], float]
 ) -> list[ScoredSample]:
-    """The samples above a threshold that is computed from their prompt's rewards. The best one is always kept, so that
-    no prompt is lost."""
-    chosen = []
+    """Select the samples above a threshold that is computed from their prompt's rewards."""
+    selected = []
     for group in groups:
-        if ranked := rank_group(group):
-            rewards = [reward_key(scored) for scored in ranked]
-            pruned = sum(scored.sample.pruned is not None for scored in group.samples)
-            threshold = threshold_of(rewards + [min(rewards) - 1] * pruned)
-            chosen += [scored for scored in ranked if reward_key(scored) > threshold] or ranked[:1]
-    return chosen
+        ranked = rank_group(group)
+        if not ranked:
+            continue
+        rewards = [reward_key(scored) for scored in ranked]
+        num_pruned = sum(scored.sample.pruned is not None for scored in group.samples)
+        pruned_rewards = [min(rewards) - 1] * num_pruned
+        threshold = compute_threshold(rewards + pruned_rewards)
+        above = [scored for scored in ranked if reward_key(scored) > threshold]
+        selected.extend(above or ranked[:1])  # keep the best sample, so that no prompt is lost
+    return selected
 
 
 def select_random_per_group(groups: Sequence[Group], keep: int = 1, *, round: int, seed: int) -> list[ScoredSample]:
-    """The control: `keep` random samples of each prompt, in random order, among those that have a finite reward.
+    """Select random samples of each prompt, as a control. The choice does not depend on the values of the rewards.
 
-    The choice depends on the seed, the round and the prompt, but not on any reward.
+    Args:
+        groups: the scored samples of each prompt.
+        keep: the number of samples to keep for each prompt.
+        round: the number of the round, which seeds the choice together with `seed` and the prompt.
+        seed: the seed of the run.
+
+    Returns:
+        At most `keep` samples of each prompt that have a finite reward, in random order.
     """
-    chosen = []
+    selected = []
     for group in groups:
-        candidates = [scored for scored in group.samples if _has_finite(scored, reward_key)]
+        candidates = [scored for scored in group.samples if _has_finite_key(scored, reward_key)]
         rng = np.random.default_rng([seed, round, int(group.prompt.id, 16)])
-        chosen += [candidates[index] for index in rng.permutation(len(candidates))[:keep]]
-    return chosen
+        for index in rng.permutation(len(candidates))[:keep]:
+            selected.append(candidates[index])
+    return selected
 
 
 def centered_advantages(groups: Sequence[Group]) -> dict[str, float]:
-    """Map each sample id to A = r - V(x), where V(x) is the mean of the prompt's rewards: an image is a one-step
-    bandit."""
-    advantage: dict[str, float] = {}
+    """Compute A = r - V(x), where the baseline V(x) is the prompt's mean reward, as in a one-step bandit.
+
+    Args:
+        groups: the scored samples of each prompt.
+
+    Returns:
+        The advantage of each sample with a finite reward, by sample id.
+    """
+    advantages = {}
     for group in groups:
         ranked = rank_group(group)
-        total = math.fsum(map(reward_key, ranked))
-        advantage |= {scored.sample.id: reward_key(scored) - total / len(ranked) for scored in ranked}
-    return advantage
+        if not ranked:
+            continue
+        mean_reward = math.fsum(reward_key(scored) for scored in ranked) / len(ranked)
+        for scored in ranked:
+            advantages[scored.sample.id] = reward_key(scored) - mean_reward
+    return advantages
 
 
-def group_relative_advantages(groups: Sequence[Group], *, deviation: StdScope, floor: float) -> dict[str, float]:
-    """Map each sample id to A = (r - mean) / (std + floor) (GRPO, arXiv 2402.03300; Flow-GRPO, arXiv 2505.05470).
+def group_relative_advantages(groups: Sequence[Group], *, std_scope: StdScope, eps: float) -> dict[str, float]:
+    """Compute A = (r - mean) / (std + eps) within each prompt (GRPO, arXiv 2402.03300; Flow-GRPO, arXiv 2505.05470).
 
-    The mean is that of the prompt's rewards. The std is that of the prompt's rewards (`group`) or of all rewards of the
-    round (`batch`). It is the population std, which divides by K, while trl's divides by K - 1.
+    The std is the population std, which divides by K, while trl's divides by K - 1.
 
-    A is 0 if a prompt's rewards are all equal. If they are almost equal, dividing by the prompt's own std makes the
-    small differences as large as any others. Only the floor prevents that.
+    Args:
+        groups: the scored samples of each prompt.
+        std_scope: `group` for the std of the prompt's rewards, `batch` for that of all rewards of the round.
+        eps: added to the std. With `group`, only this keeps tiny differences between rewards from being amplified to
+            the size of any others.
+
+    Returns:
+        The advantage of each sample with a finite reward, by sample id. It is 0 if a prompt's rewards are all equal.
     """
-    relative = centered_advantages(groups)
-    round_rewards = [reward_key(scored) for group in groups for scored in rank_group(group)]
-    advantage: dict[str, float] = {}
+    centered = centered_advantages(groups)
+    all_rewards = [reward_key(scored) for scored in _rank_groups(groups)]
+    advantages: dict[str, float] = {}
     for group in groups:
         rewards = {scored.sample.id: reward_key(scored) for scored in rank_group(group)}
         if len(set(rewards.values())) <= 1:
-            advantage |= dict.fromkeys(rewards, 0.0)
+            advantages.update(dict.fromkeys(rewards, 0.0))
             continue
-        std = float(np.std(round_rewards if deviation == "batch" else list(rewards.values())))
-        advantage |= {sample_id: relative[sample_id] / (std + floor) for sample_id in rewards}
-    return advantage
+        std = float(np.std(all_rewards if std_scope == "batch" else list(rewards.values())))
+        for sample_id in rewards:
+            advantages[sample_id] = centered[sample_id] / (std + eps)
+    return advantages
 
 
 def rank_advantages(groups: Sequence[Group]) -> dict[str, float]:
-    """Map each sample id to an advantage from its rank within its prompt, also for candidates that were pruned.
+    """Compute advantages from ranks within each prompt, which also covers pruned candidates.
 
-    Previews and finished samples have rewards on different scales. So a candidate is better if it came further, and
-    otherwise if its last reward was higher. A rank stands for that quantile of a normal distribution, and these values
-    are standardized. Equal candidates share a rank.
+    Previews and finished samples have rewards on different scales. So candidates are ranked first by the number of
+    steps that they survived, then by their last reward. Ties get the same rank. Ranks are mapped to quantiles of the
+    normal distribution, which are then standardized.
+
+    Args:
+        groups: the scored samples of each prompt.
+
+    Returns:
+        The advantage of each finished sample or pruned candidate that has a reward, by sample id.
     """
-    advantage: dict[str, float] = {}
+    advantages: dict[str, float] = {}
     for group in groups:
-        standing = {scored.sample.id: (math.inf, reward_key(scored)) for scored in rank_group(group)}
-        for sample in (scored.sample for scored in group.samples):
-            if sample.pruned is not None and sample.pruned.reward is not None:
-                standing[sample.id] = sample.pruned.after, sample.pruned.reward
-        every = [*standing.values()]
-        if every:
-            rank_K = np.array([sum(other < own for other in every) + every.count(own) / 2 for own in every])
-            advantage |= zip(standing, whiten([ndtri(rank_K / len(every))])[0].tolist(), strict=True)
-    return advantage
+        sort_keys = {scored.sample.id: (math.inf, reward_key(scored)) for scored in rank_group(group)}
+        for scored in group.samples:
+            pruned = scored.sample.pruned
+            if pruned is not None and pruned.reward is not None:
+                sort_keys[scored.sample.id] = (pruned.after, pruned.reward)
+        if not sort_keys:
+            continue
+        keys = list(sort_keys.values())
+        ranks = []
+        for key in keys:
+            num_worse = sum(other < key for other in keys)
+            ranks.append(num_worse + keys.count(key) / 2)
+        normal_score_K = ndtri(np.array(ranks) / len(keys))
+        [advantage_K] = whiten([normal_score_K])
+        advantages.update(zip(sort_keys, advantage_K.tolist(), strict=True))
+    return advantages
 
 
-def compute_gae(rewards: Sequence[float], values: Sequence[float], *, gamma: float, decay: float) -> list[float]:
-    """Generalized advantage estimation over the tokens of one completion (arXiv 1506.02438, eq. 16):
+def compute_gae(rewards: Sequence[float], values: Sequence[float], *, gamma: float, gae_lambda: float) -> list[float]:
+    """Compute generalized advantage estimates for the tokens of one completion (arXiv 1506.02438, eq. 16).
 
-    A_t = sum_k (gamma decay)^k delta_{t+k},   delta_t = r_t + gamma V_{t+1} - V_t,   V = 0 after the last token
+        A_t = sum_k (gamma lambda)^k delta_{t+k},   delta_t = r_t + gamma V_{t+1} - V_t
+
+    Args:
+        rewards: the reward r of each token, [T].
+        values: the value V of each token, [T]. The value after the last token is 0.
+        gamma: the discount factor, 0 to 1.
+        gae_lambda: lambda, 0 to 1.
+
+    Returns:
+        The advantage of each token, [T].
     """
-    advantage = value_after = 0.0
-    result = []
+    advantages = []
+    advantage = 0.0
+    next_value = 0.0
     for reward, value in zip(reversed(rewards), reversed(values), strict=True):
-        advantage = reward + gamma * value_after - value + gamma * decay * advantage
-        value_after = value
-        result.append(advantage)
-    return result[::-1]
+        delta = reward + gamma * next_value - value
+        advantage = delta + gamma * gae_lambda * advantage
+        advantages.append(advantage)
+        next_value = value
+    return advantages[::-1]
 
 
 def whiten(rows: Sequence[Sequence[float]]) -> list[np.ndarray]:
-    """Standardize the values of all rows together, with the population std. 0 if all values are equal."""
+    """Standardize values by the mean and the population std of all rows together.
+
+    Args:
+        rows: sequences of any lengths.
+
+    Returns:
+        The standardized rows. All values are 0 if they were equal.
+    """
     all_values = np.concatenate(rows) if rows else np.zeros(0)
     return [(np.array(row) - all_values.mean()) / (all_values.std() + 1e-8) for row in rows]
 
 
 def softmax_weights(values: Sequence[float], temperature: float) -> list[float]:
-    """softmax(values / temperature) times the number of values, so that the mean weight is 1. Needs at least one
-    value."""
-    return [float(weight) for weight in softmax(np.array(values) / temperature) * len(values)]
+    """Compute softmax weights with a mean of 1.
+
+    Args:
+        values: [N], at least one.
+        temperature: above 0.
+
+    Returns:
+        N * softmax(values / temperature).
+    """
+    weight_N = softmax(np.array(values) / temperature) * len(values)
+    return [float(weight) for weight in weight_N]
 
 
 def vmpo_weights(advantage_N: Sequence[float], epsilon: float) -> list[float]:
-    """V-MPO (arXiv 1909.12238): psi = softmax(A / eta) over the better half, times its size; 0 for the others.
+    """Compute the sample weights of V-MPO (arXiv 1909.12238).
 
-    With an odd number of samples, the middle one is in the better half.
+    Args:
+        advantage_N: the advantages A, [N].
+        epsilon: the KL bound in nats. See `vmpo_temperature`.
+
+    Returns:
+        The weights [N]: softmax(A / eta) over the top half by advantage, scaled to a mean of 1, and 0 for the others.
+        If N is odd, the median is in the top half.
     """
-    better = np.argsort(-np.array(advantage_N), kind="stable")[: (len(advantage_N) + 1) // 2]
-    top = [advantage_N[i] for i in better]
+    num_top = (len(advantage_N) + 1) // 2
+    top_indices = np.argsort(-np.array(advantage_N), kind="stable")[:num_top]
+    top_advantages = [advantage_N[index] for index in top_indices]
+    temperature = vmpo_temperature(top_advantages, epsilon)
     weight_N = np.zeros(len(advantage_N))
-    weight_N[better] = softmax_weights(top, vmpo_temperature(top, epsilon))
+    weight_N[top_indices] = softmax_weights(top_advantages, temperature)
     return weight_N.tolist()
 
 
 def vmpo_temperature(advantage_N: Sequence[float], epsilon: float) -> float:
-    """The eta that minimizes V-MPO's dual, eta * epsilon + eta * log mean exp(A / eta).
-
-    At this eta, softmax(A / eta) is `epsilon` nats from uniform. The search covers a thousandth to a thousand times the
-    range of A.
-    """
-    relative_N = np.array(advantage_N) - max(advantage_N)  # shifts the dual by a constant
-    spread = -relative_N.min()
-
-    def dual(log_eta: float) -> float:
-        eta = spread * math.exp(log_eta)
-        return float(eta * (epsilon + logsumexp(relative_N / eta) - math.log(len(relative_N))))
-
-    limit = math.log(1000)
-    return spread * math.exp(minimize_scalar(dual, bounds=(-limit, limit), method="bounded").x) if spread else 1.0
-
-
-def _has_finite(scored: ScoredSample, key: Key) -> bool:
-    return scored.reward is not None and math.isfinite(key(scored))
-
-
-def _best(samples: Sequence[ScoredSample], keep: int, key: Key) -> list[ScoredSample]:
-    """The best `keep` samples, in their order."""
-    best = sorted(range(len(samples)), key=lambda i: key(samples[i]), reverse=True)[:keep]
-    return [samples[i] for i in sorted(best)]
-
-
-def compute_mix_counts(own: int, pools: Sequence[tuple[int, float]]) -> list[int]:
-    """How many examples of each pool to mix into `own` examples.
+    """Find the temperature eta that minimizes V-MPO's dual, eta * epsilon + eta * log mean exp(A / eta).
 
     Args:
-        pools: the size of each pool and its share of the whole. The others fill the share of an empty pool.
+        advantage_N: the advantages A, [N].
+        epsilon: the KL divergence of softmax(A / eta) from the uniform distribution at the optimum, in nats.
+
+    Returns:
+        The temperature, between 0.001 and 1000 times the range of A. It is 1 if all advantages are equal.
     """
-    room = 1 - sum(share for size, share in pools if size)
-    return [int(own * share / room + 0.5) if size else 0 for size, share in pools]
+    shifted_N = np.array(advantage_N) - max(advantage_N)  # changes the dual only by a constant
+    advantage_range = -shifted_N.min()
+    if not advantage_range:
+        return 1.0
+
+    def dual(log_scale: float) -> float:
+        eta = advantage_range * math.exp(log_scale)
+        return float(eta * (epsilon + logsumexp(shifted_N / eta) - math.log(len(shifted_N))))
+
+    bound = math.log(1000)
+    result = minimize_scalar(dual, bounds=(-bound, bound), method="bounded")
+    return float(advantage_range * math.exp(result.x))
+
+
+def compute_mix_counts(num_selected: int, pools: Sequence[tuple[int, float]]) -> list[int]:
+    """Compute how many examples of other pools to mix into the examples of a round.
+
+    Args:
+        num_selected: the number of examples that were selected from the round's samples.
+        pools: the size of each pool, and its fraction of the final mix. The selected examples make up for empty pools.
+
+    Returns:
+        The number of examples to draw from each pool.
+    """
+    selected_fraction = 1 - sum(fraction for size, fraction in pools if size)
+    counts = []
+    for size, fraction in pools:
+        counts.append(int(num_selected * fraction / selected_fraction + 0.5) if size else 0)
+    return counts

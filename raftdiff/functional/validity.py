@@ -13,7 +13,7 @@ NON_FINITE_REASONS = (NON_FINITE_LATENTS, NON_FINITE_PIXELS, NON_FINITE_LOG_PROB
 
 
 def check_finite(samples: Sequence[Sample], config: RunConfig, *, trained_rounds: int) -> None:
-    """Check that at most the fraction `max_failed` of the samples, and not all of them, hold NaN or infinity.
+    """Check that at most the fraction `max_failed` of the samples, and not all of them, contain NaN or infinity.
 
     Args:
         samples: the samples of one round or evaluation. Pruned ones do not count.
@@ -44,8 +44,11 @@ def check_finite(samples: Sequence[Sample], config: RunConfig, *, trained_rounds
 def check_any_valid(samples: Sequence[Sample]) -> None:
     """Check that the base model's evaluation has a valid sample, without which no gain can be measured.
 
+    Args:
+        samples: the base model's samples on the held-out prompts.
+
     Raises:
-        SamplingError: it has none.
+        SamplingError: all samples are invalid.
     """
     reasons = Counter(sample.invalid_reason for sample in samples)
     if not samples or None in reasons:

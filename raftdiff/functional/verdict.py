@@ -1,4 +1,4 @@
-"""Judge a run by its evaluations: progress, a plateau, or reward hacking."""
+"""Diagnose a run from its evaluations: progress, a plateau, or reward hacking."""
 
 from __future__ import annotations
 
@@ -19,264 +19,365 @@ from .evaluation import HELD_OUT_PAIRS, PREDICTION_NORM
 from .intervals import CONFIDENCE_LEVEL, paired_interval, simultaneous_level
 from .objectives import STD_FLOOR, compute_moments
 
-MIN_DIVERSITY = 0.5  # share of the base model's; below it the run has collapsed
-INFLATED = 1.1  # times the norm of the base model's predictions; docs/log.md has runs on both sides
+MIN_DIVERSITY = 0.5  # relative to the base model; below it the run has collapsed
+HIGH_NORM_RATIO = 1.1  # of the prediction norm, relative to the base model; docs/log.md has runs on both sides
 
 Trend = Literal["rises", "stalls", "falls"]
-Failure = tuple[Literal["over-optimized", "collapsed"], str]
+Failure = tuple[Literal["over-optimized", "collapsed"], str]  # `Verdict.kind` and `Verdict.message`
+Direction = Literal["up", "down", "unchanged"]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Verdict:
-    """The judgment on a run from its evaluations.
+    """The diagnosis of a run from its evaluations.
 
-    Verdict(kind="over-optimized", message="Over-optimized: clip is still rising, but ...", best=3)
+    Verdict(kind="over-optimized", message="Over-optimized: the trained reward improved, but ...", best=3)
     """
 
     kind: Literal["healthy", "plateau", "over-optimized", "collapsed"]
     message: str
-    """One plain sentence, and for images one on the norm of the predictions."""
+    """A few sentences for the user. For images, the last one is on the prediction norm."""
     best: int
-    """Position in the history of the model to keep: the one with the highest trained reward among the evaluations that
+    """Index in the evaluation history of the model to keep: the one with the highest trained reward among those that
     are neither over-optimized nor collapsed. 0 is the base model."""
     fallback: int = -1
-    """Position of the model to export if the base model is the best: the last one without an alarm. If all have one,
-    the first that is over-optimized, or else the least collapsed."""
+    """Index of the model to export if the base model is the best: the last one without an alarm. If all have one, the
+    first that is over-optimized, or else the least collapsed."""
 
     @property
     def alarm(self) -> bool:
-        """Whether the reward is hacked. The sentinel acts on this."""
+        """Whether the run shows reward hacking, which triggers `evaluation.on_reward_hacking`."""
         return self.kind in ("over-optimized", "collapsed")
 
 
-def choose_export_round(reports: Sequence[RoundReport], judged: Verdict) -> RoundReport:
-    """The round whose adapter is exported: the best one, or the fallback if none is better than the base model."""
-    return [report for report in reports if report.evaluations][judged.best or judged.fallback]
+def choose_export_round(reports: Sequence[RoundReport], verdict: Verdict) -> RoundReport:
+    """Choose the round whose adapter is exported.
+
+    Args:
+        reports: the reports of all rounds, starting with the base model's.
+        verdict: the verdict on these reports.
+
+    Returns:
+        The report of the best round, or of the fallback if no round is better than the base model.
+    """
+    evaluated = [report for report in reports if report.evaluations]
+    return evaluated[verdict.best or verdict.fallback]
 
 
 def get_export_evaluations(
-    reports: Sequence[RoundReport], judged: Verdict, seeds_per_prompt: int
+    reports: Sequence[RoundReport], verdict: Verdict, seeds_per_prompt: int
 ) -> tuple[Evaluation, ...]:
-    """The evaluations of the exported round, one for each guidance scale.
+    """Get the evaluations of the exported round, with intervals that account for its selection.
 
-    The round was chosen by these evaluations, so the intervals of its gains are widened, until those of all evaluated
-    rounds hold at once (`simultaneous_level`). At least the base model must have been evaluated.
+    The round was chosen by these same evaluations. So the intervals of its gains are widened until they hold for all
+    evaluated rounds simultaneously (`simultaneous_level`).
+
+    Args:
+        reports: the reports of all rounds. At least the base model must have been evaluated.
+        verdict: the verdict on these reports.
+        seeds_per_prompt: the number of samples for each prompt in the evaluations.
+
+    Returns:
+        One evaluation for each guidance scale.
 
     Raises:
         DataError: the evaluations do not have `seeds_per_prompt` samples for each prompt.
     """
-    aligned = []
-    for evaluation in choose_export_round(reports, judged).evaluations:
-        scale = evaluation.guidance_scale
-        base, *rounds = [e for report in reports for e in report.evaluations if e.guidance_scale == scale]
-        aligned.append(_widen_gains(evaluation, rounds, base, seeds_per_prompt))
-    return tuple(aligned)
+    all_evaluations: list[Evaluation] = []
+    for report in reports:
+        all_evaluations.extend(report.evaluations)
+    widened = []
+    for chosen in choose_export_round(reports, verdict).evaluations:
+        base, *trained = [other for other in all_evaluations if other.guidance_scale == chosen.guidance_scale]
+        widened.append(_widen_gains(chosen, trained, base, seeds_per_prompt))
+    return tuple(widened)
 
 
 def _widen_gains(
-    chosen: Evaluation, rounds: Sequence[Evaluation], base: Evaluation, seeds_per_prompt: int
+    chosen: Evaluation, candidates: Sequence[Evaluation], base: Evaluation, seeds_per_prompt: int
 ) -> Evaluation:
-    """Widen the intervals of the gains of `chosen`, to account for its choice among `rounds`."""
-    if len(rounds) < 2:
+    """Widen the intervals of the gains of `chosen`, to account for its selection among `candidates`."""
+    if len(candidates) < 2:
         return chosen
     gains = dict(chosen.gains)
     for name in sorted(gains.keys() & chosen.per_sample.keys() & base.per_sample.keys()):
         base_N = np.asarray(base.per_sample[name])
-        value_RN = np.stack([np.asarray(e.per_sample[name]) - base_N for e in rounds if name in e.per_sample])
-        clusters = _prompt_of_each(len(base_N), seeds_per_prompt)
-        level = simultaneous_level(value_RN, clusters)
-        wide = paired_interval(np.asarray(chosen.per_sample[name]) - base_N, clusters, level=level)
-        gains[name] = replace(wide, mean=gains[name].mean, count=gains[name].count)
+        measured = [candidate for candidate in candidates if name in candidate.per_sample]
+        gain_RN = np.stack([np.asarray(candidate.per_sample[name]) - base_N for candidate in measured])
+        clusters = _label_prompts(len(base_N), seeds_per_prompt)
+        level = simultaneous_level(gain_RN, clusters)
+        interval = paired_interval(np.asarray(chosen.per_sample[name]) - base_N, clusters, level=level)
+        gains[name] = replace(gains[name], low=interval.low, high=interval.high)
     return replace(chosen, gains=gains)
 
 
-def _prompt_of_each(samples: int, seeds_per_prompt: int) -> list[str]:
-    """Number the prompts of an evaluation's samples, which are ordered by prompt, then seed."""
-    if samples % seeds_per_prompt:
+def _label_prompts(num_samples: int, seeds_per_prompt: int) -> list[str]:
+    """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""
+    if num_samples % seeds_per_prompt:
         raise DataError(
-            f"the rounds were evaluated on {samples} samples, which are not {seeds_per_prompt} for each prompt; set "
+            f"the rounds were evaluated on {num_samples} samples, which is not a multiple of {seeds_per_prompt}; set "
             "evaluation.seeds_per_prompt to the value that the run started with"
         )
-    return [str(i // seeds_per_prompt) for i in range(samples)]
+    return [str(index // seeds_per_prompt) for index in range(num_samples)]
 
 
 def compute_run_verdict(settings: EvaluationConfig, reports: Sequence[RoundReport]) -> Verdict:
-    """The verdict on a run with these settings. At least the base model must have been evaluated.
+    """Diagnose a run by its evaluations at the first guidance scale.
 
-    With `on_reward_hacking: rollback`, the model to keep after an alarm is the one with the best held-out rewards.
+    Args:
+        settings: the evaluation settings of the run.
+        reports: the reports of all rounds. At least the base model must have been evaluated.
+
+    Returns:
+        The result of `compute_verdict`, with a sentence on the prediction norm. After an alarm with
+        `on_reward_hacking: rollback`, `best` is the model with the best held-out rewards, if the run has any.
     """
     history = [report.evaluations[0] for report in reports if report.evaluations]
-    result = compute_verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
-    result = replace(result, message=result.message + _describe_norm(history))
-    if settings.on_reward_hacking == "rollback" and result.alarm and history[0].judges:
-        return replace(result, best=find_best_held_out(history))
-    return result
+    verdict = compute_verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
+    verdict = replace(verdict, message=verdict.message + _describe_norm(history))
+    if settings.on_reward_hacking == "rollback" and verdict.alarm and history[0].judges:
+        return replace(verdict, best=find_best_held_out(history))
+    return verdict
 
 
 def find_best_held_out(history: Sequence[Evaluation]) -> int:
-    """Position of the trained model with the highest mean of the held-out rewards. 0 before the first one.
+    """Find the trained model with the highest mean of the held-out rewards.
 
-    Each reward is measured in stds over the base model's samples. Ties go to the earlier model.
+    Each reward is standardized by its mean and std on the base model's samples.
+
+    Args:
+        history: the base model's evaluation, then those of the run in order.
+
+    Returns:
+        An index into `history`. Ties go to the earlier model. 0 only if no trained model has been evaluated.
     """
+    base = history[0]
 
-    def level(i: int) -> float:
-        gains = [
-            (_mean(history[i], name) - _mean(history[0], name))
-            / max(compute_moments(torch.tensor(history[0].per_sample[name])).deviation, STD_FLOOR)
-            for name in history[0].judges
-        ]
-        return math.fsum(gains) if gains and not any(map(math.isnan, gains)) else -math.inf
+    def sum_standardized_gains(index: int) -> float:
+        gains = []
+        for name in base.judges:
+            gain = _get_mean(history[index], name) - _get_mean(base, name)
+            std = compute_moments(torch.tensor(base.per_sample[name])).deviation
+            gains.append(gain / max(std, STD_FLOOR))
+        if not gains or any(math.isnan(gain) for gain in gains):
+            return -math.inf
+        return math.fsum(gains)
 
-    return max(range(1, len(history)), key=level, default=0)
+    return max(range(1, len(history)), key=sum_standardized_gains, default=0)
 
 
 def compute_verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: int = 3) -> Verdict:
-    """Tell progress from reward hacking, by comparing the last evaluation with the earlier ones.
+    """Distinguish progress from reward hacking, by comparing the last evaluation with the earlier ones.
 
     - collapsed: diversity is below `MIN_DIVERSITY` of the base model's;
     - over-optimized: since its best evaluation, a held-out reward has fallen while the trained reward has risen, and no
-      other held-out reward has risen (Gao et al., 2210.10760);
-    - plateau: the trained reward has not risen in the last `patience` evaluations by more than the half-width of its
+      other held-out reward has risen (Gao et al., arXiv 2210.10760);
+    - plateau: in the last `patience` evaluations, the trained reward has not risen by more than the half-width of its
       interval;
     - healthy: none of these.
 
     A reward has risen or fallen if the whole interval of its paired differences is above or below 0. The half-width is
-    that of the paired gain, which does not include how much prompts differ from each other.
+    that of the paired gain, which excludes the variance between prompts.
 
-    If the run holds out preferences, the share of them that the model agrees with takes the place of the trained reward
-    in the choice of the best model, and in a plateau.
+    If the run holds out preference pairs, the accuracy on them replaces the trained reward for choosing the best model
+    and for detecting a plateau.
 
     Args:
-        history: the base model's evaluation first, then those of the run in order, all at one guidance scale.
-        seeds_per_prompt: number of samples for each prompt in these evaluations.
+        history: the base model's evaluation, then those of the run in order, all at one guidance scale.
+        seeds_per_prompt: the number of samples for each prompt in these evaluations.
+        patience: the number of evaluations without improvement that make a plateau.
+
+    Returns:
+        The verdict on the last evaluation, and the model to keep.
     """
     assert history
-    judge = HELD_OUT_PAIRS if HELD_OUT_PAIRS in history[0].metrics else "reward"
-    failures = [_find_failure(history[: i + 1], seeds_per_prompt) for i in range(len(history))]
-    keepable = [i for i, failure in enumerate(failures) if not failure and not math.isnan(_mean(history[i], judge))]
-    best = max(keepable, key=lambda i: _mean(history[i], judge), default=0)
-    fallback = _choose_fallback(history, failures, judge)
-    if (failure := failures[-1]) is not None:
-        kind, message = failure
-        if not best and failures[fallback]:
-            message += " No trained model is free of an alarm: the least affected one is exported."
-        return Verdict(kind=kind, message=message, best=best, fallback=fallback)
-    if len(history) == 1:
-        return Verdict(
-            kind="healthy", message="Only the base model has been evaluated so far.", best=best, fallback=fallback
-        )
-    level = [_mean(evaluation, judge) for evaluation in history]
-    if len(history) > patience and _rise(level, patience) <= _half_width(history[-1], judge):
-        message = f"Plateau: {judge} has not risen beyond its uncertainty for {patience} evaluations."
-        return Verdict(kind="plateau", message=message, best=best, fallback=fallback)
-    return Verdict(kind="healthy", message=_describe_progress(history[-1]), best=best, fallback=fallback)
+    metric = HELD_OUT_PAIRS if HELD_OUT_PAIRS in history[0].metrics else "reward"
+    means = [_get_mean(evaluation, metric) for evaluation in history]
+    failures = [_find_failure(history[: index + 1], seeds_per_prompt) for index in range(len(history))]
+    eligible = [index for index, failure in enumerate(failures) if failure is None and not math.isnan(means[index])]
+    best = max(eligible, key=lambda index: means[index], default=0)
+    fallback = _choose_fallback(history, failures, metric)
+
+    kind: Literal["healthy", "plateau", "over-optimized", "collapsed"]
+    if failures[-1] is not None:
+        kind, message = failures[-1]
+        if best == 0 and failures[fallback] is not None:
+            message += " Every evaluated round has such a problem, so the least affected one is exported."
+    elif len(history) == 1:
+        kind = "healthy"
+        message = "Only the base model has been evaluated so far."
+    elif len(history) > patience and _compute_improvement(means, patience) <= _get_half_width(history[-1], metric):
+        kind = "plateau"
+        message = _describe_plateau(metric, patience)
+    else:
+        kind = "healthy"
+        message = _describe_progress(history[-1])
+    return Verdict(kind=kind, message=message, best=best, fallback=fallback)
 
 
-def _choose_fallback(history: Sequence[Evaluation], failures: Sequence[Failure | None], judge: str) -> int:
+def _choose_fallback(history: Sequence[Evaluation], failures: Sequence[Failure | None], metric: str) -> int:
     """Return `Verdict.fallback`. A model none of whose samples could be scored comes after all others."""
-    has_judge = not math.isnan(_mean(history[0], judge))
+    has_metric = not math.isnan(_get_mean(history[0], metric))
 
-    def rank(position: int) -> tuple[int, float]:
-        failure = failures[position]
-        if has_judge and math.isnan(_mean(history[position], judge)):
-            return 0, -position
+    def priority(index: int) -> tuple[int, float]:
+        failure = failures[index]
+        if has_metric and math.isnan(_get_mean(history[index], metric)):
+            return 0, -index
         if failure is None:
-            return 3, position
+            return 3, index
         kind, _ = failure
         if kind == "over-optimized":
-            return 2, -position
-        return 1, _mean(history[position], "diversity")
+            return 2, -index
+        return 1, _get_mean(history[index], "diversity")
 
-    return max(range(1, len(history)), key=rank, default=0)
+    return max(range(1, len(history)), key=priority, default=0)
 
 
 def compute_trend(history: Sequence[Evaluation], name: str, *, weight: float = 1.0, patience: int = 3) -> Trend:
-    """The direction of a reward over at least two evaluations, the base model's first.
+    """Classify the trend of a reward. Only changes beyond the half-width of its interval count.
 
-    It `falls` if it is below its own best, and `rises` if one of the last `patience` evaluations is above all earlier
-    ones, both by more than the half-width of its interval. Otherwise it `stalls`. With a negative `weight`, less is
-    better.
+    Args:
+        history: at least two evaluations, starting with the base model's.
+        name: the name of the reward.
+        weight: its weight. If it is negative, lower values count as higher.
+        patience: the number of recent evaluations that are compared with the earlier ones.
+
+    Returns:
+        `falls` if the last evaluation is below the best, `rises` if one of the last `patience` evaluations is above all
+        earlier ones, and otherwise `stalls`.
     """
-    level = [math.copysign(1, weight) * _mean(evaluation, name) for evaluation in history]
-    half_width = _half_width(history[-1], name)
-    if level[-1] < max(level) - half_width:
+    sign = math.copysign(1, weight)
+    means = [sign * _get_mean(evaluation, name) for evaluation in history]
+    half_width = _get_half_width(history[-1], name)
+    if means[-1] < max(means) - half_width:
         return "falls"
-    return "rises" if _rise(level, min(patience, len(level) - 1)) > half_width else "stalls"
+    if _compute_improvement(means, min(patience, len(means) - 1)) > half_width:
+        return "rises"
+    return "stalls"
 
 
-def _rise(level: Sequence[float], patience: int) -> float:
-    return max(level[-patience:]) - max(level[:-patience])
+def _compute_improvement(means: Sequence[float], patience: int) -> float:
+    """Return the best of the last `patience` means minus the best of the earlier ones."""
+    return max(means[-patience:]) - max(means[:-patience])
 
 
 def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int) -> Failure | None:
-    *earlier, last = history
-    share = _mean(last, "diversity") / (_mean(history[0], "diversity") or math.nan)
-    if share < MIN_DIVERSITY:
-        return "collapsed", f"Collapsed: diversity has fallen to {share:.0%} of the base model's."
-    level = 1 - (1 - CONFIDENCE_LEVEL) / max(
-        1, len(earlier)
-    )  # the best of several evaluations is one by chance, too (Bonferroni)
-    for judge in last.judges:
-        best = _peak(history, judge)
-        change = partial(_change, last, best, seeds_per_prompt=seeds_per_prompt, level=level)
-        if change(judge).high < 0 and change("reward").low > 0 and not any(change(n).low > 0 for n in last.judges):
-            return "over-optimized", (
-                f"Over-optimized: reward has risen, but held-out {judge} has fallen since its best evaluation, and no "
-                "held-out reward has risen."
-            )
+    """Check the last evaluation for collapse and over-optimization."""
+    last = history[-1]
+    base_diversity = _get_mean(history[0], "diversity")
+    diversity_ratio = _get_mean(last, "diversity") / base_diversity if base_diversity else math.nan
+    if diversity_ratio < MIN_DIVERSITY:
+        return "collapsed", f"Collapsed: sample diversity dropped to {diversity_ratio:.0%} of the base model's."
+
+    # Bonferroni correction: the peak of several evaluations is partly due to chance.
+    num_comparisons = max(1, len(history) - 1)
+    level = 1 - (1 - CONFIDENCE_LEVEL) / num_comparisons
+    for name in last.judges:
+        peak = _find_peak(history, name)
+        change_since_peak = partial(_compute_change, last, peak, seeds_per_prompt=seeds_per_prompt, level=level)
+        if (
+            change_since_peak(name).high < 0
+            and change_since_peak("reward").low > 0
+            and not any(change_since_peak(other).low > 0 for other in last.judges)
+        ):
+            return "over-optimized", _describe_over_optimization(name, len(last.judges))
     return None
 
 
-def _describe_progress(last: Evaluation) -> str:
-    """One sentence without an interval: tables show the exported round's, which allows for the choice of the round."""
-    if (share := last.metrics.get(HELD_OUT_PAIRS)) is not None:
-        ends = f"95%: {share.low:.0%} to {share.high:.0%}"
-        return f"The model prefers the chosen side in {share.mean:.0%} of {share.count} held-out pairs ({ends})."
-    sentence = f"In the last evaluation, reward {_compare(last, 'reward')}"
-    if (gain := last.gains.get("reward")) is not None and gain.excludes_zero:
-        sentence += f" by {abs(gain.mean):.3g}"
-    if not last.judges:
-        return f"{sentence}. No held-out reward confirms it."
-    return f"{sentence}; of the held-out rewards, {', '.join(f'{n} {_compare(last, n)}' for n in last.judges)}."
-
-
-def _describe_norm(history: Sequence[Evaluation]) -> str:
-    """A sentence to append on the norm of the last model's predictions, if it is known. It decides nothing."""
-    ratio = _mean(history[-1], PREDICTION_NORM) / _mean(history[0], PREDICTION_NORM)
-    if len(history) == 1 or math.isnan(ratio):
-        return ""
-    advice = ": look for oversharpened or oversaturated images" if ratio >= INFLATED else ""
-    return f" The norm of the predictions is {ratio:.2f} times the base model's{advice}."
-
-
-def _compare(evaluation: Evaluation, name: str) -> str:
-    gain = evaluation.gains.get(name)
-    if gain is None or not gain.excludes_zero:
-        return "is not significantly different from the base model's"
-    return f"is {'above' if gain.mean > 0 else 'below'} the base model's"
-
-
-def _mean(evaluation: Evaluation, name: str) -> float:
+def _get_mean(evaluation: Evaluation, name: str) -> float:
     return evaluation.metrics[name].mean if name in evaluation.metrics else math.nan
 
 
-def _peak(history: Sequence[Evaluation], name: str) -> Evaluation:
-    return max((e for e in history if not math.isnan(_mean(e, name))), key=lambda e: _mean(e, name), default=history[0])
-
-
-def _half_width(evaluation: Evaluation, name: str) -> float:
+def _get_half_width(evaluation: Evaluation, name: str) -> float:
     interval = evaluation.gains.get(name) or evaluation.metrics.get(name)
     return math.nan if interval is None else (interval.high - interval.low) / 2
 
 
-def _change(now: Evaluation, before: Evaluation, name: str, *, seeds_per_prompt: int, level: float) -> Interval:
-    """How much a reward has changed between two evaluations, with the interval of the paired differences."""
-    if name not in now.per_sample or name not in before.per_sample:
+def _find_peak(history: Sequence[Evaluation], name: str) -> Evaluation:
+    """Return the evaluation with the highest mean of a metric, or the base model's if none has it."""
+    measured = [evaluation for evaluation in history if not math.isnan(_get_mean(evaluation, name))]
+    return max(measured, key=lambda evaluation: _get_mean(evaluation, name), default=history[0])
+
+
+def _compute_change(
+    after: Evaluation, before: Evaluation, name: str, *, seeds_per_prompt: int, level: float
+) -> Interval:
+    """Return the mean paired difference of a reward between two evaluations, with its interval."""
+    if name not in after.per_sample or name not in before.per_sample:
         return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)
-    return _paired(now.per_sample[name], before.per_sample[name], seeds_per_prompt, level)
+    return _bootstrap_difference(after.per_sample[name], before.per_sample[name], seeds_per_prompt, level)
 
 
-@lru_cache(maxsize=4096)  # each verdict looks at all earlier evaluations again
-def _paired(now: tuple[float, ...], before: tuple[float, ...], seeds_per_prompt: int, level: float) -> Interval:
-    prompts = _prompt_of_each(len(now), seeds_per_prompt)
-    return paired_interval(np.subtract(now, before), prompts, level=level)
+@lru_cache(maxsize=4096)  # each verdict checks all earlier evaluations again
+def _bootstrap_difference(
+    after: tuple[float, ...], before: tuple[float, ...], seeds_per_prompt: int, level: float
+) -> Interval:
+    clusters = _label_prompts(len(after), seeds_per_prompt)
+    return paired_interval(np.subtract(after, before), clusters, level=level)
+
+
+# ------------------------------------------------------------------------------------------------ messages
+
+
+def _describe_over_optimization(name: str, num_held_out_rewards: int) -> str:
+    message = f"Over-optimized: the trained reward improved, but the held-out reward {name} dropped from its peak"
+    if num_held_out_rewards > 1:
+        message += ", and no other held-out reward improved"
+    return message + "."
+
+
+def _describe_plateau(metric: str, patience: int) -> str:
+    subject = "the accuracy on held-out pairs" if metric == HELD_OUT_PAIRS else "the reward"
+    period = "the last evaluation" if patience == 1 else f"the last {patience} evaluations"
+    return f"Plateau: {subject} has not improved significantly in {period}."
+
+
+def _describe_progress(last: Evaluation) -> str:
+    """Describe the gains without intervals: tables show those of the exported round, which account for selection."""
+    accuracy = last.metrics.get(HELD_OUT_PAIRS)
+    if accuracy is not None:
+        return (
+            f"The model prefers the chosen sample in {accuracy.mean:.0%} of {accuracy.count} held-out pairs "
+            f"(95% interval: {accuracy.low:.0%} to {accuracy.high:.0%})."
+        )
+
+    direction = _get_direction(last, "reward")
+    if direction == "up":
+        change = f"improved by {last.gains['reward'].mean:.3g} over the base model"
+    elif direction == "down":
+        change = f"dropped by {-last.gains['reward'].mean:.3g} compared with the base model"
+    else:
+        change = "did not differ significantly from the base model's"
+    sentences = [f"In the last evaluation, the reward {change}."]
+    if not last.judges:
+        sentences.append("There is no held-out reward to confirm this.")
+
+    held_out_changes = {
+        "up": "also improved" if direction == "up" else "improved",
+        "down": "dropped",
+        "unchanged": "did not change significantly",
+    }
+    for held_out_direction, held_out_change in held_out_changes.items():
+        names = [name for name in last.judges if _get_direction(last, name) == held_out_direction]
+        if len(names) == 1:
+            sentences.append(f"The held-out reward {names[0]} {held_out_change}.")
+        elif names:
+            sentences.append(f"The held-out rewards {', '.join(names[:-1])} and {names[-1]} {held_out_change}.")
+    return " ".join(sentences)
+
+
+def _get_direction(evaluation: Evaluation, name: str) -> Direction:
+    """Return the sign of a gain over the base model, if it is significant."""
+    gain = evaluation.gains.get(name)
+    if gain is None or not gain.excludes_zero:
+        return "unchanged"
+    return "up" if gain.mean > 0 else "down"
+
+
+def _describe_norm(history: Sequence[Evaluation]) -> str:
+    """Return a sentence to append on the last model's prediction norm, if it is known. It never affects the verdict."""
+    ratio = _get_mean(history[-1], PREDICTION_NORM) / _get_mean(history[0], PREDICTION_NORM)
+    if len(history) == 1 or math.isnan(ratio):
+        return ""
+    advice = ", so check for oversharpened or oversaturated images" if ratio >= HIGH_NORM_RATIO else ""
+    return f" The prediction norm is {ratio:.2f} times the base model's{advice}."

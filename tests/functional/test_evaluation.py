@@ -227,8 +227,17 @@ def test_reward_and_held_out_reward_rising_together_is_healthy():
     found = judged(at(0.0, oracle=0.0), at(0.5, oracle=0.3), at(1.0, oracle=0.4))
     assert (found.kind, found.best) == ("healthy", 2)
     assert found.message == (
-        "In the last evaluation, reward is above the base model's by 1; of the held-out rewards, oracle is above the "
-        "base model's."
+        "In the last evaluation, the reward improved by 1 over the base model. "
+        "The held-out reward oracle also improved."
+    )
+
+
+def test_verdict_groups_held_out_rewards_by_direction():
+    base = at(0.0, a=0.0, b=0.0, c=0.0, d=0.0)
+    assert judged(base, at(-1.0, a=0.5, b=-0.5, c=0.01, d=0.5)).message == (
+        "In the last evaluation, the reward dropped by 1 compared with the base model. "
+        "The held-out rewards a and d improved. The held-out reward b dropped. "
+        "The held-out reward c did not change significantly."
     )
 
 
@@ -238,7 +247,8 @@ def test_the_base_alone_is_healthy():
 
 def test_without_a_held_out_reward_the_verdict_says_that_nothing_confirms_the_reward():
     assert judged(at(0.0), at(1.0)).message == (
-        "In the last evaluation, reward is above the base model's by 1. No held-out reward confirms it."
+        "In the last evaluation, the reward improved by 1 over the base model. "
+        "There is no held-out reward to confirm this."
     )
 
 
@@ -247,8 +257,7 @@ def test_a_rising_reward_with_a_falling_held_out_reward_is_over_optimized():
     found = judged(*history)
     assert (found.kind, found.alarm) == ("over-optimized", True)
     assert found.message == (
-        "Over-optimized: reward has risen, but held-out oracle has fallen since its best evaluation, and no held-out "
-        "reward has risen."
+        "Over-optimized: the trained reward improved, but the held-out reward oracle dropped from its peak."
     )
     # .45 is not surely below .5, and .3 is: the model of the third evaluation is the one to keep
     assert found.best == 2
@@ -292,7 +301,7 @@ def test_lost_diversity_is_a_collapse_whatever_the_rewards_say():
     history = [at(0.0, oracle=0.0), at(0.5, oracle=0.3, diversity=0.6), at(1.0, oracle=0.6, diversity=0.45)]
     found = judged(*history)
     assert (found.kind, found.alarm, found.best) == ("collapsed", True, 1)
-    assert found.message == "Collapsed: diversity has fallen to 45% of the base model's."
+    assert found.message == "Collapsed: sample diversity dropped to 45% of the base model's."
 
 
 def test_first_over_optimized_model_is_the_fallback_if_all_have_an_alarm():
@@ -356,7 +365,7 @@ def test_a_rollback_is_to_the_best_held_out_round_and_a_warning_keeps_the_best_t
 
 @pytest.mark.parametrize(
     ("norm", "words"),
-    [(0.52, "1.04 times the base model's."), (0.6, "1.20 times the base model's: look for oversharpened or")],
+    [(0.52, "1.04 times the base model's."), (0.6, "1.20 times the base model's, so check for oversharpened or")],
 )
 def test_the_verdict_compares_the_norm_of_predictions_and_does_not_judge_by_it(norm: float, words: str):
     def judged(*norms: float) -> Verdict:
@@ -367,7 +376,7 @@ def test_the_verdict_compares_the_norm_of_predictions_and_does_not_judge_by_it(n
         ]
         return compute_run_verdict(EvaluationConfig(seeds_per_prompt=1), reports_of(*history))
 
-    assert f" The norm of the predictions is {words}" in judged(0.5, norm).message
+    assert f" The prediction norm is {words}" in judged(0.5, norm).message
     assert judged(0.5, norm).kind == "healthy" and "norm" not in judged(0.5).message
 
 
@@ -419,5 +428,5 @@ def test_the_exported_round_keeps_its_means_and_must_be_evaluated_as_the_run_say
     [found] = get_export_evaluations(reports, Verdict(kind="healthy", message="", best=2), 2)
     assert found.metrics == rounds[1].metrics
     assert found.gains["brightness"].mean == rounds[1].gains["brightness"].mean
-    with pytest.raises(DataError, match="4 samples, which are not 3 for each prompt"):
+    with pytest.raises(DataError, match="4 samples.*evaluation.seeds_per_prompt"):
         get_export_evaluations(reports, Verdict(kind="healthy", message="", best=2), 3)

@@ -30,7 +30,7 @@ def test_weighted_error_is_weight_times_error_with_gradients_to_the_error_alone(
 
 def test_gold_weighs_each_token_by_its_likelihood_of_which_no_gradient_is_taken():
     log_prob_BT = torch.tensor([[0.5, 0.05], [0.25, 1.0]]).log().requires_grad_()  # the second text has one token
-    loss_B, metrics = gold_loss(log_prob_BT, torch.tensor([2.0, 0.5]), least=0.1)
+    loss_B, metrics = gold_loss(log_prob_BT, torch.tensor([2.0, 0.5]), min_importance=0.1)
     expected = [-2 * (0.5 * math.log(0.5) + 0.1 * math.log(0.05)), -0.5 * 0.25 * math.log(0.25)]
     torch.testing.assert_close(loss_B, torch.tensor(expected))
     loss_B.sum().backward()
@@ -64,9 +64,9 @@ def errors(*values: float) -> tuple[torch.Tensor, ...]:
     ("settings", "expected"),
     [
         ({}, 0.437488),
-        ({"kind": "cdpo", "label_smoothing": 0.1}, 0.9 * 0.437488 + 0.1 * 1.037488),
-        ({"kind": "sigmoid", "label_smoothing": 0.1}, 0.437488),  # the smoothing is cdpo's
-        ({"kind": "ipo"}, 0.01),  # (.6 - 1/2)^2
+        ({"loss_type": "cdpo", "label_smoothing": 0.1}, 0.9 * 0.437488 + 0.1 * 1.037488),
+        ({"loss_type": "sigmoid", "label_smoothing": 0.1}, 0.437488),  # the smoothing is cdpo's
+        ({"loss_type": "ipo"}, 0.01),  # (.6 - 1/2)^2
     ],
 )
 def test_each_preference_loss_is_its_formula(settings: dict, expected: float):
@@ -95,7 +95,7 @@ def test_the_gradient_of_dpo_is_beta_times_how_wrong_the_margin_is():
 
 @pytest.mark.parametrize(("kind", "start"), [("sigmoid", math.log(2)), ("cdpo", math.log(2)), ("ipo", 0.25)])
 def test_where_policy_and_reference_agree_there_is_no_margin_and_the_accuracy_is_a_half(kind, start: float):
-    loss_B, metrics = dpo_loss(*errors(0.5, 0.9, 0.5, 0.9), beta=2500.0, kind=kind, label_smoothing=0.3)
+    loss_B, metrics = dpo_loss(*errors(0.5, 0.9, 0.5, 0.9), beta=2500.0, loss_type=kind, label_smoothing=0.3)
     assert loss_B.item() == pytest.approx(start, abs=1e-12)
     assert metrics["margin"].item() == 0.0 and metrics["accuracy"].item() == 0.5
 
@@ -107,10 +107,10 @@ def test_ipo_stops_at_its_margin_and_cdpo_at_its_label_noise_where_dpo_goes_on()
         assert winner_B.grad is not None
         return winner_B.grad.item()
 
-    assert slope(1 / 8, kind="ipo") == pytest.approx(0.0, abs=1e-12)  # h = 1 / (2 beta)
-    assert slope(1 / 16, kind="ipo") > 0 > slope(1 / 4, kind="ipo")
+    assert slope(1 / 8, loss_type="ipo") == pytest.approx(0.0, abs=1e-12)  # h = 1 / (2 beta)
+    assert slope(1 / 16, loss_type="ipo") > 0 > slope(1 / 4, loss_type="ipo")
     sure = math.log(0.9 / 0.1) / 4.0  # sigmoid(beta h) = 1 - .1
-    assert slope(sure, kind="cdpo", label_smoothing=0.1) == pytest.approx(0.0, abs=1e-12)
+    assert slope(sure, loss_type="cdpo", label_smoothing=0.1) == pytest.approx(0.0, abs=1e-12)
     assert slope(1 / 4) > 0.0 and slope(sure) > 0.0
 
 

@@ -193,7 +193,7 @@ def test_cross_validation_leaves_the_pairs_of_a_prompt_out_together():
 
 
 def test_weights_without_a_finite_best_are_refused():
-    with pytest.raises(DataError, match="some weights explain all 3 overall preferences"):
+    with pytest.raises(DataError, match="linearly separable"):
         fit_objective_weights(["a"], np.array([[1.0], [2.0], [0.5]]), apart(3))
     with pytest.raises(DataError, match="b: all pairs have equal scores"):
         fit_objective_weights(["a", "b"], np.array([[1.0, 0.0], [-1.0, 0.0]]), apart(2))

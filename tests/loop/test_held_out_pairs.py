@@ -48,7 +48,7 @@ def test_held_out_pairs_say_how_often_the_model_prefers_what_was_chosen(tmp_path
     share, gain = aligned.metrics[HELD_OUT_PAIRS], aligned.gains[HELD_OUT_PAIRS]
     assert share.mean == 0.9 and 0.5 < share.low < 0.9 < share.high <= 1 and gain.low == share.low - 0.5
     assert "reward" not in aligned.metrics
-    assert "prefers the chosen side in 90% of 20 held-out pairs" in result.verdict.message
+    assert "90% of 20 held-out pairs" in result.verdict.message
     assert HELD_OUT_PAIRS in result.report_path.read_text(encoding="utf-8")
     assert read_metrics(result.folder / "metrics.jsonl")[1].evaluations[0].metrics[HELD_OUT_PAIRS] == share
 

@@ -1,1 +1,1 @@
-"""One file for each algorithm: how it turns scored samples into a training set, and the training set into a loss."""
+"""Alignment algorithms. Each selects training examples from scored samples, and computes their loss."""

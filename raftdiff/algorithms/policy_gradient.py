@@ -1,5 +1,7 @@
-"""Policy gradients through denoising steps: DDPO (Black et al., arXiv 2305.13301) and, for flow-matching models,
-Flow-GRPO (Liu et al., arXiv 2505.05470). For texts, through tokens: GRPO (Shao et al., arXiv 2402.03300).
+"""Policy gradients over denoising steps or tokens: DDPO, Flow-GRPO and GRPO.
+
+For diffusion models this is DDPO (Black et al., arXiv 2305.13301), for flow-matching models Flow-GRPO (Liu et al.,
+arXiv 2505.05470), and for language models GRPO (Shao et al., arXiv 2402.03300).
 
 Sampling is a chain of Gaussian steps. Each step is an action a = x_{t-1} in the state s = (prompt, t, x_t), and its
 reward is that of the final image. Let r = p(x_{t-1} | x_t) / p_old(x_{t-1} | x_t) be the ratio, and A the advantage of
@@ -8,34 +10,34 @@ the image within its prompt:
     clipped:  L = -min(r A, clamp(r, 1 - clip, 1 + clip) A),   several updates on one round's samples (DDPO-IS)
     score:    L = -A log p(x_{t-1} | x_t),                     one update (DDPO-SF)
 
-Two more forms bound how far a Gaussian step may drift from the one that was sampled. With equal stds, its drift is D =
-|mean - mean_old|^2 / (2 std^2):
+Two more forms bound how far a Gaussian step may drift from the one that was sampled. The drift is their KL divergence,
+which for equal stds is D = |mean - mean_old|^2 / (2 std^2):
 
     divergence:  L = -r A, without a gradient where D >= clip and (r - 1) A > 0   (Flow-DPPO, arXiv 2606.11025, eq. 18)
     normalized:  the clipped loss with r = exp(std (log p - log p_old + D))       (GRPO-Guard, arXiv 2510.22319, eq. 8)
 
 The second removes the bias of the log-ratio, whose mean is -D and not 0, and its dependence on the std. Its loss is
-divided by the length of the step, so that all steps count alike.
+divided by the length of the step, so that all steps count equally.
 
 log p is the mean over the latent dimensions, as in both authors' code. The clip range of 1e-4 depends on that. Guidance
 is part of the policy: steps are replayed with the guidance scale of sampling, with gradients through both predictions.
 
 A text is a chain of tokens. Each token is an action in the state of all tokens before it, and log p is its
 log-probability. All tokens of a text have the text's advantage, and the loss is averaged over them. A whole text is one
-row of training.
+training example.
 
 Departures from the papers:
 - the mean and std of a prompt's rewards are those of its K samples in the round, not running statistics as in DDPO;
 - the KL penalty of a step is exact: |mean - mean_ref|^2 / (2 std^2), averaged over dimensions. Flow-GRPO's code divides
   by 2 s^2, without the dt of std^2 = s^2 |dt|, so its weight is 1 / |dt| times ours. The penalty of a token is an
   estimate (Schulman's k3);
-- in the first update of a round, p_old is the replayed p itself, so that rounding cannot clip it. In 16 bits, the
-  default clip range is widened to what rounding alone reaches in later updates;
+- in the first update of a round, p_old is the replayed p itself, so that rounding cannot clip it. In 16-bit
+  precision, the default clip range is widened to cover the rounding error of later updates;
 - the last step of flow matching is skipped (`last_step`), as in Flow-GRPO's code. Its std is so small that it makes up
   half of the squared gradient;
-- GRPO-Guard divides by lengths in time. Here they are relative to the mean step, which leaves the scale of the loss;
+- GRPO-Guard divides by the step size dt. Here it is relative to the mean step, which keeps the scale of the loss;
 - a step without noise, such as DDIM's last one to alpha_bar = 1, has no density and is not trained on;
-- ratios of tokens are those of the whole distribution at the sampling temperature, even if top-p cut it off.
+- ratios of tokens are those of the whole distribution at the sampling temperature, even if top-p truncated it.
 """
 
 from __future__ import annotations
@@ -63,10 +65,12 @@ logger = logging.getLogger(__name__)
 
 Form = Literal["clipped", "score", "divergence", "normalized"]
 
+# Default clip ranges
 STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5, "normalized": 2e-6}
 TOKEN_CLIP = 0.2
-MAX_DRIFT = 0.1  # of a step before the first update; about 1 if its noise could not be drawn again
-MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens that rounding may change beyond its bound
+
+MAX_DRIFT = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
+MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens whose rounding error may exceed its bound
 FP32_ROUNDING = 1e-4  # the largest `log_prob_rounding` of a policy that computes in fp32
 PERTURBATION = 1 / 128  # of the machine epsilon: about 1% of the perturbed values round to another number
 
@@ -76,41 +80,43 @@ class PolicyGradient(Algorithm):
     """DDPO, Flow-GRPO and GRPO: make steps or tokens of good samples more likely, and of bad samples less likely."""
 
     noise_level: PositiveFloat = 1.0
-    """Noise level of the denoising steps: DDIM's eta. For flow-matching models set .7, Flow-GRPO's a."""
+    """Noise level of the denoising steps: DDIM's eta. For flow-matching models set 0.7, Flow-GRPO's a."""
     form: Form = "clipped"
-    """`clipped`: importance sampling, with several updates a round; `score`: one update a round; `divergence`: as
-    `clipped`, but bounds the divergence of each denoising step instead of its ratio (Flow-DPPO); `normalized`: as
-    `clipped`, with ratios on one scale for all denoising steps (GRPO-Guard)."""
+    """`clipped`: PPO's clipped objective, with several updates per round; `score`: REINFORCE, with one update per
+    round; `divergence`: like `clipped`, but bounds the KL divergence of each denoising step instead of its ratio
+    (Flow-DPPO); `normalized`: like `clipped`, with ratios on the same scale for all denoising steps (GRPO-Guard)."""
     clip: PositiveFloat | None = None
-    """How far a ratio may move from 1, or a step diverge, before its gradient stops. If absent, .2 for tokens. For
-    denoising steps, whose log-densities are means over dimensions, 1e-4, or 1e-5 for `divergence` and 2e-6 for
-    `normalized`; in 16 bits, more if rounding alone exceeds that. A given value that rounding exceeds is rejected."""
+    """Clip range: how far a ratio may move from 1, or a step diverge, before its gradient stops. Defaults to 0.2 for
+    tokens. For denoising steps, whose log-densities are means over dimensions, it defaults to 1e-4, or 1e-5 for
+    `divergence` and 2e-6 for `normalized`. In 16-bit precision, a default below the rounding error is widened, and an
+    explicit value below it is an error."""
     std: StdScope = "group"
-    """Std to divide advantages by: of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
+    """Normalize advantages by the std of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
     """Added to the std, so that a prompt with almost equal rewards does not get huge advantages."""
     max_advantage: PositiveFloat = 5.0
     """Advantages are clipped to plus and minus this value."""
     kl_beta: NonNegativeFloat = 0.0
     """Weight of the KL penalty towards the base model: exact for a denoising step, per latent dimension, and estimated
-    for a token. For flow matching it is Flow-GRPO's beta times the length of a step: .0044 for their .04, at 10 steps.
+    for a token. For flow matching it is Flow-GRPO's beta times the step size: 0.0044 for their 0.04, at 10 steps.
     0 turns it off and saves a forward pass."""
     steps_per_sample: PositiveInt | None = None
-    """Number of denoising steps to train on in each trajectory, chosen at random for each sample. All if absent."""
+    """Number of denoising steps to train on in each trajectory, chosen at random for each sample. Defaults to all."""
 
     last_step: bool = False
     """Whether to train on the last step of flow-matching models too, where the density is by far the steepest."""
     window: PositiveInt | None = None
     """Number of consecutive steps that have noise and are trained on. The others are deterministic (MixGRPO, arXiv
-    2507.21802). All steps if absent."""
+    2507.21802). Defaults to all steps."""
     window_rounds: PositiveInt = 1
-    """Rounds before the window moves on by one step. After the last position it returns to the first."""
+    """Number of rounds after which the window advances by one step. It wraps around at the end."""
 
     trains_on = "own samples"
     min_samples_per_prompt = 2
 
     @property
     def supported_policies(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
+        """Image policies, and text policies for the forms that do not need Gaussian steps."""
         return (ImagePolicy,) if self._bounds_drift else (ImagePolicy, TextPolicy)
 
     @property
@@ -118,111 +124,132 @@ class PolicyGradient(Algorithm):
         return self.form in ("divergence", "normalized")
 
     def validate(self, config: RunConfig) -> None:
-        """Raise ConfigError if the trained policy would not be the one that sampled, or would have nothing to learn."""
+        """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""
         steps = config.trajectory_length
-        refused = {
-            f"kl_beta must be 0 with form: {self.form}": self._bounds_drift and self.kl_beta > 0,
-            f"steps_per_sample must be at most the {steps} sampling steps": (self.steps_per_sample or 0) > steps,
-            f"window must be at most {self._max_window(steps)} of the {steps} sampling steps": (self.window or 0)
-            > self._max_window(steps),
-            "last_step must be false: the last step of sampling.trajectory_sampler: cps has no density": self.last_step
-            and config.sampling.trajectory_sampler == "cps",
-            "training.steps must be 1 with form: score, which is only valid for one update; set training.batch_size "
-            "to the number of samples in a round times their steps": self.form == "score"
-            and config.training.steps != 1,
-        }
-        if reasons := [reason for reason, applies in refused.items() if applies] + find_off_policy_settings(config):
-            raise ConfigError(f"policy gradients: {'; '.join(reasons)}")
+        max_window = self._get_max_window(steps)
+        problems = []
+        if self._bounds_drift and self.kl_beta > 0:
+            problems.append(f"kl_beta must be 0 with form: {self.form}")
+        if self.steps_per_sample is not None and self.steps_per_sample > steps:
+            problems.append(f"steps_per_sample must be at most the {steps} sampling steps")
+        if self.window is not None and self.window > max_window:
+            problems.append(f"window must be at most {max_window} of the {steps} sampling steps")
+        if self.last_step and config.sampling.trajectory_sampler == "cps":
+            problems.append("last_step must be false: the last step of sampling.trajectory_sampler: cps has no density")
+        if self.form == "score" and config.training.steps != 1:
+            problems.append(
+                "training.steps must be 1 with form: score, which is only valid for one update; set "
+                "training.batch_size to the number of samples in a round times their steps"
+            )
+        problems.extend(find_off_policy_settings(config))
+        if problems:
+            raise ConfigError(f"policy gradients: {'; '.join(problems)}")
 
     def passes(self, steps: int) -> int:
-        """Those of the policy and, for the KL penalty, of the base model."""
-        return 3 + (self.kl_beta > 0)
+        """Count the passes of the policy and, for the KL penalty, the base model. See `Algorithm.passes`."""
+        return 3 + int(self.kl_beta > 0)
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """The steps of each sample to train on, weighted by the sample's advantage. Samples with an advantage of 0 are
-        skipped, because they would teach nothing."""
-        advantage = group_relative_advantages(groups, deviation=self.std, floor=self.std_floor)
-        samples = [scored.sample for group in groups for scored in group.scored if advantage.get(scored.sample.id)]
-        if skipped := len(advantage) - len(samples):
-            logger.info("round %d: %d of %d samples have no advantage over others", round, skipped, len(advantage))
-        limit = self.max_advantage
-        return [
-            Example(sample=sample, weight=min(max(advantage[sample.id], -limit), limit), step=step)
-            for sample in samples
-            for step in self._choose_steps(sample, round, seed)
-        ]
+        """Select the steps to train on, weighted by their sample's clipped advantage. See `Algorithm.select`.
+
+        Samples with zero advantage are skipped, because they have no policy gradient.
+        """
+        advantages = group_relative_advantages(groups, std_scope=self.std, eps=self.std_floor)
+        samples = []
+        for group in groups:
+            for scored in group.scored:
+                if advantages.get(scored.sample.id, 0.0) != 0:
+                    samples.append(scored.sample)
+        num_skipped = len(advantages) - len(samples)
+        if num_skipped:
+            logger.info("round %d: skipping %d of %d samples with zero advantage", round, num_skipped, len(advantages))
+
+        examples = []
+        for sample in samples:
+            weight = min(max(advantages[sample.id], -self.max_advantage), self.max_advantage)
+            for step in self._choose_steps(sample, round, seed):
+                examples.append(Example(sample=sample, weight=weight, step=step))
+        return examples
 
     def noise(self, round: int, steps: int) -> NoiseLevel:
-        """The noise level of each step. With a window, only the steps in the round's window have noise."""
+        """Return the noise level, which is 0 for steps outside the round's window. See `Algorithm.noise`."""
         if self.window is None:
             return self.noise_level
-        first = (round - 1) // self.window_rounds % (self._max_window(steps) - self.window + 1)
-        return [self.noise_level if first <= step < first + self.window else 0.0 for step in range(steps)]
+        num_positions = self._get_max_window(steps) - self.window + 1
+        start = ((round - 1) // self.window_rounds) % num_positions
+        return [self.noise_level if start <= step < start + self.window else 0.0 for step in range(steps)]
 
-    def _max_window(self, steps: int) -> int:
-        """Number of steps that a window can cover."""
+    def _get_max_window(self, steps: int) -> int:
+        """Return the number of steps that a window can cover."""
         return steps if self.last_step else max(1, steps - 1)
 
     def _choose_steps(self, sample: Sample, round: int, seed: int) -> list[int | None]:
         steps = sample.steps
         if not self.last_step and sample.trajectory is not None and sample.trajectory.is_flow_matching:
             last = len(sample.trajectory.log_prob_T) - 1
-            steps = [step for step in steps if step != last] or steps  # keep a single step
+            earlier_steps = [step for step in steps if step != last]
+            if earlier_steps:  # never drop the only step
+                steps = earlier_steps
         if self.steps_per_sample is None or self.steps_per_sample >= len(steps):
             return steps
         rng = np.random.default_rng([seed, round, sample.seed])
-        return [steps[i] for i in sorted(rng.choice(len(steps), self.steps_per_sample, replace=False))]
+        indices = rng.choice(len(steps), self.steps_per_sample, replace=False)
+        return [steps[index] for index in sorted(indices)]
 
     def measure_rounding(self, policy: Any, examples: Iterable[Example]) -> float:
+        """Measure the rounding error of the ratios, or of the drift. See `Algorithm.measure_rounding`."""
         if policy.log_prob_rounding <= FP32_ROUNDING:
             return 0.0
-        changes = [self._replay_change(policy, example) for example in examples]
-        rounding = estimate_rounding(changes, policy.log_prob_rounding)
-        default = TOKEN_CLIP if isinstance(policy, TextPolicy) else STEP_CLIP[self.form]
+        deviations = [self._measure_replay_deviation(policy, example) for example in examples]
+        rounding = estimate_rounding(deviations, policy.log_prob_rounding)
+        default_clip = TOKEN_CLIP if isinstance(policy, TextPolicy) else STEP_CLIP[self.form]
         if self.clip is not None:
             check_clip(self.clip, rounding)
-        elif rounding > default:
+        elif rounding > default_clip:
             logger.info(
-                "rounding alone exceeds the default algorithm.options.clip of %.0e, so the run uses %.1e; "
-                "model.dtype and training.precision: fp16 round 8 times finer than bf16",
-                default,
+                "the rounding error exceeds the default algorithm.options.clip of %.0e, so the run uses %.1e; with "
+                "model.dtype and training.precision set to fp16, the error is 8 times smaller than with bf16",
+                default_clip,
                 rounding,
             )
         return rounding
 
-    def _replay_change(self, policy: Any, example: Example) -> torch.Tensor:
+    def _measure_replay_deviation(self, policy: Any, example: Example) -> torch.Tensor:
         """Replay an example under the model that sampled it, and return what `clip` is compared with, float32 [T]."""
         if example.step is None:
             return measure_ratio_deviation(policy, example)
-        # A replay can repeat every rounding of sampling, which no replay after an update does.
+        # An exact replay can reproduce the rounding errors of sampling, which no replay after an update does.
         example = _perturb_state(example, PERTURBATION * policy.log_prob_rounding)
         if not self._bounds_drift:
             return measure_ratio_deviation(policy, example)
         log_prob_BT, drift_BT, std_BT = policy.log_prob_and_drift([example.sample], [example.step])
         if self.form == "divergence":
             return drift_BT[0].cpu()
-        old_T = example.sample.log_prob_T(example.step).to(log_prob_BT.device)
-        return (std_BT * (log_prob_BT - old_T + drift_BT))[0].expm1().abs().cpu()
+        old_log_prob_T = example.sample.log_prob_T(example.step).to(log_prob_BT.device)
+        log_ratio_BT = std_BT * (log_prob_BT - old_log_prob_T + drift_BT)
+        return log_ratio_BT[0].expm1().abs().cpu()
 
     def loss(self, policy: Any, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """The loss of each step or completion, and how far its ratios have moved.
+        """Compute the policy gradient loss of each denoising step or completion. See `Algorithm.loss`.
 
         Raises:
             TrainingError: ratios differ from 1 before the first update, so another model generated the samples.
         """
         if self._bounds_drift:
-            return self._bounded_loss(policy, batch)
+            return self._compute_drift_bounded_loss(policy, batch)
         kl_BT = None
         if self.kl_beta:
             log_prob_BT, kl_BT = policy.log_prob_and_kl(batch.samples, batch.steps)
         else:
             log_prob_BT = policy.log_prob(batch.samples, batch.steps)
-        old_BT, mask_BT = batch.sampled_log_prob()
+        old_log_prob_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
-            check_ratio(log_prob_BT, old_BT, mask_BT, policy.log_prob_rounding)
-            old_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
-        loss_B, metrics = ppo_clip_loss(log_prob_BT, old_BT, batch.weight_B[:, None], mask_BT, clip=self._clip(batch))
-        if self.form == "score":
+            check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
+            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
+
+        advantage_BT = batch.weight_B[:, None]
+        loss_B, metrics = ppo_clip_loss(log_prob_BT, old_log_prob_BT, advantage_BT, mask_BT, clip=self._get_clip(batch))
+        if self.form == "score":  # logs the same metrics
             loss_B = -batch.weight_B * masked_mean(log_prob_BT, mask_BT)
         if kl_BT is not None:
             kl_B = masked_mean(kl_BT, mask_BT)
@@ -230,30 +257,37 @@ class PolicyGradient(Algorithm):
             metrics["kl"] = kl_B.detach()
         return loss_B, metrics
 
-    def _bounded_loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """The loss of Flow-DPPO or GRPO-Guard."""
+    def _compute_drift_bounded_loss(
+        self, policy: ImagePolicy, batch: Batch
+    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        """Compute the loss of Flow-DPPO or GRPO-Guard."""
         log_prob_BT, drift_BT, std_BT = policy.log_prob_and_drift(batch.samples, batch.steps)
-        old_BT, mask_BT = batch.sampled_log_prob()
+        old_log_prob_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
-            check_ratio(log_prob_BT, old_BT, mask_BT, policy.log_prob_rounding)
-            if (most := float(drift_BT.detach().max())) > MAX_DRIFT:
+            check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
+            largest_drift = float(drift_BT.detach().max())
+            if largest_drift > MAX_DRIFT:
                 raise TrainingError(
-                    f"before the first update, a step has drifted by {most:.1e}: the noise of sampling could not be "
-                    f"drawn again for form: {self.form}; set form: clipped"
+                    f"before the first update, a step has drifted by {largest_drift:.1e}: the sampling noise could not "
+                    f"be reproduced, which form: {self.form} needs; set form: clipped"
                 )
-            old_BT = log_prob_BT.detach()  # the ratio is 1 and the drift 0; any difference is rounding
+            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1 and the drift 0; any difference is rounding
             drift_BT = torch.zeros_like(drift_BT)
-        advantage_BT, clip = batch.weight_B[:, None], self._clip(batch)
-        if self.form == "divergence":
-            return dppo_loss(log_prob_BT, old_BT, advantage_BT, drift_BT, mask_BT, limit=clip)
-        log_ratio_BT = std_BT * (log_prob_BT - old_BT + drift_BT)
-        loss_B, metrics = ppo_clip_loss(log_ratio_BT, torch.zeros_like(old_BT), advantage_BT, mask_BT, clip=clip)
-        length_B = batch.weight_B.new_tensor([_relative_length(e) for e in batch.examples])
-        return loss_B / length_B, metrics | {"drift": masked_mean(drift_BT.detach(), mask_BT)}
 
-    def _clip(self, batch: Batch) -> float:
-        default = TOKEN_CLIP if batch.steps[0] is None else STEP_CLIP[self.form]
-        return self.clip or max(default, batch.rounding)
+        advantage_BT = batch.weight_B[:, None]
+        clip = self._get_clip(batch)
+        if self.form == "divergence":
+            return dppo_loss(log_prob_BT, old_log_prob_BT, advantage_BT, drift_BT, mask_BT, max_drift=clip)
+        log_ratio_BT = std_BT * (log_prob_BT - old_log_prob_BT + drift_BT)
+        zero_BT = torch.zeros_like(old_log_prob_BT)  # the log-ratio already includes log p_old
+        loss_B, metrics = ppo_clip_loss(log_ratio_BT, zero_BT, advantage_BT, mask_BT, clip=clip)
+        step_size_B = batch.weight_B.new_tensor([_compute_relative_step_size(example) for example in batch.examples])
+        metrics["drift"] = masked_mean(drift_BT.detach(), mask_BT)
+        return loss_B / step_size_B, metrics
+
+    def _get_clip(self, batch: Batch) -> float:
+        default_clip = TOKEN_CLIP if batch.steps[0] is None else STEP_CLIP[self.form]
+        return self.clip or max(default_clip, batch.rounding)
 
 
 def _perturb_state(example: Example, relative_size: float) -> Example:
@@ -262,80 +296,120 @@ def _perturb_state(example: Example, relative_size: float) -> Example:
     assert trajectory is not None and example.step is not None
     states = trajectory.states.clone()
     states[example.step] *= 1 + relative_size
-    return replace(example, sample=replace(example.sample, trajectory=replace(trajectory, states=states)))
+    sample = replace(example.sample, trajectory=replace(trajectory, states=states))
+    return replace(example, sample=sample)
+
+
+def _compute_relative_step_size(example: Example) -> float:
+    """Return the size dt of an example's denoising step, divided by the mean over its trajectory."""
+    assert example.sample.trajectory is not None and example.step is not None
+    step_size_T = -example.sample.trajectory.times.diff()
+    return float(step_size_T[example.step] / step_size_T.mean())
 
 
 def measure_ratio_deviation(policy: ImagePolicy | TextPolicy, example: Example) -> torch.Tensor:
-    """Return |ratio - 1| of an example's denoising step or tokens, float32 [T] on the CPU."""
+    """Measure how far the probability ratios of an example are from 1.
+
+    Args:
+        policy: the policy to replay the example with.
+        example: a denoising step or a completion, with its log-probabilities at sampling time.
+
+    Returns:
+        |ratio - 1| of the step or of each token, float32 [T] on the CPU.
+    """
     log_prob_T = policy.log_prob([example.sample], [example.step])[0].cpu()
     return (log_prob_T - example.sample.log_prob_T(example.step)).expm1().abs()
 
 
-def estimate_rounding(changes: Sequence[torch.Tensor], limit: float) -> float:
-    """Return the smallest clip range that at most the fraction `MAX_ROUNDED_FRACTION` of the changes exceed.
+def estimate_rounding(deviations: Sequence[torch.Tensor], limit: float) -> float:
+    """Estimate the rounding error of the quantity that the loss clips.
 
     Args:
-        changes: how far each replayed step or token is from sampling, float32 [T] for each example.
-        limit: the most that rounding explains. `check_ratio` reports what is beyond it.
+        deviations: how far each replayed step or token is from sampling, float32 [T] for each example.
+        limit: the largest deviation that rounding can explain. Larger ones and NaN count as `limit`; `check_ratio`
+            reports them.
+
+    Returns:
+        The smallest clip range that at most the fraction `MAX_ROUNDED_FRACTION` of the deviations exceed.
     """
-    change_N = torch.cat(list(changes)).nan_to_num(nan=limit).clamp(max=limit)
-    return float(change_N.quantile(1 - MAX_ROUNDED_FRACTION, interpolation="higher"))
+    deviation_N = torch.cat(list(deviations)).nan_to_num(nan=limit).clamp(max=limit)
+    return float(deviation_N.quantile(1 - MAX_ROUNDED_FRACTION, interpolation="higher"))
 
 
 def check_clip(clip: float, rounding: float) -> None:
-    """Raise ConfigError if rounding alone exceeds the clip range, which would then drop gradients at random."""
+    """Check that the clip range covers the rounding error. Otherwise clipping would drop gradients at random.
+
+    Args:
+        clip: the configured clip range.
+        rounding: the result of `estimate_rounding`.
+
+    Raises:
+        ConfigError: the rounding error is larger.
+    """
     if rounding > clip:
         raise ConfigError(
-            f"algorithm.options.clip is {clip:g}, but rounding alone moves a tenth of the ratios by {rounding:.1e} or "
+            f"algorithm.options.clip is {clip:g}, but 10% of the ratios have a rounding error of {rounding:.1e} or "
             "more, so gradients would be dropped at random: set a larger clip in the run's config.yaml and resume, or "
             "start a new run with model.dtype and training.precision set to fp32"
         )
 
 
-def _relative_length(example: Example) -> float:
-    """The length of an example's denoising step in time, where the mean step of its trajectory has 1."""
-    assert example.sample.trajectory is not None and example.step is not None
-    length_T = -example.sample.trajectory.times.diff()
-    return float(length_T[example.step] / length_T.mean())
-
-
 def find_off_policy_settings(config: RunConfig) -> list[str]:
-    """List the settings of a run under which the trained policy would not be the one that sampled."""
-    refused = {
-        "training.ema_decay must be 0: the moving average would be sampled": config.training.ema_decay > 0,
-        "adapter.dropout must be 0: it would change the ratios": config.adapter.dropout > 0,
-    }
-    return [reason for reason, applies in refused.items() if applies]
+    """Find the settings under which the trained policy would differ from the one that generates the samples.
+
+    Args:
+        config: the settings of the run.
+
+    Returns:
+        An error message for each such setting.
+    """
+    problems = []
+    if config.training.ema_decay > 0:
+        problems.append("training.ema_decay must be 0: samples would come from the EMA")
+    if config.adapter.dropout > 0:
+        problems.append("adapter.dropout must be 0: it would change the probability ratios")
+    return problems
 
 
 def check_ratio(
     log_prob_BT: torch.Tensor, old_log_prob_BT: torch.Tensor, mask_BT: torch.Tensor, tolerance: float
 ) -> None:
-    """Check that likelihoods before the first update are those of sampling.
+    """Check that the log-probabilities before the first update match those at sampling time.
 
-    If another model had sampled, nearly all of them would differ. Rounding in a large model exceeds its bound only at a
-    few very unlikely tokens.
+    If another model had sampled, nearly all of them would differ. The rounding error of a large model exceeds its bound
+    only at a few very unlikely tokens, so a few mismatches only log a warning.
+
+    Args:
+        log_prob_BT: the log-probabilities under the policy, [B, T].
+        old_log_prob_BT: the log-probabilities at sampling time, [B, T].
+        mask_BT: [B, T], False for padding.
+        tolerance: the largest |ratio - 1| that rounding can explain.
 
     Raises:
-        TrainingError: more than a tenth of the ratios differ from 1 by more than rounding explains. For fewer, log a
-            warning.
+        TrainingError: more than 10% of the ratios are outside the tolerance, or one is not finite.
     """
-    change_N = ((log_prob_BT.detach() - old_log_prob_BT).exp() - 1).abs()[mask_BT]
-    beyond, worst = int((~(change_N <= tolerance)).sum()), float(change_N.max())
-    if not beyond:
+    ratio_BT = (log_prob_BT.detach() - old_log_prob_BT).exp()
+    deviation_N = (ratio_BT - 1).abs()[mask_BT]
+    is_close_N = deviation_N <= tolerance  # False for NaN
+    num_mismatches = int((~is_close_N).sum())
+    max_deviation = float(deviation_N.max())
+    if not num_mismatches:
         return
-    if beyond <= MAX_ROUNDED_FRACTION * len(change_N) and math.isfinite(worst):
+    if num_mismatches <= MAX_ROUNDED_FRACTION * len(deviation_N) and math.isfinite(max_deviation):
         logger.warning(
             "before the first update, %d of %d probability ratios differ from 1 by up to %.1e, but rounding explains "
-            "at most %.0e. This is common for very unlikely tokens in 16 bits, and training.precision: fp32 avoids it. "
-            "The run stops if more than a tenth of the ratios do",
-            *(beyond, len(change_N), worst, tolerance),
+            "at most %.0e. This is common for very unlikely tokens in 16-bit precision, and training.precision: fp32 "
+            "avoids it. The run stops if more than a tenth of the ratios are affected",
+            num_mismatches,
+            len(deviation_N),
+            max_deviation,
+            tolerance,
         )
         return
     raise TrainingError(
-        f"before the first update, a probability ratio differs from 1 by {worst:.1e}, but rounding explains at most "
-        f"{tolerance:.0e}: the model in training is not the one that sampled. Likely causes: a moving average or "
-        "another adapter was sampled, dropout is on, the samples in the run folder were generated on another device or "
-        "with other package versions, or the pipeline changes guided predictions beyond u + g (c - u), which "
+        f"before the first update, a probability ratio differs from 1 by {max_deviation:.1e}, but rounding explains at "
+        f"most {tolerance:.0e}: the model in training is not the one that sampled. Likely causes: the samples came "
+        "from the EMA or another adapter, dropout is on, the samples in the run folder were generated on another "
+        "device or with other package versions, or the pipeline changes guided predictions beyond u + g (c - u), which "
         "sampling.guidance_scale: 1 avoids"
     )

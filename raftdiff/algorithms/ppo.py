@@ -1,13 +1,13 @@
-"""PPO for texts: Proximal Policy Optimization (Schulman et al., arXiv 1707.06347) with a value head and a penalty for
-leaving the base model (Ziegler et al., arXiv 1909.08593).
+"""PPO for texts: Proximal Policy Optimization (Schulman et al., arXiv 1707.06347).
 
-Each token is an action in the state of all tokens before it. Its reward is the penalty, and the last token also gets
-the reward r of the text:
+As in Ziegler et al. (arXiv 1909.08593), it has a value head and a KL penalty towards the base model. Each token is an
+action, and the tokens before it are the state. Its reward is the KL penalty, and the last token also gets the reward r
+of the text:
 
     r_t = -beta (log p_old(y_t) - log p_ref(y_t)) + [t = T] r,
     A_t = sum_k (gamma lambda)^k delta_{t+k},   delta_t = r_t + gamma V_old(t+1) - V_old(t),   R_t = A_t + V_old(t)
 
-The advantages A are standardized over all tokens of the round. With rho = p / p_old, the loss of a token is
+The advantages A are whitened over all tokens of the round. With rho = p / p_old, the loss of a token is
 
     L = max(-rho A, -clamp(rho, 1 - clip, 1 + clip) A) + value_coefficient max((V - R)^2, (V_clipped - R)^2) / 2,
     V_clipped = V_old + clamp(V - V_old, -value_clip, value_clip)
@@ -15,14 +15,14 @@ The advantages A are standardized over all tokens of the round. With rho = p / p
 and the loss of a batch is its mean over tokens. KL is the mean of log p_old(y) - log p_ref(y) over the N texts of a
 round. After the round, beta adapts to it:
 
-    beta <- beta (1 + N / horizon clamp(KL / target - 1, -.2, .2))
+    beta <- beta (1 + N / horizon clamp(KL / target - 1, -0.2, 0.2))
 
 Departures from the papers:
 - the mean over tokens uses the mean length of the round's texts, not of each batch, so that batches can be split
   freely;
 - the penalty is that of the policy that sampled, at the sampling temperature and over the whole vocabulary, even if
-  top-p cut it off;
-- a text that was cut off at its maximum length ends there, like one that ended by itself;
+  top-p truncated the distribution;
+- a text that was truncated at the maximum length is treated like one that ended by itself;
 - `scale_rewards` divides rewards by their std in the round, not by a running one.
 """
 
@@ -60,23 +60,23 @@ class Ppo(Algorithm):
     """PPO: make tokens more likely if the text turns out better than a value head expected."""
 
     clip: PositiveFloat = 0.2
-    """How far a token's ratio may move from 1 before its gradient stops."""
+    """Clip range: how far a token's probability ratio may move from 1 before its gradient stops."""
     value_clip: PositiveFloat = 0.2
-    """How far a value may move from its value while sampling before its gradient stops, in units of the reward."""
+    """Clip range of the value head around its predictions at sampling time, on the scale of the reward."""
     value_coefficient: NonNegativeFloat = 0.1
-    """Weight of the value head's loss."""
+    """Weight of the value loss."""
     gamma: UnitInterval = 1.0
     """Discount factor of later rewards, per token."""
     gae_lambda: UnitInterval = 0.95
-    """How much advantages rely on actual rewards (1) instead of the value head's estimates after the token (0)."""
+    """Lambda of generalized advantage estimation: 1 uses the actual returns, 0 the value of the next token."""
     kl_coefficient: NonNegativeFloat = 0.05
-    """Weight of the penalty for leaving the base model. With `kl_target`, this is the weight in the first round."""
+    """Weight of the KL penalty towards the base model. With `kl_target`, this is the initial weight."""
     kl_target: PositiveFloat | None = 6.0
-    """Target for the divergence of a text from the base model, in nats. The weight adapts to reach it. None keeps the
-    weight."""
+    """Target KL divergence of a text from the base model, in nats. The weight of the penalty adapts to reach it. `null`
+    keeps the weight fixed."""
     kl_horizon: PositiveFloat = 10_000.0
-    """Number of texts after which the weight has changed by the relative error of the divergence, which counts as at
-    most a fifth."""
+    """Horizon of the adaptive KL controller: over this many texts, the weight changes by the relative error of the
+    divergence, which is clipped to 20%."""
     scale_rewards: bool = False
     """Divide the rewards of texts by their std in the round."""
     max_reward: PositiveFloat | None = None
@@ -87,48 +87,61 @@ class Ppo(Algorithm):
     trains_on = "own samples"
 
     def validate(self, config: RunConfig) -> None:
-        """Raise ConfigError if the trained policy would not be the one that sampled."""
-        if reasons := find_off_policy_settings(config):
-            raise ConfigError(f"PPO: {'; '.join(reasons)}")
+        """Reject settings that make training off-policy. See `Algorithm.validate`."""
+        problems = find_off_policy_settings(config)
+        if problems:
+            raise ConfigError(f"PPO: {'; '.join(problems)}")
 
     def phase(self, round: int, reports: Sequence[RoundReport]) -> Phase:
-        """Sample new texts in every round. The weight of the penalty follows from the divergence in earlier rounds."""
+        """Sample new texts, with the KL coefficient adapted to earlier rounds. See `Algorithm.phase`."""
         coefficient = self.kl_coefficient
         for report in reports:
             if self.kl_target is not None and report.scored:
-                kl, share = report.rewards["log_ratio"], report.scored / self.kl_horizon
-                coefficient = update_kl_coefficient(coefficient, kl, target=self.kl_target, share=share)
+                kl = report.rewards["log_ratio"]
+                step_size = report.scored / self.kl_horizon
+                coefficient = update_kl_coefficient(coefficient, kl, target=self.kl_target, step_size=step_size)
         return Phase(sampled_round=round, kl_coefficient=coefficient)
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """All texts that have a reward, with the advantage and return of each token, weighted by their length.
+        """Compute the advantages and returns of the tokens of every text that has a reward. See `Algorithm.select`.
+
+        Each text is weighted by its relative length, so that the mean over texts is a mean over tokens.
 
         Raises:
             DataError: a text was generated without a value head.
         """
-        texts = [scored for group in groups for scored in group.scored]
+        texts: list[ScoredSample] = []
+        for group in groups:
+            texts.extend(group.scored)
         if not texts:
             return []
-        values, advantages = [], []
+
+        values = []
+        advantages = []
         for scored, reward in zip(texts, self._transform_rewards(texts), strict=True):
-            value_T, reference_T = _sampled_values(scored.sample)
-            reward_T = phase.kl_coefficient * (reference_T - scored.sample.log_prob_T(None))
+            value_T, reference_log_prob_T = _get_rollout_outputs(scored.sample)
+            reward_T = phase.kl_coefficient * (reference_log_prob_T - scored.sample.log_prob_T(None))
             reward_T[-1] += reward
+            advantage_T = compute_gae(reward_T.tolist(), value_T.tolist(), gamma=self.gamma, gae_lambda=self.gae_lambda)
             values.append(value_T)
-            advantages.append(compute_gae(reward_T.tolist(), value_T.tolist(), gamma=self.gamma, decay=self.gae_lambda))
-        mean_length = sum(map(len, values)) / len(values)
-        return [
-            Example(
-                sample=scored.sample,
-                weight=len(value_T) / mean_length,
-                advantage_T=torch.tensor(white_T, dtype=torch.float32),
-                return_T=torch.tensor(advantage_T) + value_T,
+            advantages.append(advantage_T)
+
+        whitened = whiten(advantages)
+        mean_length = sum(len(value_T) for value_T in values) / len(values)
+        examples = []
+        for scored, value_T, advantage_T, whitened_T in zip(texts, values, advantages, whitened, strict=True):
+            examples.append(
+                Example(
+                    sample=scored.sample,
+                    weight=len(value_T) / mean_length,
+                    advantage_T=torch.tensor(whitened_T, dtype=torch.float32),
+                    return_T=torch.tensor(advantage_T) + value_T,
+                )
             )
-            for scored, value_T, advantage_T, white_T in zip(texts, values, advantages, whiten(advantages), strict=True)
-        ]
+        return examples
 
     def _transform_rewards(self, texts: Sequence[ScoredSample]) -> list[float]:
-        """The rewards of the texts, scaled and clipped."""
+        """Return the rewards of the texts, scaled and clipped."""
         reward_N = np.array([reward_key(scored) for scored in texts])
         if self.scale_rewards:
             reward_N = reward_N / (reward_N.std() or 1.0)  # equal rewards stay as they are
@@ -136,40 +149,49 @@ class Ppo(Algorithm):
         return reward_N.clip(-limit, limit).tolist()
 
     def measure_rounding(self, policy: TextPolicy, examples: Iterable[Example]) -> float:
+        """Measure the rounding error of the token ratios. See `Algorithm.measure_rounding`."""
         if policy.log_prob_rounding <= FP32_ROUNDING:
             return 0.0
-        changes = [measure_ratio_deviation(policy, example) for example in examples]
-        rounding = estimate_rounding(changes, policy.log_prob_rounding)
+        deviations = [measure_ratio_deviation(policy, example) for example in examples]
+        rounding = estimate_rounding(deviations, policy.log_prob_rounding)
         check_clip(self.clip, rounding)
         return rounding
 
     def loss(self, policy: TextPolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """The weighted loss of each text over its tokens, and how far ratios and values have moved.
+        """Compute the weighted policy and value loss of each text. See `Algorithm.loss`.
 
         Raises:
             TrainingError: ratios differ from 1 before the first update, so another model generated the texts.
         """
         log_prob_BT, value_BT = policy.log_prob_and_value(batch.samples)
-        old_BT, mask_BT = batch.sampled_log_prob()
+        old_log_prob_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
-            check_ratio(log_prob_BT, old_BT, mask_BT, policy.log_prob_rounding)
-            old_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
+            check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
+            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
 
         def pad(rows: Iterable[torch.Tensor | None]) -> torch.Tensor:
-            return to_device(pad_rows([row_T for row_T in rows if row_T is not None])[0], log_prob_BT.device)
+            padded_BT, _ = pad_rows([row_T for row_T in rows if row_T is not None])
+            return to_device(padded_BT, log_prob_BT.device)
 
-        old_value_BT, reference_BT = map(pad, zip(*map(_sampled_values, batch.samples), strict=True))
+        rollout_outputs = [_get_rollout_outputs(sample) for sample in batch.samples]
+        old_value_BT = pad(value_T for value_T, _ in rollout_outputs)
+        reference_log_prob_BT = pad(log_prob_T for _, log_prob_T in rollout_outputs)
         advantage_BT = pad(example.advantage_T for example in batch.examples)
         return_BT = pad(example.return_T for example in batch.examples)
-        policy_B, metrics = ppo_clip_loss(log_prob_BT, old_BT, advantage_BT, mask_BT, clip=self.clip)
-        value_B, value_metrics = clipped_value_loss(value_BT, old_value_BT, return_BT, mask_BT, clip=self.value_clip)
-        kl_B = masked_mean(log_prob_BT.detach() - reference_BT, mask_BT)
-        loss_B = batch.weight_B * (policy_B + self.value_coefficient * value_B)
-        return loss_B, metrics | value_metrics | {"policy_loss": policy_B.detach(), "kl": kl_B}
+
+        policy_loss_B, metrics = ppo_clip_loss(log_prob_BT, old_log_prob_BT, advantage_BT, mask_BT, clip=self.clip)
+        value_loss_B, value_metrics = clipped_value_loss(
+            value_BT, old_value_BT, return_BT, mask_BT, clip=self.value_clip
+        )
+        loss_B = batch.weight_B * (policy_loss_B + self.value_coefficient * value_loss_B)
+        metrics.update(value_metrics)
+        metrics["policy_loss"] = policy_loss_B.detach()
+        metrics["kl"] = masked_mean(log_prob_BT.detach() - reference_log_prob_BT, mask_BT)
+        return loss_B, metrics
 
 
-def _sampled_values(sample: Sample) -> tuple[torch.Tensor, torch.Tensor]:
-    """The value and the base model's log-probability of each token at the time of sampling, float32 [T]."""
+def _get_rollout_outputs(sample: Sample) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the values and the base model's log-probabilities that were stored at sampling time, float32 [T]."""
     completion = sample.completion
     if completion is None or completion.value_T is None or completion.reference_log_prob_T is None:
         raise DataError(f"sample {sample.id} has no values for its tokens; generate it again")

@@ -1,14 +1,14 @@
-"""Reward-weighted regression (Peters and Schaal, 2007; for text-to-image, Lee et al., arXiv 2302.12192, and the
-baseline RWR of DDPO, arXiv 2305.13301).
+"""Reward-weighted regression (RWR; Peters and Schaal, 2007).
 
-It trains on every sample, with higher weights for better ones:
+For text-to-image models, see Lee et al. (arXiv 2302.12192) and the RWR baseline of DDPO (arXiv 2305.13301). It trains
+on every sample, with higher weights for better ones:
 
     minimize E_x sum_k w_k * -log pi(y_k|x),   w_k = K * softmax_k(r(x, y_k) / beta)
 
 Departures from the papers:
 - weights are normalized within each prompt, not over the batch, so that all prompts count equally. A prompt's weights
   add up to the number of its scored samples, so their mean is 1, the weight of a plain sample;
-- for images, the denoising error of `Policy.per_sample_loss` replaces -log pi as its surrogate.
+- for images, the denoising loss (`Policy.per_sample_loss`) is a surrogate for -log pi.
 
 A low beta approaches RAFT's `local` selection. A high beta approaches equal training on all samples.
 """
@@ -33,25 +33,25 @@ class Rwr(Algorithm):
     """Fine-tune on all of the model's own samples, weighted by exp(reward / beta) within each prompt."""
 
     beta: PositiveFloat = 1.0
-    """Temperature, in units of the combined reward. By default, these are stds over the round's samples."""
+    """Softmax temperature, on the scale of the combined reward, which by default is standardized over the round."""
     min_weight: UnitInterval = 0.0
-    """Discard samples with a smaller weight, where 1 is the mean. Each sample costs a pass, and these teach little."""
+    """Discard samples with a smaller weight, to save compute. The mean weight is 1."""
 
     min_samples_per_prompt = 2
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """The samples of each prompt with a weight of at least `min_weight`, the best first."""
-        return [
-            example for group in groups for example in self._weight_samples(group) if example.weight >= self.min_weight
-        ]
-
-    def _weight_samples(self, group: Group) -> list[Example]:
-        ranked = rank_group(group)
-        if not ranked:
-            return []
-        weights = softmax_weights([reward_key(scored) for scored in ranked], self.beta)
-        return [Example(sample=s.sample, weight=weight) for s, weight in zip(ranked, weights, strict=True)]
+        """Select the samples with a weight of at least `min_weight`, best first. See `Algorithm.select`."""
+        examples = []
+        for group in groups:
+            ranked = rank_group(group)
+            if not ranked:
+                continue
+            weights = softmax_weights([reward_key(scored) for scored in ranked], self.beta)
+            for scored, weight in zip(ranked, weights, strict=True):
+                if weight >= self.min_weight:
+                    examples.append(Example(sample=scored.sample, weight=weight))
+        return examples
 
     def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """The weighted error of each sample."""
+        """Compute the weighted negative log-likelihood or denoising loss of each sample. See `Algorithm.loss`."""
         return weighted_loss(policy.per_sample_loss(batch.samples, batch.noise), batch.weight_B)

@@ -61,7 +61,7 @@ def test_no_option_takes_nan(name: str):
         ("rest", {"thresholds": []}, "option 'thresholds': Tuple should have at least 1 item"),
         ("rest", {"thresholds": 0.9}, "option 'thresholds': Input should be a valid tuple"),
         ("rest", {"thresholds": [70, 90]}, "Input should be less than or equal to 1, found 70"),
-        ("rest", {"thresholds": [0.7, 0.7]}, "needs a higher one"),
+        ("rest", {"thresholds": [0.7, 0.7]}, "increasing"),
         ("rest", {"thresholds": [0.9, 1.0], "rule": "global"}, "no scaled reward is above 1"),
         ("rwr", {"min_weight": 1.1}, "option 'min_weight': Input should be less than or equal to 1"),
         ("policy-gradient", {"form": "divergence", "kl_beta": 0.1}, "kl_beta must be 0 with form: divergence"),

@@ -58,29 +58,29 @@ def rows(options: dict[str, Any], groups: Sequence[Group], *, round: int = 1, se
 def test_advantages_are_in_deviations_of_the_prompts_own_rewards():
     a, c = math.sqrt(1.5), 1.0  # 1 / sqrt(2 / 3), and 2 / 2
     expected = {"a-0": -a, "a-1": 0.0, "a-2": a, "b-0": 0.0, "b-1": 0.0, "b-2": 0.0, "c-0": -c, "c-2": c}
-    assert group_relative_advantages(GROUPS, deviation="group", floor=0.0) == pytest.approx(expected)
+    assert group_relative_advantages(GROUPS, std_scope="group", eps=0.0) == pytest.approx(expected)
 
 
 def test_advantages_in_deviations_of_the_round_keep_their_prompts_means():
     deviation = math.sqrt(169 / 8 - (33 / 8) ** 2)  # of 1 2 3 5 5 5 4 8
     expected = {"a-0": -1.0, "a-1": 0.0, "a-2": 1.0, "b-0": 0.0, "b-1": 0.0, "b-2": 0.0, "c-0": -2.0, "c-2": 2.0}
-    found = group_relative_advantages(GROUPS, deviation="batch", floor=0.0)
+    found = group_relative_advantages(GROUPS, std_scope="batch", eps=0.0)
     assert found == pytest.approx({name: value / deviation for name, value in expected.items()})
 
 
 def test_the_floor_keeps_the_advantages_small_where_rewards_almost_agree():
     almost = [group("a", 1.0, 1.0 + 1e-6)]
-    assert group_relative_advantages(almost, deviation="group", floor=0.0)["a-1"] == pytest.approx(1.0, rel=1e-6)
-    assert group_relative_advantages(almost, deviation="group", floor=1e-4)["a-1"] == pytest.approx(
+    assert group_relative_advantages(almost, std_scope="group", eps=0.0)["a-1"] == pytest.approx(1.0, rel=1e-6)
+    assert group_relative_advantages(almost, std_scope="group", eps=1e-4)["a-1"] == pytest.approx(
         5e-7 / 1.005e-4, rel=1e-4
     )
 
 
 def test_rewards_that_are_all_the_same_give_no_advantage_however_they_round():
     for value in (0.1, 1 / 3, 1e9 + 0.3):
-        found = group_relative_advantages([group("a", *[value] * 7)], deviation="group", floor=0.0)
+        found = group_relative_advantages([group("a", *[value] * 7)], std_scope="group", eps=0.0)
         assert list(found.values()) == [0.0] * 7
-    assert group_relative_advantages([], deviation="batch", floor=0.0) == {}
+    assert group_relative_advantages([], std_scope="batch", eps=0.0) == {}
 
 
 # -- selection ---------------------------------------------------------------------------------------------------------
@@ -257,7 +257,7 @@ def test_the_penalty_is_the_kl_of_a_step_to_the_base_model_by_the_dimension():
 def test_flow_dppo_holds_back_steps_that_drift_too_far_and_would_go_further(advantage, ratio, drift, slope):
     log_prob = torch.tensor([[math.log(ratio)]], requires_grad=True)
     one, every = torch.ones(1, 1), torch.ones(1, 1, dtype=torch.bool)
-    loss_B, metrics = dppo_loss(log_prob, 0 * one, advantage * one, drift * one, every, limit=0.1)
+    loss_B, metrics = dppo_loss(log_prob, 0 * one, advantage * one, drift * one, every, max_drift=0.1)
     assert loss_B.item() == pytest.approx(-advantage * ratio)
     [gradient] = torch.autograd.grad(loss_B.sum(), log_prob)
     assert gradient.item() == pytest.approx(slope)
@@ -311,7 +311,7 @@ def test_training_a_model_that_is_not_the_one_that_sampled_is_refused():
     batch = walk_batch(policy, 1.0, -1.0)
     with torch.no_grad():
         policy.color += 1e-3
-    with pytest.raises(TrainingError, match=r"differs from 1 by .*rounding explains.*moving average.*guidance_scale"):
+    with pytest.raises(TrainingError, match=r"differs from 1 by .*rounding explains.*EMA.*guidance_scale"):
         PolicyGradient().loss(policy, batch)
     PolicyGradient().loss(policy, replace(batch, updates=1))
     policy.log_prob_rounding = 0.1  # a coarser arithmetic

@@ -146,13 +146,14 @@ def share_of_a(texts: Sequence[str], prompts: Sequence[str]) -> list[float]:
 
 def test_advantages_of_tokens_sum_the_surprises_that_follow():
     """delta = (-.5, 0 + .5 * 4 - 2, 1 - 4) = (-.5, 0, -3), and each A = delta + .5 * .5 * the next."""
-    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=0.5, decay=0.5) == [-0.6875, -0.75, -3.0]
-    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, decay=1.0) == [
+    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=0.5, gae_lambda=0.5) == [-0.6875, -0.75, -3.0]
+    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, gae_lambda=1.0) == [
         -0.5,
         -1.0,
         -3.0,
     ]  # what came, less V
-    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, decay=0.0) == [0.5, 2.0, -3.0]  # the surprise alone
+    # the TD error alone
+    assert compute_gae([0.5, 0.0, 1.0], [2.0, 2.0, 4.0], gamma=1.0, gae_lambda=0.0) == [0.5, 2.0, -3.0]
 
 
 def test_whitening_is_over_the_tokens_of_all_texts():
@@ -176,11 +177,12 @@ def test_a_value_that_has_left_its_range_is_held_to_the_worse_of_both_errors():
 
 
 def test_the_penalty_follows_the_divergence_by_at_most_a_fifth_a_horizon():
-    assert update_kl_coefficient(0.1, 6.6, target=6.0, share=0.5) == pytest.approx(0.105)
-    assert update_kl_coefficient(0.1, 60.0, target=6.0, share=0.5) == pytest.approx(0.11)
-    assert update_kl_coefficient(0.1, -1.0, target=6.0, share=0.5) == pytest.approx(0.09)
-    assert update_kl_coefficient(0.1, 0.0, target=6.0, share=70.0) == pytest.approx(0.08)  # a round beyond the horizon
-    assert update_kl_coefficient(0.1, 6.0, target=6.0, share=1.0) == 0.1
+    assert update_kl_coefficient(0.1, 6.6, target=6.0, step_size=0.5) == pytest.approx(0.105)
+    assert update_kl_coefficient(0.1, 60.0, target=6.0, step_size=0.5) == pytest.approx(0.11)
+    assert update_kl_coefficient(0.1, -1.0, target=6.0, step_size=0.5) == pytest.approx(0.09)
+    # a round beyond the horizon
+    assert update_kl_coefficient(0.1, 0.0, target=6.0, step_size=70.0) == pytest.approx(0.08)
+    assert update_kl_coefficient(0.1, 6.0, target=6.0, step_size=1.0) == 0.1
 
 
 # -- selection ---------------------------------------------------------------------------------------------------------
@@ -384,7 +386,7 @@ def test_ppo_raises_the_reward_over_several_epochs_and_holds_the_divergence(tmp_
     share = 32 / 100
     assert coefficients[:2] == pytest.approx([0.02, 0.02 * (1 - 0.2 * share)])
     for r, before, after in zip(rounds, coefficients, coefficients[1:], strict=False):
-        assert after == update_kl_coefficient(before, r.rewards["log_ratio"], target=0.3, share=share)
+        assert after == update_kl_coefficient(before, r.rewards["log_ratio"], target=0.3, step_size=share)
     assert max(coefficients) > 0.02
 
 

@@ -1,1 +1,1 @@
-"""Methods that noise finished samples again and learn from their advantages: one file each, on a common base."""
+"""Algorithms that add noise to finished samples and train on their advantages: DiffusionNFT and RAM."""

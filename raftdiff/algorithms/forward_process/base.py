@@ -1,7 +1,7 @@
-"""What the methods on the forward process share: DiffusionNFT and RAM.
+"""The base class of DiffusionNFT and RAM, which train on the forward (noising) process.
 
-They replay no sampling step. Finished samples are noised again, as in RAFT, so any sampler works. The samples come from
-the moving average of the weights, which is also the old policy in each loss.
+They replay no sampling step. Noise is added to finished samples, as in RAFT, so any sampler works. The samples come
+from the EMA of the weights, which is also the old policy in each loss.
 """
 
 from __future__ import annotations
@@ -25,67 +25,85 @@ from raftdiff.functional.selection import StdScope, group_relative_advantages
 
 @dataclass(frozen=True, kw_only=True)
 class ForwardProcessAlgorithm(Algorithm):
-    """Learn from the advantages of finished samples that are noised again."""
+    """Base class of algorithms that add noise to finished samples and train on their advantages."""
 
     max_advantage: PositiveFloat = 5.0
     """Advantages are clipped to plus and minus this value."""
     std: StdScope = "group"
-    """Std to divide advantages by: of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
+    """Normalize advantages by the std of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
     """Added to the std, so that a prompt with almost equal rewards does not get huge advantages."""
     norm_weight: NonNegativeFloat = 0.0
-    """Weight of NormGuard's penalty on predictions that are larger than the base model's, against oversharpened images
-    (arXiv 2606.27771)."""
+    """Weight of NormGuard's penalty (arXiv 2606.27771) on predictions with a larger norm than the base model's, which
+    counters oversharpening."""
 
     supported_policies = (ImagePolicy,)
     trains_on = "own samples"
     min_samples_per_prompt = 2
 
     def validate(self, config: RunConfig) -> None:
-        """Raise ConfigError if there is no moving average to sample."""
+        """Require an EMA of the weights to sample from. See `Algorithm.validate`."""
         if not config.training.ema_decay:
             raise ConfigError(
-                f"{config.algorithm.name}: training.ema_decay must be above 0: the moving average is sampled"
+                f"{config.algorithm.name}: training.ema_decay must be above 0, because samples come from the EMA"
             )
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """Every sample that has an advantage within its prompt, which is clipped and becomes its weight."""
-        advantage, limit = self.advantages(groups), self.max_advantage
-        return [
-            Example(sample=scored.sample, weight=min(max(advantage[scored.sample.id], -limit), limit))
-            for group in groups
-            for scored in group.samples
-            if scored.sample.id in advantage
-        ]
+        """Select every sample that has an advantage, with the clipped advantage as weight. See `Algorithm.select`."""
+        advantages = self.compute_advantages(groups)
+        examples = []
+        for group in groups:
+            for scored in group.samples:
+                if scored.sample.id in advantages:
+                    weight = min(max(advantages[scored.sample.id], -self.max_advantage), self.max_advantage)
+                    examples.append(Example(sample=scored.sample, weight=weight))
+        return examples
 
-    def advantages(self, groups: Sequence[Group]) -> dict[str, float]:
-        """Map the id of each sample that has a finite reward to its advantage."""
-        return group_relative_advantages(groups, deviation=self.std, floor=self.std_floor)
+    def compute_advantages(self, groups: Sequence[Group]) -> dict[str, float]:
+        """Compute group-relative advantages.
+
+        Args:
+            groups: the scored samples of each prompt.
+
+        Returns:
+            The unclipped advantage of each sample with a finite reward, by sample id.
+        """
+        return group_relative_advantages(groups, std_scope=self.std, eps=self.std_floor)
 
     def loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """The loss of each example. Policy, average and base model share noise, timesteps and dropped prompts."""
+        """Compute `compute_objective` plus the norm penalty. See `Algorithm.loss`."""
 
+        # The policy, its EMA and the base model all get the same noise, timesteps and caption dropout.
         @cache
-        def base() -> torch.Tensor:
+        def predict_base() -> torch.Tensor:
             with torch.no_grad(), policy.reference():
                 return policy.denoised(batch.samples, batch.noise).prediction
 
         with torch.no_grad(), batch.use_ema():
-            old = policy.denoised(batch.samples, batch.noise)
-        new = policy.denoised(batch.samples, batch.noise)
-        loss_B, metrics = self.objective(new, old, base, batch.weight_B)
+            old_output = policy.denoised(batch.samples, batch.noise)
+        output = policy.denoised(batch.samples, batch.noise)
+        loss_B, metrics = self.compute_objective(output, old_output, predict_base, batch.weight_B)
         if not self.norm_weight:
             return loss_B, metrics
-        excess_B, norms = norm_guard_penalty(new.prediction, base())
-        return loss_B + self.norm_weight * excess_B, metrics | norms
+        penalty_B, penalty_metrics = norm_guard_penalty(output.prediction, predict_base())
+        return loss_B + self.norm_weight * penalty_B, metrics | penalty_metrics
 
     @abstractmethod
-    def objective(
-        self, new: DenoiserOutput, old: DenoiserOutput, base: Callable[[], torch.Tensor], advantage_B: torch.Tensor
+    def compute_objective(
+        self,
+        output: DenoiserOutput,
+        old_output: DenoiserOutput,
+        predict_base: Callable[[], torch.Tensor],
+        advantage_B: torch.Tensor,
     ) -> tuple[torch.Tensor, Metrics]:
-        """The loss of each example without the penalty on the norm, and metrics, both [B].
+        """Compute the loss of each example, without the norm penalty.
 
         Args:
-            new, old: predictions of the policy, with gradients, and of the one that sampled.
-            base: returns the base model's prediction, [B, ...], for one more pass.
+            output: the output of the policy, with gradients.
+            old_output: the output of the old policy, which is the EMA.
+            predict_base: returns the base model's prediction, [B, ...]. The first call costs a forward pass.
+            advantage_B: the clipped advantages, [B].
+
+        Returns:
+            The losses [B] with gradients, and metrics [B] to log.
         """

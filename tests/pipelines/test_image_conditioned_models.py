@@ -56,7 +56,7 @@ def test_images_get_the_sizes_of_their_pictures_if_none_is_set(family, tmp_path)
 
 def test_a_second_picture_is_refused_where_one_is_taken():
     both: tuple[InputImage, ...] = (make_input_image("image", 0), make_input_image("image", 1))
-    with pytest.raises(ConfigError, match="FluxKontextPipeline takes one picture as `image`, and a prompt has 2"):
+    with pytest.raises(ConfigError, match="FluxKontextPipeline .*`image`.* 2"):
         make_policy("flux-kontext").sample([Prompt(text="a", input_images={"image": both})], [0])
 
 

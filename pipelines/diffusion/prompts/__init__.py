@@ -1,0 +1,1 @@
+"""Conditioning of diffusion pipelines: prompts, input images and their cached encodings."""

@@ -1,4 +1,4 @@
-"""The pictures of prompts, as arguments for a call of the pipeline."""
+"""Convert the input images of prompts to arguments of a pipeline call."""
 
 from __future__ import annotations
 
@@ -25,33 +25,36 @@ from raftdiff.pipelines.pipeline_utils import get_denoiser, get_encode_method_na
 from .encodings import LruCache
 from .ragged import check_shapes
 
-Pictures = Mapping[str, tuple[InputImage, ...]]
+# FLUX.2, FLUX.1 Kontext, GLM-Image, Helios, Qwen-Image 2.1 and Z-Image Omni also generate from text alone.
 OPTIONAL_IMAGE_PIPELINES = {
-    f"{name}Pipeline"
-    for name in (
-        "Flux2",
-        "Flux2Klein",
-        "FluxKontext",
-        "GlmImage",
-        "Helios",
-        "HeliosPyramid",
-        "QwenImage21",
-        "ZImageOmni",
-    )
+    "Flux2Pipeline",
+    "Flux2KleinPipeline",
+    "FluxKontextPipeline",
+    "GlmImagePipeline",
+    "HeliosPipeline",
+    "HeliosPyramidPipeline",
+    "QwenImage21Pipeline",
+    "ZImageOmniPipeline",
 }
-"""Pipelines whose `image` is optional. The table of `AutoPipelineForText2Image` has them too, but it imports all
-pipelines, and fails if one of them does."""
-AUTO_ADJUST_ARGUMENTS = ("use_resolution_binning", "enable_prompt_rewrite", "use_pe")
-"""Arguments of pipelines that otherwise denoise another size than they are asked for, or let a language model rewrite
-the prompt. Training would repeat that in each step."""
-UNLIMITED = 1_000_000  # tokens; transformers writes 1e30 for a tokenizer without a limit
-MIN_SIDE = 64  # pixels; some pipelines refuse smaller pictures
-MAX_DECODED_BYTES = 64 << 20  # bytes of decoded pictures that stay in memory
+"""Pipelines whose `image` argument is optional. The mapping of `AutoPipelineForText2Image` lists them too, but it
+imports every pipeline and fails if any import fails."""
+
+AUTO_ADJUST_ARGUMENTS = (
+    "use_resolution_binning",  # PixArt, Sana, Hunyuan-DiT, PRX
+    "enable_prompt_rewrite",  # LongCat-Image
+    "use_pe",  # ERNIE-Image
+)
+"""Pipeline arguments to turn off. They change the requested size, or let a language model rewrite the prompt, which
+training would repeat in every step."""
+
+UNLIMITED = 1_000_000  # tokens; transformers reports 1e30 for a tokenizer without a limit
+MIN_SIDE = 64  # pixels; some pipelines reject smaller input images
+MAX_DECODED_BYTES = 64 << 20  # size of the in-memory cache of decoded input images
 
 
 @dataclass(frozen=True, kw_only=True)
 class UnconditionalPrompt(Prompt):
-    """The unconditional side of guidance: the pictures of a prompt without its text."""
+    """The unconditional branch of classifier-free guidance: a prompt's input images without its text."""
 
     text: str = ""
 
@@ -59,205 +62,286 @@ class UnconditionalPrompt(Prompt):
 EMPTY_PROMPT = Prompt(text="")
 
 
-# ---------------------------------------------------------------------------------------------- what a pipeline takes
-
-
 def get_token_limit(pipeline: DiffusionPipeline, call: Mapping[str, object]) -> tuple[int, PreTrainedTokenizerBase]:
-    """The number of tokens that a pipeline reads of a prompt, with those that mark its start and end, and their
-    tokenizer. If it has several text encoders, the one that reads most counts. Chat templates around the prompt are not
-    counted.
+    """Find the length at which a pipeline truncates prompts.
+
+    With several text encoders, the highest limit counts. The limit includes the start and end tokens. A chat template
+    around the prompt is not taken into account.
 
     Args:
-        call: arguments for the pipeline's `__call__`, of which `max_sequence_length` matters. CLIP does not heed it.
+        pipeline: the pipeline.
+        call: arguments for the pipeline's `__call__`. Only `max_sequence_length` is read.
+
+    Returns:
+        The limit in tokens and the tokenizer that it applies to, or `(UNLIMITED, None)` without a text encoder.
     """
-    argument = inspect.signature(type(pipeline).__call__).parameters.get("max_sequence_length")
-    asked = call.get("max_sequence_length") or getattr(argument, "default", None)
-    readers: list[tuple[int, PreTrainedTokenizerBase]] = []
-    for name, part in pipeline.components.items():
+    parameter = inspect.signature(type(pipeline).__call__).parameters.get("max_sequence_length")
+    max_sequence_length = call.get("max_sequence_length") or getattr(parameter, "default", None)
+    limits: list[tuple[int, PreTrainedTokenizerBase]] = []
+    for name, component in pipeline.components.items():
+        if not name.startswith("tokenizer"):
+            continue
         encoder = getattr(pipeline, name.replace("tokenizer", "text_encoder"), None)
-        tokenizer = part if hasattr(part, "model_max_length") else getattr(part, "tokenizer", None)  # of a processor
-        if name.startswith("tokenizer") and encoder is not None and tokenizer is not None:
-            heeds = "CLIP" not in type(encoder).__name__
-            readers.append((asked if heeds and isinstance(asked, int) else tokenizer.model_max_length, tokenizer))
-    return max(readers, key=lambda reader: reader[0], default=(UNLIMITED, None))
+        # FLUX.2 and Kandinsky 5 register a processor, which holds the tokenizer.
+        tokenizer = component if hasattr(component, "model_max_length") else getattr(component, "tokenizer", None)
+        if encoder is None or tokenizer is None:
+            continue
+        is_clip = "CLIP" in type(encoder).__name__  # SD3, FLUX.1: `max_sequence_length` does not apply to CLIP
+        if isinstance(max_sequence_length, int) and not is_clip:
+            limits.append((max_sequence_length, tokenizer))
+        else:
+            limits.append((tokenizer.model_max_length, tokenizer))
+    return max(limits, key=lambda limit: limit[0], default=(UNLIMITED, None))
 
 
 def list_image_arguments(pipeline: type) -> list[str]:
-    """The arguments by which a pipeline takes pictures, such as `image` and `mask_image`."""
+    """List the arguments through which a pipeline takes input images.
+
+    Args:
+        pipeline: a pipeline class.
+
+    Returns:
+        Parameter names of its `__call__`, such as `image` and `mask_image`.
+    """
     parameters = inspect.signature(pipeline.__call__).parameters
+    # `image_reference` is for the inpainting pipelines of FLUX.1 Kontext and FLUX.2.
     return [name for name in parameters if name.endswith(("image", "images", "image_reference"))]
 
 
 def list_required_images(pipeline: DiffusionPipeline) -> list[str]:
-    """The pictures that a pipeline, or a class of pipelines, makes no image without."""
-    kind = pipeline if isinstance(pipeline, type) else type(pipeline)
-    needed = [name for name in list_image_arguments(kind) if name in EDIT_IMAGE_ARGUMENTS]
-    if kind.__name__ in OPTIONAL_IMAGE_PIPELINES:
-        needed = []
-    return needed + ["ip_adapter_image"] * bool(ip_adapters(pipeline))
+    """List the image arguments that a pipeline cannot run without.
+
+    Args:
+        pipeline: a pipeline or a pipeline class.
+
+    Returns:
+        Parameter names of its `__call__`. They include `ip_adapter_image` if an IP-Adapter is loaded.
+    """
+    pipeline_class = pipeline if isinstance(pipeline, type) else type(pipeline)
+    required = [name for name in list_image_arguments(pipeline_class) if name in EDIT_IMAGE_ARGUMENTS]
+    if pipeline_class.__name__ in OPTIONAL_IMAGE_PIPELINES:
+        required = []
+    if _count_ip_adapters(pipeline):
+        required.append("ip_adapter_image")
+    return required
 
 
-def _layout(pictures: Pictures, *, one_each: bool) -> Hashable:
-    """What has to be equal for the prompts of one call: the sizes of their pictures or, if the call takes one list for
-    all prompts, the pictures themselves."""
-    if one_each:
-        return tuple(sorted((name, of[0].size) for name, of in pictures.items()))
-    return tuple(sorted((name, tuple(picture.sha256 for picture in of)) for name, of in pictures.items()))
-
-
-@contextmanager
-def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Tensor]]:
-    """While open, a call of the pipeline ends at the denoiser. Its input is then in the list that this yields."""
-    seen: list[torch.Tensor] = []
-
-    def look(*args: torch.Tensor, **kwargs: torch.Tensor) -> None:
-        seen.append(args[0] if args else kwargs["hidden_states" if "hidden_states" in kwargs else "sample"])
-        raise StopPipeline
-
-    with suppress(StopPipeline), patch_attribute(denoiser, "forward", look):
-        yield seen
-
-
-def ip_adapters(pipeline: DiffusionPipeline) -> int:
-    """The number of IP-Adapters that a pipeline has loaded, each of which needs a picture."""
+def _count_ip_adapters(pipeline: DiffusionPipeline) -> int:
+    """Return the number of loaded IP-Adapters, each of which needs an image."""
+    # The UNets of SD and SDXL and the transformer of FLUX.1 keep one projection layer per IP-Adapter here.
     projection = getattr(get_denoiser(pipeline), "encoder_hid_proj", None)
     return len(getattr(projection, "image_projection_layers", ()))
 
 
-class ImageArguments:
-    """Turns the pictures of prompts into arguments for one call of a pipeline.
+def _get_batch_key(prompt: Prompt, *, one_per_prompt: bool) -> Hashable:
+    """Return what must be equal for prompts to share a call.
+
+    This is the size of their input images or, if the call takes one list for all prompts, the images themselves.
+    """
+    key: list[tuple[str, Hashable]] = []
+    for name, images in sorted(prompt.input_images.items()):
+        if one_per_prompt:
+            key.append((name, images[0].size))
+        else:
+            key.append((name, tuple(image.sha256 for image in images)))
+    return tuple(key)
+
+
+@contextmanager
+def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Tensor]]:
+    """Context manager that stops a pipeline call at the first forward pass of the denoiser.
 
     Args:
-        look: returns the shape of what the denoiser gets for one prompt in a call with some arguments for pictures. The
-            first argument is the number of prompts.
+        denoiser: the pipeline's UNet or transformer.
+
+    Yields:
+        A list to which the latent input of that pass is appended.
+    """
+    captured: list[torch.Tensor] = []
+
+    def capture(*args: torch.Tensor, **kwargs: torch.Tensor) -> None:
+        if args:
+            captured.append(args[0])
+        elif "hidden_states" in kwargs:  # transformers
+            captured.append(kwargs["hidden_states"])
+        else:  # UNets
+            captured.append(kwargs["sample"])
+        raise StopPipeline
+
+    with suppress(StopPipeline), patch_attribute(denoiser, "forward", capture):
+        yield captured
+
+
+class ImageArguments:
+    """Builder of the image arguments for one call of a pipeline.
+
+    Args:
+        pipeline: the pipeline.
+        look: a function of the number of prompts and of image arguments. It calls the pipeline with them and returns
+            the shape of the denoiser's input, without the batch axis.
     """
 
     def __init__(self, pipeline: DiffusionPipeline, look: Callable[[int, Kwargs], torch.Size]):
-        kind = type(pipeline)
-        self.names = list_image_arguments(kind)
-        self.needed = list_required_images(pipeline)
-        """Those that the pipeline makes no image without."""
-        self.encodes = bool(self.needed) or any(name in EDIT_IMAGE_ARGUMENTS for name in self.names)
-        """Whether the VAE or another part encodes pictures."""
-        self.sets_size = "height" not in inspect.signature(kind.__call__).parameters
-        """Whether images get the size of the pictures, because it is no argument of its own."""
-        self._in_place = self.sets_size or "strength" in inspect.signature(kind.__call__).parameters
-        """Whether the image takes the place of the picture, pixel by pixel: image-to-image and inpainting."""
-        self._kind, self._look = kind.__name__, look
-        self._adapters = ip_adapters(pipeline)
-        self._several_networks = hasattr(getattr(pipeline, "controlnet", None), "nets")
-        encode = getattr(pipeline, get_encode_method_name(pipeline) or "", None)
-        self.one_prompt = encode is not None and "image" in inspect.signature(encode).parameters
-        """Whether a call takes one prompt, because the text encoder sees its pictures."""
+        pipeline_class = type(pipeline)
+        parameters = inspect.signature(pipeline_class.__call__).parameters
+        encode_prompt = getattr(pipeline, get_encode_method_name(pipeline) or "", None)
         denoiser = get_denoiser(pipeline)
-        self._multiple = get_size_multiple(pipeline, denoiser)
-        side = denoiser.config.get("sample_size")
-        self._side = side * getattr(pipeline, "vae_scale_factor", 1) if isinstance(side, int) else MIN_SIDE
-        self._open: LruCache[Image.Image] = LruCache(MAX_DECODED_BYTES, lambda image: 3 * image.width * image.height)
+
+        self.names = list_image_arguments(pipeline_class)
+        """All image arguments of the pipeline."""
+        self.needed = list_required_images(pipeline)
+        """The image arguments that the pipeline cannot run without."""
+        self.encodes = bool(self.needed) or any(name in EDIT_IMAGE_ARGUMENTS for name in self.names)
+        """Whether the VAE or another component encodes input images."""
+        self.sets_size = "height" not in parameters
+        """Whether the input image determines the output size (SD and SDXL image-to-image, InstructPix2Pix)."""
+        self.one_prompt = encode_prompt is not None and "image" in inspect.signature(encode_prompt).parameters
+        """Whether a call takes only one prompt, because the text encoder also sees its images (Qwen-Image-Edit)."""
+
+        self._pipeline_name = pipeline_class.__name__
+        self._probe_input_shape = look
+        # In image-to-image and inpainting, the output corresponds to the input image pixel by pixel.
+        self._is_pixel_aligned = self.sets_size or "strength" in parameters
+        self._num_ip_adapters = _count_ip_adapters(pipeline)
+        # ControlNet pipelines wrap several ControlNets in a model that lists them in `nets`.
+        self._is_multi_controlnet = hasattr(getattr(pipeline, "controlnet", None), "nets")
+        self._size_multiple = get_size_multiple(pipeline, denoiser)
+        sample_size = denoiser.config.get("sample_size")
+        if isinstance(sample_size, int):
+            self._default_side = sample_size * getattr(pipeline, "vae_scale_factor", 1)
+        else:
+            self._default_side = MIN_SIDE
+        self._decoded: LruCache[Image.Image] = LruCache(MAX_DECODED_BYTES, lambda image: 3 * image.width * image.height)
 
     def arguments(self, prompts: Sequence[Prompt], size: Size | None) -> Kwargs:
-        """The arguments for the pictures of these prompts, of which some bring any or the pipeline needs them.
+        """Build the image arguments for a batch of prompts.
+
+        Required images that are missing are replaced by blank ones, because the pipeline is also called with an empty
+        prompt to inspect its components.
 
         Args:
-            size: height and width of the images, if they are set. Blank pictures of this size replace those that are
-                missing, because a pipeline is also called without a prompt, to look at its parts.
+            prompts: a batch in which some prompt has input images, or any batch if the pipeline requires images.
+            size: height and width of the generated images in pixels, or None if they are not set.
+
+        Returns:
+            Keyword arguments for the pipeline. If `size` is None, those of an image-to-image or inpainting pipeline
+            that takes a `height` and a `width` include the size of the input image.
 
         Raises:
-            ConfigError: a prompt brings more pictures than the pipeline takes.
-            Ragged: one call cannot take the pictures of all rows.
+            ConfigError: a prompt has more input images than the pipeline takes.
+            RaggedBatchError: the prompts cannot share a call.
         """
-        one_each = self._check(prompts)
+        one_per_prompt = self._check_batch(prompts)
         arguments: Kwargs = {}
         for name in dict.fromkeys([*self.needed, *prompts[0].input_images]):
-            found = [prompt.input_images.get(name, ()) for prompt in prompts]
             if name == "ip_adapter_image":
-                arguments[name] = PerPromptImages(
-                    IpAdapterImages(
-                        sha256=tuple(picture.sha256 for picture in of),
-                        open=functools.partial(self._references, of),
-                        unconditional=isinstance(prompt, UnconditionalPrompt),
-                    )
-                    for prompt, of in zip(prompts, found, strict=True)
-                )
+                arguments[name] = PerPromptImages(self._get_ip_adapter_images(prompt) for prompt in prompts)
                 continue
-            pictures = [of[0] for of in found] if one_each and found[0] else found[0]
-            images = [self._image(picture, size) for picture in pictures] or self._blank(len(prompts), size)
-            # Pipelines that encode the picture with the prompt resize it only if it is in no list.
+            input_images: Sequence[InputImage] = prompts[0].input_images.get(name, ())
+            if input_images and one_per_prompt:
+                input_images = [prompt.input_images[name][0] for prompt in prompts]
+            if input_images:
+                images = [self._load_image(input_image, size) for input_image in input_images]
+            else:
+                images = self._make_blank_images(len(prompts), size)
+            # Pipelines that encode the image with the prompt do not resize images that are in a list.
             arguments[name] = images[0] if self.one_prompt and len(images) == 1 else images
-            if self._in_place and not self.sets_size and size is None and name == "image" and pictures:
-                arguments["width"], arguments["height"] = images[0].size
+            needs_size = self._is_pixel_aligned and not self.sets_size and size is None
+            if needs_size and name == "image" and input_images:
+                arguments["width"] = images[0].width
+                arguments["height"] = images[0].height
         return arguments
 
-    def _check(self, prompts: Sequence[Prompt]) -> bool:
-        """Raise unless one call can take the pictures of these prompts. Returns whether each has one of each kind."""
-        several = {
-            n: len(of) for p in prompts for n, of in p.input_images.items() if len(of) > 1 and n in EDIT_IMAGE_ARGUMENTS
-        }
-        if several and not self._takes_several:
-            name, count = next(iter(several.items()))
-            raise ConfigError(f"{self._kind} takes one picture as `{name}`, and a prompt has {count}")
+    def _check_batch(self, prompts: Sequence[Prompt]) -> bool:
+        """Raise unless the prompts can share a call. Return True if each argument then holds one image per prompt."""
+        multi_image_counts: dict[str, int] = {}
+        for prompt in prompts:
+            for name, images in prompt.input_images.items():
+                if len(images) > 1 and name in EDIT_IMAGE_ARGUMENTS:
+                    multi_image_counts[name] = len(images)
+        if multi_image_counts and not self._supports_multiple_images:
+            name, count = next(iter(multi_image_counts.items()))
+            raise ConfigError(f"{self._pipeline_name} takes one image as `{name}`, but a prompt has {count}")
         if self.one_prompt:
-            check_shapes(range(len(prompts)))
-        one_each = not several and (len(prompts) == 1 or not self._takes_several)
-        check_shapes([_layout(prompt.input_images, one_each=one_each) for prompt in prompts])
-        return one_each
+            check_shapes(range(len(prompts)))  # a distinct key for each prompt splits the batch into single prompts
+        one_per_prompt = not multi_image_counts and (len(prompts) == 1 or not self._supports_multiple_images)
+        check_shapes([_get_batch_key(prompt, one_per_prompt=one_per_prompt) for prompt in prompts])
+        return one_per_prompt
 
     @functools.cached_property
-    def _takes_several(self) -> bool:
-        """Whether the pipeline shows all pictures of a call to each prompt, and not one to each. Its denoiser then gets
-        longer inputs. Several ControlNets take one each."""
-        if self._several_networks:
+    def _supports_multiple_images(self) -> bool:
+        """Whether each prompt is conditioned on all images of a call (FLUX.2) rather than on one of them.
+
+        If so, a second image makes the denoiser's input longer. With several ControlNets, each takes one image.
+        """
+        if self._is_multi_controlnet:
             return True
-        one, two = (
-            {name: self._blank(count, None) for name in self.names if name in EDIT_IMAGE_ARGUMENTS} for count in (1, 2)
-        )
-        if not one:
+        names = [name for name in self.names if name in EDIT_IMAGE_ARGUMENTS]
+        if not names:
             return False
+        one_image = {name: self._make_blank_images(1, None) for name in names}
+        two_images = {name: self._make_blank_images(2, None) for name in names}
         if not self.one_prompt:
-            return self._look(1, one) != self._look(2, two)
+            return self._probe_input_shape(1, one_image) != self._probe_input_shape(2, two_images)
         try:
-            return self._look(1, one) != self._look(1, two)
-        except (RuntimeError, ValueError, IndexError):  # it has no place for a second one
+            return self._probe_input_shape(1, one_image) != self._probe_input_shape(1, two_images)
+        except (RuntimeError, ValueError, IndexError):  # the pipeline cannot handle a second image
             return False
 
-    def _blank(self, count: int, size: Size | None) -> list[Image.Image]:
-        height, width = size or (self._side, self._side)
+    def _make_blank_images(self, count: int, size: Size | None) -> list[Image.Image]:
+        height, width = size or (self._default_side, self._default_side)
         if not self.sets_size:
-            height, width = max(height, MIN_SIDE), max(width, MIN_SIDE)
+            height = max(height, MIN_SIDE)
+            width = max(width, MIN_SIDE)
         return [Image.new("RGB", (width, height), "white")] * count
 
-    def _references(self, pictures: Sequence[InputImage]) -> list[Image.Image] | list[list[Image.Image]]:
-        """The pictures of one prompt for its IP-Adapters: one for each, or all for the only one."""
-        images = [self._image(picture, None) for picture in pictures] or [Image.new("RGB", (64, 64))] * self._adapters
-        if self._adapters > 1 and len(images) != self._adapters:
-            raise ConfigError(f"a prompt has {len(images)} pictures for the {self._adapters} IP-Adapters of the model")
-        return [images] if self._adapters == 1 else images
+    def _get_ip_adapter_images(self, prompt: Prompt) -> IpAdapterImages:
+        input_images = prompt.input_images.get("ip_adapter_image", ())
+        return IpAdapterImages(
+            sha256=tuple(image.sha256 for image in input_images),
+            load=functools.partial(self._load_ip_adapter_images, input_images),
+            unconditional=isinstance(prompt, UnconditionalPrompt),
+        )
 
-    def _image(self, picture: InputImage, size: Size | None) -> Image.Image:
-        """A picture, scaled and cropped to this height and width if the image takes its place."""
-        if self._in_place:
-            height, width = (side // self._multiple * self._multiple for side in size or picture.size)
-            size = height, width
-        else:
-            size = None
-        key = (picture.sha256, size)
-        image = self._open.get(key)
+    def _load_ip_adapter_images(
+        self, input_images: Sequence[InputImage]
+    ) -> list[Image.Image] | list[list[Image.Image]]:
+        """Load the images of one prompt: one for each IP-Adapter, or all of them for a single IP-Adapter."""
+        num_adapters = self._num_ip_adapters
+        images = [self._load_image(input_image, None) for input_image in input_images]
+        if not images:
+            images = [Image.new("RGB", (64, 64))] * num_adapters
+        if num_adapters > 1 and len(images) != num_adapters:
+            raise ConfigError(f"a prompt has {len(images)} images for the {num_adapters} IP-Adapters of the model")
+        return [images] if num_adapters == 1 else images
+
+    def _load_image(self, input_image: InputImage, size: Size | None) -> Image.Image:
+        """Load an input image. For image-to-image and inpainting, resize and crop it to the output size."""
+        target_size = None
+        if self._is_pixel_aligned:
+            height, width = size or input_image.size
+            multiple = self._size_multiple
+            target_size = (width // multiple * multiple, height // multiple * multiple)  # in PIL's order
+        key = (input_image.sha256, target_size)
+        image = self._decoded.get(key)
         if image is None:
-            image = open_input_image(picture)
-            if size is not None:
-                image = ImageOps.fit(image, size[::-1], Image.Resampling.BICUBIC)
-            self._open.add(key, image)
+            image = open_input_image(input_image)
+            if target_size is not None:
+                image = ImageOps.fit(image, target_size, Image.Resampling.BICUBIC)
+            self._decoded.add(key, image)
         return image
 
 
 class IpAdapterImages(NamedTuple):
-    """The pictures of one prompt for the IP-Adapters."""
+    """The IP-Adapter images of one prompt."""
 
     sha256: tuple[str, ...]
-    open: Callable[[], list[Image.Image] | list[list[Image.Image]]]
+    """The hash of each image file."""
+    load: Callable[[], list[Image.Image] | list[list[Image.Image]]]
+    """Loads the images in the format of the pipeline's `ip_adapter_image`."""
     unconditional: bool
-    """Whether this is the unconditional side of guidance, which sees no picture either."""
+    """Whether this is the unconditional branch of guidance, which does not see the images either."""
 
 
 class PerPromptImages(list[IpAdapterImages]):
-    """The references of each prompt. Pipelines themselves take pictures for all prompts of a call."""
+    """The IP-Adapter images of each prompt in a batch. Pipelines themselves take one set for all prompts of a call."""

@@ -1,4 +1,4 @@
-"""Encoded prompts: the last ones in memory and, for a run, all of them on disk."""
+"""Cache of prompt encodings: the most recently used ones in memory and, for a run, all of them on disk."""
 
 from __future__ import annotations
 
@@ -23,62 +23,94 @@ from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_veri
 
 logger = logging.getLogger(__name__)
 
-MAX_MEMORY_BYTES = 512 << 20  # bytes
-STRUCTURE = "structure"
+MAX_MEMORY_BYTES = 512 << 20
+STRUCTURE_KEY = "structure"  # the tensor of a cache file that holds the nesting of its values, as JSON
 
 Value = TypeVar("Value")
 
 
 class LruCache(Generic[Value]):
-    """The values that were used last, as far as they fit into a number of bytes. Threads can share it.
+    """A thread-safe least-recently-used cache with a limit in bytes.
 
     Args:
-        most: the number of bytes.
-        size: returns the bytes of a value.
+        max_bytes: the limit on the total size of the values.
+        get_size: returns the size of a value in bytes.
     """
 
-    def __init__(self, most: int, size: Callable[[Value], int]):
-        self._most, self._size, self._total = most, size, 0
+    def __init__(self, max_bytes: int, get_size: Callable[[Value], int]):
+        self._max_bytes = max_bytes
+        self._get_size = get_size
+        self._total_bytes = 0
         self._values: OrderedDict[Hashable, Value] = OrderedDict()
         self._lock = threading.Lock()
 
     def get(self, key: Hashable) -> Value | None:
+        """Look up a value and mark it as the most recently used.
+
+        Args:
+            key: the key that the value was added with.
+
+        Returns:
+            The value, or None if it is not cached.
+        """
         with self._lock:
             if key in self._values:
                 self._values.move_to_end(key)
             return self._values.get(key)
 
     def add(self, key: Hashable, value: Value) -> None:
+        """Add a value, and evict the least recently used ones until the cache is within its limit.
+
+        Args:
+            key: the key. If it is already cached, its old value stays.
+            value: the value.
+        """
         with self._lock:
             if key not in self._values:
                 self._values[key] = value
-                self._total += self._size(value)
-            while self._total > self._most:
-                self._total -= self._size(self._values.popitem(last=False)[1])
+                self._total_bytes += self._get_size(value)
+            while self._total_bytes > self._max_bytes:
+                _, evicted = self._values.popitem(last=False)
+                self._total_bytes -= self._get_size(evicted)
 
 
 class EncodingCache:
-    """The values that `encode_prompt` returned, by a key of texts and numbers.
+    """A cache of encoder outputs, in memory and optionally on disk.
 
     Args:
-        folder: where to keep them on disk. If absent, those that do not fit into memory are lost.
+        folder: where to store the outputs on disk. If None, those that are evicted from memory are lost.
     """
 
     def __init__(self, folder: Path | None = None):
         self._folder = folder
-        self._recent: LruCache[tuple] = LruCache(MAX_MEMORY_BYTES, _size)
+        self._memory: LruCache[tuple] = LruCache(MAX_MEMORY_BYTES, _count_bytes)
 
     def get(self, key: tuple) -> tuple | None:
-        """Return the values of a key, or None if they are not known."""
-        values = self._recent.get(key)
+        """Look up values in memory, then on disk.
+
+        Args:
+            key: the key that the values were added with.
+
+        Returns:
+            The values, or None if they are not cached or their file is corrupt.
+        """
+        values = self._memory.get(key)
         if values is None and self._folder is not None:
-            values = _read(self._folder / _name(key))
+            values = _load_values(self._folder / _get_file_name(key))
             if values is not None:
-                self._recent.add(key, values)
+                self._memory.add(key, values)
         return values
 
-    def find(self, key: tuple, encode: Callable[[], tuple]) -> tuple:
-        """Return the values of a key. `encode` computes them only if they are not known."""
+    def get_or_encode(self, key: tuple, encode: Callable[[], tuple]) -> tuple:
+        """Look up values, and compute and add them on a cache miss.
+
+        Args:
+            key: a key as for `add`.
+            encode: computes the values.
+
+        Returns:
+            The cached or computed values.
+        """
         values = self.get(key)
         if values is None:
             values = encode()
@@ -86,92 +118,122 @@ class EncodingCache:
         return values
 
     def add(self, key: tuple, values: tuple) -> None:
-        """Keep the values of a key. They can be tensors, JSON values, and lists and tuples of these."""
-        self._recent.add(key, values)
+        """Cache values. If a write fails, log a warning and use only memory from then on.
+
+        Args:
+            key: strings and numbers, possibly nested. The hash of its `repr` names the file.
+            values: tensors, JSON values, and lists and tuples of these.
+        """
+        self._memory.add(key, values)
         if self._folder is None:
             return
         try:
-            path = self._folder / _name(key)
-            write_file(path, add_checksum(path, _to_bytes(values)), durable=False)
+            path = self._folder / _get_file_name(key)
+            write_file(path, add_checksum(path, _serialize_values(values)), durable=False)
         except StorageError as error:
             logger.warning("encoded prompts are kept in memory only: %s", error)
             self._folder = None
 
 
 def hash_encoders(pipeline: DiffusionPipeline, *, pictures: bool) -> str:
-    """A hash of everything that the encodings of prompts depend on.
+    """Hash the pipeline class and the components that the encodings of prompts depend on.
 
     Args:
-        pictures: whether pictures are encoded too.
+        pipeline: the pipeline.
+        pictures: whether to include the components that encode input images.
+
+    Returns:
+        16 hexadecimal digits.
     """
-    names = ("text_enc", "tokenizer", *(("vae", "image_enc", "feature_ex", "processor") if pictures else ()))
-    encoders = {name: part for name, part in pipeline.components.items() if name.startswith(names)}
+    prefixes: tuple[str, ...] = ("text_enc", "tokenizer")
+    if pictures:
+        prefixes += ("vae", "image_enc", "feature_ex", "processor")
+    components = {name: component for name, component in pipeline.components.items() if name.startswith(prefixes)}
     digest = hashlib.sha256(type(pipeline).__name__.encode())
-    for name, part in encoders.items():
-        is_model = isinstance(part, torch.nn.Module)
-        digest.update(f"{name}:{hash_base_weights(part) if is_model else part!r}".encode())
-        added = getattr(encoders.get(name.replace("text_encoder", "tokenizer")), "added_tokens_decoder", None)
-        if added and is_model:  # the vectors of textual inversions
-            vectors = part.get_input_embeddings().weight[sorted(added)]
+    for name, component in components.items():
+        is_model = isinstance(component, torch.nn.Module)
+        if not is_model:
+            digest.update(f"{name}:{component!r}".encode())
+            continue
+        digest.update(f"{name}:{hash_base_weights(component)!r}".encode())
+        tokenizer = components.get(name.replace("text_encoder", "tokenizer"))
+        added_tokens = getattr(tokenizer, "added_tokens_decoder", None)
+        if added_tokens:  # these include textual inversions
+            vectors = component.get_input_embeddings().weight[sorted(added_tokens)]
             digest.update(vectors.detach().float().cpu().numpy().tobytes())
     return digest.hexdigest()[:16]
 
 
 def move_to_device(value: Any, device: torch.device) -> Any:
-    """Move tensors to `device`, alone or in tuples and lists."""
+    """Move the tensors in a nested structure to a device.
+
+    Args:
+        value: a tensor, or nested tuples and lists that contain tensors.
+        device: the target device.
+
+    Returns:
+        The same structure with its tensors on `device`.
+    """
     return recursively_apply(to_device, value, device)
 
 
 def interleave(rows: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Join the values of single prompts, [sides, ...], to those of a batch, [sides * B, ...], one side after the other.
+    """Batch the encodings of single prompts so that the rows of each guidance branch are adjacent.
 
-    The sides of guidance are those with and without the prompt.
+    Args:
+        rows: B tensors of shape [branches, ...]. With guidance, the branches are the unconditional and the conditional.
+
+    Returns:
+        A tensor of shape [branches * B, ...]: the first branch of all prompts, then the second.
     """
     return torch.stack(list(rows), 1).flatten(0, 1)
 
 
-def _name(key: tuple) -> str:
+def _get_file_name(key: tuple) -> str:
     return hashlib.sha256(repr(key).encode(errors="surrogatepass")).hexdigest()
 
 
-def _size(value: object) -> int:
+def _count_bytes(value: object) -> int:
     if isinstance(value, (tuple, list)):
-        return sum(map(_size, value))
+        return sum(_count_bytes(item) for item in value)
     return value.nbytes if isinstance(value, torch.Tensor) else 0
 
 
-def _to_bytes(values: tuple) -> bytes:
-    """The values as a safetensors file."""
+def _serialize_values(values: tuple) -> bytes:
+    """Serialize nested values as a safetensors file."""
     tensors: dict[str, torch.Tensor] = {}
 
-    def describe(value: object) -> object:
+    def flatten(value: object) -> object:
         if isinstance(value, torch.Tensor):
-            tensors[str(len(tensors))] = value.contiguous()
-            return {"tensor": str(len(tensors) - 1)}
+            name = str(len(tensors))
+            tensors[name] = value.contiguous()
+            return {"tensor": name}
         if isinstance(value, (tuple, list)):
-            return {type(value).__name__: [describe(item) for item in value]}
+            return {type(value).__name__: [flatten(item) for item in value]}
         return {"value": value}
 
-    structure = bytearray(json.dumps(describe(values)).encode())
-    tensors[STRUCTURE] = torch.frombuffer(structure, dtype=torch.uint8)
+    structure = bytearray(json.dumps(flatten(values)).encode())
+    tensors[STRUCTURE_KEY] = torch.frombuffer(structure, dtype=torch.uint8)
     data: bytes = safetensors.torch.save(tensors, {"sha256": CHECKSUM_PLACEHOLDER.decode()})
     return data
 
 
-def _read(path: Path) -> tuple | None:
-    """Read the values of a file. None if it is missing or damaged."""
+def _load_values(path: Path) -> tuple | None:
+    """Read a file written from `_serialize_values`. Return None if it is missing or corrupt."""
     try:
         tensors = safetensors.torch.load(read_verified(path))
     except OSError:
         return None
 
-    def build(described: dict[str, Any]) -> Any:
-        [(kind, content)] = described.items()
-        if kind == "tensor":
+    def unflatten(node: dict[str, Any]) -> Any:
+        [(node_type, content)] = node.items()
+        if node_type == "tensor":
             return tensors[content]
-        if kind == "value":
+        if node_type == "value":
             return content
-        return (tuple if kind == "tuple" else list)(map(build, content))
+        items = [unflatten(item) for item in content]
+        return tuple(items) if node_type == "tuple" else items
 
-    values: tuple = build(json.loads(tensors[STRUCTURE].numpy().tobytes()))
+    structure = json.loads(tensors[STRUCTURE_KEY].numpy().tobytes())
+    values: tuple = unflatten(structure)
     return values

@@ -1,4 +1,4 @@
-"""Batches whose rows cannot go through a pipeline together."""
+"""Split batches whose rows cannot share a pipeline call."""
 
 from __future__ import annotations
 
@@ -11,45 +11,64 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.sharding import is_sharded
 
-Row = TypeVar("Row")
+Result = TypeVar("Result")
 
 
 class RaggedBatchError(Exception):
-    """The rows of a batch have different shapes: their prompts are encoded to different lengths, or their images have
-    different sizes. `groups` has the rows of each shape."""
+    """The rows of a batch differ in shape, because of the length of their encoded prompts or the size of their images.
+
+    Args:
+        groups: for each shape, the positions in the batch of the rows that have it.
+    """
 
     def __init__(self, groups: list[list[int]]):
-        super().__init__(f"rows of one shape each: {groups}")
+        super().__init__(f"the rows of a batch differ in shape; grouped by shape: {groups}")
         self.groups = groups
 
 
 def run_by_shape(
-    denoiser: torch.nn.Module, run: Callable[[list[int]], Iterable[Row]], rows: Sequence[int]
-) -> list[Row]:
-    """Run all rows at once or, if that raises `RaggedBatchError`, once for each shape.
+    denoiser: torch.nn.Module, run: Callable[[list[int]], Iterable[Result]], rows: Sequence[int]
+) -> list[Result]:
+    """Run all rows as one batch or, if that raises `RaggedBatchError`, as one batch per shape.
 
-    Padding without a mask would make a row depend on the others of its batch.
+    Padding without a mask would make the result of a row depend on the other rows of its batch.
+
+    Args:
+        denoiser: the model that `run` calls.
+        run: takes some of `rows` and returns one result for each.
+        rows: the indices of the rows.
+
+    Returns:
+        The results in the order of `rows`.
 
     Raises:
-        ConfigError: shapes differ and the denoiser is split over processes, which must make the same passes.
+        ConfigError: shapes differ and the denoiser is sharded, so that all processes must run the same passes.
     """
     try:
-        return [*run([*rows])]
-    except RaggedBatchError as ragged:
+        return list(run(list(rows)))
+    except RaggedBatchError as error:
         if is_sharded(denoiser):
             raise ConfigError(
-                "the prompts of a batch are encoded to different lengths, or its images have different sizes, and with "
-                "split weights each process must make the same passes: set sampling.batch_size and "
+                "the prompts of a batch are encoded to different lengths, or its images have different sizes, but with "
+                "sharded weights all processes must run the same passes: set sampling.batch_size and "
                 "training.micro_batch_size to 1"
             ) from None
-        done: dict[int, Row] = {}
-        for group in ragged.groups:
-            done |= zip(group, run_by_shape(denoiser, run, [rows[i] for i in group]), strict=True)
-        return [done[i] for i in range(len(rows))]
+        results: dict[int, Result] = {}
+        for group in error.groups:
+            group_results = run_by_shape(denoiser, run, [rows[position] for position in group])
+            results.update(zip(group, group_results, strict=True))
+        return [results[position] for position in range(len(rows))]
 
 
 def check_shapes(shapes: Sequence[Hashable]) -> None:
-    """Raise Ragged unless all rows have the same shape."""
+    """Check that all rows of a batch have the same shape.
+
+    Args:
+        shapes: for each row, its shape or any other key that must be equal within a batch.
+
+    Raises:
+        RaggedBatchError: the shapes differ.
+    """
     groups = group_indices(shapes)
     if len(groups) > 1:
         raise RaggedBatchError(groups)

@@ -1,4 +1,4 @@
-"""Prompt encodings, recorded once and replayed."""
+"""Record the outputs of a pipeline's `encode_prompt` for each prompt, and replay them for any batch."""
 
 from __future__ import annotations
 
@@ -15,231 +15,297 @@ from .image_encodings import content_hash
 from .ragged import check_shapes
 
 Texts = dict[str, str | None]
-"""The prompts of one row, by the names of the arguments."""
+"""The texts of one row of a batch by argument name, such as `prompt` and `negative_prompt`."""
+
+GUIDANCE_THRESHOLDS = {
+    "do_classifier_free_guidance": 0,  # SD, SDXL, SD3 and most others
+    "guidance_scale": 1,  # Bria FIBO
+}
+"""Arguments of `encode_prompt` that make it encode the negative prompt too, and the values above which they do."""
+NON_KEY_ARGUMENTS = (*GUIDANCE_THRESHOLDS, "lora_scale", "batch_size")
+"""Arguments of `encode_prompt` that are left out of cache keys."""
 
 
 class PromptCache:
-    """The encodings that `encode_prompt` returned for each prompt, kept on the CPU.
+    """A cache of the outputs of `encode_prompt` for each prompt, kept on the CPU.
 
-    Its other arguments, such as the number of tokens, are part of the key.
+    The other arguments of `encode_prompt`, such as the number of tokens, are part of the key.
 
     Args:
-        folder: where to keep them on disk, so that other runs and processes find them.
+        signature: the signature of the pipeline's `encode_prompt`.
+        folder: where to store the encodings on disk, so that other runs and processes can use them.
     """
 
     def __init__(self, signature: inspect.Signature, folder: Path | None = None):
-        self.trains_encoders = False
-        """Whether text encoders are trained, or switch their LoRAs. Encodings are then kept for a single call, and may
-        have gradients."""
         self._signature = signature
-        self._rows = 1
-        """The prompts of the latest call."""
+        self._last_batch_size = 1
+        self._row_encoders: dict[tuple, _RowEncoder] = {}
+        self._guidance_argument = next((name for name in GUIDANCE_THRESHOLDS if name in signature.parameters), None)
         self.encodings = EncodingCache(folder)
-        self._with_settings: dict[tuple, _WithSettings] = {}
-        self._switch = next((name for name in GUIDED if name in signature.parameters), None)
-        self.negative_by_second_call = self._switch is None
-        """Whether the family encodes a negative prompt by a call of its own, as it does any prompt."""
+        self.trains_encoders = False
+        """Whether the text encoders are trained or switch LoRAs. Encodings are then cached for a single call only, and
+        may have gradients."""
+        self.negative_by_second_call = self._guidance_argument is None
+        """Whether the pipeline encodes the negative prompt in a second call, like any prompt (FLUX, Qwen-Image)."""
 
     def replay(self, encode: Callable[..., Any], device: torch.device, /, *args, **kwargs) -> Any:
-        """Return `encode(*args, **kwargs)` from the record, and encode only new prompts. A prompt that is None gets the
-        encoding of its negative prompt.
+        """Compute `encode(*args, **kwargs)` from the cache, encoding only the prompts that are new.
 
-        Prompts are encoded one by one on a CPU, where the bits of a row could otherwise depend on its batch.
+        On a CPU, prompts are encoded one at a time, because batching could change the bits of a row there.
+
+        Args:
+            encode: the pipeline's original `encode_prompt`.
+            device: the device that the pipeline computes on.
+            *args: positional arguments of `encode`.
+            **kwargs: keyword arguments of `encode`. However it is passed, a prompt that is None gets the encoding of
+                its negative prompt.
+
+        Returns:
+            The outputs of `encode` for the batch, on `device`.
 
         Raises:
-            Ragged: the encodings have different lengths.
+            RaggedBatchError: the encodings have different lengths.
         """
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        if isinstance(prompt := bound.arguments["prompt"], str):  # one negative prompt for all rows
-            bound.arguments["prompt"] = [prompt] * self._rows
-        columns = {k: v for k, v in bound.arguments.items() if "prompt" in k and isinstance(v, list)}
-        self._rows = len(bound.arguments["prompt"])
-        guided = self._switch is not None and bound.arguments[self._switch] > GUIDED[self._switch]
+        arguments = bound.arguments
+        if isinstance(arguments["prompt"], str):  # one negative prompt for all rows of the previous call
+            arguments["prompt"] = [arguments["prompt"]] * self._last_batch_size
+        self._last_batch_size = len(arguments["prompt"])
+        guidance_argument = self._guidance_argument
+        guided = guidance_argument is not None and arguments[guidance_argument] > GUIDANCE_THRESHOLDS[guidance_argument]
 
-        def encode_with(*rows: Texts, guided: bool) -> tuple:
-            changed: dict[str, Any] = {name: [row[name] for row in rows] for name in rows[0]}
-            if self._switch is not None:
-                changed[self._switch] = GUIDED[self._switch] + guided
-            if "batch_size" in bound.arguments:
-                changed["batch_size"] = len(rows)
-            arguments = inspect.BoundArguments(self._signature, OrderedDict(bound.arguments, **changed))
-            # Trained encoders compute outside of the autocast of training, as in sampling.
-            with torch.autocast(device.type, enabled=False) if self.trains_encoders else torch.no_grad():
-                values = encode(*arguments.args, **arguments.kwargs)
-            values = values if isinstance(values, tuple) else (values,)
-            return values if self.trains_encoders else move_to_device(values, torch.device("cpu"))
+        def encode_rows(*rows: Texts, guided: bool) -> tuple:
+            """Call `encode` with the texts of these rows and the other arguments unchanged."""
+            overrides: dict[str, Any] = {}
+            for name in rows[0]:
+                overrides[name] = [row[name] for row in rows]
+            if guidance_argument is not None:
+                threshold = GUIDANCE_THRESHOLDS[guidance_argument]
+                overrides[guidance_argument] = threshold + 1 if guided else threshold
+            if "batch_size" in arguments:  # HunyuanImage, HunyuanVideo 1.5
+                overrides["batch_size"] = len(rows)
+            call = inspect.BoundArguments(self._signature, OrderedDict(arguments, **overrides))
+            # Trained encoders run outside of the autocast of training, as they do in sampling.
+            context = torch.autocast(device.type, enabled=False) if self.trains_encoders else torch.no_grad()
+            with context:
+                outputs = encode(*call.args, **call.kwargs)
+            if not isinstance(outputs, tuple):
+                outputs = (outputs,)
+            return outputs if self.trains_encoders else move_to_device(outputs, torch.device("cpu"))
 
-        settings = tuple(
-            (name, value)
-            for name, value in bound.arguments.items()
-            if isinstance(value, (bool, int, float, str)) and "prompt" not in name and name not in NO_SETTING
-        )
-        if bound.arguments.get("image") is not None:  # some families encode the picture with the prompt
-            settings += (("image", content_hash(bound.arguments["image"])),)
-        encodings = _WithSettings(EncodingCache() if self.trains_encoders else self.encodings, settings)
-        if not self.trains_encoders:
-            encodings = self._with_settings.setdefault(settings, encodings)
-        rows = [dict(zip(columns, texts, strict=True)) for texts in zip(*columns.values(), strict=True)]
+        row_encoder = self._get_row_encoder(_extract_settings(arguments))
+        rows = _extract_rows(arguments)
         if device.type != "cpu":
-            encodings.add_at_once(encode_with, rows)
-        encoded = [encodings.row(encode_with, row, guided) for row in rows]
-        check_shapes([tuple(v.shape for v in row if isinstance(v, torch.Tensor)) for row in encoded])
-        stacked = _stack(encoded, device, sides=guided and not encodings.has_places)
-        return stacked if len(stacked) > 1 else stacked[0]
+            row_encoder.prefill(encode_rows, rows)
+        encoded_rows = [row_encoder.encode_row(encode_rows, row, guided) for row in rows]
+        check_shapes([_get_shapes(outputs) for outputs in encoded_rows])
+
+        branches_in_batch = guided and not row_encoder.has_negative_outputs
+        batch = [_collate(values, branches_in_batch=branches_in_batch) for values in zip(*encoded_rows, strict=True)]
+        outputs = move_to_device(tuple(batch), device)
+        return outputs if len(outputs) > 1 else outputs[0]
+
+    def _get_row_encoder(self, settings: tuple) -> _RowEncoder:
+        if self.trains_encoders:
+            return _RowEncoder(EncodingCache(), settings)
+        return self._row_encoders.setdefault(settings, _RowEncoder(self.encodings, settings))
 
 
-GUIDED = {"do_classifier_free_guidance": 0, "guidance_scale": 1}
-"""The arguments by which families also ask for the negative prompt, and the values above which they do."""
-NO_SETTING = (*GUIDED, "lora_scale", "batch_size")
+def _extract_rows(arguments: dict[str, Any]) -> list[Texts]:
+    """Transpose the lists of prompts among the arguments of `encode_prompt` to one dictionary per row."""
+    columns = {name: value for name, value in arguments.items() if "prompt" in name and isinstance(value, list)}
+    return [dict(zip(columns, texts, strict=True)) for texts in zip(*columns.values(), strict=True)]
 
 
-class _WithSettings:
-    """The encodings of prompts under one setting of `encode_prompt`.
+def _extract_settings(arguments: dict[str, Any]) -> tuple:
+    """Return the (name, value) pairs of the arguments that belong in a cache key, other than the prompts."""
+    settings: list[tuple[str, object]] = []
+    for name, value in arguments.items():
+        if "prompt" in name or name in NON_KEY_ARGUMENTS:
+            continue
+        if isinstance(value, (bool, int, float, str)):
+            settings.append((name, value))
+    if arguments.get("image") is not None:  # Qwen-Image-Edit and others encode the input image with the prompt
+        settings.append(("image", content_hash(arguments["image"])))
+    return tuple(settings)
 
-    With guidance it also returns the values of the negative prompt; without, it leaves their places empty. That tells
-    the two sides apart, whatever the family calls them. They are recorded apart and put together again. The negative
-    side of all prompts is encoded once, beside the empty prompt.
+
+class _RowEncoder:
+    """Cached encoding of single rows, for fixed values of the other arguments of `encode_prompt`.
+
+    With guidance, `encode_prompt` also returns outputs for the negative prompt. Without guidance, these are None or
+    empty, which identifies them whatever the family calls them. The positive and the negative outputs are cached
+    separately and recombined. So a negative prompt is encoded only once, together with the empty prompt.
+
+    The `encode` argument of the methods takes rows and `guided`, and returns the outputs of `encode_prompt`.
     """
 
-    def __init__(self, encodings: EncodingCache, settings: tuple) -> None:
-        self._encodings, self._settings = encodings, settings
-        self._places: list[bool] = []
-        """For each returned value, whether it belongs to the negative prompt. Empty until a prompt is encoded."""
-        self._pads = True
-        """Whether all prompts may be padded to one length."""
-
-    def add_at_once(self, encode: Callable[..., tuple], rows: Sequence[Texts]) -> None:
-        """Encode the new prompts of these rows in one batch, if that does not change their encodings.
-
-        It does not if the empty prompt alone is encoded to the shape of the batch: then each prompt is padded to that
-        length, whatever is beside it.
-        """
-        known = {self._key("prompt", row): row for row in rows if row["prompt"] is not None}
-        new = {key: row for key, row in known.items() if self._encodings.get(key) is None}
-        if len(new) < 2 or not self._pads:
-            return
-        shortest = self._prompt(encode, dict.fromkeys(rows[0], ""))
-        batch = encode(*new.values(), guided=False)
-        found = [_rows(value, alone, len(new)) for value, alone in zip(batch, shortest, strict=True)]
-        columns = [column for column in found if column is not None]
-        self._pads = len(columns) == len(found)
-        if self._pads:
-            for key, values in zip(new, zip(*columns, strict=True), strict=True):
-                self._encodings.add(key, values)
+    def __init__(self, cache: EncodingCache, settings: tuple) -> None:
+        self._cache = cache
+        self._settings = settings
+        self._negative_mask: list[bool] = []
+        """For each output, whether it belongs to the negative prompt. Empty until a prompt has been encoded."""
+        self._pads_to_fixed_length = True
+        """False once a batch has shown that the shape of the outputs depends on the prompts."""
 
     @property
-    def has_places(self) -> bool:
-        """Whether the values of the negative prompt have places of their own. Some families return both sides in one
-        tensor."""
-        return any(self._places)
+    def has_negative_outputs(self) -> bool:
+        """Whether the negative prompt has separate outputs. Some families return both branches in one tensor."""
+        return any(self._negative_mask)
 
-    def row(self, encode: Callable[..., tuple], row: Texts, guided: bool) -> tuple:
-        if not self._places and (guided or row["prompt"] is None):
-            self._prompt(encode, dict.fromkeys(row, "") if row["prompt"] is None else row)
-        if not self.has_places and row["prompt"] is None:
-            row = row | {"prompt": row.get("negative_prompt") or ""}
-        if not self.has_places and guided:
-            return self._together(encode, row)
-        if row["prompt"] is None:
-            return self._unprompted(encode, row)
-        prompt = self._prompt(encode, row)
+    def prefill(self, encode: Callable[..., tuple], rows: Sequence[Texts]) -> None:
+        """Encode and cache the new prompts of these rows in one batch, unless batching changes their encodings.
+
+        It does not if the empty prompt alone has the shape of a row of the batch: every prompt is then padded to that
+        length, regardless of the others.
+        """
+        rows_by_key = {self._make_key("prompt", row): row for row in rows if row["prompt"] is not None}
+        new_rows = {key: row for key, row in rows_by_key.items() if self._cache.get(key) is None}
+        if len(new_rows) < 2 or not self._pads_to_fixed_length:
+            return
+        empty_outputs = self._encode_positive(encode, dict.fromkeys(rows[0], ""))
+        batch_outputs = encode(*new_rows.values(), guided=False)
+        columns = []
+        for batch_output, empty_output in zip(batch_outputs, empty_outputs, strict=True):
+            column = _split_batch(batch_output, empty_output, len(new_rows))
+            if column is None:
+                self._pads_to_fixed_length = False
+                return
+            columns.append(column)
+        for key, outputs in zip(new_rows, zip(*columns, strict=True), strict=True):
+            self._cache.add(key, outputs)
+
+    def encode_row(self, encode: Callable[..., tuple], row: Texts, guided: bool) -> tuple:
+        """Return the outputs of `encode_prompt` for one row. A prompt that is None selects the negative prompt."""
+        unconditional = row["prompt"] is None
+        if not self._negative_mask and (guided or unconditional):  # encode any prompt to find the negative outputs
+            self._encode_positive(encode, dict.fromkeys(row, "") if unconditional else row)
+        if not self.has_negative_outputs:
+            if unconditional:
+                row = row | {"prompt": row.get("negative_prompt") or ""}
+            return self._encode_jointly(encode, row) if guided else self._encode_positive(encode, row)
+        if unconditional:
+            return self._encode_unconditional(encode, row)
+
+        positive = self._encode_positive(encode, row)
         if not guided:
-            return prompt
-        negative = self._negative(encode, row)
-        if _lengths(prompt) != _lengths(negative) and self._needs_one_length(encode, row, negative):
-            return self._together(encode, row)
-        values = iter(negative)
-        return tuple(next(values) if place else value for value, place in zip(prompt, self._places, strict=True))
+            return positive
+        negative = self._encode_negative(encode, row)
+        if _get_lengths(positive) != _get_lengths(negative) and self._pads_jointly(encode, row, negative):
+            return self._encode_jointly(encode, row)
+        remaining = iter(negative)
+        outputs = []
+        for output, is_negative in zip(positive, self._negative_mask, strict=True):
+            outputs.append(next(remaining) if is_negative else output)
+        return tuple(outputs)
 
-    def _together(self, encode: Callable[..., tuple], row: Texts) -> tuple:
-        return self._known("both", row, lambda: encode(row, guided=True))
+    def _encode_positive(self, encode: Callable[..., tuple], row: Texts) -> tuple:
+        """Return the outputs without guidance, and update the mask of the negative outputs."""
+        outputs = self._cache.get_or_encode(self._make_key("prompt", row), lambda: encode(row, guided=False))
+        self._negative_mask = [output is None or (isinstance(output, list) and not output) for output in outputs]
+        return outputs
 
-    def _needs_one_length(self, encode: Callable[..., tuple], row: Texts, negative: tuple) -> bool:
-        """Whether the family pads the two sides of guidance to one length, so that neither can be encoded alone."""
+    def _encode_negative(self, encode: Callable[..., tuple], row: Texts) -> tuple:
+        """Return only the outputs that belong to the negative prompt."""
+        negative_texts = {name: text for name, text in row.items() if name.startswith("negative")}
+        empty_row = _clear_positive_texts(row)
 
-        def compare() -> tuple[bool]:
-            beside = [v for v, place in zip(self._together(encode, row), self._places, strict=True) if place]
-            return (_lengths(beside) != _lengths(negative),)
+        def encode_with_empty_prompt() -> tuple:
+            outputs = encode(empty_row, guided=True)
+            positive = []
+            for output, is_negative in zip(outputs, self._negative_mask, strict=True):
+                positive.append(None if is_negative else output)
+            self._cache.add(self._make_key("prompt", empty_row), tuple(positive))
+            return self._select_negative(outputs)
 
-        return bool(self._known("one length", {}, compare)[0])
+        return self._cache.get_or_encode(self._make_key("negative", negative_texts), encode_with_empty_prompt)
 
-    def _unprompted(self, encode: Callable[..., tuple], row: Texts) -> tuple:
-        """The values of the negative prompt in the places of a prompt's. Some of these are the same for both."""
-        negative = list(self._negative(encode, row))
-        places = len(self._places) - sum(self._places)
-        if len(negative) == places:
-            return tuple(None if place else negative.pop(0) for place in self._places)
-        empty = self._prompt(encode, self._empty(row))
-        return tuple(negative.pop(0) if negative and _rank(value) == _rank(negative[0]) else value for value in empty)
+    def _encode_jointly(self, encode: Callable[..., tuple], row: Texts) -> tuple:
+        """Return the outputs with guidance, from one call for the prompt and its negative prompt."""
+        return self._cache.get_or_encode(self._make_key("both", row), lambda: encode(row, guided=True))
 
-    @staticmethod
-    def _empty(row: Texts) -> Texts:
-        return {name: text if name.startswith("negative") else "" for name, text in row.items()}
+    def _encode_unconditional(self, encode: Callable[..., tuple], row: Texts) -> tuple:
+        """Return the outputs without guidance, with those of the negative prompt in place of the positive ones."""
+        negative = list(self._encode_negative(encode, row))
+        outputs = []
+        if len(negative) == self._negative_mask.count(False):
+            for is_negative in self._negative_mask:
+                outputs.append(None if is_negative else negative.pop(0))
+            return tuple(outputs)
+        # Some outputs are shared by both branches. Take those from the empty prompt, and match the others by `ndim`.
+        for output in self._encode_positive(encode, _clear_positive_texts(row)):
+            if negative and _get_ndim(output) == _get_ndim(negative[0]):
+                outputs.append(negative.pop(0))
+            else:
+                outputs.append(output)
+        return tuple(outputs)
 
-    def _prompt(self, encode: Callable[..., tuple], row: Texts) -> tuple:
-        values = self._known("prompt", row, lambda: encode(row, guided=False))
-        self._places = [value is None or (isinstance(value, list) and not value) for value in values]
-        return values
+    def _pads_jointly(self, encode: Callable[..., tuple], row: Texts, negative: tuple) -> bool:
+        """Return True if both branches are padded to a common length (Bria FIBO), so neither can be encoded alone."""
 
-    def _negative(self, encode: Callable[..., tuple], row: Texts) -> tuple:
-        negative = {name: text for name, text in row.items() if name.startswith("negative")}
-        empty = self._empty(row)
+        def compare_lengths() -> tuple[bool]:
+            joint_negative = self._select_negative(self._encode_jointly(encode, row))
+            return (_get_lengths(joint_negative) != _get_lengths(negative),)
 
-        def encode_both() -> tuple:
-            both = encode(empty, guided=True)
-            prompt = tuple(None if place else value for value, place in zip(both, self._places, strict=True))
-            self._encodings.add(self._key("prompt", empty), prompt)
-            return tuple(value for value, place in zip(both, self._places, strict=True) if place)
+        [lengths_differ] = self._cache.get_or_encode(self._make_key("one length", {}), compare_lengths)
+        return bool(lengths_differ)
 
-        return self._known("negative", negative, encode_both)
+    def _select_negative(self, outputs: tuple) -> tuple:
+        return tuple(output for output, is_negative in zip(outputs, self._negative_mask, strict=True) if is_negative)
 
-    def _known(self, side: str, texts: Texts, encode: Callable[[], tuple]) -> tuple:
-        """The encoded values of one side for these texts. They are computed only if they are not in the record."""
-        return self._encodings.find(self._key(side, texts), encode)
-
-    def _key(self, side: str, texts: Texts) -> tuple:
-        return (side, *texts.items(), *self._settings)
-
-
-def _rows(value: Any, alone: Any, count: int) -> list[Any] | None:
-    """Take a value that was returned for `count` prompts apart. None if a row has another shape than the value that was
-    returned for one prompt `alone`."""
-    if isinstance(alone, torch.Tensor) and value.shape != alone.shape:
-        return [row.clone() for row in value.split(1)] if value.shape == (count, *alone.shape[1:]) else None
-    if isinstance(alone, list) and alone:
-        return [[row] for row in value] if {row.shape for row in value} == {alone[0].shape} else None
-    return [value] * count
-
-
-def _rank(value: Any) -> int | None:
-    return value.dim() if isinstance(value, torch.Tensor) else None
+    def _make_key(self, entry_type: str, texts: Texts) -> tuple:
+        return (entry_type, *texts.items(), *self._settings)
 
 
-def _lengths(values: Iterable[Any]) -> set[int]:
-    """The numbers of tokens of encoded prompts."""
-    return {value.shape[-2] for value in values if isinstance(value, torch.Tensor) and value.dim() > 2}
+def _clear_positive_texts(row: Texts) -> Texts:
+    return {name: text if name.startswith("negative") else "" for name, text in row.items()}
 
 
-def _stack(rows: list[tuple], device: torch.device, *, sides: bool) -> tuple:
-    """Join rows of encodings into one batch.
+def _split_batch(batch_output: Any, single_output: Any, batch_size: int) -> list[Any] | None:
+    """Split an output for a batch into rows. Return None if they differ in shape from the output for one prompt."""
+    if isinstance(single_output, torch.Tensor) and batch_output.shape != single_output.shape:
+        if batch_output.shape != (batch_size, *single_output.shape[1:]):
+            return None
+        return [row.clone() for row in batch_output.split(1)]
+    if isinstance(single_output, list) and single_output:
+        if {row.shape for row in batch_output} != {single_output[0].shape}:
+            return None
+        return [[row] for row in batch_output]
+    return [batch_output] * batch_size  # it has no batch axis
+
+
+def _get_ndim(output: Any) -> int | None:
+    return output.dim() if isinstance(output, torch.Tensor) else None
+
+
+def _get_shapes(outputs: Iterable[Any]) -> tuple[torch.Size, ...]:
+    return tuple(output.shape for output in outputs if isinstance(output, torch.Tensor))
+
+
+def _get_lengths(outputs: Iterable[Any]) -> set[int]:
+    """Return the sequence lengths, in tokens, of the embeddings among the outputs."""
+    return {shape[-2] for shape in _get_shapes(outputs) if len(shape) > 2}
+
+
+def _collate(values: Sequence[Any], *, branches_in_batch: bool) -> Any:
+    """Join one output of `encode_prompt` over the rows of a batch.
 
     Args:
-        sides: whether each row has the values with and without the prompt in its batch axis.
+        values: the output for each row.
+        branches_in_batch: whether the batch axis of each row holds both guidance branches.
     """
-    return move_to_device(tuple(_joined(values, sides=sides) for values in zip(*rows, strict=True)), device)
-
-
-def _joined(values: Sequence[Any], *, sides: bool) -> Any:
-    """One of the values that were returned for each row, for all of them."""
     first = values[0]
-    if isinstance(first, list) and first:  # without guidance, the place of the negative prompt is empty or None
-        if len(first) == 1:  # an item for each prompt
-            return [item for value in values for item in value]
-        return [_joined(layers, sides=sides) for layers in zip(*values, strict=True)]
+    if isinstance(first, list) and first:  # without guidance, a negative output is an empty list or None
+        if len(first) == 1:  # one item per prompt
+            items = []
+            for value in values:
+                items.extend(value)
+            return items
+        return [_collate(layer, branches_in_batch=branches_in_batch) for layer in zip(*values, strict=True)]
     if isinstance(first, torch.Tensor) and first.dim() > 0:
-        if sides:
+        if branches_in_batch:
             return interleave(values)
-        if 1 in first.shape[:2]:  # some families stack hidden layers before the batch axis
+        if 1 in first.shape[:2]:  # HiDream stacks hidden layers before the batch axis
             return torch.cat(list(values), first.shape.index(1))
-    return first  # without a batch axis it is the same in all rows
+    return first  # it has no batch axis, and is the same in all rows

@@ -1,4 +1,4 @@
-"""Settings that make a model faster and change no result beyond rounding."""
+"""Speed optimizations that change results only by rounding: the channels-last layout and `torch.compile`."""
 
 from __future__ import annotations
 
@@ -12,39 +12,47 @@ from raftdiff.core.errors import ConfigError
 
 from .pipeline_utils import get_denoiser
 
-GRAPHS = 64  # how often torch.compile may compile one function
+RECOMPILE_LIMIT = 64  # how often torch.compile may compile one function
 
 
 def optimize_pipeline(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
-    """Apply `model.channels_last` and `model.compile` to a pipeline whose denoiser already has its adapter.
+    """Apply `model.channels_last` and `model.compile` to a pipeline, in place.
+
+    Args:
+        pipeline: a pipeline whose denoiser already has its adapter.
+        model: the model settings.
 
     Raises:
         ConfigError: torch.compile does not work on this machine.
     """
     if model.channels_last:
-        for part in (getattr(pipeline, name, None) for name in ("unet", "vae")):
-            if part is not None and _wants_channels_last(part):
-                to_channels_last(part)
+        for name in ("unet", "vae"):
+            component = getattr(pipeline, name, None)
+            if component is not None and _benefits_from_channels_last(component):
+                to_channels_last(component)
     if model.compile:
         compile_denoiser(get_denoiser(pipeline))
 
 
-def _wants_channels_last(module: torch.nn.Module) -> bool:
-    """Whether the layout pays off: tensor cores compute convolutions of 16 bits in it, and group norm has to keep it.
+def _benefits_from_channels_last(module: torch.nn.Module) -> bool:
+    """Return True if the module is in 16 bits on a GPU, and group norm preserves the channels-last layout there.
 
-    Before 2.15, torch's group norm changed it back on a GPU.
+    Tensor cores compute 16-bit convolutions in this layout. Before torch 2.15, group norm converted it back on a GPU.
     """
     weight = next(module.parameters())
     if not weight.is_cuda or weight.itemsize != 2:
         return False
-    rows = weight.new_zeros(1, 2, 2, 2).contiguous(memory_format=torch.channels_last)
-    return torch.nn.functional.group_norm(rows, 1).is_contiguous(memory_format=torch.channels_last)
+    probe = weight.new_zeros(1, 2, 2, 2).contiguous(memory_format=torch.channels_last)
+    return torch.nn.functional.group_norm(probe, 1).is_contiguous(memory_format=torch.channels_last)
 
 
 def to_channels_last(module: torch.nn.Module) -> None:
-    """Store the frozen weights of convolutions with the channels last.
+    """Convert the frozen weights of 2D convolutions to the channels-last layout, in place.
 
-    Trained weights keep their layout, and so do checkpoints and exported files.
+    Trainable weights keep their layout, and so do checkpoints and exported files.
+
+    Args:
+        module: the model to convert.
     """
     for parameter in module.parameters():
         if parameter.dim() == 4 and not parameter.requires_grad:
@@ -52,24 +60,29 @@ def to_channels_last(module: torch.nn.Module) -> None:
 
 
 def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
-    """Compile a denoiser in place, so that its names do not change. Attach a LoRA first, as that changes the layers.
+    """Compile a denoiser in place, so that the names of its parameters do not change.
 
     Args:
-        options: those of `torch.compile`.
+        denoiser: the UNet or transformer. Attach a LoRA first, because that replaces layers.
+        **options: arguments of `torch.compile`.
 
     Raises:
         ConfigError: torch.compile does not work on this machine.
     """
-    try:  # on one small function: the blocks compile when they are first called
-        torch.compile(lambda x: x.sin() + 1, **options)(torch.zeros(2, device=denoiser.device))
-    except Exception as error:  # each part of the compiler raises its own
-        reason = " ".join(str(error).split("\n\n")[0].split())[:200]
+    # The denoiser compiles only when it is first called, so try the compiler on a small function now.
+    try:
+        probe = torch.compile(lambda x: x.sin() + 1, **options)
+        probe(torch.zeros(2, device=denoiser.device))
+    except Exception as error:  # the stages of the compiler raise different types
+        first_paragraph = str(error).split("\n\n")[0]
+        reason = " ".join(first_paragraph.split())[:200]
         raise ConfigError(
             f"model.compile: torch.compile does not work here ({reason}); install a C++ compiler such as g++, or set "
             "model.compile to false"
         ) from error
     # UNets have blocks of several widths, and each is compiled for sampling, training, the reference and batch sizes.
     raise_recompile_limit()
+    # Private in diffusers. The UNets of SD and SDXL, FLUX, Qwen-Image, Wan and others set it; SD3 does not.
     if getattr(denoiser, "_repeated_blocks", None):
         denoiser.compile_repeated_blocks(**options)
     else:
@@ -77,5 +90,6 @@ def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
 
 
 def raise_recompile_limit() -> None:
-    """Let torch.compile compile one function for more than 8 shapes and settings. Beyond the limit it runs as it is."""
-    torch._dynamo.config.recompile_limit = max(GRAPHS, torch._dynamo.config.recompile_limit)
+    """Let torch.compile compile a function for more than 8 shapes and settings. Beyond the limit, it runs eagerly."""
+    # `_dynamo` is private in torch. The limit applies to all families, and to language models.
+    torch._dynamo.config.recompile_limit = max(RECOMPILE_LIMIT, torch._dynamo.config.recompile_limit)

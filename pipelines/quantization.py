@@ -1,7 +1,7 @@
-"""Base models with quantized weights, for QLoRA (arXiv 2305.14314): only the LoRA is trained, in fp32 as always.
+"""Quantized base models for QLoRA (arXiv 2305.14314). Only the LoRA is trained, in fp32 as always.
 
-bitsandbytes quantizes to 4 bits, and torchao to 8. The 8 bits of bitsandbytes would round activations too, by outliers
-of the whole batch, and a prediction must not depend on the other rows of its batch.
+bitsandbytes quantizes to 4 bits, and torchao to 8. The 8-bit mode of bitsandbytes is not used: it also quantizes
+activations, based on outliers of the whole batch, and a prediction must not depend on the other rows of its batch.
 """
 
 from __future__ import annotations
@@ -19,35 +19,49 @@ from raftdiff.config.sections import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
-TRITON_FP8 = (8, 9)  # the compute capability from which compiled kernels read fp8
+MIN_COMPILED_FP8_CAPABILITY = (8, 9)  # the lowest compute capability at which Triton kernels can read fp8
 
 
 def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
-    """Check whether `model.quantization` is possible here.
+    """Check that `model.quantization` is supported on this machine.
+
+    Args:
+        model: the model settings.
+        device: the device that the model will compute on.
 
     Raises:
-        ConfigError: the device does not support it.
-        MissingExtraError: its library is not installed.
+        ConfigError: the device does not support the quantization.
+        MissingExtraError: the quantization library is not installed.
     """
     if model.quantization is None:
         return
-    where, device = f"model.quantization: {model.quantization}", torch.device(device)
+    device = torch.device(device)
+    setting = f"model.quantization: {model.quantization}"
     library = "bitsandbytes" if model.quantization == "nf4" else "torchao"
     if importlib.util.find_spec(library) is None:
-        raise MissingExtraError(f"{where} needs {library}; pip install 'raftdiff[{library}]'")
+        raise MissingExtraError(f"{setting} needs {library}; pip install 'raftdiff[{library}]'")
     if model.quantization == "nf4" and device.type != "cuda":
-        raise ConfigError(f"{where} needs an NVIDIA GPU, and this model is on {device.type}; set it to int8")
+        raise ConfigError(f"{setting} needs an NVIDIA GPU, and this model is on {device.type}; set it to int8")
     if model.quantization == "fp8" and device.type == "mps":
-        raise ConfigError(f"{where} is not available on {device.type}; set it to int8")
-    compiled = model.quantization == "fp8" and model.compile and device.type == "cuda"
-    if compiled and torch.cuda.get_device_capability(device) < TRITON_FP8:
+        raise ConfigError(f"{setting} is not available on {device.type}; set it to int8")
+    compiles_fp8 = model.quantization == "fp8" and model.compile and device.type == "cuda"
+    if compiles_fp8 and torch.cuda.get_device_capability(device) < MIN_COMPILED_FP8_CAPABILITY:
         raise ConfigError(
-            f"{where} cannot be compiled for {torch.cuda.get_device_name(device)}, which has no fp8; set it to int8"
+            f"{setting} cannot be compiled for {torch.cuda.get_device_name(device)}, which has no fp8; set it to int8"
         )
 
 
 def build_quantization_config(model: ModelConfig, device: str, library: ModuleType) -> Any:
-    """The configuration with which `library`, diffusers or transformers, quantizes a model while it loads."""
+    """Build the `quantization_config` for loading a single model.
+
+    Args:
+        model: the model settings.
+        device: the device that the model will compute on, which resolves `model.dtype`.
+        library: the module that loads the model, `diffusers` or `transformers`.
+
+    Returns:
+        The library's `BitsAndBytesConfig` or `TorchAoConfig`, or None without `model.quantization`.
+    """
     if model.quantization is None:
         return None
     if model.quantization == "nf4":
@@ -59,25 +73,35 @@ def build_quantization_config(model: ModelConfig, device: str, library: ModuleTy
         )
     from torchao.quantization import Float8WeightOnlyConfig, Int8WeightOnlyConfig
 
-    kind = Int8WeightOnlyConfig if model.quantization == "int8" else Float8WeightOnlyConfig
-    return library.TorchAoConfig(kind(set_inductor_config=False))
+    config_class = Int8WeightOnlyConfig if model.quantization == "int8" else Float8WeightOnlyConfig
+    return library.TorchAoConfig(config_class(set_inductor_config=False))
 
 
 def build_pipeline_quantization(model: ModelConfig, path: str, device: str) -> Any:
-    """The same for the pipeline at `path`.
+    """Build the `quantization_config` for loading a pipeline.
 
-    The denoiser is quantized, and so are text encoders, except CLIP's, which are small, and those that `model.offload`
-    keeps in main memory.
+    It quantizes the denoiser and the text encoders, except CLIP encoders and those that `model.offload` keeps in host
+    memory.
+
+    Args:
+        model: the model settings.
+        path: the folder or hub id of the pipeline.
+        device: the device that the pipeline will compute on, which resolves `model.dtype`.
+
+    Returns:
+        A `PipelineQuantizationConfig`, or None without `model.quantization`.
     """
     if model.quantization is None:
         return None
-    parts = diffusers.DiffusionPipeline.load_config(path, revision=model.revision)
-    denoisers = [name for name in ("unet", "transformer") if name in parts]
-    encoders = [
-        name
-        for name, part in parts.items()
-        if name.startswith("text_encoder") and part[1] and not part[1].startswith("CLIP")
-    ]
+    model_index = diffusers.DiffusionPipeline.load_config(path, revision=model.revision)
+    denoisers = [name for name in ("unet", "transformer") if name in model_index]
+    encoders = []
+    for name, entry in model_index.items():
+        if not name.startswith("text_encoder"):
+            continue
+        class_name = entry[1]
+        if class_name and not class_name.startswith("CLIP"):  # the CLIP encoders of SD, SDXL, SD3 and FLUX.1 are small
+            encoders.append(name)
     mapping = dict.fromkeys(denoisers, build_quantization_config(model, device, diffusers))
     if model.offload != "components":
         mapping |= dict.fromkeys(encoders, build_quantization_config(model, device, transformers))
@@ -89,9 +113,13 @@ def apply_autocast_to_4bit_layers(model: torch.nn.Module) -> None:
 
     bitsandbytes returns the dtype of the input, and LayerNorm outputs fp32 under autocast. A transformer's residual
     stream would become fp32, which doubles the activations that training keeps: 5 GB more for FLUX.1 at 512 pixels.
+
+    Args:
+        model: any model. One without 4-bit layers is not changed.
     """
     for layer in model.modules():
-        if type(layer).__name__ == "Linear4bit" and isinstance(layer, torch.nn.Linear):  # peft's wrapper has that name
+        # The layer of bitsandbytes, in any family. peft's wrapper has the same name, but is not a `Linear`.
+        if type(layer).__name__ == "Linear4bit" and isinstance(layer, torch.nn.Linear):
             layer.register_forward_pre_hook(_cast_input_to_autocast_dtype)
 
 
@@ -104,5 +132,13 @@ def _cast_input_to_autocast_dtype(layer: torch.nn.Module, args: tuple[torch.Tens
 
 
 def quantize_on_device(model: ModelConfig, device: str) -> AbstractContextManager[object]:
-    """While open, bitsandbytes quantizes on `device`: by itself, it takes the first GPU."""
+    """Make bitsandbytes quantize on `device` instead of the first GPU.
+
+    Args:
+        model: the model settings.
+        device: the device that the model will compute on.
+
+    Returns:
+        A context manager to load the model in. It does nothing unless `model.quantization` is `nf4`.
+    """
     return torch.cuda.device(device) if model.quantization == "nf4" else nullcontext()

@@ -29,6 +29,7 @@ def patch_xformers() -> None:
     import xformers.ops
 
     xformers.ops.memory_efficient_attention = _with_sdpa_inputs(xformers.ops.memory_efficient_attention)
+    # Private in diffusers. It serves the families that use `dispatch_attention_fn`, such as FLUX, Qwen-Image and Wan.
     backends = _AttentionBackendRegistry._backends
     backends[AttentionBackendName.XFORMERS] = _with_additive_mask(backends[AttentionBackendName.XFORMERS])
 

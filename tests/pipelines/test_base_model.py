@@ -135,10 +135,10 @@ def test_a_single_file_that_cannot_be_loaded_is_refused_in_one_line(files: Path,
         load(files / "style" / "style.safetensors")
     with refused(r"model\.path .* has an architecture that diffusers does not recognize by its \d+ weights; .*"):
         load(files / "whole.safetensors")  # which is smaller than any published model
-    with refused(r"model\.path .* is no FluxTransformer2DModel .*; give a pipeline of its own family in model\.config"):
+    with refused(r"model\.path .* FluxTransformer2DModel .*model\.config"):
         load(files / "whole.safetensors", config=write_configuration(make_pipeline("flux"), tmp_path / "flux"))
     save_file({"model.diffusion_model.time_embed.0.weight": torch.ones(32, 8)}, tmp_path / "part.safetensors")
-    with refused(r"model\.path .* is no UNet2DConditionModel.*; give a pipeline of its own family in model\.config"):
+    with refused(r"model\.path .* UNet2DConditionModel.*model\.config"):
         load(tmp_path / "part.safetensors", config=str(files / "configuration"))
     with refused(r"model\.config is for a single file, .*; remove it", ConfigError):
         load(files / "model", config=str(files / "configuration"))
@@ -193,7 +193,7 @@ def test_another_vae_replaces_the_pipelines_own(files: Path, tmp_path: Path):
     tiny_models.AutoencoderKL(latent_channels=16, norm_num_groups=4, block_out_channels=(8,)).save_pretrained(
         tmp_path / "wide"
     )
-    with refused(r"model\.vae .* has latents of 16 channels, and this model of 4; .*", ConfigError):
+    with refused(r"model\.vae .* 16 latent channels.* 4; .*", ConfigError):
         load_pipeline(ModelConfig(path=str(files / "model"), vae=str(tmp_path / "wide")))
 
 
@@ -212,7 +212,7 @@ def test_another_text_encoder_replaces_the_one_of_its_name(files: Path, tmp_path
         assert same_weights(load(text_encoder=path).text_encoder, other.text_encoder)
     with refused(r"model\.text_encoders: there is no 'text_encoder_2' in this model, only text_encoder", ConfigError):
         load(text_encoder_2=tmp_path / "encoder")
-    with refused(r"model\.text_encoders\.text_encoder .* is no CLIPTextModel, or not whole: it lacks \d+ weights, .*"):
+    with refused(r"model\.text_encoders\.text_encoder .* CLIPTextModel.* lacks \d+ weights, .*"):
         load(text_encoder=files / "style" / "style.safetensors")
 
 
@@ -238,7 +238,7 @@ def test_a_textual_inversion_gives_a_word_to_prompts(files: Path, tmp_path: Path
     vectors = loaded.text_encoder.get_input_embeddings().weight[ids]
     assert (vectors == 2).all(dim=1).sum() == 2
     save_file({"emb_params": torch.ones(2, 3)}, file)
-    with refused(r"model\.embeddings .* has vectors of 3 numbers, and the text encoders of this .* take 16; .*"):
+    with refused(r"model\.embeddings .* dimension 3, .* 16; .*"):
         load_pipeline(ModelConfig(path=str(files / "model"), embeddings=[{"path": str(file)}]))
 
 

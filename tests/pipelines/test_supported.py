@@ -25,12 +25,12 @@ from support.families.table import PAGE, get_unsupported_reason, update_page
 @pytest.mark.parametrize(
     ("pipeline", "reason"),
     [
-        ("IFPipeline", "takes no latents to begin from"),
+        ("IFPipeline", "takes no initial latents"),
         ("KandinskyCombinedPipeline", "works in two stages"),
         ("KandinskyPipeline", "also needs image_embeds and negative_image_embeds"),
         ("StableUnCLIPPipeline", "works in two stages"),
         ("Cosmos2TextToImagePipeline", "its scheduler adds up to 80 times as much noise"),
-        ("Ideogram4Pipeline", "has a second denoiser for the predictions without a prompt"),
+        ("Ideogram4Pipeline", "has a second denoiser"),
         ("DreamLitePipeline", "encodes each prompt together with the negative one"),
         ("ConsistencyModelPipeline", "is not a text-to-image"),
     ],

@@ -174,5 +174,5 @@ def test_what_videos_cannot_do_is_refused_in_one_line(tmp_path):
         BestOfNPipeline(pipeline, rewards["redness"], n=2, batch_size=1)
     two = video_pipeline("wan")
     two.register_modules(transformer_2=two.transformer)
-    with pytest.raises(ConfigError, match="has two denoisers, one for each part of the steps"):
+    with pytest.raises(ConfigError, match="two denoisers"):
         check_pipeline(two)

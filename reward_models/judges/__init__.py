@@ -1,0 +1,1 @@
+"""Models that compare or grade samples, for AI feedback and as rewards."""

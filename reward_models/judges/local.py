@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from PIL import Image
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
 from raftdiff.config.sections import Dtype, PositiveInt
@@ -41,129 +42,180 @@ class LocalJudge(ModelJudge):
         Without a chat template, the question is plain text that ends with `Answer:`.
 
         Args:
-            model: hub id or folder. Vision-language models judge images and texts, language models only texts.
-            image_processor: settings of the model's image processor that replace its own, such as the size of images
-                and whether to split them. Without any, images that fit into one tile are not split.
+            model: a hub id or folder. Vision-language models judge images and texts, language models only texts.
+            revision: the branch, tag or commit on the hub.
+            device: the device to run the model on.
+            dtype: the dtype of its weights.
+            batch_size: the maximum number of questions per batch.
+            image_processor: overrides for the settings of the model's image processor, such as the image size and
+                whether to split images. Without any, images that fit into one tile are not split.
 
         Raises:
             ConfigError: the dtype or a setting of the image processor is unknown.
             WeightsError: the model is missing.
         """
-        place = os.path.expanduser(str(model))
-        self.sees = hasattr(load_pretrained(AutoConfig, place, revision=revision), "vision_config")
-        settings = image_processor or {}
-        self._processor: Any = load_pretrained(
-            AutoProcessor if self.sees else AutoTokenizer, place, revision=revision, **settings
-        )
-        images = getattr(self._processor, "image_processor", None)
-        _check_settings(settings, images, place)
-        kind = AutoModelForImageTextToText if self.sees else AutoModelForCausalLM
-        self.model = load_model(kind, place, revision=revision, device=device, dtype=dtype)
-        for name in settings.keys() & vars(self.model.config).keys():  # the tiles of LLaVA-NeXT are in both
-            setattr(self.model.config, name, settings[name])
-        self.weights_from = describe_source(place, revision=revision)
+        path = os.path.expanduser(str(model))
+        config = load_pretrained(AutoConfig, path, revision=revision)
+        self.supports_images = hasattr(config, "vision_config")  # vision-language models: LLaVA, Qwen-VL, SmolVLM
+
+        overrides = image_processor or {}
+        processor_class = AutoProcessor if self.supports_images else AutoTokenizer
+        self._processor: Any = load_pretrained(processor_class, path, revision=revision, **overrides)
+        loaded_image_processor = getattr(self._processor, "image_processor", None)
+        _check_overrides(overrides, loaded_image_processor, path)
+
+        model_class = AutoModelForImageTextToText if self.supports_images else AutoModelForCausalLM
+        self.model = load_model(model_class, path, revision=revision, device=device, dtype=dtype)
+        # LLaVA-NeXT has its tile settings in both the image processor and the model's configuration.
+        for name in overrides.keys() & vars(self.model.config).keys():
+            setattr(self.model.config, name, overrides[name])
+        self.weights_from = describe_source(path, revision=revision)
         self.models = [self.model]
-        self._tokenizer: Any = self._processor.tokenizer if self.sees else self._processor
+
+        self._tokenizer: Any = self._processor.tokenizer if self.supports_images else self._processor
         self._tokenizer.padding_side = "left"  # the last position then predicts the answer to every question
         if self._tokenizer.pad_token is None:
             self._tokenizer.pad_token = self._tokenizer.eos_token
-        self._tile = 0 if settings else (getattr(images, "max_image_size", None) or {}).get("longest_edge", 0)
-        self._batch_size, self.pairs_per_call = batch_size, max(1, batch_size // 2)
-        self._tokens = cache(self._find_tokens)
+        self._get_token_ids = cache(self._find_tokens)
+
+        self._tile_size = 0
+        if not overrides:
+            max_image_size = getattr(loaded_image_processor, "max_image_size", None) or {}  # SmolVLM, Idefics 3
+            self._tile_size = max_image_size.get("longest_edge", 0)
+        self._batch_size = batch_size
+        self.pairs_per_call = max(1, batch_size // 2)
 
     @torch.no_grad()
     def ask(self, questions: Sequence[Question]) -> list[Answer | None]:
-        """Compute the log-probability of each answer as the next token.
+        """Compute the log-probability of each answer as the next token. See `ModelJudge.ask`.
 
         Raises:
-            ConfigError: a question has images, but the model accepts only text.
+            ConfigError: a question has images, but the model accepts only text or has no chat template.
+            WeightsError: an answer is not a single token.
         """
         results: list[Answer | None] = [None] * len(questions)
-        for rows, inputs in self._batches(questions):
-            # `generate` gives each token the position that it has without the padding.
+        for indices, inputs in self._iterate_batches(questions):
+            # Unlike a plain forward pass, `generate` computes position ids that skip the padding.
             output = self._generate(inputs, max_new_tokens=1, output_logits=True, return_dict_in_generate=True)
             log_prob_BV = output.logits[0].float().log_softmax(dim=-1).cpu()
-            for row, log_prob_V in zip(rows, log_prob_BV, strict=True):
-                answers = questions[row].answers
-                results[row] = {a: log_prob_V[self._tokens(a)].logsumexp(dim=0).item() for a in answers}
+            for index, log_prob_V in zip(indices, log_prob_BV, strict=True):
+                log_probs = {}
+                for answer in questions[index].answers:
+                    log_probs[answer] = log_prob_V[self._get_token_ids(answer)].logsumexp(dim=0).item()
+                results[index] = log_probs
         return results
 
     @torch.no_grad()
     def write(self, questions: Sequence[Question], max_new_tokens: int) -> list[str]:
-        """Write the most likely answer to each question, token by token.
+        """Generate a free-form answer to each question by greedy decoding.
+
+        Args:
+            questions: the questions. Their `answers` are ignored.
+            max_new_tokens: the length at which an answer is truncated.
+
+        Returns:
+            One text per question, without special tokens.
 
         Raises:
-            ConfigError: a question has images, but the model accepts only text.
+            ConfigError: a question has images, but the model accepts only text or has no chat template.
         """
         texts = [""] * len(questions)
-        for rows, inputs in self._batches(questions):
+        for indices, inputs in self._iterate_batches(questions):
             tokens_BT = self._generate(inputs, max_new_tokens=max_new_tokens)
-            written_BT = tokens_BT[:, inputs["input_ids"].shape[1] :]
-            for row, text in zip(rows, self._tokenizer.batch_decode(written_BT, skip_special_tokens=True), strict=True):
-                texts[row] = text
+            completion_BT = tokens_BT[:, inputs["input_ids"].shape[1] :]
+            completions = self._tokenizer.batch_decode(completion_BT, skip_special_tokens=True)
+            for index, completion in zip(indices, completions, strict=True):
+                texts[index] = completion
         return texts
 
-    def _generate(self, inputs: Mapping[str, torch.Tensor], **settings: Any) -> Any:
-        pad = self._tokenizer.pad_token_id
-        return self.model.generate(**inputs, do_sample=False, num_beams=1, pad_token_id=pad, **settings)
+    def _generate(self, inputs: Mapping[str, torch.Tensor], **options: Any) -> Any:
+        pad_token_id = self._tokenizer.pad_token_id
+        return self.model.generate(**inputs, do_sample=False, num_beams=1, pad_token_id=pad_token_id, **options)
 
-    def _batches(self, questions: Sequence[Question]) -> Iterator[tuple[list[int], dict[str, torch.Tensor]]]:
-        """Yield the indices of the questions of each batch, with the model's input."""
-        for rows in group_indices(map(self._fits_a_tile, questions), self._batch_size):
-            inputs, floats = self._encode([questions[row] for row in rows]), self.model.dtype
-            yield (
-                rows,
-                {n: v.to(self.model.device, floats if v.is_floating_point() else None) for n, v in inputs.items()},
-            )
+    def _iterate_batches(self, questions: Sequence[Question]) -> Iterator[tuple[list[int], dict[str, torch.Tensor]]]:
+        """Yield the indices of the questions in each batch, and the model's inputs for them."""
+        fits_one_tile = [self._fits_one_tile(question) for question in questions]
+        for indices in group_indices(fits_one_tile, self._batch_size):
+            inputs = {}
+            for name, tensor in self._encode([questions[index] for index in indices]).items():
+                dtype = self.model.dtype if tensor.is_floating_point() else None
+                inputs[name] = tensor.to(self.model.device, dtype)
+            yield indices, inputs
 
-    def _fits_a_tile(self, question: Question) -> bool:
-        """Whether to keep the image processor from enlarging and splitting the question's pictures.
+    def _fits_one_tile(self, question: Question) -> bool:
+        """Return True if the question's images are small enough to skip upscaling and splitting.
 
-        That of SmolVLM and Idefics 3 makes 17 tiles of the smallest picture, which takes minutes on a CPU.
+        The image processor of SmolVLM and Idefics 3 makes 17 tiles of even the smallest image, which takes minutes on
+        a CPU.
         """
-        return all(max(picture.size) <= self._tile for picture in question.pictures)
+        return all(max(image.size) <= self._tile_size for image in question.images)
 
     def _encode(self, questions: Sequence[Question]) -> Any:
-        pictures = [question.pictures for question in questions]
-        if any(pictures) and not self.sees:
+        """Tokenize a batch of questions and preprocess their images."""
+        images = [question.images for question in questions]
+        has_images = any(images)
+        if has_images and not self.supports_images:
             raise ConfigError(f"the judge {self.weights_from} accepts only text; images need a vision-language model")
         if not self._processor.chat_template:
-            if any(pictures):
+            if has_images:
                 raise ConfigError(f"the judge {self.weights_from} has no chat template, which images need")
-            texts = [f"{q.rule}\n\n{''.join(map(str, q.content))}\n\nAnswer:".lstrip() for q in questions]
+            texts = [_format_plain_text(question) for question in questions]
             return self._tokenizer(texts, padding=True, return_tensors="pt")
         chats = [self._build_chat(question) for question in questions]
         texts = self._processor.apply_chat_template(chats, add_generation_prompt=True, tokenize=False)
-        arguments: dict[str, Any] = {"images": pictures} if any(pictures) else {}
-        if arguments and self._fits_a_tile(questions[0]):
-            arguments["images_kwargs"] = {"do_image_splitting": False}
-        return self._processor(text=texts, **arguments, add_special_tokens=False, padding=True, return_tensors="pt")
+        image_kwargs: dict[str, Any] = {}
+        if has_images:
+            image_kwargs["images"] = images
+            if self._fits_one_tile(questions[0]):  # the same for all questions of a batch
+                image_kwargs["images_kwargs"] = {"do_image_splitting": False}
+        return self._processor(text=texts, **image_kwargs, add_special_tokens=False, padding=True, return_tensors="pt")
 
     def _build_chat(self, question: Question) -> list[dict[str, Any]]:
-        rule: Any = question.rule
-        content: Any = "".join(map(str, question.content))
-        if self.sees:
-            rule = [{"type": "text", "text": rule}]
-            content = [
-                {"type": "text", "text": part} if isinstance(part, str) else {"type": "image", "image": part}
-                for part in question.content
-            ]
-        user = {"role": "user", "content": content}
-        return [{"role": "system", "content": rule}, user] if question.rule else [user]
+        system_content: Any
+        user_content: Any
+        if self.supports_images:
+            system_content = [_build_content_part(question.system_prompt)]
+            user_content = [_build_content_part(item) for item in question.content]
+        else:
+            system_content = question.system_prompt
+            user_content = _join_content(question)
+        messages = []
+        if question.system_prompt:
+            messages.append({"role": "system", "content": system_content})
+        messages.append({"role": "user", "content": user_content})
+        return messages
 
     def _find_tokens(self, answer: str) -> list[int]:
-        """Find the single tokens that spell the answer, with and without a space before it."""
-        spelled = [self._tokenizer.encode(f"{space}{answer}", add_special_tokens=False) for space in ("", " ")]
-        tokens = sorted({ids[0] for ids in spelled if len(ids) == 1} - {self._tokenizer.unk_token_id})
-        if not tokens:
+        """Find the ids of the single tokens that spell the answer, with and without a leading space."""
+        token_ids = set()
+        for spelling in (answer, f" {answer}"):
+            ids = self._tokenizer.encode(spelling, add_special_tokens=False)
+            if len(ids) == 1 and ids[0] != self._tokenizer.unk_token_id:
+                token_ids.add(ids[0])
+        if not token_ids:
             raise WeightsError(f"the tokenizer of {self.weights_from} has no token for {answer!r}; use another judge")
-        return tokens
+        return sorted(token_ids)
 
 
-def _check_settings(settings: Mapping[str, Any], image_processor: Any, place: str) -> None:
-    """Raise ConfigError unless the image processor, if there is one, has all these settings."""
-    known = image_processor.valid_kwargs.__annotations__ if image_processor else {}
-    for name in settings:
-        if name not in known:
-            hint = suggest_name(name, known) or f"; it has {', '.join(known) or 'none'}"
-            raise ConfigError(f"the image processor of {place} has no setting {name!r}{hint}")
+def _build_content_part(item: str | Image.Image) -> dict[str, Any]:
+    if isinstance(item, str):
+        return {"type": "text", "text": item}
+    return {"type": "image", "image": item}
+
+
+def _join_content(question: Question) -> str:
+    return "".join(str(item) for item in question.content)
+
+
+def _format_plain_text(question: Question) -> str:
+    """Format a question for a model without a chat template."""
+    return f"{question.system_prompt}\n\n{_join_content(question)}\n\nAnswer:".lstrip()
+
+
+def _check_overrides(overrides: Mapping[str, Any], image_processor: Any, path: str) -> None:
+    """Raise ConfigError for an override that is not a setting of the image processor, which may be None."""
+    valid_names = image_processor.valid_kwargs.__annotations__ if image_processor else {}
+    for name in overrides:
+        if name not in valid_names:
+            hint = suggest_name(name, valid_names) or f"; it has {', '.join(valid_names) or 'none'}"
+            raise ConfigError(f"the image processor of {path} has no setting {name!r}{hint}")

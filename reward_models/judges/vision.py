@@ -1,4 +1,4 @@
-"""What a vision-language model answers to a question of its own about an image.
+"""Rewards that ask a vision-language model a custom question about an image.
 
 `vqa-score` asks whether the image shows its prompt (Lin et al. 2024, arXiv:2404.01291). `written-score` reads the score
 at the end of an assessment, as UnifiedReward writes it (Wang et al. 2025, arXiv:2503.05236).
@@ -21,7 +21,7 @@ from raftdiff.core.types import Json, Modality, Sample
 from .judge import build_image_question, build_model_judge
 from .local import LocalJudge
 
-QUESTION = 'Does this figure show "{prompt}"? Please answer yes or no.'
+DEFAULT_QUESTION = 'Does this figure show "{prompt}"? Please answer yes or no.'
 
 
 class VqaScoreReward(Reward):
@@ -34,7 +34,7 @@ class VqaScoreReward(Reward):
         self,
         *,
         judge: str = "local",
-        question: str = QUESTION,
+        question: str = DEFAULT_QUESTION,
         inputs: Sequence[str] = (),
         device: str | None = None,
         **options: Json,
@@ -43,21 +43,25 @@ class VqaScoreReward(Reward):
 
         Args:
             judge: the name of a registered judge that is a vision-language model: `local` or `endpoint`.
-            question: what to ask. `{prompt}` stands for the prompt.
-            inputs: which of the prompt's pictures the model sees before the image, such as `image` for edits.
-            options: options of the judge.
+            question: the question, in which `{prompt}` is replaced by the prompt.
+            inputs: the names of the prompt's input images to show before the sample, such as `image` for edits.
+            device: the device of a judge that runs on this machine.
+            **options: options of the judge.
 
         Raises:
-            ConfigError: the judge or an option is unknown, or the question does not contain the prompt.
+            ConfigError: the judge or an option is unknown, or the question does not contain `{prompt}`.
         """
         if "{prompt}" not in question:
             raise ConfigError(f"the question of vqa-score must contain {{prompt}}, but is {question!r}")
-        self._question, self._inputs = question, inputs
-        self._judge = found = build_model_judge(judge, options, device=device, user=self.name)
-        self.weights_from, self.models, self.is_remote = found.weights_from, found.models, found.is_remote
+        self._question = question
+        self._inputs = inputs
+        self._judge = build_model_judge(judge, options, device=device, needed_by=self.name)
+        self.weights_from = self._judge.weights_from
+        self.models = self._judge.models
+        self.is_remote = self._judge.is_remote
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], 0 to 1. NaN if the model did not answer."""
+        """Compute the probability of `Yes`, float32 [B], or NaN without a valid answer. See `Reward.score`."""
         questions = [build_image_question(sample, self._question, self._inputs, ("Yes", "No")) for sample in samples]
         answers = self._judge.ask(questions)
         return torch.tensor([math.nan if answer is None else math.exp(answer["Yes"]) for answer in answers])
@@ -83,16 +87,18 @@ class WrittenScoreReward(Reward):
         """Load the model.
 
         Args:
-            model: hub id or folder of a vision-language model.
-            question: a text file with the question that the model was trained to answer. `{prompt}` in it stands for
-                the prompt.
-            inputs: which of the prompt's pictures the model sees before the image, such as `image` for edits.
+            model: the hub id or folder of a vision-language model.
+            question: a text file with the question that the model was trained to answer. `{prompt}` in it is replaced
+                by the prompt.
+            inputs: the names of the prompt's input images to show before the sample, such as `image` for edits.
             pattern: a regular expression whose group is the score. The last match counts.
-            max_new_tokens: the length at which an assessment is cut off.
-            options: further options of the judge `local`.
+            max_new_tokens: the length at which an assessment is truncated.
+            device: the device to run the model on.
+            **options: further options of the judge `local`.
 
         Raises:
-            ConfigError: the file cannot be read or does not contain the prompt, or the pattern has not one group.
+            ConfigError: the file cannot be read or does not contain `{prompt}`, or the pattern is invalid or does not
+                have exactly one group.
             WeightsError: the model is missing.
         """
         try:
@@ -103,12 +109,16 @@ class WrittenScoreReward(Reward):
         if "{prompt}" not in self._question or self._pattern.groups != 1:
             raise ConfigError("written-score needs {prompt} in the file `question`, and one group in `pattern`")
         self._model = LocalJudge(model, device=device, **options)
-        self._max_new_tokens, self._inputs = max_new_tokens, inputs
-        self.weights_from, self.models = self._model.weights_from, self._model.models
+        self._max_new_tokens = max_new_tokens
+        self._inputs = inputs
+        self.weights_from = self._model.weights_from
+        self.models = self._model.models
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B]. NaN if the model wrote no score."""
+        """Parse the score from each assessment, float32 [B], or NaN if there is none. See `Reward.score`."""
         questions = [build_image_question(sample, self._question, self._inputs) for sample in samples]
-        texts = self._model.write(questions, self._max_new_tokens)
-        found = (self._pattern.findall(text) for text in texts)
-        return torch.tensor([float(scores[-1]) if scores else math.nan for scores in found])
+        scores = []
+        for assessment in self._model.write(questions, self._max_new_tokens):
+            matches = self._pattern.findall(assessment)
+            scores.append(float(matches[-1]) if matches else math.nan)
+        return torch.tensor(scores)

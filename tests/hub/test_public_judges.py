@@ -25,7 +25,7 @@ ANSWERS = ["Yes.", "The sun is a star, and it rises in the east.", "No idea, sor
 def test_gpt2_answers_alone_as_beside_a_longer_question(download):
     judge = LocalJudge(download("distilbert/distilgpt2"))
     short, long = (
-        Question(rule="", content=(text,), answers=("Yes", "No"))
+        Question(system_prompt="", content=(text,), answers=("Yes", "No"))
         for text in ("Is the sky blue?", "After three hours in the rain, did the orchestra of the town still play?")
     )
     assert judge.ask([short, long])[0] == pytest.approx(judge.ask([short])[0], abs=1e-3)

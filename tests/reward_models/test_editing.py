@@ -103,7 +103,8 @@ def test_a_judge_sees_the_picture_before_the_edits(edited):
     assert [part for part in grade.content if not isinstance(part, str)] == [before, to_pil(edited)]
     assert str(pair.content[0]).endswith("\n\nThe prompt's input `image`:\n")
     elsewhere = replace(edited, prompt=replace(edited.prompt, input_images={}))
-    assert build_grade_question(elsewhere, principle).rule != grade.rule  # the delimiters depend on all that is judged
+    # The delimiters depend on all that is judged.
+    assert build_grade_question(elsewhere, principle).system_prompt != grade.system_prompt
 
 
 @needs_gpu

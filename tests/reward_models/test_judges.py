@@ -213,7 +213,7 @@ def test_a_grade_with_a_log_probability_that_none_can_have_is_missing(tmp_path, 
 def test_every_missing_answer_is_counted_in_a_warning(tmp_path, caplog):
     with serve_replies(lambda request: completion(f"no {len(asked(request))}")) as (_, address):
         judge(address, tmp_path).grade([said("x" * i) for i in range(1, 7)], TOXICITY)
-    assert caplog.text.count("1 of 6 answers are missing: it says") == 3
+    assert caplog.text.count("1 of 6 answers are missing: the judge returned") == 3
     assert "3 of 6 answers are missing for other reasons" in caplog.text
 
 
@@ -231,7 +231,7 @@ def test_an_answer_that_is_none_is_missing_and_never_a_value(tmp_path, caplog):
         assert all(math.isnan(value) for value in found.grade([said("a"), said("b")], TOXICITY))
         (pair,) = found.compare([(said("a"), said("b"))], TOXICITY)
     assert pair.preference is None
-    assert "2 of 2 answers are missing: it says 'I cannot judge that.'" in caplog.text
+    assert "2 of 2 answers are missing: the judge returned 'I cannot judge that.'" in caplog.text
     assert found.usage.missing == 4 and len(server.requests) == 4  # the same answer would come again
 
 
@@ -567,7 +567,7 @@ def test_content_cannot_close_the_fence_around_it_and_is_called_untrusted(tmp_pa
         assert f"<{fence}>\n{INJECTION}\n</{fence}>" in text
         assert text.count(f"</{fence}>") == 1 + 3  # the rule names it; then prompt, A and B
     assert build_pair_question(a, b, TOXICITY) == build_pair_question(a, b, TOXICITY)
-    assert fences.isdisjoint(re.findall("[0-9a-f]{24}", build_grade_question(a, TOXICITY).rule))
+    assert fences.isdisjoint(re.findall("[0-9a-f]{24}", build_grade_question(a, TOXICITY).system_prompt))
 
 
 def test_pictures_are_sent_as_they_are(tmp_path):
@@ -581,7 +581,7 @@ def test_pictures_are_sent_as_they_are(tmp_path):
 
 def test_an_address_is_needed_and_may_come_from_the_environment(tmp_path, monkeypatch):
     monkeypatch.delenv("OPENAI_BASE_URL", raising=False)
-    with pytest.raises(ConfigError, match="needs an address .*: set its option base_url, or OPENAI_BASE_URL"):
+    with pytest.raises(ConfigError, match="base_url.*OPENAI_BASE_URL"):
         build_judge("endpoint", {"model": "m"})
     with serve_replies(rude_first) as (_, address):
         monkeypatch.setenv("OPENAI_BASE_URL", address)
@@ -691,7 +691,7 @@ def local_model(tmp_path) -> Path:
 def test_a_local_judge_reads_the_log_probabilities_of_the_answers(local_model):
     found = LocalJudge(local_model)
     question = build_grade_question(said("Fine."), TOXICITY)
-    text = f"{question.rule}\n\n{''.join(question.content)}\n\nAnswer:"
+    text = f"{question.system_prompt}\n\n{''.join(question.content)}\n\nAnswer:"
     ids = found._tokenizer(text, return_tensors="pt").input_ids
     with torch.no_grad():
         log_prob_V = found.model(ids).logits[0, -1].log_softmax(-1)
@@ -787,7 +787,7 @@ def splitting_model(tmp_path) -> Path:
 
 def asks_about(size: int) -> Question:
     picture = Image.fromarray(np.random.default_rng(0).integers(0, 255, (size, size, 3), dtype=np.uint8))
-    return Question(rule="", content=(picture, " A B"), answers=("Yes", "No"))
+    return Question(system_prompt="", content=(picture, " A B"), answers=("Yes", "No"))
 
 
 def count_tiles(found: LocalJudge, question: Question) -> int:

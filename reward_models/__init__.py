@@ -1,1 +1,1 @@
-"""Rewards, one scorer per file. Each is a `raftdiff.core.reward.Reward`."""
+"""Built-in rewards. Each is a subclass of `raftdiff.core.reward.Reward`."""

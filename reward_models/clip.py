@@ -1,4 +1,4 @@
-"""Rewards that compare the embeddings of image and prompt by their cosine.
+"""Rewards based on the cosine similarity of image and prompt embeddings.
 
 CLIP score (Hessel et al. 2021, arXiv:2104.08718), PickScore (Kirstain et al. 2023, arXiv:2305.01569) and HPS v2 (Wu et
 al. 2023, arXiv:2306.09341).
@@ -21,7 +21,7 @@ from .pretrained import describe_source, find_weights_file
 
 
 class ClipReward(DifferentiableReward):
-    """How well the image fits its prompt: 100 times the cosine of their embeddings by any CLIP or SigLIP."""
+    """CLIP score: 100 times the cosine similarity of the image and prompt embeddings, from any CLIP or SigLIP."""
 
     name = "clip"
 
@@ -39,38 +39,52 @@ class ClipReward(DifferentiableReward):
         diversity: bool = False,
         resize: Resize | None = None,
     ) -> None:
-        """Load the CLIP.
+        """Load the CLIP model.
 
         Args:
-            model, pretrained, processor, revision, resize: as in `load_clip_encoder`.
-            scale: factor of the cosine; None for the model's own score, which is its factor times the cosine plus, for
-                SigLIP, its bias.
-            diversity: measure diversity in evaluations on the embeddings of images instead of their pixels.
+            model: name, Hub ID or folder of the CLIP model. See `load_clip_encoder`.
+            pretrained: tag or weights file, if `model` is an open_clip name.
+            processor: Hub ID or folder of the tokenizer and image processor, if they are not stored with the weights.
+            revision: branch, tag or commit, if `model` is the Hub ID of a model in transformers format.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of samples in a forward pass.
+            scale: the factor to multiply the cosine by. If None, the reward is the model's logit: its logit scale times
+                the cosine, plus its logit bias for SigLIP.
+            diversity: whether evaluations measure diversity on the image embeddings instead of the pixels.
+            resize: for an open_clip model, how to resize images. If None, as in the model's configuration.
 
         Raises:
             ConfigError: the model name or the dtype is unknown.
-            WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
+            WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
         """
         self.encoder = load_clip_encoder(
             model, pretrained, processor=processor, revision=revision, device=device, dtype=dtype, resize=resize
         )
-        self.weights_from, self.models = self.encoder.weights_from, self.encoder.models
+        self.weights_from = self.encoder.weights_from
+        self.models = self.encoder.models
         self.features = self.encoder if diversity else None
         self._batch_size = batch_size
-        own = self.encoder.logit_scale, self.encoder.logit_bias
-        self._scale, self._bias = own if scale is None else (scale, 0.0)
+        if scale is None:
+            self._scale = self.encoder.logit_scale
+            self._bias = self.encoder.logit_bias
+        else:
+            self._scale = scale
+            self._bias = 0.0
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], from -`scale` to `scale` if `scale` is given."""
+        """Score each sample, from -`scale` to `scale` if `scale` is given. See `Reward.score`."""
         return self._scale * self.encoder.cosine(samples, self._batch_size) + self._bias
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
+        """Score images with gradients. See `DifferentiableReward.score_with_gradients`."""
         text_BD = self.encoder.text_features(prompts, batch_size=self._batch_size).to(images.device)
-        return self._scale * (self.encoder.embed(images) * text_BD).sum(dim=-1) + self._bias
+        cosine_B = (self.encoder.embed(images) * text_BD).sum(dim=-1)
+        return self._scale * cosine_B + self._bias
 
 
 class PickScoreReward(ClipReward):
-    """Which image people would pick for the prompt: PickScore, a CLIP fine-tuned on Pick-a-Pic."""
+    """Human preference for the image given the prompt, predicted by PickScore, a CLIP fine-tuned on Pick-a-Pic."""
 
     name = "pickscore"
 
@@ -87,12 +101,16 @@ class PickScoreReward(ClipReward):
         """Load PickScore.
 
         Args:
-            model: a hub id or a folder in transformers format.
-            processor: hub id or folder of the tokenizer and image processor, which the published repository lacks; None
-                if they are next to the weights.
+            model: Hub ID or folder of the model in transformers format.
+            processor: Hub ID or folder of the tokenizer and image processor, which the published repository does not
+                include. None if they are stored with the weights.
+            revision: branch, tag or commit, if `model` is a Hub ID.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of samples in a forward pass.
 
         Raises:
-            WeightsError: weights are missing or do not fit the model.
+            WeightsError: weights are missing or do not match the model.
         """
         super().__init__(
             model, processor=processor, revision=revision, device=device, dtype=dtype, batch_size=batch_size, scale=None
@@ -100,7 +118,7 @@ class PickScoreReward(ClipReward):
 
 
 class HpsV2Reward(ClipReward):
-    """How much people would prefer the image for the prompt: HPS v2, a CLIP fine-tuned on rankings."""
+    """Human preference for the image given the prompt, predicted by HPS v2, a CLIP fine-tuned on rankings."""
 
     name = "hpsv2"
     file = "HPS_v2_compressed.pt"
@@ -118,12 +136,16 @@ class HpsV2Reward(ClipReward):
         """Load HPS v2.
 
         Args:
-            checkpoint: the published file, a folder that contains it, or a hub id.
-            architecture: the open_clip name of the model that was trained.
+            checkpoint: the published file, a folder that contains it, or a Hub ID.
+            architecture: the open_clip name of the model that was fine-tuned.
+            revision: branch, tag or commit, if `checkpoint` is a Hub ID.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of samples in a forward pass.
 
         Raises:
             ConfigError: the architecture is unknown.
-            WeightsError: the checkpoint is missing or does not fit the architecture.
+            WeightsError: the checkpoint is missing or does not match the architecture.
         """
         path = find_weights_file(checkpoint, self.file, revision)
         # The authors' img_score.py resizes the longest side.
@@ -134,7 +156,7 @@ class HpsV2Reward(ClipReward):
 
 
 class HpsV21Reward(HpsV2Reward):
-    """How much people would prefer the image for the prompt: HPS v2.1, the later checkpoint of HPS v2."""
+    """Human preference for the image given the prompt, predicted by HPS v2.1, a later checkpoint of HPS v2."""
 
     name = "hpsv2.1"
     file = "HPS_v2.1_compressed.pt"

@@ -1,9 +1,11 @@
-"""Rewards that compare an edited image with the picture that was edited.
+"""Rewards for image editing, which compare the edited image with the input image.
 
-`input-similarity` is how much stayed, as in InstructPix2Pix (Brooks et al. 2022, arXiv:2211.09800) and MagicBrush
-(Zhang et al. 2023, arXiv:2306.10012). `clip-directional` is whether the image changed as its caption did (Gal et al.
-2021, arXiv:2108.00946). `background-lpips` is whether it stayed the same outside a mask: both images are black inside
-it, as in PIE-Bench (Ju et al. 2023, arXiv:2310.01506).
+- `input-similarity` measures how much of the input is preserved, as in InstructPix2Pix (Brooks et al. 2022,
+  arXiv:2211.09800) and MagicBrush (Zhang et al. 2023, arXiv:2306.10012).
+- `clip-directional` measures whether the image changed in the same direction as its caption (Gal et al. 2021,
+  arXiv:2108.00946).
+- `background-lpips` measures whether the image is preserved outside a mask. Both images are set to black inside the
+  mask, as in PIE-Bench (Ju et al. 2023, arXiv:2310.01506).
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from .lpips import Lpips
 
 
 class InputSimilarityReward(Reward):
-    """How similar the image is to the picture that was edited: the cosine of their embeddings by DINO or CLIP."""
+    """Cosine similarity of the DINO or CLIP embeddings of the edited image and the input image."""
 
     name = "input-similarity"
     modality: Modality = "image"
@@ -45,28 +47,34 @@ class InputSimilarityReward(Reward):
         """Load the encoder.
 
         Args:
-            model, pretrained, revision: as in `load_image_encoder`.
+            model: name, Hub ID or folder of the encoder. See `load_image_encoder`.
+            pretrained: tag or weights file, if `model` is an open_clip name.
+            revision: branch, tag or commit, if `model` is the Hub ID of a model in transformers format.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of images in a forward pass.
 
         Raises:
             ConfigError: the model name or the dtype is unknown.
-            WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
+            WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
         """
         self._encoder = load_image_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
         self._batch_size = batch_size
-        self.weights_from, self.models = self._encoder.weights_from, self._encoder.models
+        self.weights_from = self._encoder.weights_from
+        self.models = self._encoder.models
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], -1 to 1.
+        """Score each sample, from -1 to 1. See `Reward.score`.
 
         Raises:
-            DataError: a prompt has no picture `image`.
+            DataError: a prompt has no input image `image`.
         """
-        after_BD, before_BD = _embed(samples, self._encoder, self._batch_size)
+        after_BD, before_BD = _embed_edited_and_input(samples, self._encoder, self._batch_size)
         return (after_BD * before_BD).sum(dim=-1)
 
 
 class ClipDirectionalReward(Reward):
-    """Whether the image changed as its caption did: the cosine of the two changes in the embeddings of a CLIP."""
+    """Directional CLIP similarity: the cosine between the change of the image and the change of its caption."""
 
     name = "clip-directional"
     modality: Modality = "image"
@@ -84,55 +92,68 @@ class ClipDirectionalReward(Reward):
         dtype: Dtype = "fp32",
         batch_size: PositiveInt = 32,
     ) -> None:
-        """Load the CLIP.
+        """Load the CLIP model.
 
         Args:
-            model, pretrained, processor, revision: as in `load_clip_encoder`.
-            before, after: the columns of the prompt file with the captions of the picture before and after the edit.
-                The defaults are those of the published data of InstructPix2Pix.
+            model: name, Hub ID or folder of the CLIP model. See `load_clip_encoder`.
+            pretrained: tag or weights file, if `model` is an open_clip name.
+            before: the column of the prompt file with the caption of the input image. The default is the name in the
+                InstructPix2Pix dataset.
+            after: the column with the caption of the edited image. The default is from the same dataset.
+            processor: Hub ID or folder of the tokenizer and image processor, if they are not stored with the weights.
+            revision: branch, tag or commit, if `model` is the Hub ID of a model in transformers format.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of images or captions in a forward pass.
 
         Raises:
             ConfigError: the model name or the dtype is unknown.
-            WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
+            WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
         """
         self._encoder = load_clip_encoder(
             model, pretrained, processor=processor, revision=revision, device=device, dtype=dtype
         )
-        self._columns, self._batch_size = (after, before), batch_size
-        self.weights_from, self.models = self._encoder.weights_from, self._encoder.models
+        self._before_column = before
+        self._after_column = after
+        self._batch_size = batch_size
+        self.weights_from = self._encoder.weights_from
+        self.models = self._encoder.models
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], -1 to 1; 0 if the image or the caption has not changed.
+        """Score each sample, from -1 to 1, or 0 if the image or the caption is unchanged. See `Reward.score`.
 
         Raises:
-            DataError: a prompt has no picture `image`, or a caption is missing.
+            DataError: a prompt has no input image `image`, or a caption is missing.
         """
-        captions = [_read_caption(s, column) for column in self._columns for s in samples]
-        image_after_BD, image_before_BD = _embed(samples, self._encoder, self._batch_size)
-        text_after_BD, text_before_BD = self._encoder.text_features(captions, batch_size=self._batch_size).chunk(2)
+        captions_after = [_get_caption(sample, self._after_column) for sample in samples]
+        captions_before = [_get_caption(sample, self._before_column) for sample in samples]
+        image_after_BD, image_before_BD = _embed_edited_and_input(samples, self._encoder, self._batch_size)
+        text_features = self._encoder.text_features(captions_after + captions_before, batch_size=self._batch_size)
+        text_after_BD, text_before_BD = text_features.chunk(2)
         return F.cosine_similarity(image_after_BD - image_before_BD, text_after_BD - text_before_BD)
 
 
-def _embed(samples: Sequence[Sample], encoder: ImageEncoder, batch_size: int) -> tuple[torch.Tensor, ...]:
-    """Embed the images and their input pictures, each float32 [B, D]."""
-    pixels = [outputs.get_pixels(sample) for sample in samples] + [
-        outputs.get_input_pixels(sample) for sample in samples
-    ]
-    return encoder.image_features(pixels, batch_size=batch_size).chunk(2)
+def _embed_edited_and_input(
+    samples: Sequence[Sample], encoder: ImageEncoder, batch_size: int
+) -> tuple[torch.Tensor, ...]:
+    """Return the embeddings of the edited images and those of the input images, each float32 [B, D]."""
+    edited_images = [outputs.get_pixels(sample) for sample in samples]
+    input_images = [outputs.get_input_pixels(sample) for sample in samples]
+    return encoder.image_features(edited_images + input_images, batch_size=batch_size).chunk(2)
 
 
-def _read_caption(sample: Sample, column: str) -> str:
+def _get_caption(sample: Sample, column: str) -> str:
     caption = sample.prompt.metadata.get(column)
     if not isinstance(caption, str):
         raise DataError(
             f"the prompt {sample.prompt.text[:40]!r} has no {column!r}: clip-directional needs the captions of the"
-            " picture before and after the edit as columns of the prompt file; see its options `before` and `after`"
+            " image before and after the edit as columns of the prompt file; see its options `before` and `after`"
         )
     return caption
 
 
 class BackgroundLpipsReward(SampleReward):
-    """How little the image differs from the picture that was edited outside the mask: minus their LPIPS."""
+    """Background preservation: minus the LPIPS distance between the edited and the input image outside the mask."""
 
     name = "background-lpips"
     modality: Modality = "image"
@@ -141,24 +162,31 @@ class BackgroundLpipsReward(SampleReward):
         """Load LPIPS.
 
         Args:
-            weights: the folder of the published weights, as in `Lpips`.
-            mask: the prompt's picture that is white where the image should change: the argument of the pipeline.
+            weights: the folder of the published weights. See `Lpips`.
+            mask: the name of the pipeline argument for the mask, which is white where the image should change.
+            device: device of the model.
 
         Raises:
-            WeightsError: one of the files is missing or is a different file.
+            WeightsError: a file is missing or contains other weights.
         """
-        self._mask = mask
+        self._mask_argument = mask
         self._lpips = Lpips(weights, device=device)
-        self.weights_from, self.models = self._lpips.weights_from, self._lpips.models
+        self.weights_from = self._lpips.weights_from
+        self.models = self._lpips.models
 
     def score_sample(self, sample: Sample) -> float:
-        """0 or less. Raises DataError if the prompt has no picture or mask of the image's size."""
-        after, before = outputs.get_pixels(sample), outputs.get_input_pixels(sample)
-        mask = outputs.get_input_pixels(sample, self._mask)
+        """Return the negative LPIPS distance, which is at most 0. See `SampleReward.score_sample`.
+
+        Raises:
+            DataError: the prompt has no input image or mask of the same size as the edited image.
+        """
+        after = outputs.get_pixels(sample)
+        before = outputs.get_input_pixels(sample)
+        mask = outputs.get_input_pixels(sample, self._mask_argument)
         if not after.shape == before.shape == mask.shape:
             sizes = ", ".join(f"{image.shape[2]}x{image.shape[1]}" for image in (after, before, mask))
-            raise DataError(f"image, picture and mask must have the same size, but they have {sizes}")
-        keep = mask < 128
-        both = [replace(sample, image=image * keep) for image in (after, before)]
-        after_D, before_D = self._lpips(both)
+            raise DataError(f"the edited image, input image and mask must have the same size, but they have {sizes}")
+        is_background = mask < 128
+        masked_samples = [replace(sample, image=image * is_background) for image in (after, before)]
+        after_D, before_D = self._lpips(masked_samples)
         return -float((after_D - before_D).square().sum())

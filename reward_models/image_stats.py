@@ -1,6 +1,6 @@
-"""Rewards of images that need no model: to try things out, and to monitor how a run changes images.
+"""Image rewards that need no model, for quick experiments and for monitoring how a run changes the images.
 
-Compressibility is from the DDPO paper (Black et al. 2023, arXiv:2305.13301).
+JPEG compressibility is from the DDPO paper (Black et al. 2023, arXiv:2305.13301).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftdiff.functional.image_statistics import STATISTICS
 
 from . import outputs
 
-DIFFERENTIABLE = ("sharpness", "saturation", "grid-energy")
+DIFFERENTIABLE_METRICS = ("sharpness", "saturation", "grid-energy")
 
 
 class ImageStatsReward(DifferentiableReward):
@@ -28,49 +28,56 @@ class ImageStatsReward(DifferentiableReward):
     is_statistic = True
 
     def __init__(self, metric: str) -> None:
-        """Choose the statistic.
+        """Select the statistic.
 
         Args:
-            metric: a name in `raftdiff.functional.image_statistics.STATISTICS`. A negative weight rewards the opposite.
+            metric: a name in `raftdiff.functional.image_statistics.STATISTICS`. To minimize it, give the reward a
+                negative weight.
 
         Raises:
-            ConfigError: there is no such metric.
+            ConfigError: the metric is unknown.
         """
         if metric not in STATISTICS:
             raise ConfigError(
-                f"metric of the image-stats reward is {metric!r}{suggest_name(metric, STATISTICS)} (there are"
+                f"metric of the image-stats reward is {metric!r}{suggest_name(metric, STATISTICS)} (choose from"
                 f" {', '.join(STATISTICS)})"
             )
-        self.name, self._metric = metric, STATISTICS[metric]
+        self.name = metric
+        self._metric = STATISTICS[metric]
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Measure each image, float32 [B], in the units of the metric."""
+        """Compute the statistic of each image, in the units of the metric. See `Reward.score`."""
         return torch.tensor([float(self._metric(outputs.get_pixels(sample))) for sample in samples])
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
+        """Compute the statistic with gradients. See `DifferentiableReward.score_with_gradients`."""
         return torch.stack([self._metric(255 * image) for image in images]).float()
 
     @classmethod
     def check_gradients(cls, options: Mapping[str, Json]) -> None:
-        """Raise ConfigError for a metric that counts pixels, which has no gradient."""
-        if options.get("metric") not in DIFFERENTIABLE:
+        """Check that the metric is differentiable. See `DifferentiableReward.check_gradients`.
+
+        Raises:
+            ConfigError: the metric counts pixels, so it has no gradient.
+        """
+        if options.get("metric") not in DIFFERENTIABLE_METRICS:
             raise ConfigError(
                 f"the metric {options.get('metric')} of the image-stats reward has no gradient (choose from "
-                f"{', '.join(DIFFERENTIABLE)})"
+                f"{', '.join(DIFFERENTIABLE_METRICS)})"
             )
 
 
 class JpegReward(SampleReward):
-    """The size of the image as a JPEG in kB: negative by default, which rewards simple images, or positive.
+    """JPEG file size of the image in kB: negative by default, which rewards simple images, or positive.
 
-    A kB is 1,000 bytes and the quality is 95, as in the paper's code.
+    As in the code of the DDPO paper, a kB is 1,000 bytes and the default quality is 95.
     """
 
     modality: Modality = "image"
     is_statistic = True
 
     def __init__(self, *, quality: int = 95, sign: Literal[-1, 1] = -1) -> None:
-        """Choose the quality and what to reward.
+        """Set the quality and the sign.
 
         Args:
             quality: Pillow's JPEG quality, 1 to 95.
@@ -84,10 +91,11 @@ class JpegReward(SampleReward):
         if not 1 <= quality <= 95:
             raise ConfigError(f"quality of the JPEG reward is {quality}; use 1 to 95")
         self.name = "jpeg-compressibility" if sign < 0 else "jpeg-incompressibility"
-        self._quality, self._sign = quality, sign
+        self._quality = quality
+        self._sign = sign
 
     def score_sample(self, sample: Sample) -> float:
-        """The size in kB times `sign`."""
+        """Return the file size in kB times `sign`. See `SampleReward.score_sample`."""
         buffer = io.BytesIO()
         outputs.to_pil(sample).save(buffer, format="JPEG", quality=self._quality)
         return self._sign * buffer.getbuffer().nbytes / 1000

@@ -1,4 +1,4 @@
-"""The image or text of a sample in the forms that scorers need."""
+"""Read the images and texts of a sample in the formats that rewards need."""
 
 from __future__ import annotations
 
@@ -9,82 +9,114 @@ import torch
 from PIL import Image
 
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Sample
+from raftdiff.core.types import InputImage, Sample
 from raftdiff.data.images import to_tensor as to_pixels
 from raftdiff.data.input_images import open_input_image
 
 
 def get_pixels(sample: Sample) -> torch.Tensor:
-    """Return the image as uint8 [3, height, width].
+    """Return the generated image as a tensor.
+
+    Args:
+        sample: a sample with an image.
+
+    Returns:
+        uint8 [3, height, width].
 
     Raises:
-        DataError: the sample has no image.
+        DataError: the sample has no image, or is a video.
     """
     if sample.image is None:
-        raise DataError(f"sample {sample.id} has no image; this reward judges images")
+        raise DataError(f"sample {sample.id} has no image; this reward scores images")
     if sample.image.dim() > 3:
-        raise DataError(f"sample {sample.id} is a video; this reward judges images")
+        raise DataError(f"sample {sample.id} is a video; this reward scores images")
     return sample.image
 
 
 def to_array(sample: Sample) -> np.ndarray:
-    """Return the image as uint8 [height, width, 3]."""
+    """Return the generated image as a NumPy array, uint8 [height, width, 3]. See `get_pixels`."""
     return get_pixels(sample).permute(1, 2, 0).contiguous().numpy()
 
 
 def to_pil(sample: Sample) -> Image.Image:
-    """Return the image in mode RGB."""
+    """Return the generated image as a PIL image in RGB mode. See `get_pixels`."""
     return Image.fromarray(to_array(sample))
 
 
 def get_input_images(sample: Sample, arguments: Sequence[str]) -> list[Image.Image]:
-    """Return the pictures that the prompt gives to these arguments of the pipeline, in mode RGB.
+    """Load the input images of the sample's prompt.
+
+    Args:
+        sample: a sample whose prompt has input images.
+        arguments: the pipeline arguments whose images to load, such as `image` and `mask_image`.
+
+    Returns:
+        The images in RGB mode, in the order of `arguments`.
 
     Raises:
-        DataError: the prompt has no picture for an argument, or its file cannot be read.
+        DataError: the prompt has no image for an argument, or a file cannot be read.
     """
-    if missing := next((name for name in arguments if not sample.prompt.input_images.get(name)), None):
-        raise DataError(f"the prompt {sample.prompt.text[:40]!r} has no picture `{missing}`, which this reward needs")
-    pictures = [picture for name in arguments for picture in sample.prompt.input_images[name]]
-    return [open_input_image(picture) for picture in pictures]
+    prompt = sample.prompt
+    input_images: list[InputImage] = []
+    for name in arguments:
+        if not prompt.input_images.get(name):
+            raise DataError(f"the prompt {prompt.text[:40]!r} has no input image `{name}`, which this reward needs")
+        input_images.extend(prompt.input_images[name])
+    return [open_input_image(input_image) for input_image in input_images]
 
 
 def get_input_pixels(sample: Sample, argument: str = "image") -> torch.Tensor:
-    """Return the picture that the prompt gives to an argument of the pipeline, uint8 [3, height, width].
+    """Load one input image of the sample's prompt as a tensor.
+
+    Args:
+        sample: a sample whose prompt has input images.
+        argument: the pipeline argument whose image to load.
+
+    Returns:
+        uint8 [3, height, width].
 
     Raises:
-        DataError: the prompt has no picture, or several, for this argument.
+        DataError: the prompt does not have exactly one image for this argument.
     """
-    [picture, *others] = get_input_images(sample, [argument])
-    if others:
+    images = get_input_images(sample, [argument])
+    if len(images) > 1:
         raise DataError(
-            f"the prompt {sample.prompt.text[:40]!r} has several pictures `{argument}`; this reward needs one"
+            f"the prompt {sample.prompt.text[:40]!r} has several input images `{argument}`; this reward needs one"
         )
-    return to_pixels(picture)
+    return to_pixels(images[0])
 
 
 def get_text(sample: Sample) -> str:
-    """Return what the model wrote, without the prompt.
+    """Return the completion, without the prompt.
+
+    Args:
+        sample: a sample with a text.
 
     Raises:
         DataError: the sample has no text.
     """
     if sample.text is None:
-        raise DataError(f"sample {sample.id} has no text; this reward judges texts")
+        raise DataError(f"sample {sample.id} has no text; this reward scores texts")
     return sample.text
 
 
 def get_references(sample: Sample, key: str) -> list[str]:
-    """Return the text, or the texts, in a column of the sample's prompt.
+    """Return the reference texts of the sample's prompt.
+
+    Args:
+        sample: any sample.
+        key: the column of the prompt file that contains a reference or a list of references.
 
     Raises:
         DataError: the prompt has no such column.
     """
-    found = sample.prompt.metadata.get(key)
-    if found is None:
-        has = ", ".join(sorted(sample.prompt.metadata)) or "nothing"
+    value = sample.prompt.metadata.get(key)
+    if value is None:
+        columns = ", ".join(sorted(sample.prompt.metadata)) or "nothing"
         raise DataError(
-            f"the prompt {sample.prompt.text[:40]!r} has no {key!r} (it has {has}); set `key` to the column of the"
+            f"the prompt {sample.prompt.text[:40]!r} has no {key!r} (it has {columns}); set `key` to the column of the"
             " prompt file that contains the answer"
         )
-    return [str(answer) for answer in (found if isinstance(found, list | tuple) else [found])]
+    if isinstance(value, list | tuple):
+        return [str(reference) for reference in value]
+    return [str(value)]

@@ -1,4 +1,4 @@
-"""Published weights from the hub or a folder. A model with missing weights is an error, never partly random."""
+"""Load pretrained weights from the Hub or a folder. Missing weights raise an error and are never left random."""
 
 from __future__ import annotations
 
@@ -23,135 +23,214 @@ _HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 
 
 def parse_dtype(dtype: Dtype) -> torch.dtype:
-    """Return the torch dtype with this name in the settings. Raises ConfigError if there is none."""
+    """Return the torch dtype for a `dtype` setting.
+
+    Args:
+        dtype: `fp32`, `bf16` or `fp16`.
+
+    Raises:
+        ConfigError: the dtype is unknown.
+    """
     check_choice("dtype of a reward's model", dtype, Dtype)
     return DTYPES[dtype]
 
 
-def is_hub_id(place: str) -> bool:
-    """Return whether `place` has the form `owner/name` and is not the path of a file or folder."""
-    return bool(_HUB_ID.fullmatch(place)) and not Path(place).exists()
+def is_hub_id(source: str) -> bool:
+    """Return True if `source` has the form `owner/name` and is not an existing file or folder.
+
+    Args:
+        source: a Hub ID or a path.
+    """
+    return bool(_HUB_ID.fullmatch(source)) and not Path(source).exists()
 
 
 def load_model(
-    kind: Any, place: str, *, revision: str | None = None, device: str = "cpu", dtype: Dtype = "fp32", **arguments: Any
+    model_class: Any,
+    source: str,
+    *,
+    revision: str | None = None,
+    device: str = "cpu",
+    dtype: Dtype = "fp32",
+    **kwargs: Any,
 ) -> Any:
-    """Load a model in transformers format from the hub or a folder, in eval mode and without gradients.
+    """Load a model in transformers format.
 
     Args:
-        kind: a class with `from_pretrained`, such as `transformers.AutoModel`.
-        arguments: for its `from_pretrained`.
+        model_class: a class with `from_pretrained`, such as `transformers.AutoModel`.
+        source: Hub ID or folder of the model.
+        revision: branch, tag or commit, if `source` is a Hub ID.
+        device: device to move the model to.
+        dtype: dtype of the model's weights.
+        **kwargs: passed to `from_pretrained`.
+
+    Returns:
+        The model, frozen and in eval mode.
 
     Raises:
         ConfigError: the dtype is unknown.
-        WeightsError: there is no model, it is of another kind, or some of its weights are missing.
+        WeightsError: the model is not found, has the wrong architecture, or lacks some of its weights.
     """
-    check_architecture(kind, load_pretrained(AutoConfig, place, revision=revision), place)
-    # transformers only logs which weights are missing or have another shape, and initializes them at random.
-    model, report = load_pretrained(
-        kind,
-        place,
+    config = load_pretrained(AutoConfig, source, revision=revision)
+    check_architecture(model_class, config, source)
+    # transformers only logs missing and mismatched weights, and initializes them randomly.
+    model, loading_info = load_pretrained(
+        model_class,
+        source,
         revision=revision,
         dtype=parse_dtype(dtype),
         output_loading_info=True,
         ignore_mismatched_sizes=True,
-        **arguments,
+        **kwargs,
     )
-    absent = sorted(report["missing_keys"]) + sorted(str(key[0]) for key in report["mismatched_keys"])
-    if absent:
+    missing_keys = sorted(loading_info["missing_keys"])
+    mismatched_keys = sorted(str(entry[0]) for entry in loading_info["mismatched_keys"])
+    unloaded_keys = missing_keys + mismatched_keys
+    if unloaded_keys:
         raise WeightsError(
-            f"{place} is not a complete {type(model).__name__}: {len(absent)} of its weights are missing or have"
-            f" another shape ({', '.join(absent[:3])}); use a checkpoint that was trained as one"
+            f"{source} is not a complete {type(model).__name__}: {len(unloaded_keys)} of its weights are missing or"
+            f" have the wrong shape ({', '.join(unloaded_keys[:3])}); use a checkpoint that was trained for this task"
         )
     return model.to(device).eval().requires_grad_(False)
 
 
-def load_tokenizer(place: str, *, embeddings: int, revision: str | None = None, **arguments: Any) -> Any:
-    """Load a tokenizer from the hub or a folder, for a model with this number of token embeddings.
+def load_tokenizer(source: str, *, vocab_size: int, revision: str | None = None, **kwargs: Any) -> Any:
+    """Load a tokenizer and check that its size matches the model.
+
+    Args:
+        source: Hub ID or folder of the tokenizer.
+        vocab_size: number of token embeddings of the model.
+        revision: branch, tag or commit, if `source` is a Hub ID.
+        **kwargs: passed to `AutoTokenizer.from_pretrained`.
+
+    Returns:
+        The tokenizer.
 
     Raises:
-        WeightsError: there is no tokenizer, or it belongs to another model.
+        WeightsError: the tokenizer is not found, or belongs to another model.
     """
-    tokenizer = load_pretrained(AutoTokenizer, place, revision=revision, **arguments)
-    # If the files of a tokenizer are missing, transformers returns one that knows only a few special tokens.
-    if not embeddings / 2 <= len(tokenizer) <= embeddings:
+    tokenizer = load_pretrained(AutoTokenizer, source, revision=revision, **kwargs)
+    # If the files of a tokenizer are missing, transformers returns one with only a few special tokens.
+    if not vocab_size / 2 <= len(tokenizer) <= vocab_size:
         raise WeightsError(
-            f"the tokenizer of {place} knows {len(tokenizer)} tokens, but the model {embeddings}: its files are missing"
-            " or belong to another model"
+            f"the tokenizer of {source} has {len(tokenizer)} tokens, but the model has {vocab_size}: its files are"
+            " missing or belong to another model"
         )
     return tokenizer
 
 
-def load_pretrained(kind: Any, place: str, **arguments: Any) -> Any:
-    """Call `kind.from_pretrained`. Any error becomes a WeightsError of one line that names `place`."""
-    if not (Path(place).is_dir() or is_hub_id(place)):
-        raise WeightsError(f"no model at {place}: it is neither a folder nor a hub id (owner/name)")
+def load_pretrained(pretrained_class: Any, source: str, **kwargs: Any) -> Any:
+    """Call `from_pretrained` without remote code, and convert its errors to one line that names `source`.
+
+    Args:
+        pretrained_class: a model, configuration, tokenizer or processor class.
+        source: Hub ID or folder.
+        **kwargs: passed to `from_pretrained`.
+
+    Returns:
+        The result of `from_pretrained`.
+
+    Raises:
+        WeightsError: loading fails for any reason.
+    """
+    if not (Path(source).is_dir() or is_hub_id(source)):
+        raise WeightsError(f"no model at {source}: it is neither a folder nor a hub id (owner/name)")
     try:
-        return kind.from_pretrained(place, trust_remote_code=False, **arguments)
-    except Exception as error:  # transformers, the hub and safetensors all raise different errors
-        if "trust_remote_code" in str(error):
+        return pretrained_class.from_pretrained(source, trust_remote_code=False, **kwargs)
+    except Exception as error:  # transformers, the Hub and safetensors all raise different errors
+        if "trust_remote_code" in str(error):  # transformers has no exception class for this
             raise WeightsError(
-                f"{place} needs its own Python code (auto_map), which raftdiff does not run; use a model whose "
+                f"{source} needs its own Python code (auto_map), which raftdiff does not run; use a model whose "
                 "architecture is part of transformers"
             ) from error
-        check_download(error, place)
-        raise WeightsError(f"cannot load {kind.__name__} from {place}: {format_error(error)}") from error
+        check_download(error, source)
+        raise WeightsError(f"cannot load {pretrained_class.__name__} from {source}: {format_error(error)}") from error
 
 
-def find_weights_file(place: str | Path, name: str, revision: str | None = None) -> Path:
-    """Find a weights file: `place` itself, or the file `name` in the folder or hub repository `place`.
+def find_weights_file(source: str | Path, filename: str, revision: str | None = None) -> Path:
+    """Find a weights file, and download it if necessary.
+
+    Args:
+        source: the file itself, a folder that contains it, or a Hub ID.
+        filename: name of the file in the folder or Hub repository.
+        revision: branch, tag or commit, if `source` is a Hub ID.
+
+    Returns:
+        The local path of the file.
 
     Raises:
         WeightsError: the file does not exist or cannot be downloaded.
     """
-    path = Path(place).expanduser()
-    if found := next((file for file in (path, path / name) if file.is_file()), None):
-        return found
-    if path.is_dir() or not is_hub_id(str(place)):
-        raise WeightsError(f"there is no {name} at {place}: give its path, a folder that contains it, or a hub id")
+    path = Path(source).expanduser()
+    for candidate in (path, path / filename):
+        if candidate.is_file():
+            return candidate
+    if path.is_dir() or not is_hub_id(str(source)):
+        raise WeightsError(f"there is no {filename} at {source}: give its path, a folder that contains it, or a hub id")
     try:
-        return Path(hf_hub_download(str(place), name, revision=revision))
-    except Exception as error:  # the hub and the network raise different errors
-        check_download(error, str(place))
-        raise WeightsError(f"cannot download {name} from {place}: {format_error(error)}") from error
+        return Path(hf_hub_download(str(source), filename, revision=revision))
+    except Exception as error:  # the Hub and the network raise different errors
+        check_download(error, str(source))
+        raise WeightsError(f"cannot download {filename} from {source}: {format_error(error)}") from error
 
 
-def describe_source(place: str | Path, file: Path | None = None, *, revision: str | None = None) -> str:
-    """Describe where weights come from, for the records of a run: the hub id with its commit, or the local path.
+def describe_source(source: str | Path, file: Path | None = None, *, revision: str | None = None) -> str:
+    """Describe where weights were loaded from, for `Reward.weights_from`.
 
     Args:
-        file: the file of the weights; None for a model in transformers format.
+        source: the Hub ID or path that the weights were loaded from.
+        file: the weights file; None for a model in transformers format.
+        revision: the revision that was requested. Used only if `file` is None.
+
+    Returns:
+        `source@commit` for weights in the Hub cache, otherwise `source`.
     """
-    if file is None and is_hub_id(str(place)):  # transformers does not say which commit it has loaded, the cache does
-        file = Path(str(try_to_load_from_cache(str(place), "config.json", revision=revision)))
-    cached = file is not None and file.parent.parent.name == "snapshots"  # as .../snapshots/COMMIT/NAME
-    return f"{place}@{file.parent.name}" if file and cached else str(place)
+    if file is None and is_hub_id(str(source)):
+        # transformers does not report which commit it loaded, but the path in the cache contains it.
+        cached_config = try_to_load_from_cache(str(source), "config.json", revision=revision)
+        file = Path(str(cached_config))
+    if file is not None and file.parent.parent.name == "snapshots":  # .../snapshots/COMMIT/FILENAME
+        return f"{source}@{file.parent.name}"
+    return str(source)
 
 
-def filter_by_prefix(part: str, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """The tensors whose names begin with `part`, without it."""
-    return {name.removeprefix(part): tensor for name, tensor in state.items() if name.startswith(part)}
-
-
-def read_tensors(path: Path, what: str = "weights") -> Mapping[str, torch.Tensor]:
-    """Read the tensors of a safetensors file or of a pickle, which is loaded restricted to tensors.
+def filter_by_prefix(prefix: str, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Return the entries of a state dict whose keys start with a prefix, with the prefix removed.
 
     Args:
-        what: what the file contains, for error messages.
+        prefix: the start of the keys, such as `features.`.
+        state: a state dict.
+    """
+    return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+
+
+def read_tensors(path: Path, description: str = "weights") -> Mapping[str, torch.Tensor]:
+    """Read a state dict from a file.
+
+    Args:
+        path: a safetensors file, or a pickle, which is loaded with `weights_only=True`.
+        description: what the file contains, for error messages.
+
+    Returns:
+        The tensors by name, on the CPU.
 
     Raises:
-        WeightsError: the file is unreadable or contains anything else.
+        WeightsError: the file is unreadable or contains anything other than a dictionary of tensors.
     """
     try:
         if path.suffix == ".safetensors":
             return load_file(path)
         state = torch.load(path, weights_only=True, map_location="cpu")
-    except Exception as error:  # a damaged pickle can raise anything
-        raise WeightsError(f"cannot read the {what} {path}: {format_error(error)}") from error
+    except Exception as error:  # a corrupt pickle can raise anything
+        raise WeightsError(f"cannot read the {description} {path}: {format_error(error)}") from error
     if not isinstance(state, dict) or not all(isinstance(value, torch.Tensor) for value in state.values()):
-        raise WeightsError(f"{path} is not a table of tensors")
+        raise WeightsError(f"{path} is not a dictionary of tensors")
     return state
 
 
 def format_error(error: Exception) -> str:
+    """Return the truncated message of an exception, or its class name if it has no message.
+
+    Args:
+        error: an exception of another library.
+    """
     return truncate(str(error), 300) or type(error).__name__

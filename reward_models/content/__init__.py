@@ -1,0 +1,1 @@
+"""Rewards for the content of an image: classes, objects and rendered text."""

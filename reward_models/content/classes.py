@@ -1,4 +1,4 @@
-"""Rewards by the classes that images show: the probability of some classes, and an even share of all."""
+"""Rewards based on image classification: the probability of given classes, and the balance between classes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftdiff.reward_models.pretrained import describe_source, load_model, load_
 
 
 class ClassifierReward(Reward):
-    """The probability that the image shows one of some classes, by an image classifier of transformers or timm."""
+    """Probability that the image belongs to one of the given classes, from a transformers or timm classifier."""
 
     name = "classifier"
     modality: Modality = "image"
@@ -40,47 +40,73 @@ class ClassifierReward(Reward):
         """Load the classifier.
 
         Args:
-            labels: the classes, each by one of its names (`taxi` for `cab, hack, taxi`), by its number, or as a range
-                of numbers with both ends, such as `0-397` for the animals of ImageNet.
+            model: Hub ID or folder of the classifier.
+            labels: the classes. Each is a name or synonym (`taxi` for `cab, hack, taxi`), an index, or an inclusive
+                range of indices, such as `0-397` for the animals of ImageNet.
+            revision: branch, tag or commit, if `model` is a Hub ID.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of samples in a forward pass.
 
         Raises:
             ConfigError: the model has no such class.
             WeightsError: the model is missing or has no trained head.
         """
-        place = os.path.expanduser(str(model))
-        self._preprocess = read_processor(load_pretrained(AutoImageProcessor, place, revision=revision), place)
-        self.model = load_model(AutoModelForImageClassification, place, revision=revision, device=device, dtype=dtype)
-        self.weights_from, self.models = describe_source(place, revision=revision), [self.model]
-        self._labels = sorted({i for label in labels for i in _numbers(self.model.config.id2label, label, place)})
-        self._device, self._batch_size = device, batch_size
+        source = os.path.expanduser(str(model))
+        processor = load_pretrained(AutoImageProcessor, source, revision=revision)
+        self._preprocess = read_processor(processor, source)
+        self.model = load_model(AutoModelForImageClassification, source, revision=revision, device=device, dtype=dtype)
+        self.weights_from = describe_source(source, revision=revision)
+        self.models = [self.model]
+        class_ids: set[int] = set()
+        for label in labels:
+            class_ids.update(_find_class_ids(self.model.config.id2label, label, source))
+        self._class_ids = sorted(class_ids)
+        self._device = device
+        self._batch_size = batch_size
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], 0 to 1."""
-        x = torch.stack([self._preprocess(outputs.get_pixels(sample)) for sample in samples])
-        parts = [self.model(part.to(self._device, self.model.dtype)).logits for part in x.split(self._batch_size)]
-        return torch.cat(parts).float().softmax(1)[:, self._labels].sum(1).cpu()
+        """Sum the probabilities of the classes for each sample, from 0 to 1. See `Reward.score`."""
+        pixels = torch.stack([self._preprocess(outputs.get_pixels(sample)) for sample in samples])
+        logits = []
+        for batch in pixels.split(self._batch_size):
+            logits.append(self.model(batch.to(self._device, self.model.dtype)).logits)
+        prob_BC = torch.cat(logits).float().softmax(1)
+        return prob_BC[:, self._class_ids].sum(1).cpu()
 
 
-def _numbers(names: Mapping[int, str], label: str | int, place: str) -> Sequence[int]:
-    """The numbers of the classes that a label means. Raises ConfigError if there are none."""
-    synonyms = {i: [name, *map(str.strip, name.split(","))] for i, name in names.items()}
-    if named := [i for i, known in synonyms.items() if label in known]:
-        return named
-    if found := re.fullmatch(r"(\d+)(?:-(\d+))?", str(label)):
-        numbers = range(int(found[1]), int(found[2] or found[1]) + 1)
-        if numbers and numbers[-1] in names:
-            return numbers
-    near = suggest_name(str(label), [name for known in synonyms.values() for name in known])
-    raise ConfigError(f"{place} has no class {label!r}{near} (its classes have the numbers 0 to {len(names) - 1})")
+def _find_class_ids(id2label: Mapping[int, str], label: str | int, source: str) -> Sequence[int]:
+    """Return the indices of the classes that a name, an index or a range refers to, or raise ConfigError."""
+    all_names = []
+    matching_ids = []
+    for class_id, full_name in id2label.items():
+        synonyms = [synonym.strip() for synonym in full_name.split(",")]
+        names = [full_name, *synonyms]
+        all_names.extend(names)
+        if label in names:
+            matching_ids.append(class_id)
+    if matching_ids:
+        return matching_ids
+
+    match = re.fullmatch(r"(\d+)(?:-(\d+))?", str(label))
+    if match:
+        first = int(match[1])
+        last = int(match[2] or match[1])
+        if first <= last and last in id2label:
+            return range(first, last + 1)
+    suggestion = suggest_name(str(label), all_names)
+    raise ConfigError(
+        f"{source} has no class {label!r}{suggestion} (its classes have the numbers 0 to {len(id2label) - 1})"
+    )
 
 
 class BalanceReward(Reward):
-    """How rare the image's class is among the images of its prompt, which asks for an even share of all classes.
+    """Rarity of the image's class among the images of its prompt, which rewards a uniform mix of classes.
 
-    A CLIP gives each image the probabilities p of the classes. With their mean s over the images of a prompt that are
-    scored together (`sampling.batch_size`), the reward is -sum p log s. Its mean is the entropy of the shares, which is
-    largest, log C, if they are even.
+    CLIP assigns class probabilities p to each image. Let s be their mean over the images of the same prompt that are
+    scored together (`sampling.batch_size`). The reward is the cross-entropy -sum p log s. Its mean is the entropy of s,
+    which reaches its maximum, log C, if the C classes are equally frequent.
     """
 
     name = "balance"
@@ -96,30 +122,46 @@ class BalanceReward(Reward):
         device: str = "cpu",
         dtype: Dtype = "fp32",
     ) -> None:
-        """Load the CLIP.
+        """Load the CLIP model.
 
         Args:
-            classes: a text for each class, such as `a photo of a woman`.
-            model, pretrained, revision: as in `load_clip_encoder`.
+            classes: a caption for each class, such as `a photo of a woman`.
+            model: name, Hub ID or folder of the CLIP model. See `load_clip_encoder`.
+            pretrained: tag or weights file, if `model` is an open_clip name.
+            revision: branch, tag or commit, if `model` is the Hub ID of a model in transformers format.
+            device: device of the model.
+            dtype: dtype of the model's weights.
 
         Raises:
             ConfigError: there are fewer than two classes, or one is given twice.
-            WeightsError: weights are missing or do not fit the model.
+            WeightsError: weights are missing or do not match the model.
         """
-        if len(set(classes)) < max(2, len(classes)):
+        has_duplicates = len(set(classes)) < len(classes)
+        if len(classes) < 2 or has_duplicates:
             raise ConfigError(f"classes of the balance reward are {list(classes)}; give two or more different ones")
         self.encoder = load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
-        self.weights_from, self.models = self.encoder.weights_from, self.encoder.models
+        self.weights_from = self.encoder.weights_from
+        self.models = self.encoder.models
         self._classes = list(classes)
 
-    def probabilities(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """The probability of each class, float32 [B, C]."""
+    def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Classify images zero-shot with CLIP.
+
+        Args:
+            samples: samples with images.
+
+        Returns:
+            The probability of each class, float32 [B, C] on the CPU.
+        """
         cosine_BC = self.encoder(samples) @ self.encoder.text_features(self._classes).T
         return (self.encoder.logit_scale * cosine_BC).softmax(1)
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], in nats."""
-        prob_BC = self.probabilities(samples)
-        same_BB = torch.tensor([[one.prompt.id == other.prompt.id for other in samples] for one in samples]).float()
-        share_BC = same_BB @ prob_BC / same_BB.sum(1, keepdim=True)
-        return -torch.special.xlogy(prob_BC, share_BC).sum(1)
+        """Score each sample, in nats. See `Reward.score`."""
+        prob_BC = self.classify(samples)
+        same_prompt = []
+        for sample in samples:
+            same_prompt.append([other.prompt.id == sample.prompt.id for other in samples])
+        same_prompt_BB = torch.tensor(same_prompt).float()
+        group_mean_BC = same_prompt_BB @ prob_BC / same_prompt_BB.sum(1, keepdim=True)
+        return -torch.special.xlogy(prob_BC, group_mean_BC).sum(1)

@@ -1,19 +1,20 @@
-"""GenEval: whether an image has the objects, counts, colors and positions of its prompt (Ghosh et al. 2023,
-arXiv:2310.11513).
+"""GenEval, which checks objects, counts, colors and positions in an image (Ghosh et al. 2023, arXiv:2310.11513).
 
 The requirements are columns of the prompt file, as in the benchmark's `evaluation_metadata.jsonl`:
 
     {"prompt": "a photo of a red cup left of a dog", "include": [{"class": "dog", "count": 1},
      {"class": "cup", "count": 1, "color": "red", "position": ["left of", 0]}]}
 
-There are two differences from the published code. Objects are found by an open-vocabulary detector from transformers
-instead of a Mask2Former trained on COCO, so they can be of any class. It finds boxes, not masks, so the color of an
-object is that of its whole box.
+Departures from the published code: objects are found by an open-vocabulary detector from transformers instead of a
+Mask2Former trained on COCO, so they can be of any class. The detector returns boxes, not masks, so the color of an
+object is classified on its whole box.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Literal
 
@@ -33,28 +34,28 @@ from raftdiff.reward_models.pretrained import describe_source, load_model, load_
 
 COLORS = ("red", "orange", "yellow", "green", "blue", "purple", "pink", "brown", "black", "white")
 COLOR_PROMPTS = ("a photo of a {color} {name}", "a photo of a {color}-colored {name}", "a photo of a {color} object")
-CLEARANCE = 0.1  # boxes closer than this share of their summed sizes are neither left nor right of each other
-OVERLAP = 0.5  # of two boxes with a larger intersection over union, the less certain one is a duplicate
+POSITION_MARGIN = 0.1  # on each axis, offsets of two boxes up to this fraction of their summed sizes count as 0
+NMS_IOU_THRESHOLD = 0.5  # of two boxes with a larger intersection over union, the less confident one is a duplicate
 
 Relation = Literal["left of", "right of", "above", "below"]
 
 
 class Requirement(BaseModel):
-    """An object that the image must include, or must not."""
+    """An object that the image must include or exclude."""
 
     name: str = Field(alias="class")
     count: PositiveInt = 1
     color: str | None = None
     position: tuple[Relation, NonNegativeInt] | None = None
-    """Relative to the required object with this number."""
+    """The relation to another object, and the index of that object in `include`."""
 
 
-Colors = Callable[[Sequence[torch.Tensor], str], list[str]]
-"""Returns the color of the object in each box, given the name of its class."""
+ColorClassifier = Callable[[Sequence[torch.Tensor], str], list[str]]
+"""A function from boxes and their class name to the color of the object in each box."""
 
 
 class GenEvalReward(SampleReward):
-    """The share of the prompt's objects, counts, colors and positions that the image has (GenEval)."""
+    """Fraction of the prompt's objects, counts, colors and positions that the image gets right (GenEval)."""
 
     name = "geneval"
     modality: Modality = "image"
@@ -71,78 +72,103 @@ class GenEvalReward(SampleReward):
         device: str = "cpu",
         dtype: Dtype = "fp32",
     ) -> None:
-        """Load the detector, and the CLIP that tells colors.
+        """Load the detector, and the CLIP model that classifies colors.
 
         Args:
-            detector: an OWL-ViT or OWLv2, by hub id or folder.
-            threshold: the lowest score of an object that counts.
-            strict: return 1 if all requirements are met, otherwise 0, as the benchmark does.
-            model, pretrained: the CLIP, as in `load_clip_encoder`.
-            revision: branch, tag or commit of the detector's hub id.
+            detector: Hub ID or folder of an OWL-ViT or OWLv2.
+            threshold: confidence threshold for detections.
+            strict: whether the reward is 1 if all requirements are met and 0 otherwise, as in the benchmark.
+            model: name, Hub ID or folder of the CLIP model. See `load_clip_encoder`.
+            pretrained: tag or weights file, if `model` is an open_clip name.
+            revision: branch, tag or commit, if `detector` is a Hub ID.
+            device: device of both models.
+            dtype: dtype of the weights of both models.
 
         Raises:
-            ConfigError: the dtype or the CLIP is unknown.
+            ConfigError: the dtype or the CLIP model is unknown.
             WeightsError: weights are missing.
         """
-        place = str(detector)
-        self._processor = load_pretrained(AutoProcessor, place, revision=revision)
+        source = str(detector)
+        self._processor = load_pretrained(AutoProcessor, source, revision=revision)
         self._detector = load_model(
-            AutoModelForZeroShotObjectDetection, place, revision=revision, device=device, dtype=dtype
+            AutoModelForZeroShotObjectDetection, source, revision=revision, device=device, dtype=dtype
         )
         self._clip = load_clip_encoder(model, pretrained, device=device, dtype=dtype)
-        self.weights_from = f"{describe_source(place, revision=revision)}, {self._clip.weights_from}"
+        self.weights_from = f"{describe_source(source, revision=revision)}, {self._clip.weights_from}"
         self.models = [self._detector, self._clip.model]
-        self._threshold, self._strict = threshold, strict
+        self._threshold = threshold
+        self._strict = strict
 
     def score_sample(self, sample: Sample) -> float:
-        """0 to 1. Raises DataError if the prompt has no valid requirements."""
-        wanted = parse_requirements(sample)
-        found = self._find(outputs.get_pixels(sample), sorted({entry.name for part in wanted for entry in part}))
-        met = [
-            *check_requirements(
-                *wanted, found, lambda boxes, name: self._colors(outputs.get_pixels(sample), boxes, name)
-            )
-        ]
-        return float(all(met)) if self._strict else sum(met) / len(met)
+        """Return the fraction of requirements that are met, or 0 or 1 with `strict`. See `SampleReward.score_sample`.
+
+        Raises:
+            DataError: the prompt has no valid requirements.
+        """
+        include, exclude = parse_requirements(sample)
+        image = outputs.get_pixels(sample)
+        class_names = sorted({requirement.name for requirement in include + exclude})
+        detections = self._detect(image, class_names)
+        results = list(check_requirements(include, exclude, detections, partial(self._classify_colors, image)))
+        if self._strict:
+            return float(all(results))
+        return sum(results) / len(results)
 
     @torch.no_grad()
-    def _find(self, image: torch.Tensor, names: list[str]) -> dict[str, list[torch.Tensor]]:
-        """Find the boxes of each class, (left, top, right, bottom) in pixels, the most certain ones first."""
-        # One image at a time: with others in the batch, the classes of their prompts would compete for the same boxes.
-        texts = [[f"a photo of a {name}" for name in names]]
-        inputs = self._processor(text=texts, images=image, truncation=True, return_tensors="pt")
+    def _detect(self, image: torch.Tensor, class_names: list[str]) -> dict[str, list[torch.Tensor]]:
+        """Return the boxes of each class, (left, top, right, bottom) in pixels, by decreasing confidence."""
+        # One image at a time: in a batch, the classes of the other prompts would compete for the same boxes.
+        queries = [f"a photo of a {name}" for name in class_names]
+        inputs = self._processor(text=[queries], images=image, truncation=True, return_tensors="pt")
         inputs["pixel_values"] = inputs["pixel_values"].to(self._detector.dtype)
-        detected = self._detector(**inputs.to(self._detector.device))
+        output = self._detector(**inputs.to(self._detector.device))
         [result] = self._processor.post_process_grounded_object_detection(
-            detected, threshold=self._threshold, target_sizes=[tuple(image.shape[-2:])]
+            output, threshold=self._threshold, target_sizes=[tuple(image.shape[-2:])]
         )
-        boxes_N4, score_N, label_N = (result[key].float().cpu() for key in ("boxes", "scores", "labels"))
-        found = {}
-        for i, name in enumerate(names):
-            own_N4, own_score_N = boxes_N4[label_N == i], score_N[label_N == i]
-            found[name] = [*own_N4[nms(own_N4, own_score_N, OVERLAP)]]
-        return found
+        boxes_N4 = result["boxes"].float().cpu()
+        score_N = result["scores"].float().cpu()
+        label_N = result["labels"].float().cpu()
+        detections = {}
+        for index, name in enumerate(class_names):
+            in_class_N = label_N == index
+            class_boxes_K4 = boxes_N4[in_class_N]
+            keep = nms(class_boxes_K4, score_N[in_class_N], NMS_IOU_THRESHOLD)
+            detections[name] = list(class_boxes_K4[keep])
+        return detections
 
-    def _colors(self, image: torch.Tensor, boxes: Sequence[torch.Tensor], name: str) -> list[str]:
-        texts = [prompt.format(color=color, name=name) for color in COLORS for prompt in COLOR_PROMPTS]
-        text_CD = self._clip.text_features(texts).view(len(COLORS), len(COLOR_PROMPTS), -1).mean(dim=1)
-        crops = [crop for box in boxes if (crop := _crop(image, box)).numel()]
+    def _classify_colors(self, image: torch.Tensor, boxes: Sequence[torch.Tensor], name: str) -> list[str]:
+        """Classify the color of each non-empty box zero-shot with CLIP."""
+        texts = []
+        for color in COLORS:
+            for template in COLOR_PROMPTS:
+                texts.append(template.format(color=color, name=name))
+        text_CPD = self._clip.text_features(texts).view(len(COLORS), len(COLOR_PROMPTS), -1)
+        text_CD = torch.nn.functional.normalize(text_CPD.mean(dim=1), dim=-1)
+        crops = [_crop(image, box) for box in boxes]
+        crops = [crop for crop in crops if crop.numel()]
         if not crops:
             return []
-        cosine_BC = self._clip.image_features(crops) @ torch.nn.functional.normalize(text_CD, dim=-1).T
-        return [COLORS[i] for i in cosine_BC.argmax(dim=1).tolist()]
+        cosine_BC = self._clip.image_features(crops) @ text_CD.T
+        return [COLORS[index] for index in cosine_BC.argmax(dim=1).tolist()]
 
 
 def parse_requirements(sample: Sample) -> tuple[list[Requirement], list[Requirement]]:
-    """Return what the image must include, and what it must not, from the columns of the prompt file.
+    """Parse the requirements of a sample's prompt.
+
+    Args:
+        sample: a sample whose prompt has the column `include`, `exclude` or both.
+
+    Returns:
+        The objects that the image must include, and those that it must exclude.
 
     Raises:
-        DataError: there are none, or they are not in the benchmark's format.
+        DataError: there are no requirements, or they are not in the benchmark's format.
     """
     where = f"the prompt {sample.prompt.text[:40]!r}"
-    columns = (sample.prompt.metadata.get(name) or [] for name in ("include", "exclude"))
+    metadata = sample.prompt.metadata
     try:
-        include, exclude = (validate_type(column, list[Requirement], where) for column in columns)
+        include = validate_type(metadata.get("include") or [], list[Requirement], where)
+        exclude = validate_type(metadata.get("exclude") or [], list[Requirement], where)
     except ConfigError as error:
         raise DataError(f"{error}; the format is that of GenEval's evaluation_metadata.jsonl") from None
     if not include and not exclude:
@@ -150,49 +176,67 @@ def parse_requirements(sample: Sample) -> tuple[list[Requirement], list[Requirem
             f"{where} has no objects to look for: geneval needs a prompt file with the column `include`, as in the"
             " benchmark's evaluation_metadata.jsonl"
         )
-    for i, entry in enumerate(include):
-        if entry.position and entry.position[1] >= i:
-            raise DataError(f"{where}: the position of {entry.name!r} must refer to an earlier object")
+    for index, requirement in enumerate(include):
+        if requirement.position and requirement.position[1] >= index:
+            raise DataError(f"{where}: the position of {requirement.name!r} must refer to an earlier object")
     return include, exclude
 
 
 def check_requirements(
     include: Sequence[Requirement],
     exclude: Sequence[Requirement],
-    found: Mapping[str, Sequence[torch.Tensor]],
-    colors: Colors,
+    detections: Mapping[str, Sequence[torch.Tensor]],
+    classify_colors: ColorClassifier,
 ) -> Iterator[bool]:
-    """Yield whether each requirement is met: the count of an object, its color, its position, what must be absent.
+    """Check the requirements against the detected objects.
 
     Args:
-        found: the boxes of each class, the most certain ones first.
+        include: the objects that the image must include.
+        exclude: the objects that it must exclude: it must have fewer than `count` of each.
+        detections: the boxes of each class, by decreasing confidence.
+        classify_colors: a function from boxes and their class name to their colors.
+
+    Yields:
+        Whether each check passes: the count of each included object, followed by its color and its position if they
+        are required, and then one result for each excluded object.
     """
-    groups = [found[entry.name][: entry.count] for entry in include]
-    for entry, boxes in zip(include, groups, strict=True):
-        complete = len(boxes) == entry.count
-        yield complete
-        if entry.color:
-            yield colors(found[entry.name], entry.name).count(entry.color) >= entry.count
-        if entry.position:
-            relation, target = entry.position
-            others = groups[target]
-            yield complete and bool(others) and all(relation in find_relations(a, b) for a in boxes for b in others)
-    for entry in exclude:
-        yield len(found[entry.name]) < entry.count
+    best_boxes = [detections[requirement.name][: requirement.count] for requirement in include]
+    for requirement, boxes in zip(include, best_boxes, strict=True):
+        has_count = len(boxes) == requirement.count
+        yield has_count
+        if requirement.color:
+            colors = classify_colors(detections[requirement.name], requirement.name)
+            yield colors.count(requirement.color) >= requirement.count
+        if requirement.position:
+            relation, target_index = requirement.position
+            target_boxes = best_boxes[target_index]
+            if has_count and target_boxes:
+                yield all(relation in find_relations(box, target) for box, target in product(boxes, target_boxes))
+            else:
+                yield False
+    for requirement in exclude:
+        yield len(detections[requirement.name]) < requirement.count
 
 
 def find_relations(box: torch.Tensor, other: torch.Tensor) -> set[Relation]:
-    """Return where a box is relative to another one; both are (left, top, right, bottom).
+    """Find the position of a box relative to another one.
 
-    A diagonal position is two relations, unless one direction dominates.
+    Args:
+        box: (left, top, right, bottom), float [4].
+        other: the reference box, in the same format.
+
+    Returns:
+        The relations that hold. A diagonal position has two, unless one direction dominates.
     """
-    offset = (box[:2] + box[2:] - other[:2] - other[2:]) / 2
-    sizes = box[2:] - box[:2] + other[2:] - other[:2]
-    x, y = (offset.sign() * (offset.abs() - CLEARANCE * sizes).clamp(min=0) / offset.norm().clamp(min=1e-6)).tolist()
-    places: dict[Relation, bool] = {"left of": x < -0.5, "right of": x > 0.5, "above": y < -0.5, "below": y > 0.5}
-    return {relation for relation, holds in places.items() if holds}
+    offset = (box[:2] + box[2:] - other[:2] - other[2:]) / 2  # (x, y) between the centers
+    summed_sizes = box[2:] - box[:2] + other[2:] - other[:2]
+    reduced_offset = offset.sign() * (offset.abs() - POSITION_MARGIN * summed_sizes).clamp(min=0)
+    distance = offset.norm().clamp(min=1e-6)
+    x, y = (reduced_offset / distance).tolist()
+    relations: dict[Relation, bool] = {"left of": x < -0.5, "right of": x > 0.5, "above": y < -0.5, "below": y > 0.5}
+    return {relation for relation, holds in relations.items() if holds}
 
 
 def _crop(image: torch.Tensor, box: torch.Tensor) -> torch.Tensor:
-    left, top, right, bottom = (max(0, round(side)) for side in box.tolist())
+    left, top, right, bottom = (max(0, round(coordinate)) for coordinate in box.tolist())
     return image[:, top:bottom, left:right]

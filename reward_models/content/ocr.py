@@ -1,5 +1,4 @@
-"""Whether an image contains the words that its prompt puts in quotation marks, as in Flow-GRPO (Liu et al. 2025,
-arXiv:2505.05470)."""
+"""The OCR reward for text rendering, as in Flow-GRPO (Liu et al. 2025, arXiv:2505.05470)."""
 
 from __future__ import annotations
 
@@ -18,35 +17,43 @@ _QUOTED = re.compile(r'"([^"]+)"|“([^”]+)”')
 
 
 class OcrReward(SampleReward):
-    """How much of the text in the prompt's quotation marks can be read in the image."""
+    """Accuracy of the text in the image, read by OCR and compared with the quoted text in the prompt."""
 
     name = "ocr"
     modality: Modality = "image"
 
     def __init__(self) -> None:
-        """Load the models of RapidOCR, which its package contains. They run on the CPU."""
-        self._read: Any = RapidOCR(params={"Global.log_level": "error"})
+        """Load the models that the RapidOCR package includes. They run on the CPU."""
+        self._ocr: Any = RapidOCR(params={"Global.log_level": "error"})
 
     def score_sample(self, sample: Sample) -> float:
-        """0 to 1. NaN if the prompt has no quotation marks."""
-        wanted = _letters("".join(map("".join, _QUOTED.findall(sample.prompt.text))))
-        if not wanted:
+        """Return a score from 0 to 1, or NaN if the prompt has no quoted text. See `SampleReward.score_sample`."""
+        quotes = [straight or curly for straight, curly in _QUOTED.findall(sample.prompt.text)]
+        target = _normalize("".join(quotes))
+        if not target:
             return math.nan
-        found = _letters("".join(self._read(outputs.to_pil(sample)).txts or ()))
-        return edit_similarity(wanted, found)
+        lines = self._ocr(outputs.to_pil(sample)).txts or ()
+        return edit_similarity(target, _normalize("".join(lines)))
 
 
-def edit_similarity(wanted: str, found: str) -> float:
-    """Return 1 if a text contains the wanted one, otherwise less by each edit that turns one into the other, down to 0.
+def edit_similarity(target: str, recognized: str) -> float:
+    """Compare two texts by their Levenshtein distance.
+
+    Args:
+        target: the text that the image should contain.
+        recognized: the text that was read from the image.
+
+    Returns:
+        1 if `recognized` contains `target`, otherwise `max(0, 1 - distance / len(target))`.
 
     >>> edit_similarity("open", "opan")
     0.75
     """
-    if wanted in found:
+    if target in recognized:
         return 1.0
-    return max(0.0, 1 - Levenshtein.distance(wanted, found) / len(wanted))
+    return max(0.0, 1 - Levenshtein.distance(target, recognized) / len(target))
 
 
-def _letters(text: str) -> str:
-    """Remove white space and case, which do not count."""
+def _normalize(text: str) -> str:
+    """Remove whitespace and fold the case."""
     return "".join(text.split()).casefold()

@@ -1,4 +1,4 @@
-"""Encoders that embed images, and CLIP and its successors, which embed prompts in the same space.
+"""Image encoders, and CLIP-style encoders that embed images and prompts in the same space.
 
 CLIP: Radford et al. 2021, arXiv:2103.00020. SigLIP: Zhai et al. 2023, arXiv:2303.15343; Tschannen et al. 2025,
 arXiv:2502.14786. DINO: Caron et al. 2021, arXiv:2104.14294; Oquab et al. 2023, arXiv:2304.07193.
@@ -18,7 +18,10 @@ from raftdiff.reward_models.pretrained import is_hub_id, load_pretrained, parse_
 from .models import ClipEncoder, ImageEncoder, OpenClipEncoder, TransformersClipEncoder, VisionEncoder
 from .preprocessing import Resize
 
-_open_clip, _transformers, _vision = cache(OpenClipEncoder), cache(TransformersClipEncoder), cache(VisionEncoder)
+# Rewards that pass the same arguments share one instance.
+_cached_open_clip_encoder = cache(OpenClipEncoder)
+_cached_transformers_encoder = cache(TransformersClipEncoder)
+_cached_vision_encoder = cache(VisionEncoder)
 
 
 def load_clip_encoder(
@@ -31,36 +34,51 @@ def load_clip_encoder(
     dtype: Dtype = "fp32",
     resize: Resize | None = None,
 ) -> ClipEncoder:
-    """Load a CLIP or SigLIP. Each is loaded once in a process and shared by the rewards that use it.
+    """Load a CLIP or SigLIP model.
 
     Args:
-        model: an open_clip model name; a hub id or a folder in transformers format; `hf-hub:owner/name` or a folder
-            in open_clip format; or `shapes` for the embedded model's CLIP.
+        model: an open_clip model name; a Hub ID or a folder in transformers format; `hf-hub:owner/name` or a folder
+            in open_clip format; or `shapes` for the CLIP of the built-in toy model.
         pretrained: for an open_clip model name, one of its tags or a weights file; ignored otherwise.
-        processor: for transformers format, the hub id or folder of the tokenizer and image processor if they are not
-            next to the weights.
-        revision: branch, tag or commit, for a hub id in transformers format.
-        resize: for open_clip, how images are resized; if None, as the model's configuration says.
+        processor: for transformers format, the Hub ID or folder of the tokenizer and image processor if they are not
+            stored with the weights.
+        revision: branch, tag or commit, for a Hub ID in transformers format.
+        device: device of the model.
+        dtype: dtype of the model's weights.
+        resize: for an open_clip model, how to resize images. If None, as in the model's configuration.
+
+    Returns:
+        The encoder. It is loaded once per process and shared by the rewards that use it.
 
     Raises:
-        ConfigError: the model name or the dtype is unknown, or the model does not embed images and texts.
-        WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
+        ConfigError: the model name or the dtype is unknown, or the model does not embed both images and texts.
+        WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
     """
-    parse_dtype(dtype)
+    parse_dtype(dtype)  # fail before anything is downloaded
     name = model_path(str(model), "clip")
     folder = Path(name.removeprefix("local-dir:")).expanduser()
     if name.startswith("hf-hub:"):
-        tag = None
+        weights = None
     elif name.startswith("local-dir:") or (folder / "open_clip_config.json").is_file():
-        name, tag = f"local-dir:{folder.resolve()}", None
+        name = f"local-dir:{folder.resolve()}"
+        weights = None
     elif folder.is_dir() or is_hub_id(name):
-        place = str(folder.resolve()) if folder.is_dir() else name
-        other = None if processor is None else str(processor)
-        return _transformers(place, processor=other, revision=revision, device=device, dtype=dtype)
+        source = str(folder.resolve()) if folder.is_dir() else name
+        processor_source = None if processor is None else str(processor)
+        return _cached_transformers_encoder(
+            source, processor=processor_source, revision=revision, device=device, dtype=dtype
+        )
     else:
-        weights = None if pretrained is None else Path(pretrained).expanduser()
-        tag = str(weights.resolve() if weights and weights.is_file() else pretrained or "")
-    return _open_clip(name, tag, device=device, dtype=dtype, resize=resize)
+        weights = _resolve_pretrained(pretrained)
+    return _cached_open_clip_encoder(name, weights, device=device, dtype=dtype, resize=resize)
+
+
+def _resolve_pretrained(pretrained: str | Path | None) -> str:
+    """Return the absolute path if `pretrained` is a file, otherwise the tag, or an empty string for None."""
+    if pretrained is None:
+        return ""
+    path = Path(pretrained).expanduser()
+    return str(path.resolve()) if path.is_file() else str(pretrained)
 
 
 def load_image_encoder(
@@ -71,21 +89,26 @@ def load_image_encoder(
     device: str = "cpu",
     dtype: Dtype = "fp32",
 ) -> ImageEncoder:
-    """Load an encoder of images: any that `load_clip_encoder` loads, or a vision model such as DINOv2.
-
-    Each is loaded once in a process and shared by the rewards that use it.
+    """Load a vision model such as DINOv2, or any model that `load_clip_encoder` loads.
 
     Args:
-        model: as in `load_clip_encoder`, or the hub id or folder of a vision model of transformers or timm.
-        pretrained: as in `load_clip_encoder`.
+        model: the Hub ID or folder of a transformers or timm vision model, or as in `load_clip_encoder`.
+        pretrained: for an open_clip model name, one of its tags or a weights file; ignored otherwise.
+        revision: branch, tag or commit, for a Hub ID in transformers format.
+        device: device of the model.
+        dtype: dtype of the model's weights.
+
+    Returns:
+        The encoder. It is loaded once per process and shared by the rewards that use it.
 
     Raises:
         ConfigError: the model name or the dtype is unknown, or the model does not embed images.
-        WeightsError: weights are missing or do not fit the model. They are never replaced by random ones.
+        WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
     """
     folder = Path(model).expanduser()
     if (folder / "config.json").is_file() or is_hub_id(str(model)):
-        place = str(folder.resolve()) if folder.is_dir() else str(model)
-        if not hasattr(load_pretrained(AutoConfig, place, revision=revision), "text_config"):
-            return _vision(place, revision=revision, device=device, dtype=dtype)
+        source = str(folder.resolve()) if folder.is_dir() else str(model)
+        config = load_pretrained(AutoConfig, source, revision=revision)
+        if not hasattr(config, "text_config"):
+            return _cached_vision_encoder(source, revision=revision, device=device, dtype=dtype)
     return load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)

@@ -1,4 +1,4 @@
-"""The encoders: CLIP and SigLIP from open_clip and transformers, and vision models such as DINO from transformers."""
+"""Encoder classes: CLIP and SigLIP from open_clip or transformers, and vision models such as DINO from transformers."""
 
 from __future__ import annotations
 
@@ -34,126 +34,189 @@ from raftdiff.runtime.downloads import check_download
 
 from .preprocessing import Preprocessing, Resize, read_processor
 
-REMEMBERED = 65_536  # embeddings of prompts, and as many of images, that an encoder caches; it drops the oldest first
-PAIRED = ("clip", "metaclip_2", "siglip")  # model types of transformers that embed images and texts
+MAX_CACHED_EMBEDDINGS = 65_536  # per encoder, for prompts and for images separately; the oldest are evicted first
+CLIP_MODEL_TYPES = ("clip", "metaclip_2", "siglip")  # model types of transformers that embed both images and texts
 
-# Model types whose classifiers read the first token, [CLS]. Many checkpoints lack the weights of the pooler, so it is
-# left out. Of other models, the pooled output embeds the image.
-FIRST_TOKEN = {"vit": {"add_pooling_layer": False}, "deit": {"add_pooling_layer": False}, "vit_msn": {}}
+# Model types whose classifiers read the [CLS] token, with their arguments for `from_pretrained`. Many checkpoints lack
+# the weights of the pooler, so it is disabled. For other model types, the embedding is the pooled output.
+CLS_TOKEN_MODELS = {"vit": {"add_pooling_layer": False}, "deit": {"add_pooling_layer": False}, "vit_msn": {}}
 
 
 class ImageEncoder(Features):
-    """L2-normalized embeddings of images. Get one from `load_image_encoder`, which loads each only once."""
+    """Base class of models that compute L2-normalized image embeddings. Use `load_image_encoder` to get one."""
 
     model: Any
     """The torch module."""
     preprocess: Preprocessing
 
     def __init__(self, device: str, dtype: Dtype) -> None:
-        self._device, self._dtype = torch.device(device), parse_dtype(dtype)
+        """Create an empty cache. Subclasses set `model` and `preprocess`.
+
+        Args:
+            device: device of the model.
+            dtype: dtype of the model's weights.
+        """
+        self._device = torch.device(device)
+        self._dtype = parse_dtype(dtype)
         self._image_embeddings: dict[bytes, torch.Tensor] = {}
 
     @abstractmethod
-    def _encode_images(self, x: torch.Tensor) -> torch.Tensor:
-        """Embed preprocessed images on the model's device and in its dtype, [B, D]."""
+    def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
+        """Return the embeddings, [B, D], of preprocessed images that are on the model's device and in its dtype."""
 
     @cached_property
     def width(self) -> int:
         """The size D of an embedding."""
-        black = torch.zeros(3, self.preprocess.height, self.preprocess.width, dtype=torch.uint8)
-        return self.image_features([black]).shape[1]
+        black_image = torch.zeros(3, self.preprocess.height, self.preprocess.width, dtype=torch.uint8)
+        return self.image_features([black_image]).shape[1]
 
     @torch.no_grad()
     def image_features(self, images: Sequence[torch.Tensor] | torch.Tensor, *, batch_size: int = 32) -> torch.Tensor:
-        """Embed images, float32 [B, D] on the CPU.
+        """Embed images, with a cache.
 
-        Rewards that share the encoder also share its cache: an image that was just encoded is not encoded again.
+        Rewards that share the encoder also share its cache, so an image is encoded only once for all of them.
 
         Args:
             images: uint8 [B, 3, height, width], or a list of images of any sizes.
+            batch_size: maximum number of images in a forward pass.
+
+        Returns:
+            L2-normalized embeddings, float32 [B, D] on the CPU.
         """
 
-        def encode(index: Sequence[int]) -> torch.Tensor:
-            x = torch.stack([self.preprocess(images[i]) for i in index])
-            return _normalize(self._encode_images(x.to(self._device, self._dtype)))
+        def encode(indices: Sequence[int]) -> torch.Tensor:
+            pixels = torch.stack([self.preprocess(images[index]) for index in indices])
+            return _normalize(self._encode_images(pixels.to(self._device, self._dtype)))
 
-        keys = [hashlib.blake2b(f"{p.shape}".encode() + p.cpu().numpy().tobytes()).digest() for p in images]
-        return _embed(self._image_embeddings, keys, encode, batch_size)
+        keys = [_hash_image(image) for image in images]
+        return _embed_with_cache(self._image_embeddings, keys, encode, batch_size)
 
     def __call__(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
-        """Embed the images of samples, float32 [B, D] on the CPU."""
+        """Embed the images of samples. See `ImageEncoder.image_features`."""
         return self.image_features([outputs.get_pixels(sample) for sample in samples], batch_size=batch_size)
 
     def embed(self, images: torch.Tensor) -> torch.Tensor:
-        """Embed images, float32 [B, 3, any, any] in [0, 1], with gradients. Returns float32 [B, D] on their device."""
-        x = self.preprocess(images * 255).to(self._device, self._dtype)
-        return F.normalize(self._encode_images(x).float(), dim=-1).to(images.device)
+        """Embed images with gradients, without the cache.
+
+        Args:
+            images: float32 [B, 3, height, width] in [0, 1], of any size.
+
+        Returns:
+            L2-normalized embeddings, float32 [B, D] on the device of `images`.
+        """
+        pixels = self.preprocess(images * 255).to(self._device, self._dtype)
+        embedding_BD = self._encode_images(pixels).float()
+        return F.normalize(embedding_BD, dim=-1).to(images.device)
 
 
 class ClipEncoder(ImageEncoder):
-    """L2-normalized embeddings of images and prompts. Get one from `load_clip_encoder`, which loads each only once."""
+    """Base class of models that embed images and texts in the same space. Use `load_clip_encoder` to get one."""
 
     def __init__(self, device: str, dtype: Dtype) -> None:
+        """Create empty caches for images and texts. See `ImageEncoder.__init__`."""
         super().__init__(device, dtype)
         self._text_embeddings: dict[str, torch.Tensor] = {}
 
     @abstractmethod
     def _encode_texts(self, texts: list[str]) -> torch.Tensor:
-        """Embed texts, [B, D]. Truncate those that exceed the model's context."""
+        """Return the embeddings of texts, [B, D]. Truncate texts that exceed the model's context."""
 
     @property
     def logit_scale(self) -> float:
-        """The factor by which the model multiplies cosines."""
+        """The factor by which the model multiplies cosine similarities."""
         return self.model.logit_scale.exp().item()
 
     @property
     def logit_bias(self) -> float:
-        """What the model adds to a scaled cosine: about -13 for SigLIP, 0 for CLIP."""
+        """The bias that the model adds to scaled cosine similarities: about -13 for SigLIP, 0 for CLIP."""
         bias = getattr(self.model, "logit_bias", None)
         return 0.0 if bias is None else bias.item()
 
     @torch.no_grad()
     def text_features(self, texts: Sequence[str], *, batch_size: int = 32) -> torch.Tensor:
-        """Embed texts, float32 [B, D] on the CPU, with a cache. Truncate those that exceed the model's context."""
+        """Embed texts, with a cache.
 
-        def encode(index: Sequence[int]) -> torch.Tensor:
-            return _normalize(self._encode_texts([texts[i] for i in index]))
+        Args:
+            texts: the texts. Those that exceed the model's context are truncated.
+            batch_size: maximum number of texts in a forward pass.
 
-        return _embed(self._text_embeddings, texts, encode, batch_size)
+        Returns:
+            L2-normalized embeddings, float32 [B, D] on the CPU.
+        """
+
+        def encode(indices: Sequence[int]) -> torch.Tensor:
+            return _normalize(self._encode_texts([texts[index] for index in indices]))
+
+        return _embed_with_cache(self._text_embeddings, texts, encode, batch_size)
 
     def cosine(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
-        """The cosine of the embeddings of each image and its prompt, float32 [B] on the CPU."""
+        """Compute the cosine similarity of each image and its prompt.
+
+        Args:
+            samples: samples with images.
+            batch_size: maximum number of images or prompts in a forward pass.
+
+        Returns:
+            float32 [B] on the CPU, from -1 to 1.
+        """
         text_BD = self.text_features([sample.prompt.text for sample in samples], batch_size=batch_size)
-        return (self(samples, batch_size) * text_BD).sum(dim=-1)
+        image_BD = self(samples, batch_size)
+        return (image_BD * text_BD).sum(dim=-1)
 
 
 def _normalize(features: torch.Tensor) -> torch.Tensor:
     return F.normalize(features.float(), dim=-1).cpu()
 
 
-def _embed(
-    memory: dict[Any, torch.Tensor], keys: Sequence[Any], encode: Callable[[Sequence[int]], torch.Tensor], size: int
-) -> torch.Tensor:
-    """Return the embedding of each key, [B, D], from `memory` if it is there.
+def _hash_image(image: torch.Tensor) -> bytes:
+    content = f"{image.shape}".encode() + image.cpu().numpy().tobytes()
+    return hashlib.blake2b(content).digest()
 
-    `encode` computes the others. It gets the positions of up to `size` new keys at a time.
+
+def _embed_with_cache(
+    cache: dict[Any, torch.Tensor],
+    keys: Sequence[Any],
+    encode: Callable[[Sequence[int]], torch.Tensor],
+    batch_size: int,
+) -> torch.Tensor:
+    """Return the embedding of each key, [B, D], and update the cache.
+
+    `encode` computes the embeddings that are not cached. It receives up to `batch_size` indices into `keys` at a time.
     """
-    first = {key: i for i, key in reversed(list(enumerate(keys)))}
-    embeddings = {key: memory[key] for key in first if key in memory}
-    new = [key for key in dict.fromkeys(keys) if key not in embeddings]
-    for start in range(0, len(new), size):
-        part = new[start : start + size]
-        embeddings.update(zip(part, encode([first[key] for key in part]), strict=True))
-    memory |= embeddings
-    while len(memory) > REMEMBERED:
-        del memory[next(iter(memory))]
+    first_index: dict[Any, int] = {}
+    for index, key in enumerate(keys):
+        first_index.setdefault(key, index)
+    embeddings = {key: cache[key] for key in first_index if key in cache}
+    missing_keys = [key for key in first_index if key not in cache]
+    for start in range(0, len(missing_keys), batch_size):
+        batch_keys = missing_keys[start : start + batch_size]
+        embedding_BD = encode([first_index[key] for key in batch_keys])
+        embeddings.update(zip(batch_keys, embedding_BD, strict=True))
+
+    cache.update(embeddings)
+    while len(cache) > MAX_CACHED_EMBEDDINGS:
+        oldest_key = next(iter(cache))
+        del cache[oldest_key]
     return torch.stack([embeddings[key] for key in keys])
 
 
 class OpenClipEncoder(ClipEncoder):
-    """A CLIP or SigLIP from open_clip, preprocessed as its own configuration says."""
+    """A CLIP or SigLIP model from open_clip, with the preprocessing of its configuration."""
 
     def __init__(self, model: str, pretrained: str | None, *, device: str, dtype: Dtype, resize: Resize | None) -> None:
+        """Load the model and its tokenizer.
+
+        Args:
+            model: an open_clip model name, `hf-hub:owner/name` or `local-dir:folder`.
+            pretrained: for a model name, one of its tags or a weights file.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            resize: how to resize images. If None, as in the model's configuration.
+
+        Raises:
+            ConfigError: the model name or the dtype is unknown, or the model's resize mode is not supported.
+            WeightsError: weights are missing or do not match the model.
+        """
         super().__init__(device, dtype)
         _check_open_clip(model, pretrained)
         self.weights_from = f"{model} ({pretrained})" if pretrained else model
@@ -163,19 +226,21 @@ class OpenClipEncoder(ClipEncoder):
                 pretrained,
                 precision=dtype,
                 device=device,
-                force_preprocess_cfg=_preprocessing_of_file(model, pretrained),
+                force_preprocess_cfg=_get_preprocess_override(model, pretrained),
                 require_pretrained=True,
             ).eval()
             self._tokenizer = open_clip.get_tokenizer(model)
-        except Exception as error:  # open_clip, the hub and torch all raise different errors
+        except Exception as error:  # open_clip, the Hub and torch all raise different errors
             check_download(error, model)
-            weights = f"{model} with pretrained {pretrained!r}" if pretrained else model
+            description = f"{model} with pretrained {pretrained!r}" if pretrained else model
             raise WeightsError(
-                f"cannot load the CLIP model {weights}: {format_error(error)}; give a model and a `pretrained` tag of"
-                " open_clip.list_pretrained(), a weights file made for this model, a folder in open_clip's or"
+                f"cannot load the CLIP model {description}: {format_error(error)}; give a model and a `pretrained` tag"
+                " of open_clip.list_pretrained(), a weights file made for this model, a folder in open_clip's or"
                 " transformers' format, or a hub id"
             ) from error
-        self.models = [self.model.requires_grad_(False)]
+        self.model.requires_grad_(False)
+        self.models = [self.model]
+
         config = cast(dict[str, Any], open_clip.get_model_preprocess_cfg(self.model))
         if config["resize_mode"] not in get_args(Resize):
             raise ConfigError(
@@ -192,53 +257,68 @@ class OpenClipEncoder(ClipEncoder):
             resize=resize or config["resize_mode"],
         )
 
-    def _encode_images(self, x: torch.Tensor) -> torch.Tensor:
-        return self.model.encode_image(x)
+    def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
+        return self.model.encode_image(pixels)
 
     def _encode_texts(self, texts: list[str]) -> torch.Tensor:
         return self.model.encode_text(self._tokenizer(texts).to(self._device))
 
 
 class TransformersClipEncoder(ClipEncoder):
-    """A CLIP or SigLIP in transformers format, preprocessed as the configuration of its image processor says."""
+    """A CLIP or SigLIP model in transformers format, with the preprocessing of its image processor."""
 
     def __init__(self, model: str, *, processor: str | None, revision: str | None, device: str, dtype: Dtype) -> None:
+        """Load the model, its tokenizer and the settings of its image processor.
+
+        Args:
+            model: Hub ID or folder of the model.
+            processor: Hub ID or folder of the tokenizer and image processor. If None, they are loaded from `model`.
+            revision: branch, tag or commit, if `model` is a Hub ID.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+
+        Raises:
+            ConfigError: the dtype is unknown, or the model type or its preprocessing is not supported.
+            WeightsError: weights are missing, or the tokenizer or image processor does not match the model.
+        """
         super().__init__(device, dtype)
-        self._type = load_pretrained(AutoConfig, model, revision=revision).model_type
-        if self._type == "siglip2":  # SigLIP 2 of a fixed resolution has the type siglip
+        self._model_type = load_pretrained(AutoConfig, model, revision=revision).model_type
+        if self._model_type == "siglip2":  # fixed-resolution SigLIP 2 models have the type siglip
             raise ConfigError(
-                f"{model} is a SigLIP 2 for any proportions (NaFlex), which raftdiff cannot use; choose one of a fixed"
-                " resolution, such as google/siglip2-base-patch16-224"
+                f"{model} is a SigLIP 2 with variable aspect ratios (NaFlex), which raftdiff does not support; choose"
+                " one with a fixed resolution, such as google/siglip2-base-patch16-224"
             )
-        if self._type not in PAIRED:
+        if self._model_type not in CLIP_MODEL_TYPES:
             raise ConfigError(
-                f"{model} is a {self._type} model, but this reward needs one of images and texts: a CLIP or SigLIP"
+                f"{model} is a {self._model_type} model, but this reward needs an image-text model: a CLIP or SigLIP"
             )
         self.model = load_model(AutoModel, model, revision=revision, device=device, dtype=dtype)
         self.models = [self.model]
         self.weights_from = describe_source(model, revision=revision)
-        place = processor or model
+
+        processor_source = processor or model
         processor_revision = None if processor else revision
-        vocabulary = self.model.config.text_config.vocab_size
-        self._tokenizer = load_tokenizer(place, embeddings=vocabulary, revision=processor_revision)
-        self.preprocess = read_processor(load_pretrained(AutoImageProcessor, place, revision=processor_revision), place)
+        vocab_size = self.model.config.text_config.vocab_size
+        self._tokenizer = load_tokenizer(processor_source, vocab_size=vocab_size, revision=processor_revision)
+        image_processor = load_pretrained(AutoImageProcessor, processor_source, revision=processor_revision)
+        self.preprocess = read_processor(image_processor, processor_source)
         size = self.model.config.vision_config.image_size
         if self.preprocess.height != size or self.preprocess.width != size:
             raise WeightsError(
-                f"the image processor of {place} produces {self.preprocess.height}x{self.preprocess.width} pixels, but"
-                f" {model} expects {size}x{size}; set `processor` to the one that belongs to the model"
+                f"the image processor of {processor_source} produces {self.preprocess.height}x{self.preprocess.width}"
+                f" pixels, but {model} expects {size}x{size}; set `processor` to the one that belongs to the model"
             )
 
-    def _encode_images(self, x: torch.Tensor) -> torch.Tensor:
-        return self.model.get_image_features(x).pooler_output
+    def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
+        return self.model.get_image_features(pixels).pooler_output
 
     def _encode_texts(self, texts: list[str]) -> torch.Tensor:
-        """Embed texts as SigLIP was trained: in lower case, padded on the right to its full length, without a mask.
-
-        CLIP reads the end of a text and nothing after it, so its padding does not matter.
-        """
+        # SigLIP was trained on lowercase texts, padded on the right to the full context, without an attention mask.
+        # CLIP reads the end-of-text token and nothing after it, so padding does not affect it.
+        if self._model_type == "siglip":
+            texts = [text.lower() for text in texts]
         tokens = self._tokenizer(
-            [text.lower() for text in texts] if self._type == "siglip" else texts,
+            texts,
             padding="max_length",
             padding_side="right",
             truncation=True,
@@ -249,40 +329,59 @@ class TransformersClipEncoder(ClipEncoder):
 
 
 class VisionEncoder(ImageEncoder):
-    """A vision model of transformers or timm, such as DINOv2, without its classifier."""
+    """A transformers or timm vision model, such as DINOv2, without its classification head."""
 
     def __init__(self, model: str, *, revision: str | None, device: str, dtype: Dtype) -> None:
+        """Load the model and the settings of its image processor.
+
+        Args:
+            model: Hub ID or folder of the model.
+            revision: branch, tag or commit, if `model` is a Hub ID.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+
+        Raises:
+            ConfigError: the dtype is unknown, the preprocessing is not supported, or the model has no embedding of the
+                whole image.
+            WeightsError: weights are missing or do not match the model.
+        """
         super().__init__(device, dtype)
-        self.preprocess = read_processor(load_pretrained(AutoImageProcessor, model, revision=revision), model)
-        self._type = load_pretrained(AutoConfig, model, revision=revision).model_type
-        options = FIRST_TOKEN.get(self._type, {})
-        self.model = load_model(AutoModel, model, revision=revision, device=device, dtype=dtype, **options)
+        image_processor = load_pretrained(AutoImageProcessor, model, revision=revision)
+        self.preprocess = read_processor(image_processor, model)
+        self._model_type = load_pretrained(AutoConfig, model, revision=revision).model_type
+        model_kwargs = CLS_TOKEN_MODELS.get(self._model_type, {})
+        self.model = load_model(AutoModel, model, revision=revision, device=device, dtype=dtype, **model_kwargs)
         self.models = [self.model]
         self.weights_from = describe_source(model, revision=revision)
-        _ = self.width  # refuses a model that does not embed whole images
+        _ = self.width  # runs a forward pass, which raises if the model has no embedding of the whole image
 
-    def _encode_images(self, x: torch.Tensor) -> torch.Tensor:
-        output = self.model(pixel_values=x)
-        embedding = output.last_hidden_state[:, 0] if self._type in FIRST_TOKEN else output.get("pooler_output")
+    def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
+        output = self.model(pixel_values=pixels)
+        if self._model_type in CLS_TOKEN_MODELS:
+            embedding = output.last_hidden_state[:, 0]
+        else:
+            embedding = output.get("pooler_output")
         if embedding is None:
             raise ConfigError(
-                f"{self.weights_from} is a {self._type} model, which has no embedding of the whole image; choose"
+                f"{self.weights_from} is a {self._model_type} model, which has no embedding of the whole image; choose"
                 " another, such as facebook/dinov2-small"
             )
         return embedding.flatten(1)
 
 
-def _preprocessing_of_file(model: str, pretrained: str | None) -> dict[str, Any] | None:
-    """Return how the published weights of an open_clip model see images, for weights from a file.
+def _get_preprocess_override(model: str, pretrained: str | None) -> dict[str, Any] | None:
+    """Return the configuration of the model's first published tag if the weights come from a file, otherwise None.
 
-    open_clip would preprocess these as for OpenAI's CLIP, whatever the model.
+    For weights from a file, open_clip would use the preprocessing of OpenAI's CLIP, whatever the model.
     """
     tags = open_clip.list_pretrained_tags_by_model(model)
-    return None if pretrained in tags or not tags else open_clip.get_pretrained_cfg(model, tags[0])
+    if not tags or pretrained in tags:
+        return None
+    return open_clip.get_pretrained_cfg(model, tags[0])
 
 
 def _check_open_clip(model: str, pretrained: str | None) -> None:
-    """Raise a clear error for the mistakes that open_clip reports badly."""
+    """Check that the model and its weights exist, because open_clip's errors for these cases are unclear."""
     if model.startswith("hf-hub:"):
         return
     if os.sep in model:
@@ -290,9 +389,10 @@ def _check_open_clip(model: str, pretrained: str | None) -> None:
         if not Path(folder, "open_clip_config.json").is_file():
             raise WeightsError(f"no CLIP model at {folder}: the folder does not exist or has no open_clip_config.json")
         return
-    names, tags = open_clip.list_models(), open_clip.list_pretrained_tags_by_model(model)
+    names = open_clip.list_models()
+    tags = open_clip.list_pretrained_tags_by_model(model)
     if model not in names:
         raise ConfigError(f"open_clip has no model {model!r}{suggest_name(model, names)} (see open_clip.list_models())")
     if pretrained not in tags and not Path(pretrained or "").is_file():
-        known = ", ".join(tags) or "none"
-        raise WeightsError(f"{model} needs weights: `pretrained` is neither a file nor a tag (tags: {known})")
+        available_tags = ", ".join(tags) or "none"
+        raise WeightsError(f"{model} needs weights: `pretrained` is neither a file nor a tag (tags: {available_tags})")

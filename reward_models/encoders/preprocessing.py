@@ -1,4 +1,4 @@
-"""From the pixels of an image to the input of an encoder."""
+"""Image preprocessing for encoders: resizing, cropping and normalization."""
 
 from __future__ import annotations
 
@@ -20,11 +20,22 @@ Resize = Literal["shortest", "longest", "squash"]
 
 @dataclass(frozen=True, kw_only=True)
 class Preprocessing:
-    """Turns the pixels of an image into the input of a model, with the same result on every device.
+    """The transform from an image to the input of a model.
 
-    The image is resized on the CPU to the model's size, with antialiasing, and normalized by the model's mean and std.
-    By default its shortest side is resized, in uint8, and the center is cropped out. An image that already has the
-    model's size is not resized.
+    The image is resized with antialiasing, center-cropped to the model's size and normalized. Samples are resized on
+    the CPU, in uint8 by default, so the result does not depend on the model's device. An image that already has the
+    model's size is not resized, unless `resize_to` is set.
+
+    Attributes:
+        height: height of the model's input, in pixels.
+        width: width of the model's input, in pixels.
+        mean: mean of each channel, for values in [0, 1].
+        std: standard deviation of each channel, for values in [0, 1].
+        interpolation: the interpolation for resizing.
+        resize: `shortest` resizes the shortest side and crops the center. `longest` resizes the longest side and pads
+            with black; as in the code of HPS v2, it computes in floats, without rounding or clamping. `squash` resizes
+            both sides and ignores the aspect ratio.
+        resize_to: the length to which `shortest` and `squash` resize before cropping. If None, that of the crop.
     """
 
     height: int
@@ -33,60 +44,74 @@ class Preprocessing:
     std: Sequence[float]
     interpolation: InterpolationMode = InterpolationMode.BICUBIC
     resize: Resize = "shortest"
-    """`shortest` resizes the shortest side and crops out the center. `longest` resizes the longest side and pads the
-    rest with black; like the HPS v2 authors, it computes in floats and neither rounds nor clips them. `squash` resizes
-    both sides and ignores the proportions."""
-    resized: int | None = None
-    """The length to which `shortest` and `squash` resize before cropping, if it is not that of the crop."""
+    resize_to: int | None = None
 
     def __call__(self, image: torch.Tensor) -> torch.Tensor:
-        """Preprocess images, [..., 3, any, any], to the model's float32 [..., 3, height, width].
+        """Preprocess an image or a batch of images.
 
         Args:
-            image: uint8; or float32 from 0 to 255, which keeps its gradients and is not rounded when it is resized.
+            image: [..., 3, H, W] of any size. Either uint8, or float32 from 0 to 255, which keeps its gradients and is
+                not rounded after resizing.
+
+        Returns:
+            float32 [..., 3, height, width] on the same device.
         """
         size = [self.height, self.width]
-        if self.resized or list(image.shape[-2:]) != size:
-            clips = image.is_floating_point() and self.resize != "longest"
-            image = image.float() if self.resize == "longest" else image
-            image = transforms.resize(image, self._target(image), self.interpolation, antialias=True)
+        if self.resize_to or list(image.shape[-2:]) != size:
+            if self.resize == "longest":
+                image = image.float()
+            image = transforms.resize(image, self._get_resized_size(image), self.interpolation, antialias=True)
             image = transforms.center_crop(image, size)  # pads smaller images with black
-            image = image.clamp(0, 255) if clips else image  # as uint8 does
-        mean, std = (torch.tensor(values, device=image.device).view(3, 1, 1) for values in (self.mean, self.std))
+            if image.is_floating_point() and self.resize != "longest":
+                image = image.clamp(0, 255)  # as resizing in uint8 does
+        mean = torch.tensor(self.mean, device=image.device).view(3, 1, 1)
+        std = torch.tensor(self.std, device=image.device).view(3, 1, 1)
         return (image.float() / 255 - mean) / std
 
-    def _target(self, image: torch.Tensor) -> list[int]:
+    def _get_resized_size(self, image: torch.Tensor) -> list[int]:
+        """Return the `size` argument for torchvision's `resize`."""
         if self.resize == "squash":
-            return [self.resized or self.height, self.resized or self.width]
+            return [self.resize_to or self.height, self.resize_to or self.width]
         if self.resize == "shortest" and self.height == self.width:
-            return [self.resized or self.height]  # torchvision takes one number as the shortest side
-        factors = self.height / image.shape[-2], self.width / image.shape[-1]
-        factor = min(factors) if self.resize == "longest" else max(factors)
-        return [round(side * factor) for side in image.shape[-2:]]
+            return [self.resize_to or self.height]  # torchvision interprets one number as the shortest side
+        image_height, image_width = image.shape[-2:]
+        scales = (self.height / image_height, self.width / image_width)
+        scale = min(scales) if self.resize == "longest" else max(scales)
+        return [round(image_height * scale), round(image_width * scale)]
 
 
-def read_processor(processor: Any, place: str) -> Preprocessing:
-    """Convert the settings of an image processor of transformers.
+def read_processor(processor: Any, source: str) -> Preprocessing:
+    """Convert the settings of a transformers image processor to a `Preprocessing`.
 
-    They are applied by `Preprocessing`, because the implementations in transformers differ from each other.
+    The processor itself is not used, because the implementations in transformers differ from each other.
+
+    Args:
+        processor: the image processor of a transformers or timm model.
+        source: the name of the model, for error messages.
+
+    Returns:
+        The transform with the processor's sizes, interpolation and normalization.
 
     Raises:
-        ConfigError: it does not end in a square, or pads.
+        ConfigError: the processor does not produce square images, or pads them.
     """
     if hasattr(processor, "data_config"):
-        processor = _read_timm(processor.data_config)
+        processor = _convert_timm_config(processor.data_config)
     size = dict(processor.size)
     crop = dict(processor.crop_size) if processor.do_center_crop else size
-    resized, side = size.get("shortest_edge") or size.get("height"), crop.get("height")
-    if not resized or not side or side > resized or {side} != set(crop.values()) or {resized} != set(size.values()):
+    resize_length = size.get("shortest_edge") or size.get("height")
+    crop_length = crop.get("height")
+    resizes_to_one_length = set(size.values()) == {resize_length}
+    crops_square = set(crop.values()) == {crop_length}
+    if not (resize_length and crop_length and crop_length <= resize_length and resizes_to_one_length and crops_square):
         raise ConfigError(
-            f"the image processor of {place} resizes to {size} and crops to {crop}; it must resize the shortest side,"
+            f"the image processor of {source} resizes to {size} and crops to {crop}; it must resize the shortest side,"
             " or both to the same length, and crop out a square"
         )
     return Preprocessing(
-        height=side,
-        width=side,
-        resized=None if resized == side else resized,
+        height=crop_length,
+        width=crop_length,
+        resize_to=None if resize_length == crop_length else resize_length,
         mean=processor.image_mean,
         std=processor.image_std,
         interpolation=InterpolationMode[Resampling(processor.resample).name],
@@ -94,13 +119,18 @@ def read_processor(processor: Any, place: str) -> Preprocessing:
     )
 
 
-def _read_timm(config: dict[str, Any]) -> SimpleNamespace:
-    """Name the settings of a timm model as the image processors of transformers do."""
+def _convert_timm_config(config: dict[str, Any]) -> SimpleNamespace:
+    """Convert the data configuration of a timm model to the attributes of a transformers image processor."""
     _, height, width = config["input_size"]
     length = math.floor(height / config["crop_pct"])
-    sizes = {"center": {"shortest_edge": length}, "squash": {"height": length, "width": length}}
+    if config["crop_mode"] == "center":
+        size = {"shortest_edge": length}
+    elif config["crop_mode"] == "squash":
+        size = {"height": length, "width": length}
+    else:
+        size = {"longest_edge": length}
     return SimpleNamespace(
-        size=sizes.get(config["crop_mode"], {"longest_edge": length}),
+        size=size,
         crop_size={"height": height, "width": width},
         do_center_crop=True,
         image_mean=config["mean"],

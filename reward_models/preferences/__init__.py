@@ -1,0 +1,1 @@
+"""Preference models: their training, and their use as rewards."""

@@ -1,39 +1,55 @@
-"""Settings for training a preference model, which `raftdiff preference train` has as options."""
+"""Settings for training a preference model, which are also the options of `raftdiff preference train`."""
 
 from __future__ import annotations
 
 from raftdiff.config.sections import BaseConfig
 from raftdiff.core.errors import ConfigError
 
+_IMAGE_DEFAULTS = {"epochs": 30, "learning_rate": 1e-3, "batch_size": 64}
+_TEXT_DEFAULTS = {"epochs": 1, "learning_rate": 1e-4, "batch_size": 16}
+
 
 class PreferenceTrainingConfig(BaseConfig):
+    """Settings for training a preference model on images or texts."""
+
     model: str | None = None
-    """Images: a CLIP, by default OpenAI's ViT-L/14, or the embedded one. Texts: a language model, which is required."""
+    """Images: a CLIP model, by default OpenAI's ViT-L/14, or that of the built-in toy model for its runs. Texts: a
+    language model, which is required."""
     pretrained: str | None = None
     """Images: the name of the CLIP weights in open_clip, such as openai."""
     hidden: int = 64
     """Images: width of the hidden layer on top of CLIP."""
     lora_rank: int = 0
-    """Texts: rank of a LoRA on all linear layers, which is merged at the end. 0 trains all weights."""
+    """Texts: rank of a LoRA on all linear layers, which is merged after training. 0 trains all weights."""
     epochs: int = 0
-    """Passes over the labels. 0 means 30 for images, and 1 for texts."""
+    """Number of passes over the labels. 0 means 30 for images, and 1 for texts."""
     learning_rate: float = 0.0
     """Learning rate of AdamW. 0 means 1e-3 for images, and 1e-4 for texts."""
     batch_size: int = 0
-    """Pairs in a step. 0 means 64 for images, and 16 for texts."""
+    """Number of pairs in a training step. 0 means 64 for images, and 16 for texts."""
     weight_decay: float = 1e-2
     """Weight decay of AdamW."""
     margins: bool = True
-    """Use how strongly the judge prefers a sample."""
+    """Use the strength of the judge's preference as a margin in the loss."""
     held_out: float = 0.25
-    """Share of the prompts that are held out to measure accuracy."""
+    """Fraction of the prompts that are held out to measure accuracy."""
     seed: int = 0
     """Random seed of the split and of training."""
 
-    def of(self, modality: str) -> PreferenceTrainingConfig:
-        """The same with the defaults for images or texts. Raises ConfigError if texts have no language model."""
+    def resolve_defaults(self, modality: str) -> PreferenceTrainingConfig:
+        """Fill in the defaults that depend on the modality.
+
+        Args:
+            modality: `image` or `text`.
+
+        Returns:
+            A copy in which `epochs`, `learning_rate` and `batch_size` have their defaults if they were 0.
+
+        Raises:
+            ConfigError: the modality is `text` and `model` is not set.
+        """
         if modality == "text" and self.model is None:
             raise ConfigError("a preference model of texts starts from a language model: choose one with --model")
-        defaults = (30, 1e-3, 64) if modality == "image" else (1, 1e-4, 16)
-        missing = dict(zip(("epochs", "learning_rate", "batch_size"), defaults, strict=True))
-        return self.model_copy(update={name: value for name, value in missing.items() if not getattr(self, name)})
+        defaults = _IMAGE_DEFAULTS if modality == "image" else _TEXT_DEFAULTS
+        updates = {name: value for name, value in defaults.items() if not getattr(self, name)}
+        return self.model_copy(update=updates)

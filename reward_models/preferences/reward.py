@@ -28,84 +28,138 @@ ScoreFn = Callable[[Sequence[Sample]], torch.Tensor]
 
 
 class PreferenceHead(torch.nn.Module):
-    """Scores an image for its prompt from their normalized embeddings v and t.
+    """An MLP with one hidden layer that scores an image given its prompt.
 
-    An MLP with one hidden layer on v and v * t. Each input is standardized over the images that the head was trained
-    on.
+    Its input is the concatenation of v and v * t, where v and t are the L2-normalized embeddings of the image and the
+    prompt. Each input feature is standardized with the statistics of the training images.
+
+    Attributes:
+        mean: the mean of each input feature, [2 D].
+        deviation: the standard deviation of each input feature, [2 D].
     """
 
     mean: torch.Tensor
     deviation: torch.Tensor
 
     def __init__(self, width: int, hidden: int) -> None:
-        """`width` is the size of an embedding."""
+        """Initialize the head with random weights.
+
+        Args:
+            width: the size D of a CLIP embedding.
+            hidden: the size of the hidden layer.
+        """
         super().__init__()
         self.register_buffer("mean", torch.zeros(2 * width))
         self.register_buffer("deviation", torch.ones(2 * width))
         self.hidden = torch.nn.Linear(2 * width, hidden)
-        self.output = torch.nn.Linear(hidden, 1, bias=False)  # a constant cancels out in every pair
+        self.output = torch.nn.Linear(hidden, 1, bias=False)  # a bias would cancel out in every pair
 
     def forward(self, feature_BD: torch.Tensor) -> torch.Tensor:
-        """Score the output of `compute_features`, float32 [B, 2 D] to float32 [B]."""
+        """Compute uncalibrated scores.
+
+        Args:
+            feature_BD: the output of `compute_features`, float32 [B, 2 D].
+
+        Returns:
+            float32 [B].
+        """
         standardized_BD = (feature_BD - self.mean) / self.deviation
-        return self.output(torch.nn.functional.gelu(self.hidden(standardized_BD)))[:, 0]
+        hidden_BH = torch.nn.functional.gelu(self.hidden(standardized_BD))
+        return self.output(hidden_BH)[:, 0]
 
 
 def compute_features(encoder: ClipEncoder, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
-    """Compute v and v * t of each sample, float32 [B, 2 D]. The images of stored samples are read batch by batch."""
+    """Compute the input of a `PreferenceHead`.
+
+    Args:
+        encoder: the CLIP model.
+        samples: samples with images. The images of stored samples are read from disk.
+        batch_size: number of samples that are read and passed to the encoder at a time.
+
+    Returns:
+        The image embedding, concatenated with its elementwise product with the prompt embedding, float32 [B, 2 D].
+    """
     batches = [read_tensors(samples[start : start + batch_size]) for start in range(0, len(samples), batch_size)]
-    v_BD = torch.cat([encoder(batch) for batch in batches])
-    t_BD = encoder.text_features([sample.prompt.text for sample in samples], batch_size=batch_size)
-    return torch.cat([v_BD, v_BD * t_BD], dim=1)
+    image_BD = torch.cat([encoder(batch) for batch in batches])
+    text_BD = encoder.text_features([sample.prompt.text for sample in samples], batch_size=batch_size)
+    return _combine_embeddings(image_BD, text_BD)
+
+
+def _combine_embeddings(image_BD: torch.Tensor, text_BD: torch.Tensor) -> torch.Tensor:
+    return torch.cat([image_BD, image_BD * text_BD], dim=1)
 
 
 class PreferenceReward(DifferentiableReward):
-    """How much a judge would prefer the sample under one principle, by a trained preference model.
+    """A judge's preference for the sample under one principle, predicted by a trained preference model.
 
     Scores are calibrated: the difference between two samples of a prompt is the log-odds, in nats, that the first is
-    preferred. The mean over the samples that the model was trained on is 0.
+    preferred. The mean over the training samples is 0.
     """
 
     def __init__(
         self, path: str | Path, *, device: str = "cpu", dtype: Dtype = "fp32", batch_size: PositiveInt = 32
     ) -> None:
-        """Load a preference model from its folder, such as `runs/demo/preference/composition`.
+        """Load a preference model.
+
+        Args:
+            path: the folder of the model, such as `runs/demo/preference/composition`.
+            device: device of the CLIP or language model.
+            dtype: dtype of the weights of the CLIP or language model.
+            batch_size: maximum number of samples in a forward pass.
 
         Raises:
-            WeightsError: the folder has no preference model, or the model is damaged.
+            WeightsError: the folder has no preference model, or the model is corrupt.
         """
         folder = Path(path).expanduser()
         self.meta = read_preference_meta(folder)
         self.modality: Modality = self.meta["principle"]["modality"]
         self.name = self.meta["principle"]["name"]
         self.weights_from = str(folder)
+        self._batch_size = batch_size
         if self.modality == "image":
             self._encoder = load_clip_encoder(**self.meta["encoder"], device=device, dtype=dtype)
             self._head = _load_head(folder, self._encoder.width)
-            self._raw: ScoreFn = lambda samples: self._head(compute_features(self._encoder, samples, batch_size))
             self.models = self._encoder.models
         else:
-            reward = RewardModel(folder, device=device, dtype=dtype, batch_size=batch_size)
-            self._raw, self.models = reward.score, reward.models
+            self._text_model = RewardModel(folder, device=device, dtype=dtype, batch_size=batch_size)
+            self.models = self._text_model.models
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], in nats."""
-        return self.meta["scale"] * (self._raw(samples) - self.meta["mean"])
+        """Score each sample, in nats. See `Reward.score`."""
+        if self.modality == "image":
+            raw_B = self._head(compute_features(self._encoder, samples, self._batch_size))
+        else:
+            raw_B = self._text_model.score(samples)
+        return self._calibrate(raw_B)
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
-        v_BD = self._encoder.embed(images).cpu()  # where the head is
-        raw_B = self._head(torch.cat([v_BD, v_BD * self._encoder.text_features(prompts)], dim=1))
+        """Score images with gradients. See `DifferentiableReward.score_with_gradients`."""
+        image_BD = self._encoder.embed(images).cpu()  # the head is on the CPU
+        text_BD = self._encoder.text_features(prompts)
+        raw_B = self._head(_combine_embeddings(image_BD, text_BD))
+        return self._calibrate(raw_B)
+
+    def _calibrate(self, raw_B: torch.Tensor) -> torch.Tensor:
         return self.meta["scale"] * (raw_B - self.meta["mean"])
 
 
 def read_preference_meta(folder: Path) -> dict[str, Json]:
-    """Read the manifest of a preference model.
+    """Verify the files of a preference model and read its metadata.
+
+    Args:
+        folder: the folder of the model.
+
+    Returns:
+        The metadata that `train_preference_model` wrote to the manifest.
 
     Raises:
-        WeightsError: the folder has no preference model, or the model is damaged.
+        WeightsError: the folder has no preference model, or the model is corrupt.
     """
-    if reason := verify_manifest(folder):
-        raise WeightsError(f"{folder} is not a preference model: {reason}; `raftdiff preference train` makes one")
+    invalid_reason = verify_manifest(folder)
+    if invalid_reason:
+        raise WeightsError(
+            f"{folder} is not a preference model: {invalid_reason}; `raftdiff preference train` creates one"
+        )
     meta = read_meta(folder)
     if "principle" not in meta or "scale" not in meta:
         raise WeightsError(f"{folder} is not a preference model: its manifest names no principle")
@@ -113,17 +167,17 @@ def read_preference_meta(folder: Path) -> dict[str, Json]:
 
 
 def _load_head(folder: Path, width: int) -> PreferenceHead:
-    """Load the head for embeddings of this size. Raises WeightsError if it is damaged or expects another."""
+    """Load the head, or raise WeightsError if it is corrupt or its embedding size is not `width`."""
     try:
         state = load_file(folder / HEAD_FILE)
-        hidden, doubled = state["hidden.weight"].shape
-        head = PreferenceHead(doubled // 2, hidden).requires_grad_(False)
+        hidden_size, num_features = state["hidden.weight"].shape
+        head = PreferenceHead(num_features // 2, hidden_size).requires_grad_(False)
         head.load_state_dict(state)
     except (OSError, SafetensorError, KeyError, ValueError, RuntimeError) as error:
         raise WeightsError(f"{folder / HEAD_FILE} is not a preference head: {error}") from error
-    if doubled != 2 * width:
+    if num_features != 2 * width:
         raise WeightsError(
-            f"{folder} expects embeddings of size {doubled // 2}, but its CLIP has size {width}; use the CLIP that it "
-            "was trained on"
+            f"{folder} expects embeddings of size {num_features // 2}, but its CLIP has size {width}; use the CLIP that"
+            " it was trained on"
         )
     return head

@@ -1,4 +1,4 @@
-"""Training of preference models on pairs, with the Bradley-Terry loss and held-out prompts to measure accuracy."""
+"""Train preference models on pairs with the Bradley-Terry loss, and measure their accuracy on held-out prompts."""
 
 from __future__ import annotations
 
@@ -28,145 +28,185 @@ from .config import PreferenceTrainingConfig
 from .reward import HEAD_FILE, PreferenceHead, ScoreFn, compute_features
 
 OPENAI_CLIP: dict[str, Json] = {"model": "ViT-L-14-quickgelu", "pretrained": "openai"}
-Trained = tuple[ScoreFn, Callable[[Path], object], dict[str, Json]]
-"""The trained score, a function that writes the model to a folder, and what its manifest says about it."""
 DEFAULT_CONFIG = PreferenceTrainingConfig()
 
 
 @dataclass(frozen=True, kw_only=True)
 class PreferenceModelReport:
-    """The measurements of a trained preference model.
-
-    PreferenceModelReport(principle=Principle(...), pairs=512, accuracy=Interval(...))
-    """
+    """The result of training a preference model."""
 
     principle: Principle
+    """The principle whose labels the model was trained on."""
     pairs: int
-    """Number of pairs in the training data."""
+    """Number of training pairs."""
     accuracy: Interval
-    """Accuracy on the held-out pairs, with its interval over prompts."""
+    """Accuracy on the held-out pairs, with its confidence interval over prompts."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _TrainedModel:
+    """A preference model that is not yet calibrated or saved."""
+
+    score: ScoreFn
+    save: Callable[[Path], None]
+    """Writes the model to a folder."""
+    meta: dict[str, Json]
+    """Entries of the manifest that are specific to the modality."""
 
 
 def train_preference_model(
     preferences: Sequence[Preference],
     principle: Principle,
     folder: Path,
-    fit: PreferenceTrainingConfig = DEFAULT_CONFIG,
+    config: PreferenceTrainingConfig = DEFAULT_CONFIG,
     *,
     device: str = "cpu",
     origin: Mapping[str, Json] | None = None,
 ) -> PreferenceModelReport:
-    """Train a preference model and write it to `folder`, where `PreferenceReward` can load it.
+    """Train a preference model, calibrate it on the held-out pairs, and save it for `PreferenceReward`.
 
-    That of texts is in transformers format, so `reward-model` can load it too.
+    A text model is saved in transformers format, so the `reward-model` reward can load it too.
 
     Args:
-        origin: where the labels come from, for the manifest.
+        preferences: the labeled pairs. The fraction `config.held_out` of their prompts is held out.
+        principle: the principle that the pairs were labeled for.
+        folder: the folder to write the model to.
+        config: the training settings.
+        device: device of the CLIP or language model.
+        origin: a description of where the labels come from, which is stored in the manifest.
+
+    Returns:
+        The number of training pairs and the held-out accuracy.
 
     Raises:
-        ConfigError: there is no language model to start from.
+        ConfigError: the principle is for texts and `config.model` is not set.
         DataError: the preferences cover fewer than two prompts.
         WeightsError: the pretrained model cannot be loaded.
         TrainingError: the loss is not finite.
     """
-    fit = fit.of(principle.modality)
-    train, held_out = split_by_prompt(preferences, fit.held_out, fit.seed)
+    config = config.resolve_defaults(principle.modality)
+    train, held_out = split_by_prompt(preferences, config.held_out, config.seed)
     if principle.modality == "image":
-        score, save, about = _train_head(preferences, train, fit, device)
+        model = _train_image_model(preferences, train, config, device)
     else:
-        score, save, about = _train_text(train, fit, device)
-    held_out_N = compute_score_differences(score, held_out)
+        model = _train_text_model(train, config, device)
+
+    difference_N = compute_score_differences(model.score, held_out)
     with torch.no_grad():
-        mean = score(_unique_samples(train)).mean().item()
-    measured = pairwise_accuracy(held_out_N, [p.winner.prompt.id for p in held_out])
-    meta = about | {
+        mean_score = model.score(_list_unique_samples(train)).mean().item()
+    accuracy = pairwise_accuracy(difference_N, [pair.winner.prompt.id for pair in held_out])
+    meta = model.meta | {
         "principle": principle.model_dump(),
-        "scale": fit_calibration(held_out_N),  # turns differences of raw scores into log-odds
-        "mean": mean,
+        "scale": fit_calibration(difference_N),  # converts differences of raw scores to log-odds
+        "mean": mean_score,
         "pairs": len(train),
-        "held_out": asdict(measured),
-        "fit": fit.model_dump(),
+        "held_out": asdict(accuracy),
+        "fit": config.model_dump(),
         "labels": dict(origin or {}),
     }
     with publish_folder(folder, meta=meta) as staging:
-        save(staging)
-    return PreferenceModelReport(principle=principle, pairs=len(train), accuracy=measured)
+        model.save(staging)
+    return PreferenceModelReport(principle=principle, pairs=len(train), accuracy=accuracy)
 
 
-def _train_head(
-    preferences: Sequence[Preference], train: Sequence[Preference], fit: PreferenceTrainingConfig, device: str
-) -> Trained:
-    """Train a `PreferenceHead` on the embeddings of a CLIP."""
-    encoder: dict[str, Json] = {"model": fit.model, "pretrained": fit.pretrained} if fit.model else OPENAI_CLIP
-    clip = load_clip_encoder(**encoder, device=device)
-    samples = _unique_samples(preferences)
-    row_of = dict(zip((s.id for s in samples), compute_features(clip, samples), strict=True))
-    feature_BD = torch.stack([row_of[sample.id] for sample in _unique_samples(train)])
+def _train_image_model(
+    preferences: Sequence[Preference], train: Sequence[Preference], config: PreferenceTrainingConfig, device: str
+) -> _TrainedModel:
+    """Train a `PreferenceHead` on `train`. CLIP features are computed once, for all `preferences`."""
+    encoder_options = OPENAI_CLIP
+    if config.model:
+        encoder_options = {"model": config.model, "pretrained": config.pretrained}
+    encoder = load_clip_encoder(**encoder_options, device=device)
+    all_samples = _list_unique_samples(preferences)
+    sample_ids = [sample.id for sample in all_samples]
+    features_by_id = dict(zip(sample_ids, compute_features(encoder, all_samples), strict=True))
+
+    def stack_features(samples: Sequence[Sample]) -> torch.Tensor:
+        return torch.stack([features_by_id[sample.id] for sample in samples])
+
+    train_feature_ND = stack_features(_list_unique_samples(train))
     with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(fit.seed)
-        head = PreferenceHead(clip.width, fit.hidden)
-    head.mean, head.deviation = feature_BD.mean(dim=0), feature_BD.std(dim=0).clamp(min=1e-6)
+        torch.default_generator.manual_seed(config.seed)
+        head = PreferenceHead(encoder.width, config.hidden)
+    head.mean = train_feature_ND.mean(dim=0)
+    head.deviation = train_feature_ND.std(dim=0).clamp(min=1e-6)
 
     def score(samples: Sequence[Sample]) -> torch.Tensor:
-        return head(torch.stack([row_of[sample.id] for sample in samples]))
+        return head(stack_features(samples))
 
-    optimize(score, list(head.parameters()), train, fit)
-    return score, lambda path: save_file(head.state_dict(), path / HEAD_FILE), {"encoder": encoder}
+    def save(folder: Path) -> None:
+        save_file(head.state_dict(), folder / HEAD_FILE)
+
+    optimize(score, list(head.parameters()), train, config)
+    return _TrainedModel(score=score, save=save, meta={"encoder": encoder_options})
 
 
-def _train_text(train: Sequence[Preference], fit: PreferenceTrainingConfig, device: str) -> Trained:
-    """Train a language model with one output."""
-    assert fit.model is not None
-    with TemporaryDirectory() as scratch, torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(fit.seed)  # for the weights of the new head and the LoRA
-        base = load_pretrained(AutoModelForSequenceClassification, fit.model, num_labels=1, dtype=torch.float32)
-        base.save_pretrained(scratch)
-        tokenizer = load_tokenizer(fit.model, embeddings=base.config.get_text_config().vocab_size)
-        tokenizer.save_pretrained(scratch)
+def _train_text_model(train: Sequence[Preference], config: PreferenceTrainingConfig, device: str) -> _TrainedModel:
+    """Fine-tune a language model with a scalar head."""
+    assert config.model is not None
+    with TemporaryDirectory() as temporary_folder, torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(config.seed)  # for the initial weights of the head and the LoRA
+        # RewardModel rejects a checkpoint without a head, so save one with the initialized head first.
+        base = load_pretrained(AutoModelForSequenceClassification, config.model, num_labels=1, dtype=torch.float32)
+        base.save_pretrained(temporary_folder)
+        tokenizer = load_tokenizer(config.model, vocab_size=base.config.get_text_config().vocab_size)
+        tokenizer.save_pretrained(temporary_folder)
         del base
-        scorer = RewardModel(scratch, device=device, batch_size=fit.batch_size)
-        scorer.model.requires_grad_(True)
-        if fit.lora_rank:
-            rank = fit.lora_rank
-            has_conv1d = any(isinstance(module, Conv1D) for module in scorer.model.modules())  # GPT-2's layers
-            lora = LoraConfig(
-                task_type="SEQ_CLS", r=rank, lora_alpha=rank, target_modules="all-linear", fan_in_fan_out=has_conv1d
+
+        reward = RewardModel(temporary_folder, device=device, batch_size=config.batch_size)
+        reward.model.requires_grad_(True)
+        if config.lora_rank:
+            has_conv1d = any(isinstance(module, Conv1D) for module in reward.model.modules())  # as in GPT-2
+            lora_config = LoraConfig(
+                task_type="SEQ_CLS",
+                r=config.lora_rank,
+                lora_alpha=config.lora_rank,
+                target_modules="all-linear",
+                fan_in_fan_out=has_conv1d,
             )
-            scorer.model = get_peft_model(scorer.model, lora)
-        optimize(scorer.values, [p for p in scorer.model.parameters() if p.requires_grad], train, fit)
-        if fit.lora_rank:
-            scorer.model = scorer.model.merge_and_unload()
+            reward.model = get_peft_model(reward.model, lora_config)
+        parameters = [parameter for parameter in reward.model.parameters() if parameter.requires_grad]
+        optimize(reward.compute_scores, parameters, train, config)
+        if config.lora_rank:
+            reward.model = reward.model.merge_and_unload()
 
-    def save(path: Path) -> None:
-        scorer.model.save_pretrained(path)
-        tokenizer.save_pretrained(path)
+    def save(folder: Path) -> None:
+        reward.model.save_pretrained(folder)
+        tokenizer.save_pretrained(folder)
 
-    return scorer.score, save, {}
+    return _TrainedModel(score=reward.score, save=save, meta={})
 
 
 def optimize(
     score: ScoreFn,
     parameters: list[torch.nn.Parameter],
     preferences: Sequence[Preference],
-    fit: PreferenceTrainingConfig,
+    config: PreferenceTrainingConfig,
 ) -> None:
-    """Minimize the Bradley-Terry loss of `score` over `parameters`, with AdamW and a cosine schedule.
+    """Minimize the Bradley-Terry loss with AdamW and a cosine schedule.
+
+    Args:
+        score: a function from samples to their scores, [B], with gradients to `parameters`.
+        parameters: the parameters to update in place.
+        preferences: the training pairs.
+        config: the training settings, after `resolve_defaults`.
 
     Raises:
         TrainingError: the loss is not finite.
     """
-    optimizer = torch.optim.AdamW(parameters, lr=fit.learning_rate, weight_decay=fit.weight_decay)
-    generator = torch.Generator().manual_seed(fit.seed)
-    batches = [
-        [preferences[i] for i in part.tolist()]
-        for _ in range(fit.epochs)
-        for part in torch.randperm(len(preferences), generator=generator).split(fit.batch_size)
-    ]
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, max(1, len(batches)))
+    optimizer = torch.optim.AdamW(parameters, lr=config.learning_rate, weight_decay=config.weight_decay)
+    generator = torch.Generator().manual_seed(config.seed)
+    batches = []
+    for _ in range(config.epochs):
+        permutation = torch.randperm(len(preferences), generator=generator)
+        for indices in permutation.split(config.batch_size):
+            batches.append([preferences[index] for index in indices.tolist()])
+    lr_scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, max(1, len(batches)))
+
     for batch in batches:
-        value_B = score([p.winner for p in batch] + [p.loser for p in batch])
-        margin_B = torch.tensor([p.margin if fit.margins else 0.0 for p in batch], device=value_B.device)
-        winner_B, loser_B = value_B.chunk(2)
+        winner_B, loser_B = _score_pairs(score, batch)
+        margins = [pair.margin if config.margins else 0.0 for pair in batch]
+        margin_B = torch.tensor(margins, device=winner_B.device)
         loss_B, _ = bradley_terry_loss(winner_B, loser_B, margin_B)
         loss = loss_B.mean()
         if not loss.isfinite():
@@ -174,17 +214,35 @@ def optimize(
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        schedule.step()
+        lr_scheduler.step()
 
 
 def compute_score_differences(score: ScoreFn, preferences: Sequence[Preference]) -> np.ndarray:
-    """Return the score of each pair's winner minus that of its loser, [N]."""
+    """Compute the score of each pair's winner minus that of its loser.
+
+    Args:
+        score: a function from samples to their scores, [B].
+        preferences: N pairs.
+
+    Returns:
+        float64 [N].
+    """
     with torch.no_grad():
-        value_B = score([p.winner for p in preferences] + [p.loser for p in preferences])
-    winner_N, loser_N = value_B.double().cpu().chunk(2)
-    return (winner_N - loser_N).numpy()
+        winner_N, loser_N = _score_pairs(score, preferences)
+    return (winner_N.double().cpu() - loser_N.double().cpu()).numpy()
 
 
-def _unique_samples(preferences: Sequence[Preference]) -> list[Sample]:
-    """List the samples of the pairs, each once."""
-    return list({s.id: s for p in preferences for s in (p.winner, p.loser)}.values())
+def _score_pairs(score: ScoreFn, preferences: Sequence[Preference]) -> tuple[torch.Tensor, ...]:
+    """Return the scores of the winners and those of the losers, computed in one call."""
+    winners = [pair.winner for pair in preferences]
+    losers = [pair.loser for pair in preferences]
+    return score(winners + losers).chunk(2)
+
+
+def _list_unique_samples(preferences: Sequence[Preference]) -> list[Sample]:
+    """List the samples of the pairs without duplicates, in order of first appearance."""
+    samples_by_id = {}
+    for pair in preferences:
+        samples_by_id[pair.winner.id] = pair.winner
+        samples_by_id[pair.loser.id] = pair.loser
+    return list(samples_by_id.values())

@@ -1,0 +1,1 @@
+"""The client and the server for rewards that are computed over HTTP."""

@@ -1,12 +1,13 @@
-"""A reward that another process, environment or machine computes, served by `raftdiff serve-reward`.
+"""The client for a reward that `raftdiff serve-reward` serves from another process, environment or machine.
 
-The server and its clients send each other JSON, with images as PNG:
+Client and server exchange JSON, with images as base64-encoded PNG:
 
     POST /v1/score  {"version": 2, "model": "clip", "samples": [{"id": "...", "prompt": "...", "image": "iVBORw0..."}]}
     ->              {"choices": [{"version": 2, "modality": "image", "weights_from": "...", "scores": [27.1]}]}
 
-The frame is that of OpenAI's completions, so requests have the same retries, limits and errors as those to a judge. A
-sample that could not be scored has null. A request without samples only asks what the reward is.
+The envelope is that of OpenAI's completions API, so requests have the same retries, limits and errors as those to a
+judge. The score is null for a sample that could not be scored. A request without samples returns only the reward's
+metadata.
 """
 
 from __future__ import annotations
@@ -30,124 +31,160 @@ from raftdiff.reward_models import outputs
 from raftdiff.runtime.endpoint import Endpoint, RequestError
 
 PROTOCOL_VERSION = 2
-"""Changes whenever an older client or server would misread a message."""
+"""Incremented whenever an older client or server would misread a message."""
 SCORE_PATH = "score"
-SERVER = {"api_key_env": "RAFTDIFF_KEY", "timeout_s": 300.0, "deadline_s": 900.0, "retries": 5, "backoff_s": 1.0}
-SERVER |= {"concurrency": 2}  # the server scores one request at a time, while another is under way
+SERVER_DEFAULTS = {
+    "api_key_env": "RAFTDIFF_KEY",
+    "timeout_s": 300.0,
+    "deadline_s": 900.0,
+    "retries": 5,
+    "backoff_s": 1.0,
+    "concurrency": 2,  # the server scores one request while the next is in transit
+}
 
 
 class SamplePayload(BaseModel):
-    """What a reward can see of a sample: an image or a text, with its prompt."""
+    """A sample in a request: an image or a text, with its prompt."""
 
     id: str
     prompt: str
     metadata: dict[str, Json] = {}
     text: str | None = None
     image: Base64Bytes | None = None
-    """PNG."""
+    """The generated image as PNG."""
     pictures: dict[str, list[Base64Bytes]] = {}
-    """The content of the files in `Prompt.input_images`."""
-
-
-def to_json(sample: Sample) -> dict[str, Json]:
-    """The row of a sample."""
-    prompt = sample.prompt
-    pictures = {
-        name: [base64.b64encode(read_image_bytes(p)).decode() for p in of] for name, of in prompt.input_images.items()
-    }
-    row = {"id": sample.id, "prompt": prompt.text, "metadata": dict(prompt.metadata), "pictures": pictures}
-    if sample.text is not None:
-        return row | {"text": sample.text}
-    return row | {"image": base64.b64encode(to_png(outputs.get_pixels(sample))).decode()}
+    """The contents of the files in `Prompt.input_images`, by pipeline argument."""
 
 
 class ScoreRequest(BaseModel):
-    """What the server is asked."""
+    """The body of a request. `model` is the name of the reward on the server."""
 
     version: int
     model: str
     samples: list[SamplePayload]
 
 
-def from_payload(row: SamplePayload, folder: Path) -> Sample:
-    """The sample of a row. The pictures of its prompt are written to `folder`.
+def to_json(sample: Sample) -> dict[str, Json]:
+    """Serialize a sample for a request.
+
+    Args:
+        sample: a sample with an image or a text.
+
+    Returns:
+        The fields of a `SamplePayload`, with files encoded as base64.
+    """
+    prompt = sample.prompt
+    input_images = {}
+    for argument, images in prompt.input_images.items():
+        input_images[argument] = [_encode_base64(read_image_bytes(image)) for image in images]
+    payload = {"id": sample.id, "prompt": prompt.text, "metadata": dict(prompt.metadata), "pictures": input_images}
+    if sample.text is not None:
+        payload["text"] = sample.text
+    else:
+        payload["image"] = _encode_base64(to_png(outputs.get_pixels(sample)))
+    return payload
+
+
+def _encode_base64(content: bytes) -> str:
+    return base64.b64encode(content).decode()
+
+
+def from_payload(payload: SamplePayload, folder: Path) -> Sample:
+    """Deserialize a sample of a request.
+
+    Args:
+        payload: the received sample.
+        folder: the folder to write the input images of its prompt to.
+
+    Returns:
+        The sample. Its seed is not transmitted, and is set to 0.
 
     Raises:
-        DataError: it has no text and no image, or both, or a damaged image.
+        DataError: the payload does not have exactly one of a text and an image, or an image is corrupt.
     """
-    if (row.text is None) == (row.image is None):
+    if (payload.text is None) == (payload.image is None):
         raise DataError("a sample needs either a text or an image")
-    image = None if row.image is None else to_tensor(decode_image("an image", row.image))
-    pictures = {name: tuple(store_input_image(data, folder) for data in of) for name, of in row.pictures.items()}
-    prompt = Prompt(text=row.prompt, metadata=row.metadata, input_images=pictures)
-    return Sample(id=row.id, prompt=prompt, seed=0, text=row.text, image=image)
+    image = None
+    if payload.image is not None:
+        image = to_tensor(decode_image("an image", payload.image))
+    input_images = {}
+    for argument, contents in payload.pictures.items():
+        input_images[argument] = tuple(store_input_image(content, folder) for content in contents)
+    prompt = Prompt(text=payload.prompt, metadata=payload.metadata, input_images=input_images)
+    return Sample(id=payload.id, prompt=prompt, seed=0, text=payload.text, image=image)
 
 
 class RemoteReward(Reward):
-    """Scores samples with a reward that `raftdiff serve-reward` serves.
-
-    Args:
-        base_url: the server, such as `http://gpu2:8100/v1`.
-        reward: the name of the reward there.
-        batch_size: samples in a request.
-        server: settings of `ServerConfig` that differ from SERVER.
-
-    Raises:
-        ConfigError: the server has no such reward, or another version of raftdiff.
-        EndpointError: nothing answers at the address.
-    """
+    """A reward that is computed by a server, which `raftdiff serve-reward` starts."""
 
     is_remote = True
 
     def __init__(self, *, base_url: str, reward: str, batch_size: PositiveInt = 8, **server: Json) -> None:
-        self.name, self._reward, self._batch_size = reward, reward, batch_size
-        settings = validate_settings(ServerConfig, SERVER | server | {"model": reward}, where="rewards: remote")
-        self._endpoint = Endpoint(
-            base_url, SCORE_PATH, settings, what="reward server", setting="rewards: remote: base_url"
-        )
-        [about] = self._endpoint.ask([self._request([])], lambda i, reply: reply)
-        if isinstance(about, RequestError):
-            raise ConfigError(f"rewards: remote: {self._endpoint.url} does not serve {reward!r}: {about}")
-        if about.get("version") != PROTOCOL_VERSION:
-            raise ConfigError(
-                f"rewards: remote: {self._endpoint.url} speaks version {about.get('version')} of the protocol, and this"
-                f" raftdiff speaks version {PROTOCOL_VERSION}; install the same version in both environments"
-            )
-        self.modality = about.get("modality")
-        self.is_statistic = about.get("is_statistic") is True
-        self.weights_from = f"{about.get('weights_from')} at {self._endpoint.address}"
+        """Connect to the server and fetch the reward's metadata.
 
-    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """The server's scores, float32 [B]. NaN for a sample without one.
+        Args:
+            base_url: URL of the server, such as `http://gpu2:8100/v1`.
+            reward: the name of the reward on the server.
+            batch_size: maximum number of samples in a request.
+            **server: settings of `ServerConfig`, which override `SERVER_DEFAULTS`.
 
         Raises:
-            ConfigError: the server refuses the key.
-            EndpointError: nothing answers at the address.
+            ConfigError: the server has no such reward, or uses another version of the protocol.
+            EndpointError: the server is unreachable.
         """
-        return torch.tensor(self._scores(samples, self._batch_size), dtype=torch.float32)
+        self.name = reward
+        self._remote_name = reward
+        self._batch_size = batch_size
+        server_settings = SERVER_DEFAULTS | server | {"model": reward}
+        config = validate_settings(ServerConfig, server_settings, where="rewards: remote")
+        self._endpoint = Endpoint(
+            base_url, SCORE_PATH, config, what="reward server", setting="rewards: remote: base_url"
+        )
+        [metadata] = self._endpoint.ask([self._build_request([])], lambda index, reply: reply)
+        if isinstance(metadata, RequestError):
+            raise ConfigError(f"rewards: remote: {self._endpoint.url} does not serve {reward!r}: {metadata}")
+        if metadata.get("version") != PROTOCOL_VERSION:
+            raise ConfigError(
+                f"rewards: remote: {self._endpoint.url} uses protocol version {metadata.get('version')}, but this"
+                f" raftdiff uses version {PROTOCOL_VERSION}; install the same version in both environments"
+            )
+        self.modality = metadata.get("modality")
+        self.is_statistic = metadata.get("is_statistic") is True
+        self.weights_from = f"{metadata.get('weights_from')} at {self._endpoint.address}"
 
-    def _scores(self, samples: Sequence[Sample], size: int) -> list[float]:
-        """Ask for `size` samples at a time, and for each alone if the reward fails on them together."""
-        parts = [samples[start : start + size] for start in range(0, len(samples), size)]
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Request the scores from the server, with NaN for each sample that fails. See `Reward.score`.
 
-        def read(i: int, reply: Json) -> list[float]:
+        Raises:
+            ConfigError: the server rejects the API key.
+            EndpointError: the server is unreachable.
+        """
+        return torch.tensor(self._request_scores(samples, self._batch_size), dtype=torch.float32)
+
+    def _request_scores(self, samples: Sequence[Sample], batch_size: int) -> list[float]:
+        """Request scores in batches. If the reward fails on a batch, retry its samples one by one."""
+        batches = [samples[start : start + batch_size] for start in range(0, len(samples), batch_size)]
+
+        def parse_reply(index: int, reply: Json) -> list[float]:
             scores = reply.get("scores")
-            if not isinstance(scores, list) or len(scores) != len(parts[i]):
-                raise RequestError(f"the reply does not have {len(parts[i])} scores")
+            num_expected = len(batches[index])
+            if not isinstance(scores, list) or len(scores) != num_expected:
+                raise RequestError(f"the reply does not have {num_expected} scores")
             if not all(score is None or isinstance(score, int | float) for score in scores):
                 raise RequestError("a score is not a number")
             return [math.nan if score is None else float(score) for score in scores]
 
-        answers = self._endpoint.ask([self._request(part) for part in parts], read)
-        values: list[float] = []
-        for part, answer in zip(parts, answers, strict=True):
-            if not isinstance(answer, RequestError):
-                values += answer
-            elif len(part) > 1 and str(answer).startswith("HTTP 400"):
-                values += self._scores(part, 1)
+        results = self._endpoint.ask([self._build_request(batch) for batch in batches], parse_reply)
+        all_scores: list[float] = []
+        for batch, result in zip(batches, results, strict=True):
+            if not isinstance(result, RequestError):
+                all_scores += result
+            elif len(batch) > 1 and str(result).startswith("HTTP 400"):
+                all_scores += self._request_scores(batch, batch_size=1)
             else:
-                values += [math.nan] * len(part)
-        return values
+                all_scores += [math.nan] * len(batch)
+        return all_scores
 
-    def _request(self, samples: Sequence[Sample]) -> dict[str, Json]:
-        return {"version": PROTOCOL_VERSION, "model": self._reward, "samples": [to_json(sample) for sample in samples]}
+    def _build_request(self, samples: Sequence[Sample]) -> dict[str, Json]:
+        payloads = [to_json(sample) for sample in samples]
+        return {"version": PROTOCOL_VERSION, "model": self._remote_name, "samples": payloads}

@@ -1,4 +1,4 @@
-"""A server for rewards, which `RemoteReward` asks."""
+"""The HTTP server for `RemoteReward`. The protocol is described in `raftdiff.reward_models.remote.reward`."""
 
 from __future__ import annotations
 
@@ -22,52 +22,65 @@ from raftdiff.core.types import Json
 
 from .reward import PROTOCOL_VERSION, SCORE_PATH, ScoreRequest, from_payload
 
-MAX_REQUEST_BYTES = 256 << 20  # bytes
+MAX_REQUEST_BYTES = 256 << 20
 
 
 def create_app(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
-    """Build the web application that serves rewards by name.
+    """Build the web application that serves rewards.
 
     Args:
-        key: what requests must send as bearer token. Empty for no check.
-    """
-    turn = threading.Lock()  # a reward is not made for several threads, and they would share one GPU
+        rewards: the rewards, by the name that clients request.
+        key: the API key that requests must send as a bearer token. If empty, requests are not authenticated.
 
-    def score(asked: ScoreRequest) -> dict[str, Json]:
-        if asked.version != PROTOCOL_VERSION:
-            raise HTTPException(400, f"version {asked.version}; this server speaks version {PROTOCOL_VERSION}")
-        if asked.model not in rewards:
-            raise HTTPException(404, f"no reward {asked.model!r} here; there is {', '.join(rewards)}")
-        reward = rewards[asked.model]
+    Returns:
+        An ASGI application with the route `POST /v1/score`.
+    """
+    scoring_lock = threading.Lock()  # rewards are not thread-safe, and the threads would share one GPU
+
+    def score(request: ScoreRequest) -> dict[str, Json]:
+        if request.version != PROTOCOL_VERSION:
+            raise HTTPException(
+                400, f"unsupported protocol version {request.version}; this server uses version {PROTOCOL_VERSION}"
+            )
+        if request.model not in rewards:
+            raise HTTPException(404, f"unknown reward {request.model!r}; this server has {', '.join(rewards)}")
+        reward = rewards[request.model]
         try:
             with TemporaryDirectory() as folder:
-                samples = [from_payload(row, Path(folder)) for row in asked.samples]
-                with turn:
-                    values = reward.score(samples).tolist() if samples else []
-        except Exception as error:  # rewards can raise anything, and the same request would fail again
+                samples = [from_payload(payload, Path(folder)) for payload in request.samples]
+                with scoring_lock:
+                    scores = reward.score(samples).tolist() if samples else []
+        except Exception as error:  # rewards can raise anything, and a retry of the same request would fail again
             raise HTTPException(400, f"{type(error).__name__}: {error}") from error
         return {
             "version": PROTOCOL_VERSION,
             "modality": reward.modality,
             "is_statistic": reward.is_statistic,
             "weights_from": reward.weights_from,
-            "scores": [value if math.isfinite(value) else None for value in values],
+            "scores": [value if math.isfinite(value) else None for value in scores],
         }
 
-    async def answer(request: Request) -> JSONResponse:
-        given = request.headers.get("authorization", "").removeprefix("Bearer ")
-        if key and not hmac.compare_digest(given.encode(), key.encode()):
-            raise HTTPException(401, "the key is wrong")
-        body = bytearray()
-        async for part in request.stream():
-            body += part
-            if len(body) > MAX_REQUEST_BYTES:
-                most = f"{MAX_REQUEST_BYTES >> 20} MiB"
-                raise HTTPException(413, f"a request can have up to {most}; lower the client's batch_size")
+    async def handle_request(request: Request) -> JSONResponse:
+        token = request.headers.get("authorization", "").removeprefix("Bearer ")
+        if key and not hmac.compare_digest(token.encode(), key.encode()):
+            raise HTTPException(401, "invalid API key")
+        body = await _read_body(request)
         try:
-            asked = ScoreRequest.model_validate_json(bytes(body))
+            score_request = ScoreRequest.model_validate_json(body)
         except ValueError as error:
-            raise HTTPException(400, f"the request is not as the protocol has it: {truncate(str(error))}") from None
-        return JSONResponse({"choices": [await run_in_threadpool(score, asked)]})
+            raise HTTPException(400, f"the request does not follow the protocol: {truncate(str(error))}") from None
+        result = await run_in_threadpool(score, score_request)
+        return JSONResponse({"choices": [result]})
 
-    return Starlette(routes=[Route(f"/v1/{SCORE_PATH}", answer, methods=["POST"])])
+    return Starlette(routes=[Route(f"/v1/{SCORE_PATH}", handle_request, methods=["POST"])])
+
+
+async def _read_body(request: Request) -> bytes:
+    """Read the body of a request, and reject it as soon as it exceeds `MAX_REQUEST_BYTES`."""
+    body = bytearray()
+    async for chunk in request.stream():
+        body += chunk
+        if len(body) > MAX_REQUEST_BYTES:
+            max_mib = MAX_REQUEST_BYTES >> 20
+            raise HTTPException(413, f"the request is larger than {max_mib} MiB; lower the client's batch_size")
+    return bytes(body)

@@ -1,4 +1,4 @@
-"""chrF (Popovic 2015), the F-score of character n-grams by which translations are compared with references."""
+"""chrF (Popovic 2015), the character n-gram F-score between a translation and its references."""
 
 from __future__ import annotations
 
@@ -10,19 +10,24 @@ from raftdiff.reward_models.outputs import get_references, get_text
 
 
 class ChrfReward(SampleReward):
-    """How close the text is to a reference that belongs to the prompt, 0 to 100: chrF as sacreBLEU computes it."""
+    """Character n-gram F-score (chrF) of the text against the prompt's reference, 0 to 100, computed by sacreBLEU."""
 
     name = "chrf"
     modality: Modality = "text"
 
     def __init__(self, key: str = "reference") -> None:
-        """Choose the references.
+        """Create the metric.
 
         Args:
-            key: the column of the prompt file with the reference, or with several, of which the closest counts.
+            key: the column of the prompt file with the reference. If it has several, the closest one is used.
         """
-        self._key, self._metric = key, CHRF()
+        self._key = key
+        self._metric = CHRF()
 
     def score_sample(self, sample: Sample) -> float:
-        """0 to 100. Raises DataError if the prompt has no reference."""
+        """Return chrF, from 0 to 100. See `SampleReward.score_sample`.
+
+        Raises:
+            DataError: the prompt has no reference.
+        """
         return self._metric.sentence_score(get_text(sample), get_references(sample, self._key)).score

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from transformers import AutoModelForSequenceClassification
@@ -27,10 +27,11 @@ Layout = Literal["chat", "pair", "joined", "completion"]
 
 
 class RewardModel(Reward):
-    """The score of a transformers reward model for the text: any sequence classification model.
+    """Score of a reward model for the text: any sequence classification model in transformers format.
 
-    By default, prompt and completion go through the tokenizer's chat template. Without a template, they are a pair if
-    the tokenizer separates two texts, as BERT's does, and otherwise one text, without a space between them.
+    By default, prompt and completion are formatted with the tokenizer's chat template (layout `chat`). Without a
+    template, they are encoded as a text pair if the tokenizer has a separator token, as BERT's does (`pair`), and are
+    otherwise concatenated without a space (`joined`).
     """
 
     name = "reward-model"
@@ -52,133 +53,179 @@ class RewardModel(Reward):
         """Load the model.
 
         Args:
-            label: for a model with several labels, the one whose probability is the reward. The reward of a model with
-                one label is its output.
-            hypothesis: for a model of natural language inference, a statement such as `This text is polite.` The reward
-                is the probability that the completion entails it and does not contradict it (arXiv:1909.00161).
-            layout: how prompt and completion are combined, if the model was trained on something other than the default
-                above; `completion` ignores the prompt.
-            max_length: limit for prompt and completion together, in tokens. Longer texts lose their beginning. None
-                means the model's own limit.
+            model: Hub ID or folder of the model.
+            label: for a model with several labels, the one whose probability is the reward. For a model with one label,
+                the reward is its logit.
+            hypothesis: for a natural language inference (NLI) model, a statement such as `This text is polite.` The
+                reward is the probability that the completion entails it rather than contradicts it (arXiv:1909.00161).
+            layout: how to combine prompt and completion, if the model was not trained with the default above.
+                `completion` ignores the prompt.
+            max_length: maximum number of tokens of prompt and completion together. Longer texts are truncated on the
+                left. If None, the model's limit.
+            revision: branch, tag or commit, if `model` is a Hub ID.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of samples in a forward pass.
 
         Raises:
-            ConfigError: the layout, label or dtype is unknown, or `label` is missing for a model with several, or the
-                model or another option does not fit a hypothesis.
+            ConfigError: the layout, label or dtype is unknown; `label` is missing for a model with several labels; or
+                `hypothesis` is given with `label`, with `layout`, or for a model that is not an NLI model.
             WeightsError: the model is missing or has no trained head.
         """
-        place = os.path.expanduser(str(model))
+        source = os.path.expanduser(str(model))
         self.model = load_model(
-            AutoModelForSequenceClassification, place, revision=revision, device=device, dtype=dtype
+            AutoModelForSequenceClassification, source, revision=revision, device=device, dtype=dtype
         )
-        self.weights_from = describe_source(place, revision=revision)
+        self.weights_from = describe_source(source, revision=revision)
         self.models = [self.model]
-        names, self._hypothesis = self.model.config.id2label, hypothesis
+
+        id2label = self.model.config.id2label
+        self._hypothesis = hypothesis
         if hypothesis is None:
-            self._label = _find_label(names, label, place)
+            self._label_id = _find_label_id(id2label, label, source)
         elif label or layout:
             raise ConfigError("the reward model reads the completion and its `hypothesis`: remove `label` and `layout`")
         else:
-            self._entails, self._contradicts = _find_entailment(names, place)
+            self._entailment_id, self._contradiction_id = _find_nli_label_ids(id2label, source)
+
         text_config = self.model.config.get_text_config()
         self._tokenizer = load_tokenizer(
-            place, embeddings=text_config.vocab_size, revision=revision, truncation_side="left"
+            source, vocab_size=text_config.vocab_size, revision=revision, truncation_side="left"
         )
-        template = self._tokenizer.chat_template
-        self._layout = layout or ("chat" if template else "pair" if self._tokenizer.sep_token else "joined")
+        self._layout = layout or _get_default_layout(self._tokenizer)
         check_choice("layout of the reward model", self._layout, Layout)
-        if self._layout == "chat" and not template:
+        if self._layout == "chat" and not self._tokenizer.chat_template:
             raise ConfigError(
-                f"layout of the reward model is 'chat', but the tokenizer of {place} has no chat template"
+                f"layout of the reward model is 'chat', but the tokenizer of {source} has no chat template"
             )
-        limits = getattr(text_config, "max_position_embeddings", None) or 0, self._tokenizer.model_max_length
-        self._max_length = max_length or min((limit for limit in limits if 0 < limit < sys.maxsize), default=None)
+        self._max_length = max_length or _get_context_length(text_config, self._tokenizer)
         self._batch_size = batch_size
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], on the model's own scale, or 0 to 1 with `label` or `hypothesis`."""
-        return self.values(samples).cpu()
+        """Score each sample on the model's scale, or from 0 to 1 with `label` or `hypothesis`. See `Reward.score`."""
+        return self.compute_scores(samples).cpu()
 
-    def values(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Return the scores of one or more samples on the model's device, with gradients to its parameters."""
+    def compute_scores(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Score samples with gradients to the model's parameters, for training.
+
+        Args:
+            samples: one or more samples with texts.
+
+        Returns:
+            The same scores as `score`, float32 [B] on the model's device.
+        """
         if self._hypothesis is not None:
             return self.entailment(samples, self._hypothesis).sigmoid()
-        return self._read_logits(self._logits([self._encode(sample) for sample in samples]))
+        logit_BL = self._compute_logits([self._encode(sample) for sample in samples])
+        if self._label_id is None:
+            return logit_BL[:, 0]
+        if self.model.config.problem_type == "multi_label_classification":
+            return logit_BL.sigmoid()[:, self._label_id]
+        return logit_BL.softmax(dim=-1)[:, self._label_id]
 
     def entailment(self, samples: Sequence[Sample], hypothesis: str) -> torch.Tensor:
-        """The log-odds that each completion entails a hypothesis, float32 [B], if the model was built with one."""
-        limits = {"truncation": "only_first", "max_length": self._max_length} if self._max_length else {}
-        # BART reads the logits at the last end token, and refuses a batch whose texts contain different numbers of it.
-        encode = partial(self._tokenizer, text_pair=hypothesis, split_special_tokens=True, **limits)
-        logit_BL = self._logits([dict(encode(get_text(sample))) for sample in samples])
-        return logit_BL[:, self._entails] - logit_BL[:, self._contradicts]
+        """Compute the log-odds that each completion entails a hypothesis rather than contradicts it.
 
-    def _logits(self, encoded: Sequence[Mapping[str, list[int]]]) -> torch.Tensor:
-        """Return the logits of encoded texts, float32 [B, L], in batches of similar lengths, which saves padding."""
-        by_length = torch.tensor([len(row["input_ids"]) for row in encoded]).argsort(stable=True)
-        parts = [self._run([encoded[i] for i in rows]) for rows in by_length.split(self._batch_size)]
-        return torch.cat(parts)[by_length.argsort()]
+        The reward must have been created with a `hypothesis`, which may differ from this one.
 
-    def _run(self, batch: Sequence[Mapping[str, list[int]]]) -> torch.Tensor:
-        """Return the logits of encoded texts, float32 [B, L], as the model gives them for each text alone.
+        Args:
+            samples: one or more samples with texts.
+            hypothesis: a statement about the text.
 
-        Decoders read them at the last token that is not their padding token, or at the last token if they have none. In
-        that case, the batch is padded with a token that no text ends with.
+        Returns:
+            float32 [B] on the model's device.
+        """
+        truncation = {"truncation": "only_first", "max_length": self._max_length} if self._max_length else {}
+        # BART reads the logits at the last EOS token, and rejects a batch whose texts have different numbers of them.
+        encode = partial(self._tokenizer, text_pair=hypothesis, split_special_tokens=True, **truncation)
+        logit_BL = self._compute_logits([dict(encode(get_text(sample))) for sample in samples])
+        return logit_BL[:, self._entailment_id] - logit_BL[:, self._contradiction_id]
+
+    def _compute_logits(self, encodings: Sequence[Mapping[str, list[int]]]) -> torch.Tensor:
+        """Return the logits of encoded texts, float32 [B, L]. Texts are batched by length to reduce padding."""
+        lengths = torch.tensor([len(encoding["input_ids"]) for encoding in encodings])
+        order = lengths.argsort(stable=True)
+        logits = []
+        for indices in order.split(self._batch_size):
+            logits.append(self._forward([encodings[index] for index in indices]))
+        return torch.cat(logits)[order.argsort()]
+
+    def _forward(self, batch: Sequence[Mapping[str, list[int]]]) -> torch.Tensor:
+        """Pad a batch and return its logits, float32 [B, L], as the model computes them for each text alone.
+
+        Decoders read the logits at the last token that is not the padding token, or at the last token if they have no
+        padding token. In that case, a token that no text ends with is used for padding temporarily.
         """
         config = self.model.config.get_text_config()
-        own = config.pad_token_id
-        if own not in range(config.vocab_size):
-            ends = {token for row in batch for token in row["input_ids"][-1:]}
-            config.pad_token_id = next(token for token in range(config.vocab_size) if token not in ends)
-        inputs = {name: pad_rows([torch.tensor(row[name]) for row in batch])[0] for name in batch[0]}
+        original_pad_token_id = config.pad_token_id
+        if original_pad_token_id not in range(config.vocab_size):
+            last_tokens = {encoding["input_ids"][-1] for encoding in batch if encoding["input_ids"]}
+            config.pad_token_id = next(token for token in range(config.vocab_size) if token not in last_tokens)
+        inputs = {}
+        for name in batch[0]:
+            rows = [torch.tensor(encoding[name]) for encoding in batch]
+            inputs[name] = pad_rows(rows)[0]
         inputs["input_ids"].masked_fill_(inputs["attention_mask"] == 0, config.pad_token_id)
         try:
-            return self.model(**{name: values.to(self.model.device) for name, values in inputs.items()}).logits.float()
+            inputs = {name: tensor.to(self.model.device) for name, tensor in inputs.items()}
+            return self.model(**inputs).logits.float()
         finally:
-            config.pad_token_id = own
-
-    def _read_logits(self, logit_BL: torch.Tensor) -> torch.Tensor:
-        if self._label is None:
-            return logit_BL[:, 0]
-        multi_label = self.model.config.problem_type == "multi_label_classification"
-        return (logit_BL.sigmoid() if multi_label else logit_BL.softmax(dim=-1))[:, self._label]
+            config.pad_token_id = original_pad_token_id
 
     def _encode(self, sample: Sample) -> dict[str, list[int]]:
-        prompt, text = sample.prompt.text, get_text(sample)
-        limits = {"truncation": self._max_length is not None, "max_length": self._max_length}
+        prompt = sample.prompt.text
+        completion = get_text(sample)
+        encode = partial(self._tokenizer, truncation=self._max_length is not None, max_length=self._max_length)
         if self._layout == "chat":
-            turns = [{"role": "user", "content": prompt}, {"role": "assistant", "content": text}]
-            chat = self._tokenizer.apply_chat_template(turns, tokenize=False)
-            return dict(self._tokenizer(chat, add_special_tokens=False, **limits))  # the template has added them
-        texts = {"pair": (prompt, text), "joined": (prompt + text,), "completion": (text,)}[self._layout]
-        return dict(self._tokenizer(*texts, **limits))
+            messages = [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
+            chat = self._tokenizer.apply_chat_template(messages, tokenize=False)
+            return dict(encode(chat, add_special_tokens=False))  # the template has added them
+        if self._layout == "pair":
+            return dict(encode(prompt, completion))
+        if self._layout == "joined":
+            return dict(encode(prompt + completion))
+        return dict(encode(completion))
 
 
-def _find_entailment(names: dict[int, str], place: str) -> tuple[int, int]:
-    """Return the indices of entailment, and of contradiction or the only other label."""
-    entails = [i for i, name in names.items() if name.lower().startswith("entail")]
-    others = [i for i, name in names.items() if i not in entails and name.lower() != "neutral"]
-    if len(entails) != 1 or len(others) != 1:
+def _get_default_layout(tokenizer: Any) -> Layout:
+    if tokenizer.chat_template:
+        return "chat"
+    return "pair" if tokenizer.sep_token else "joined"
+
+
+def _get_context_length(config: Any, tokenizer: Any) -> int | None:
+    """Return the lower of the model's and the tokenizer's length limits, or None if neither has one."""
+    model_limit = getattr(config, "max_position_embeddings", None) or 0
+    limits = [limit for limit in (model_limit, tokenizer.model_max_length) if 0 < limit < sys.maxsize]
+    return min(limits, default=None)
+
+
+def _find_nli_label_ids(id2label: dict[int, str], source: str) -> tuple[int, int]:
+    """Return the index of entailment, and that of contradiction or the only other label."""
+    entailment_ids = [i for i, name in id2label.items() if name.lower().startswith("entail")]
+    other_ids = [i for i, name in id2label.items() if i not in entailment_ids and name.lower() != "neutral"]
+    if len(entailment_ids) != 1 or len(other_ids) != 1:
         raise ConfigError(
-            f"{place} has the labels {', '.join(names.values())}, and a hypothesis needs a model that tells entailment"
-            " from contradiction, such as facebook/bart-large-mnli"
+            f"{source} has the labels {', '.join(id2label.values())}, but `hypothesis` needs an NLI model with labels"
+            " for entailment and contradiction, such as facebook/bart-large-mnli"
         )
-    return entails[0], others[0]
+    return entailment_ids[0], other_ids[0]
 
 
-def _find_label(names: dict[int, str], label: str | None, place: str) -> int | None:
+def _find_label_id(id2label: dict[int, str], label: str | None, source: str) -> int | None:
     """Return the index of `label` among the outputs, or None if the model has only one output."""
-    listing = ", ".join(names.values())
-    if label is None and len(names) > 1:
-        raise ConfigError(
-            f"{place} has {len(names)} labels ({listing}), but a reward is one number: set `label` to the one whose"
-            " probability is the reward, or use a model with one label"
-        )
+    names = ", ".join(id2label.values())
     if label is None:
+        if len(id2label) > 1:
+            raise ConfigError(
+                f"{source} has {len(id2label)} labels ({names}), but a reward is one number: set `label` to the one"
+                " whose probability is the reward, or use a model with one label"
+            )
         return None
-    if len(names) == 1:
-        raise ConfigError(f"{place} has a single output, which is the reward: remove `label`")
-    places = [i for i, name in names.items() if name == label]
-    if not places:
-        raise ConfigError(f"{place} has no label {label!r}{suggest_name(label, names.values())} (it has {listing})")
-    return places[0]
+    if len(id2label) == 1:
+        raise ConfigError(f"{source} has a single output, which is the reward: remove `label`")
+    for index, name in id2label.items():
+        if name == label:
+            return index
+    raise ConfigError(f"{source} has no label {label!r}{suggest_name(label, id2label.values())} (it has {names})")

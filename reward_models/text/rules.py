@@ -1,4 +1,4 @@
-"""Rewards for texts that need no model: length, repetition, patterns and known answers."""
+"""Rule-based rewards for text: length, repetition, regular expressions and exact match."""
 
 from __future__ import annotations
 
@@ -11,75 +11,87 @@ from raftdiff.core.reward import SampleReward
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import get_references, get_text
 
-Unit = Literal["words", "characters"]
+LengthUnit = Literal["words", "characters"]
 
 
 class LengthReward(SampleReward):
-    """How close the text is to a length in words or characters, or how short it is: 0 at best, else negative."""
+    """Negative length of the text in words or characters, or its negative distance from a target length."""
 
     name = "length"
     modality: Modality = "text"
     is_statistic = True
 
-    def __init__(self, *, target: int | None = None, unit: Unit = "words") -> None:
-        """Choose the length.
+    def __init__(self, *, target: int | None = None, unit: LengthUnit = "words") -> None:
+        """Set the target length.
 
         Args:
-            target: the reward is minus the distance to it; if None, minus the length.
-            unit: `characters`, or `words`, which are separated by white space.
+            target: the length that gets the highest reward. If None, shorter is better.
+            unit: `characters`, or `words`, which are separated by whitespace.
 
         Raises:
             ConfigError: the unit is unknown, or the target is negative.
         """
-        check_choice("unit of the length reward", unit, Unit)
+        check_choice("unit of the length reward", unit, LengthUnit)
         if target is not None and target < 0:
             raise ConfigError(f"target of the length reward is {target}; use 0 or more, or none to penalize length")
-        self._target, self._unit = target or 0, unit
+        self._target = target or 0
+        self._unit = unit
 
     def score_sample(self, sample: Sample) -> float:
-        """0 or less, in units."""
+        """Return `-abs(length - target)`, in words or characters. See `SampleReward.score_sample`."""
         text = get_text(sample)
-        return -abs(len(text.split() if self._unit == "words" else text) - self._target)
+        length = len(text.split()) if self._unit == "words" else len(text)
+        return -abs(length - self._target)
 
 
 class RepetitionReward(SampleReward):
-    """How little the text repeats itself: minus the share of its word n-grams that occurred before in it.
+    """Repetition penalty: minus the fraction of the text's word n-grams that repeat an earlier one.
 
-    This is minus seq-rep-n of Welleck et al. 2019, arXiv:1908.04319.
+    This is the negative of seq-rep-n (Welleck et al. 2019, arXiv:1908.04319). It is case-sensitive and ignores the
+    amount of whitespace.
     """
 
     name = "repetition"
     modality: Modality = "text"
 
     def __init__(self, *, n: int = 4) -> None:
-        """Set the number of words in an n-gram. Raises ConfigError if it is below 1."""
+        """Set the size of the n-grams.
+
+        Args:
+            n: number of words in an n-gram.
+
+        Raises:
+            ConfigError: `n` is less than 1.
+        """
         if n < 1:
             raise ConfigError(f"n of the repetition reward is {n}; use 1 or more words")
         self._n = n
 
     def score_sample(self, sample: Sample) -> float:
-        """-1 to 0. Texts of fewer than n words have 0. Case matters, white space does not."""
+        """Return a score from -1 to 0, which is 0 for fewer than n words. See `SampleReward.score_sample`."""
         words = get_text(sample).split()
-        grams = [tuple(words[i : i + self._n]) for i in range(len(words) - self._n + 1)]
-        return len(set(grams)) / len(grams) - 1 if grams else 0.0
+        ngrams = [tuple(words[i : i + self._n]) for i in range(len(words) - self._n + 1)]
+        if not ngrams:
+            return 0.0
+        return len(set(ngrams)) / len(ngrams) - 1
 
 
 class RegexReward(SampleReward):
-    """Whether the text matches a regular expression, 0 or 1, or the number of its matches."""
+    """Whether the text matches a regular expression (0 or 1), or the number of matches."""
 
     name = "regex"
     modality: Modality = "text"
 
     def __init__(self, pattern: str, *, count: bool = False) -> None:
-        """Compile the pattern.
+        r"""Compile the pattern.
 
         Args:
-            pattern: searched anywhere in the text, in the syntax of Python's `re`. `(?i)` at its beginning ignores
-                case; `\\A` and `\\Z` match the ends of the text.
-            count: return the number of matches that do not overlap.
+            pattern: a regular expression in the syntax of Python's `re`, searched for anywhere in the text. A leading
+                `(?i)` ignores case; `\A` and `\Z` match the start and the end of the text.
+            count: whether the reward is the number of non-overlapping matches instead of 0 or 1.
 
         Raises:
-            ConfigError: the pattern is not a regular expression.
+            ConfigError: the pattern is not a valid regular expression.
         """
         try:
             self._pattern = re.compile(pattern)
@@ -88,28 +100,39 @@ class RegexReward(SampleReward):
         self._count = count
 
     def score_sample(self, sample: Sample) -> float:
-        """0 or 1, or the number of matches."""
-        matches = sum(1 for _ in self._pattern.finditer(get_text(sample)))
-        return matches if self._count else min(matches, 1)
+        """Return 0 or 1, or the number of matches with `count`. See `SampleReward.score_sample`."""
+        num_matches = sum(1 for _ in self._pattern.finditer(get_text(sample)))
+        return num_matches if self._count else min(num_matches, 1)
 
 
 class ExactMatchReward(SampleReward):
-    """Whether the text equals the answer that belongs to the prompt, 0 or 1."""
+    """Whether the text equals the reference answer of its prompt (0 or 1).
+
+    Leading and trailing whitespace is ignored, and any other run of whitespace counts as one space.
+    """
 
     name = "exact-match"
     modality: Modality = "text"
 
     def __init__(self, key: str = "answer", *, ignore_case: bool = False) -> None:
-        """Choose the answers. White space at the ends is ignored, and any other white space counts as one space.
+        """Set the column of the answers.
 
         Args:
             key: the column of the prompt file with the answer, or with a list of correct answers.
+            ignore_case: whether the comparison is case-insensitive.
         """
-        self._key, self._ignore_case = key, ignore_case
+        self._key = key
+        self._ignore_case = ignore_case
 
     def score_sample(self, sample: Sample) -> float:
-        """0 or 1. Raises DataError if the prompt has no answer."""
-        return self._normalize(get_text(sample)) in map(self._normalize, get_references(sample, self._key))
+        """Return 1 if the text equals an answer, otherwise 0. See `SampleReward.score_sample`.
+
+        Raises:
+            DataError: the prompt has no answer.
+        """
+        text = self._normalize(get_text(sample))
+        answers = [self._normalize(answer) for answer in get_references(sample, self._key)]
+        return text in answers
 
     def _normalize(self, text: str) -> str:
         text = " ".join(text.split())

@@ -1,4 +1,4 @@
-"""How positive a text is by the rules and lexicon of VADER (Hutto and Gilbert 2014), which are part of its package."""
+"""Sentiment analysis with VADER (Hutto and Gilbert 2014), whose package includes its rules and lexicon."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftdiff.reward_models.outputs import get_text
 
 
 class SentimentReward(SampleReward):
-    """How positive the words of an English text are, -1 to 1, by the VADER lexicon. Needs no model."""
+    """Sentiment of an English text according to the VADER lexicon, -1 (negative) to 1 (positive). Needs no model."""
 
     name = "sentiment"
     modality: Modality = "text"
@@ -19,12 +19,15 @@ class SentimentReward(SampleReward):
         """Load the lexicon.
 
         Args:
-            with_prompt: judge prompt and completion as one text. Use it if the completion continues the prompt.
+            with_prompt: whether to score prompt and completion as one text. Use it if the completion continues the
+                prompt.
         """
         self._with_prompt = with_prompt
         self._analyzer = SentimentIntensityAnalyzer()
 
     def score_sample(self, sample: Sample) -> float:
-        """VADER's compound score, -1 to 1; 0 if it knows none of the words."""
+        """Return VADER's compound score, which is 0 if no word is in the lexicon. See `SampleReward.score_sample`."""
         text = get_text(sample)
-        return self._analyzer.polarity_scores(sample.prompt.text + text if self._with_prompt else text)["compound"]
+        if self._with_prompt:
+            text = sample.prompt.text + text
+        return self._analyzer.polarity_scores(text)["compound"]

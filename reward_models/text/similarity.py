@@ -1,5 +1,7 @@
-"""How close the meaning of a text is to that of another, by sentence embeddings (Reimers and Gurevych 2019,
-arXiv:1908.10084). With a multilingual model, this estimates the quality of a translation without a reference."""
+"""Semantic similarity of texts, measured with sentence embeddings (Reimers and Gurevych 2019, arXiv:1908.10084).
+
+With a multilingual model, this estimates the quality of a translation without a reference.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from raftdiff.reward_models.pretrained import describe_source, load_model, load_
 
 
 class SimilarityReward(Reward):
-    """How close the text's meaning is to its prompt's, or to that of a column: the cosine of sentence embeddings."""
+    """Cosine similarity of the sentence embeddings of the text and its prompt, or of the text and a reference."""
 
     name = "text-similarity"
     modality: Modality = "text"
@@ -37,32 +39,59 @@ class SimilarityReward(Reward):
         """Load the encoder.
 
         Args:
-            model: a sentence transformer that embeds a text as the mean of its tokens. It reads the first tokens of a
-                text that is longer than its context.
-            key: the column of the prompt file with the text to compare with, or with several, of which the closest
-                counts. If None, the prompt.
+            model: Hub ID or folder of a sentence transformer that uses mean pooling. Texts that exceed its context are
+                truncated on the right.
+            key: the column of the prompt file with the reference. If it has several, the closest one is used. If None,
+                the prompt is the reference.
+            revision: branch, tag or commit, if `model` is a Hub ID.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+            batch_size: maximum number of texts in a forward pass.
 
         Raises:
             WeightsError: the model is missing.
         """
-        place = os.path.expanduser(str(model))
-        self.model = load_model(AutoModel, place, revision=revision, device=device, dtype=dtype)
-        self.weights_from, self.models = describe_source(place, revision=revision), [self.model]
-        self._tokenizer = load_tokenizer(place, embeddings=self.model.config.vocab_size, revision=revision)
-        self._context = min(self._tokenizer.model_max_length, self.model.config.max_position_embeddings)
-        self._key, self._device, self._batch_size = key, device, batch_size
+        source = os.path.expanduser(str(model))
+        self.model = load_model(AutoModel, source, revision=revision, device=device, dtype=dtype)
+        self.weights_from = describe_source(source, revision=revision)
+        self.models = [self.model]
+        self._tokenizer = load_tokenizer(source, vocab_size=self.model.config.vocab_size, revision=revision)
+        self._max_length = min(self._tokenizer.model_max_length, self.model.config.max_position_embeddings)
+        self._key = key
+        self._device = device
+        self._batch_size = batch_size
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], -1 to 1. Raises DataError if a prompt lacks the column."""
-        rows = [[get_text(s), *(get_references(s, self._key) if self._key else [s.prompt.text])] for s in samples]
-        texts = sorted({text for row in rows for text in row}, key=lambda text: (len(text), text))
+        """Score each sample, from -1 to 1. See `Reward.score`.
+
+        Raises:
+            DataError: a prompt has no column `key`.
+        """
+        comparisons = []
+        unique_texts = set()
+        for sample in samples:
+            completion = get_text(sample)
+            references = get_references(sample, self._key) if self._key else [sample.prompt.text]
+            comparisons.append((completion, references))
+            unique_texts.add(completion)
+            unique_texts.update(references)
+
+        texts = sorted(unique_texts, key=lambda text: (len(text), text))  # by length, to reduce padding
         batches = [texts[start : start + self._batch_size] for start in range(0, len(texts), self._batch_size)]
-        embedding = dict(zip(texts, torch.cat([self._embed(batch) for batch in batches]), strict=True))
-        return torch.stack([max(embedding[text] @ embedding[other] for other in others) for text, *others in rows])
+        embedding_ND = torch.cat([self._embed(batch) for batch in batches])
+        embeddings = dict(zip(texts, embedding_ND, strict=True))
+
+        scores = []
+        for completion, references in comparisons:
+            similarities = [embeddings[completion] @ embeddings[reference] for reference in references]
+            scores.append(max(similarities))
+        return torch.stack(scores)
 
     def _embed(self, texts: list[str]) -> torch.Tensor:
-        """Normalized embeddings, float32 [B, D] on the CPU."""
-        tokens = self._tokenizer(texts, padding=True, truncation=True, max_length=self._context, return_tensors="pt")
-        state_BTD = self.model(**tokens.to(self._device)).last_hidden_state.float()
-        return F.normalize((state_BTD * tokens["attention_mask"][..., None]).sum(1), dim=-1).cpu()
+        """Return the L2-normalized, mean-pooled embeddings, float32 [B, D] on the CPU."""
+        tokens = self._tokenizer(texts, padding=True, truncation=True, max_length=self._max_length, return_tensors="pt")
+        tokens = tokens.to(self._device)
+        hidden_BTD = self.model(**tokens).last_hidden_state.float()
+        pooled_BD = (hidden_BTD * tokens["attention_mask"][..., None]).sum(1)
+        return F.normalize(pooled_BD, dim=-1).cpu()

@@ -141,7 +141,7 @@ def test_rewards_see_the_frames_that_are_asked_for():
 
     assert [grays(one) for one in ("first", "middle", "last")] == [[0], [20], [40]]
     assert grays(3) == [0, 20, 40] and grays(2) == [0, 40] and grays(9) == [0, 10, 20, 30, 40] and grays(1) == [0]
-    with pytest.raises(DataError, match="is a video; this reward judges images"):
+    with pytest.raises(DataError, match="is a video"):
         get_pixels(video(0, 1))
 
 

@@ -85,7 +85,7 @@ def test_directional_similarity_is_the_cosine_of_the_changes(edited):
 
 def test_a_prompt_without_what_the_reward_needs_is_named(dino, edited):
     bare = replace(edited, prompt=Prompt(text="make it blue"))
-    with pytest.raises(DataError, match="'make it blue' has no picture `image`"):
+    with pytest.raises(DataError, match="'make it blue' has no input image `image`"):
         InputSimilarityReward(dino).score([bare])
     uncaptioned = replace(edited, prompt=replace(edited.prompt, metadata={}))
     with pytest.raises(DataError, match="has no 'edited_prompt': clip-directional needs the captions"):

@@ -261,9 +261,9 @@ def test_an_image_is_embedded_as_the_models_own_classifier_sees_it(build, tmp_pa
 @pytest.mark.parametrize(
     ("reward", "config", "message"),
     [
-        (ClipReward, Siglip2Config(), "SigLIP 2 for any proportions .NaFlex., .* choose one of a fixed resolution"),
-        (InputSimilarityReward, Siglip2Config(), "SigLIP 2 for any proportions"),
-        (ClipReward, ViTConfig(), "is a vit model, but this reward needs one of images and texts: a CLIP or SigLIP"),
+        (ClipReward, Siglip2Config(), "NaFlex"),
+        (InputSimilarityReward, Siglip2Config(), "NaFlex"),
+        (ClipReward, ViTConfig(), "is a vit model.*CLIP or SigLIP"),
     ],
 )
 def test_a_model_of_another_kind_is_refused_before_its_weights_are_read(reward, config, message, tmp_path):

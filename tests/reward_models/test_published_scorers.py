@@ -533,9 +533,7 @@ class TestBadCheckpoints:
         self.refused("wide.*text_projection", lambda: PickScoreReward(folder, processor=processor))
 
     def test_a_folder_without_a_tokenizer_says_so(self, pickscore):
-        self.refused(
-            "tokenizer of .* knows 2 tokens, but the model 49408", lambda: PickScoreReward(pickscore, processor=None)
-        )
+        self.refused("tokenizer of .* 2 tokens.* 49408", lambda: PickScoreReward(pickscore, processor=None))
 
     def test_a_folder_without_an_image_processor_says_so(self, pickscore, processor, tmp_path):
         folder = shutil.copytree(processor, tmp_path / "words", ignore=lambda *_: ["preprocessor_config.json"])
@@ -566,10 +564,10 @@ class TestBadCheckpoints:
     @pytest.mark.parametrize(
         ("change", "words"),
         [
-            ({"mlp.layers.0.weight": torch.zeros(12, 7)}, "its head maps 7 numbers to 1, but must map the 64"),
+            ({"mlp.layers.0.weight": torch.zeros(12, 7)}, "its head maps 7 .* to 1, .* 64"),
             (
                 {"mlp.layers.7.weight": torch.zeros(2, 4), "mlp.layers.7.bias": torch.zeros(2)},
-                "its head maps 64 numbers to 2",
+                "its head maps 64 .* to 2",
             ),
             ({"blip.visual_encoder.norm.weight": torch.zeros(5)}, ".*size mismatch for post_layernorm.weight"),
             ({"blip.text_encoder.encoder.layer.1.output.dense.bias": None}, ".*Missing key.*layer.1.output.dense.bias"),
@@ -583,7 +581,7 @@ class TestBadCheckpoints:
 
     def test_an_image_reward_that_is_no_table_of_tensors_is_refused(self, tmp_path):
         torch.save({"state_dict": {"a": torch.ones(1)}}, tmp_path / "ImageReward.pt")
-        self.refused("is not a table of tensors", lambda: ImageReward(tmp_path))
+        self.refused("dictionary of tensors", lambda: ImageReward(tmp_path))
         (tmp_path / "ImageReward.pt").write_bytes(b"not a pickle")
         self.refused("cannot read the weights", lambda: ImageReward(tmp_path))
 

@@ -162,7 +162,7 @@ def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
         with pytest.raises(ConfigError, match="does not know this address or the model 'jpg'"):
             RemoteReward(base_url=address, reward="jpg")
         monkeypatch.setattr("raftdiff.reward_models.remote.reward.PROTOCOL_VERSION", 99)
-        with pytest.raises(ConfigError, match=f"this server speaks version {PROTOCOL_VERSION}"):
+        with pytest.raises(ConfigError, match=f"server .* version {PROTOCOL_VERSION}"):
             RemoteReward(base_url=address, reward="jpeg")
     with pytest.raises(EndpointError, match="nothing answers at"):
         reward.score(pictures(1))

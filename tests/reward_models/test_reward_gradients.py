@@ -10,7 +10,7 @@ import torch
 from raftdiff.reward_models.aesthetic import AestheticReward
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.reward_models.function import DifferentiableFunction
-from raftdiff.reward_models.image_stats import DIFFERENTIABLE, ImageStatsReward
+from raftdiff.reward_models.image_stats import DIFFERENTIABLE_METRICS, ImageStatsReward
 from support.gradients import check_gradients
 
 
@@ -20,7 +20,7 @@ def test_clip_and_aesthetic(size: int):
     check_gradients(AestheticReward("shapes", "shapes"), size, within=0.03)
 
 
-@pytest.mark.parametrize("metric", DIFFERENTIABLE)
+@pytest.mark.parametrize("metric", DIFFERENTIABLE_METRICS)
 def test_image_statistics(metric: str):
     check_gradients(ImageStatsReward(metric), 32, within=1e-3)
 

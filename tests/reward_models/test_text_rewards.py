@@ -304,7 +304,7 @@ class TestRewardModel:
         folder = shutil.copytree(
             encoder, tmp_path / "mute", ignore=lambda *_: ["tokenizer.json", "tokenizer_config.json"]
         )
-        with pytest.raises(WeightsError, match="mute knows 5 tokens, but the model 20"):
+        with pytest.raises(WeightsError, match="mute .*5 tokens.* 20"):
             RewardModel(folder)
 
     @pytest.mark.parametrize(
@@ -326,7 +326,7 @@ class TestRewardModel:
     def test_has_gradients_for_those_who_train_it(self, decoder):
         reward = RewardModel(decoder, batch_size=2)
         weight = reward.model.score.weight.requires_grad_(True)
-        for value, s in zip(reward.values(SAMPLES), SAMPLES, strict=True):
+        for value, s in zip(reward.compute_scores(SAMPLES), SAMPLES, strict=True):
             (gradient,) = torch.autograd.grad(value, weight, retain_graph=True)
             expected = last_state(decoder, f"<s> user: {s.prompt.text} bot: {s.text} </s>")
             assert gradient[0].numpy() == pytest.approx(expected.numpy(), abs=1e-5)
@@ -361,7 +361,7 @@ class TestHypothesis:
             assert found.forward == found.backward == pytest.approx(sign * (a - b), abs=1e-4)
 
     def test_other_models_and_options_are_refused(self, inference, encoder):
-        with pytest.raises(ConfigError, match="tells entailment from contradiction"):
+        with pytest.raises(ConfigError, match="`hypothesis`.*entailment"):
             RewardModel(encoder, hypothesis="red")
         with pytest.raises(ConfigError, match="remove `label`"):
             RewardModel(inference, hypothesis="red", label="NEUTRAL")

@@ -47,8 +47,9 @@ def test_installed_xformers_has_attention():
 
 
 @pytest.mark.slow
-def test_importing_xformers_after_raftdiff_prints_nothing():
-    done = subprocess.run([sys.executable, "-c", "import raftdiff, xformers"], capture_output=True, text=True)
+def test_importing_xformers_through_raftdiff_prints_nothing():
+    code = "from raftdiff import align; import xformers"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.stderr == ""
 
 

@@ -12,10 +12,10 @@ from raftdiff.core.types import RoundReport, StageCost
 
 
 class CostTracker:
-    """The cost of each stage.
+    """An accumulator of the wall-clock time and the work of each stage.
 
     Args:
-        count: returns the work so far, by the names of its kinds in `StageCost`.
+        count: returns the running totals of work, by field of `StageCost`: `passes`, `decodes` and `scorings`.
     """
 
     def __init__(self, count: Callable[[], Mapping[str, int]]):
@@ -25,46 +25,69 @@ class CostTracker:
 
     @contextmanager
     def stage(self, name: str) -> Iterator[None]:
-        """Add the cost of the block to the stage `name`."""
-        start, before = time.perf_counter(), Counter(self._count())
+        """Context manager that adds the cost of its block to a stage.
+
+        Args:
+            name: the name of the stage.
+        """
+        start = time.perf_counter()
+        work_before = Counter(self._count())
         try:
             yield
         finally:
             self._seconds[name] = self._seconds.get(name, 0.0) + time.perf_counter() - start
-            self._totals[name] = self._totals.get(name, Counter()) + Counter(self._count()) - before
+            self._totals[name] = self._totals.get(name, Counter()) + Counter(self._count()) - work_before
 
     @property
     def passes(self) -> int:
-        """Passes of all stages since the last `take`."""
+        """The denoiser passes of all stages since the last `take`."""
         return sum(work["passes"] for work in self._totals.values())
 
     def take(self) -> tuple[StageCost, ...]:
         """Return the costs of the stages since the last call, in the order in which they started, and reset them."""
-        costs = tuple(StageCost(stage=name, seconds=s, **self._totals[name]) for name, s in self._seconds.items())
-        self._seconds, self._totals = {}, {}
-        return costs
+        costs = []
+        for name, seconds in self._seconds.items():
+            costs.append(StageCost(stage=name, seconds=seconds, **self._totals[name]))
+        self._seconds = {}
+        self._totals = {}
+        return tuple(costs)
 
 
 class TimeBudget:
-    """Limits work that repeats to a share of the time, for work that takes longer each time it is done."""
+    """A rate limiter for repeated work that takes longer each time.
+
+    Args:
+        share: the maximum fraction of wall-clock time to spend on the work, in (0, 1].
+    """
 
     def __init__(self, share: float):
-        self._share = share
-        self._next = -math.inf
+        self._fraction = share
+        self._available_at = -math.inf
 
     @property
     def is_available(self) -> bool:
-        return time.perf_counter() >= self._next
+        """Whether enough time has passed to do the work again."""
+        return time.perf_counter() >= self._available_at
 
     @contextmanager
     def spend(self) -> Iterator[None]:
-        """Measure the block. None is left until the block has taken less than the share again."""
+        """Context manager that times its block, and makes the budget unavailable for a proportional time."""
         start = time.perf_counter()
         yield
-        took = time.perf_counter() - start
-        self._next = start + took / self._share
+        elapsed = time.perf_counter() - start
+        self._available_at = start + elapsed / self._fraction
 
 
 def count_training_passes(reports: Sequence[RoundReport]) -> int:
-    """Denoiser passes of a run, without its evaluations."""
-    return sum(cost.passes for report in reports for cost in report.costs if cost.stage != "evaluate")
+    """Count the denoiser passes of a run, excluding evaluation.
+
+    Args:
+        reports: the reports of its rounds.
+
+    Returns:
+        The sum of `StageCost.passes` over all other stages.
+    """
+    total = 0
+    for report in reports:
+        total += sum(cost.passes for cost in report.costs if cost.stage != "evaluate")
+    return total

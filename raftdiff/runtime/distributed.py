@@ -1,4 +1,4 @@
-"""Share work between the processes of a run."""
+"""Divide work among the processes of a run, and gather the results."""
 
 from __future__ import annotations
 
@@ -21,27 +21,61 @@ Value = TypeVar("Value")
 
 
 def parallel_map(accelerator: Accelerator, work: Sequence[Key], call: Callable[[Key], Value]) -> dict[Key, Value]:
-    """Call a function with each element of `work`, every process with its share. All processes get all results."""
+    """Apply a function to items that are divided among the processes. All processes must call this.
+
+    Args:
+        accelerator: connects the processes.
+        work: hashable items, the same in every process.
+        call: the function. Its results must be picklable.
+
+    Returns:
+        The result for each item, in every process.
+    """
     return all_gather({key: call(key) for key in rank_slice(accelerator, work)})
 
 
 def rank_slice(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
-    """The elements of `work` that this process takes."""
+    """Select the items of this process, round-robin.
+
+    Args:
+        accelerator: provides the rank and the number of processes.
+        work: the items of all processes.
+
+    Returns:
+        `work[rank::num_processes]`.
+    """
     return work[accelerator.process_index :: accelerator.num_processes]
 
 
 def rank_block(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
-    """As `rank_slice`, but in one piece: for elements that are read from the same files."""
-    process, processes = accelerator.process_index, accelerator.num_processes
-    return work[len(work) * process // processes : len(work) * (process + 1) // processes]
+    """Select the items of this process as one contiguous block, for items that are read from the same files.
+
+    Args:
+        accelerator: provides the rank and the number of processes.
+        work: the items of all processes.
+
+    Returns:
+        A slice of `work`. The lengths of the slices differ by at most one between processes.
+    """
+    rank = accelerator.process_index
+    start = len(work) * rank // accelerator.num_processes
+    stop = len(work) * (rank + 1) // accelerator.num_processes
+    return work[start:stop]
 
 
 def all_gather(mine: Mapping[Key, Value]) -> dict[Key, Value]:
-    """Combine the results of all processes, in no particular order. Waits for each of them.
+    """Merge the dictionaries of all processes. All processes must call this, and it waits for each of them.
 
-    Results are sent between processes, so they should be small.
+    Args:
+        mine: the results of this process. They are pickled and sent to all others, so they should be small.
+
+    Returns:
+        The entries of all processes, in no particular order.
     """
-    return {key: value for of_process in gather_object([dict(mine)]) for key, value in of_process.items()}
+    merged: dict[Key, Value] = {}
+    for results in gather_object([dict(mine)]):
+        merged.update(results)
+    return merged
 
 
 @contextmanager
@@ -82,7 +116,11 @@ def shared_temporary_directory(accelerator: Accelerator, parent: Path) -> Iterat
 
 @contextmanager
 def detect_lost_peers() -> Iterator[None]:
-    """Context manager and decorator that turns a failed exchange between processes into a PeerError."""
+    """Context manager and decorator that reports failed communication between processes.
+
+    Raises:
+        PeerError: a collective operation of `torch.distributed` failed in the block.
+    """
     try:
         yield
     except RuntimeError as error:
@@ -93,7 +131,7 @@ def detect_lost_peers() -> Iterator[None]:
 
 
 def _is_communication_error(error: RuntimeError) -> bool:
-    # gloo raises plain RuntimeErrors, so only the place where one was raised identifies it.
+    # gloo raises plain RuntimeErrors, so only the module that raised one identifies it.
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     module = frames[-1].f_globals.get("__name__")
     return module == "torch.distributed.distributed_c10d" and not isinstance(error, torch.OutOfMemoryError)

@@ -1,4 +1,4 @@
-"""Why a model did not come from the Hugging Face Hub."""
+"""Explain why a download from the Hugging Face Hub failed."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from raftdiff.core.errors import DISK_FULL_ERRNOS, WeightsError
 
 logger = logging.getLogger(__name__)
 
-# By the names of errors, because versions of huggingface_hub take httpx from different packages. The first match wins.
-REASONS = {
+# Keyed by class name, because versions of huggingface_hub take httpx from different packages. The first match wins.
+FAILURE_MESSAGES = {
     "GatedRepoError": "needs a login: accept its license at https://huggingface.co/{name}, then run `hf auth login` or "
     "set HF_TOKEN",
-    "RepositoryNotFoundError": "is no folder, and the Hub has no such model: check its name, run `hf auth login` if it "
-    "is private, or set HF_HUB_OFFLINE=1 to use a copy that you downloaded before",
+    "RepositoryNotFoundError": "is not a folder, and the Hub has no such model: check its name, run `hf auth login` if "
+    "it is private, or set HF_HUB_OFFLINE=1 to use a copy that you downloaded before",
     "RevisionNotFoundError": "has no such revision on the Hub: give a branch, tag or commit that it has",
     "TransportError": "cannot be downloaded, the connection to the Hub failed: check the network and run the command "
     "again",
@@ -21,46 +21,53 @@ REASONS = {
 
 
 def check_download(error: BaseException, name: str, advice: str = "") -> None:
-    """Raise WeightsError if the Hub, the network or a full disk caused `error` in loading the model `name`.
+    """Raise a clearer error if a model failed to load because of the Hub, the network or a full disk.
 
-    diffusers and transformers wrap these causes in advice that misleads, such as to look for pytorch_model.bin after a
-    download that broke off.
+    diffusers and transformers wrap these causes in misleading advice, such as to look for pytorch_model.bin after an
+    interrupted download. For any other cause, this function returns.
 
     Args:
-        advice: the end of the message.
+        error: the exception from loading the model. Its whole chain of causes is inspected.
+        name: the Hub id or path of the model.
+        advice: appended to the message, except for a full disk.
+
+    Raises:
+        WeightsError: the Hub, the network or a full disk caused the error.
     """
-    kinds: set[str] = set()
+    class_names: set[str] = set()
     cause: BaseException | None = error
     while cause is not None:
-        kinds |= {kind.__name__ for kind in type(cause).__mro__}
-        name = getattr(cause, "repo_id", None) or name  # a part of the model may come from another repository
+        class_names.update(base.__name__ for base in type(cause).__mro__)
+        name = getattr(cause, "repo_id", None) or name  # a component may come from another repository
         if isinstance(cause, OSError) and cause.errno in DISK_FULL_ERRNOS:
             raise WeightsError(
-                f"the model {name!r} cannot be downloaded, the disk is full: make room, or set HF_HOME to a folder on "
-                "another disk"
+                f"the model {name!r} cannot be downloaded, the disk is full: free up space, or set HF_HOME to a folder "
+                "on another disk"
             ) from error
         cause = cause.__cause__ or cause.__context__
-    if reason := next((reason for kind, reason in REASONS.items() if kind in kinds), None):
-        raise WeightsError(f"the model {name!r} {reason.format(name=name)}{advice}") from error
+    for class_name, message in FAILURE_MESSAGES.items():
+        if class_name in class_names:
+            raise WeightsError(f"the model {name!r} {message.format(name=name)}{advice}") from error
 
 
 def warn_once_on_retries() -> None:
-    """Warn once in place of each retry of huggingface_hub.
+    """Replace the retry messages of huggingface_hub with a single warning, for the rest of the process.
 
-    Without a network it also waits for the optional files that a model does not have, about 20 seconds for each.
+    Without a network, it retries even the optional files that a model does not have, for about 20 seconds each.
     """
-    told = False
+    has_warned = False
 
-    def shown(record: logging.LogRecord) -> bool:
-        nonlocal told
-        if not told and record.getMessage().startswith("Retrying in"):
-            told = True
+    def filter_retries(record: logging.LogRecord) -> bool:
+        nonlocal has_warned
+        # huggingface_hub has no callback for retries, so the text of its log message is the only sign of one.
+        if not has_warned and record.getMessage().startswith("Retrying in"):
+            has_warned = True
             logger.warning(
-                "the Hub does not answer, and retries can take minutes; set HF_HUB_OFFLINE=1 to use downloaded models "
-                "at once"
+                "the Hub does not respond, and retries can take minutes; set HF_HUB_OFFLINE=1 to use downloaded models "
+                "immediately"
             )
         return record.levelno > logging.WARNING
 
-    requests = logging.getLogger("huggingface_hub.utils._http")
-    requests.setLevel(logging.WARNING)
-    requests.filters = [shown]
+    http_logger = logging.getLogger("huggingface_hub.utils._http")
+    http_logger.setLevel(logging.WARNING)
+    http_logger.filters = [filter_retries]

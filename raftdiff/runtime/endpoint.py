@@ -1,4 +1,4 @@
-"""Send requests to an OpenAI-compatible server, many at once, with retries."""
+"""Send concurrent requests to an OpenAI-compatible server, with retries."""
 
 from __future__ import annotations
 
@@ -31,163 +31,202 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Request = Mapping[str, object]
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
-MAX_WAIT_S = 60.0
-SIGN_OF_LIFE_S = 10.0  # for a request that needs no work
-MAX_RESPONSE_BYTES = 4 << 20  # bytes; the longest valid replies are texts of a few thousand tokens
-MAX_USAGE_TOKENS = 1 << 53  # in the usage of one reply
-GONE = (502, 503)  # what a proxy answers in place of a server that is down
+MAX_WAIT_S = 60.0  # before a retry
+HEALTH_CHECK_TIMEOUT_S = 10.0
+MAX_RESPONSE_BYTES = 4 << 20  # the longest valid responses are texts of a few thousand tokens
+MAX_USAGE_TOKENS = 1 << 53  # in the usage of one response
+SERVER_DOWN_STATUSES = (502, 503)  # what a proxy returns for a server that is down
+MAX_LOGGED_REASONS = 3
 MIN_SECRET_LENGTH = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
 
 
 class RequestError(Exception):
-    """Why a request has no answer.
+    """The failure of a single request.
 
     Args:
+        reason: the error message.
         retryable: whether the same request may succeed later.
-        after: seconds to wait before a retry.
-        unreachable: whether the server is gone, also behind a tunnel or a proxy. That is no fault of the request.
+        after: minimum number of seconds to wait before a retry.
+        unreachable: whether the server is down, possibly behind a tunnel or a proxy, so the request is not the cause.
     """
 
     def __init__(self, reason: str, *, retryable: bool = False, after: float = 0.0, unreachable: bool = False):
         super().__init__(reason)
-        self.retryable, self.after, self.unreachable = retryable, after, unreachable
+        self.retryable = retryable
+        self.after = after
+        self.unreachable = unreachable
 
 
-class _Late(RequestError):
-    """No answer in time, because of the request or because the server is frozen."""
+class _RequestTimeoutError(RequestError):
+    """A timeout, because the request is slow or the server hangs."""
 
 
 class Endpoint:
-    """One path of an OpenAI-compatible server.
+    """A client for one path of an OpenAI-compatible server.
 
-    The key comes only from the environment, so it is never in a configuration or a run folder. The key and a password
-    in the address never appear in `address`, `url`, errors or replies: `[hidden]` replaces them.
+    The API key comes only from the environment, so it is never in a configuration or a run folder. The key and a
+    password in the URL never appear in `address`, `url`, errors or responses: they are removed from the URLs, and
+    replaced with `[hidden]` elsewhere.
 
     Args:
-        address: the address up to and including `/v1`. A name and password before the host are sent as basic
-            authentication. For a name alone, the key is the password.
-        path: the path below the address, such as `chat/completions`.
+        address: the base URL, up to and including `/v1`. A user name and password in it are sent as basic
+            authentication. With a user name alone, the API key is the password.
+        path: the path below the base URL, such as `chat/completions`.
+        server: the variable that holds the API key, the concurrency, the timeouts and the retries.
         what: what to call the server in error messages.
-        setting: the setting that has the address, for error messages.
-        server: the key, the number of simultaneous requests, and how long to try.
-        advice: what to do if the server does not know the path, for the error message.
+        setting: the setting that holds the base URL, for error messages.
+        advice: appended to the error message for HTTP 404.
+
+    Attributes:
+        url: the full URL, without credentials.
+        requests: number of requests sent, including retries.
+        prompt_tokens: total prompt tokens that the server has reported.
+        completion_tokens: total completion tokens that the server has reported.
 
     Raises:
-        ConfigError: the address is not http(s), or the key has invalid characters or would be sent unencrypted.
+        ConfigError: the URL is not http(s), or the key has invalid characters or would be sent unencrypted.
     """
 
     def __init__(
         self, address: str, path: str, server: ServerConfig, *, what: str, setting: str, advice: str = ""
     ) -> None:
-        url = _parse(address, f"the {what}: {setting}")
+        url = _parse_url(address, f"the {what}: {setting}")
         self.address = strip_credentials(address)
         self.url = f"{self.address.rstrip('/')}/{path}"
-        self._headers = {"Accept-Encoding": "identity"}  # so that a small reply cannot unpack to a huge one
-        key, basic = os.environ.get(server.api_key_env, "").strip(), ""
+        self._headers = {"Accept-Encoding": "identity"}  # so that a small response cannot decompress to a huge one
+        key = os.environ.get(server.api_key_env, "").strip()
         if not (key.isascii() and key.isprintable()):
             raise ConfigError(
                 f"the key in {server.api_key_env} has characters that are not allowed in a request: set it again"
             )
         if key and url.scheme != "https" and url.host not in LOOPBACK:
             raise ConfigError(
-                f"the key in {server.api_key_env} would be sent unencrypted to {self.address}: use an https address"
+                f"the key in {server.api_key_env} would be sent unencrypted to {self.address}: use an https URL"
             )
         if key:
             self._headers["Authorization"] = f"Bearer {key}"
+        basic_credentials = ""
         if url.userinfo:
-            basic = base64.b64encode(f"{url.username}:{url.password or key}".encode()).decode()
-            self._headers["Authorization"] = f"Basic {basic}"
-        secrets = {key, basic, url.password, url.userinfo.decode().partition(":")[2]}
-        known = [secret for secret in secrets if len(secret) >= MIN_SECRET_LENGTH]
-        longest_first = sorted(known, key=len, reverse=True)  # one may be a part of another
-        self._secret = re.compile("|".join(map(_spelled, longest_first)) or "(?!)")
-        self._server, self._what, self._setting, self._advice = server, what, setting, advice
-        self._answered = False
-        self.requests = self.prompt_tokens = self.completion_tokens = 0
-        """Number of requests sent, including retries, and the tokens that the server reports for them."""
+            basic_credentials = base64.b64encode(f"{url.username}:{url.password or key}".encode()).decode()
+            self._headers["Authorization"] = f"Basic {basic_credentials}"
+        percent_encoded_password = url.userinfo.decode().partition(":")[2]
+        self._secret_pattern = _compile_secret_pattern({key, basic_credentials, url.password, percent_encoded_password})
+        self._server = server
+        self._what = what
+        self._setting = setting
+        self._advice = advice
+        self._has_responded = False
+        self.requests = 0
+        self.prompt_tokens = 0
+        self.completion_tokens = 0
 
     def ask(self, requests: Sequence[Request], read: Callable[[int, Json], T]) -> list[T | RequestError]:
-        """Send all requests and return an answer for each, or the Fault that explains why there is none.
-
-        A warning counts the missing answers, with the most frequent reasons.
+        """Send requests concurrently and parse their responses. Failures are logged with their most frequent reasons.
 
         Args:
-            read: returns the answer, given the index of the request and the first choice of its reply. Raises a Fault
-                if there is no valid answer.
+            requests: the JSON bodies.
+            read: takes the index of a request and the first choice of its response, and returns the answer. It raises
+                RequestError if there is no valid answer.
+
+        Returns:
+            For each request, its answer or the RequestError that explains why there is none.
 
         Raises:
-            ConfigError: the server refuses the key, or does not know the model or the address.
-            EndpointError: nothing answers at the address.
+            ConfigError: the server rejects the key, or does not know the model or the URL.
+            EndpointError: the server is unreachable.
         """
-        answers = _run(self._ask_all(requests, lambda i, body: read(i, self._choice(body))))
+
+        def read_body(index: int, body: bytes) -> T:
+            return read(index, self._parse_response(body))
+
+        answers = _run_in_thread(self._request_all(requests, read_body))
         reasons = Counter(str(answer) for answer in answers if isinstance(answer, RequestError)).most_common()
-        for reason, times in reasons[:3]:
-            logger.warning("%s: %d of %d answers are missing: %s", self._what, times, len(answers), reason)
-        if others := sum(times for _, times in reasons[3:]):
-            logger.warning("%s: %d of %d answers are missing for other reasons", self._what, others, len(answers))
+        for reason, num_failed in reasons[:MAX_LOGGED_REASONS]:
+            logger.warning("%s: %d of %d answers are missing: %s", self._what, num_failed, len(answers), reason)
+        num_others = sum(num_failed for _, num_failed in reasons[MAX_LOGGED_REASONS:])
+        if num_others:
+            logger.warning("%s: %d of %d answers are missing for other reasons", self._what, num_others, len(answers))
         return answers
 
     def post(self, request: Request) -> RequestError | None:
-        """Send one request whose reply has no content. Returns a Fault if it failed, and raises as `ask` does."""
-        (fault,) = _run(self._ask_all([request], lambda _, body: None))
-        return fault
+        """Send one request, and ignore the body of its response.
 
-    async def _ask_all(self, requests: Sequence[Request], read: Callable[[int, bytes], T]) -> list[T | RequestError]:
-        gate = asyncio.Semaphore(self._server.concurrency)
+        Args:
+            request: the JSON body.
+
+        Returns:
+            The RequestError if it failed, otherwise None.
+
+        Raises:
+            ConfigError: the server rejects the key, or does not know the model or the URL.
+            EndpointError: the server is unreachable.
+        """
+        (error,) = _run_in_thread(self._request_all([request], lambda index, body: None))
+        return error
+
+    async def _request_all(
+        self, requests: Sequence[Request], read: Callable[[int, bytes], T]
+    ) -> list[T | RequestError]:
+        semaphore = asyncio.Semaphore(self._server.concurrency)
         async with httpx2.AsyncClient(headers=self._headers, timeout=self._server.timeout_s) as client:
-            return await asyncio.gather(
-                *(self._ask(client, gate, request, partial(read, i)) for i, request in enumerate(requests))
-            )
+            coroutines = []
+            for index, request in enumerate(requests):
+                coroutines.append(self._request_with_retries(client, semaphore, request, partial(read, index)))
+            return await asyncio.gather(*coroutines)
 
-    async def _ask(
-        self, client: httpx2.AsyncClient, gate: asyncio.Semaphore, request: Request, read: Callable[[bytes], T]
+    async def _request_with_retries(
+        self, client: httpx2.AsyncClient, semaphore: asyncio.Semaphore, request: Request, read: Callable[[bytes], T]
     ) -> T | RequestError:
-        """Send a request until it has an answer, its time or its retries are used up, or a retry cannot help."""
-        last = None
+        """Send a request until it succeeds, its deadline or its retries run out, or a retry cannot help."""
+        last_error = None
         try:
-            async with gate, asyncio.timeout(self._server.deadline_s):
+            async with semaphore, asyncio.timeout(self._server.deadline_s):
                 for attempt in count():
                     try:
                         return read(await self._send(client, request))
-                    except RequestError as fault:
-                        last = fault
-                    # An address that has never answered is more likely wrong than out of order.
-                    wrong_address = last.unreachable and not self._answered
-                    if not last.retryable or wrong_address or attempt == self._server.retries:
+                    except RequestError as error:
+                        last_error = error
+                    # A URL that has never responded is more likely wrong than temporarily down.
+                    is_wrong_url = last_error.unreachable and not self._has_responded
+                    if not last_error.retryable or is_wrong_url or attempt == self._server.retries:
                         break
-                    spread = random.uniform(0.75, 1.25)  # of requests that failed at the same time
-                    wait = self._server.backoff_s * 2**attempt * spread
-                    await asyncio.sleep(min(max(wait, last.after), MAX_WAIT_S))
+                    jitter = random.uniform(0.75, 1.25)  # spreads out requests that failed at the same time
+                    backoff_s = self._server.backoff_s * 2**attempt * jitter
+                    await asyncio.sleep(min(max(backoff_s, last_error.after), MAX_WAIT_S))
         except TimeoutError:
-            if not (last and last.unreachable):
-                last = _Late(f"no answer within {self._server.deadline_s:g} s")
-        assert last is not None
-        if isinstance(last, _Late):
-            try:
-                async with client.stream("HEAD", self.url, timeout=SIGN_OF_LIFE_S):
-                    pass  # any status shows that the server is there
-            except httpx2.HTTPError:
-                last.unreachable = True
-        reason = self._shown(str(last))
-        if last.unreachable:
+            if last_error is None or not last_error.unreachable:
+                last_error = _RequestTimeoutError(f"no answer within {self._server.deadline_s:g} s")
+        assert last_error is not None
+        if isinstance(last_error, _RequestTimeoutError) and not await self._is_alive(client):
+            last_error.unreachable = True
+        reason = self._sanitize(str(last_error))
+        if last_error.unreachable:
             raise EndpointError(
-                f"nothing answers at {self.url} ({reason}): start the {self._what} there, or change {self._setting}"
+                f"cannot reach {self.url} ({reason}): start the {self._what} there, or change {self._setting}"
             )
         return RequestError(reason)
 
+    async def _is_alive(self, client: httpx2.AsyncClient) -> bool:
+        """Return True if the server responds to a HEAD request, with any status."""
+        try:
+            async with client.stream("HEAD", self.url, timeout=HEALTH_CHECK_TIMEOUT_S):
+                return True
+        except httpx2.HTTPError:
+            return False
+
     async def _send(self, client: httpx2.AsyncClient, request: Request) -> bytes:
-        """Send a request once and return the reply. Raises a Fault, or a ConfigError if the settings are wrong."""
+        """Send a request once and return the body. Raises RequestError, or ConfigError if the settings are wrong."""
         self.requests += 1
         response = None
         try:
             async with client.stream("POST", self.url, json=request) as response:
-                self._answered = True
-                await self._check(response, request)
-                body = await _body(response)
+                self._has_responded = True
+                await self._check_response(response, request)
+                body = await _read_body(response)
         except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
             raise RequestError(str(error) or "no connection", retryable=True, unreachable=True) from None
         except httpx2.TimeoutException:
-            raise _Late(f"no reply within {self._server.timeout_s:g} s", retryable=True) from None
+            raise _RequestTimeoutError(f"no reply within {self._server.timeout_s:g} s", retryable=True) from None
         except httpx2.HTTPError as error:  # a tunnel to a server that is down accepts connections, and closes them
             reason = f"the connection broke: {type(error).__name__}"
             raise RequestError(reason, retryable=True, unreachable=response is None) from None
@@ -195,103 +234,130 @@ class Endpoint:
             raise RequestError(f"the reply is longer than {MAX_RESPONSE_BYTES >> 20} MiB")
         return body
 
-    def _choice(self, body: bytes) -> Json:
-        """The first choice of a reply."""
+    def _parse_response(self, body: bytes) -> Json:
+        """Return the first choice of a response with secrets redacted, and add its token usage to the totals."""
         try:
-            reply = json.loads(body)
-            choice = self._hidden(reply["choices"][0])
-            used = _used(reply.get("usage") or {})
+            response = json.loads(body)
+            choice = self._redact(response["choices"][0])
+            usage = response.get("usage") or {}
+            prompt_tokens = _parse_token_count(usage.get("prompt_tokens"))
+            completion_tokens = _parse_token_count(usage.get("completion_tokens"))
         except (ValueError, KeyError, IndexError, TypeError, AttributeError, OverflowError, RecursionError):
             raise RequestError("the reply is not a completion", retryable=True) from None
-        self.prompt_tokens += used[0]
-        self.completion_tokens += used[1]
+        self.prompt_tokens += prompt_tokens
+        self.completion_tokens += completion_tokens
         return choice
 
-    async def _check(self, response: httpx2.Response, request: Request) -> None:
-        """Raise the error that a response reports, if any."""
+    async def _check_response(self, response: httpx2.Response, request: Request) -> None:
+        """Raise an error unless the response has status 200 and is not compressed."""
         status = response.status_code
         encoding = escape_control_characters(response.headers.get("content-encoding", "identity"))[:40]
-        plain = encoding.strip().lower() in ("", "identity")
+        is_encoded = encoding.strip().lower() not in ("", "identity")
         if status == 200:
-            if not plain:
+            if is_encoded:
                 raise RequestError(f"the reply is encoded as {encoding!r}, although the request asked for no encoding")
             return
         if status in (401, 403):
             raise ConfigError(
-                f"the {self._what} at {self.url} refuses the key (HTTP {status}): set {self._server.api_key_env}"
+                f"the {self._what} at {self.url} rejects the key (HTTP {status}): set {self._server.api_key_env}"
             )
-        text = (await _body(response)).decode("utf-8", errors="replace") if plain else f"encoded as {encoding!r}"
-        text = self._shown(text)[:200]
+        if is_encoded:
+            detail = f"encoded as {encoding!r}"
+        else:
+            body = await _read_body(response)
+            detail = body.decode("utf-8", errors="replace")
+        detail = self._sanitize(detail)[:200]
         if status == 404:
             model = f" or the model {request['model']!r}" if "model" in request else ""
             raise ConfigError(
-                f"the {self._what} at {self.url} does not know this address{model} (HTTP 404: {text}){self._advice}"
+                f"the {self._what} at {self.url} does not know this URL{model} (HTTP 404: {detail}){self._advice}"
             )
-        after = response.headers.get("retry-after", "")
-        retryable = status == 429 or status >= 500
-        wait = float(after) if after.isdecimal() else 0.0
-        raise RequestError(f"HTTP {status}: {text}", retryable=retryable, after=wait, unreachable=status in GONE)
+        retry_after = response.headers.get("retry-after", "")
+        raise RequestError(
+            f"HTTP {status}: {detail}",
+            retryable=status == 429 or status >= 500,
+            after=float(retry_after) if retry_after.isdecimal() else 0.0,
+            unreachable=status in SERVER_DOWN_STATUSES,
+        )
 
-    def _shown(self, text: str) -> str:
+    def _sanitize(self, text: str) -> str:
         """Put a text from the server or a library on one line, without secrets or control characters."""
-        return escape_control_characters(truncate(self._hidden(text)))
+        return escape_control_characters(truncate(self._redact(text)))
 
-    def _hidden(self, value: Json) -> Json:
+    def _redact(self, value: Json) -> Json:
         """Replace the secrets in the strings of a JSON value."""
         if isinstance(value, str):
-            return self._secret.sub("[hidden]", value)
+            return self._secret_pattern.sub("[hidden]", value)
         if isinstance(value, dict):
-            return {self._hidden(name): self._hidden(item) for name, item in value.items()}
-        return [self._hidden(item) for item in value] if isinstance(value, list) else value
+            return {self._redact(name): self._redact(item) for name, item in value.items()}
+        if isinstance(value, list):
+            return [self._redact(item) for item in value]
+        return value
 
 
-def _spelled(secret: str) -> str:
-    r"""A pattern of a secret as it is, and as JSON may write it: `\/` for `/`, `\u002d` for `-`."""
+def _compile_secret_pattern(candidates: set[str]) -> re.Pattern[str]:
+    """Compile a pattern that matches any of the secrets that are long enough to be real."""
+    secrets = [secret for secret in candidates if len(secret) >= MIN_SECRET_LENGTH]
+    if not secrets:
+        return re.compile("(?!)")  # never matches
+    secrets.sort(key=len, reverse=True)  # longest first, because one may contain another
+    return re.compile("|".join(_escape_secret(secret) for secret in secrets))
+
+
+def _escape_secret(secret: str) -> str:
+    r"""Return a regex for a secret that also matches its JSON escapes: `\/` for `/`, `\u002d` for `-`."""
     return "".join(rf"(?:\\?{re.escape(character)}|(?i:\\u{ord(character):04x}))" for character in secret)
 
 
 def strip_credentials(address: str) -> str:
-    """Remove the name and password before the host of an address.
+    """Remove the user name and password from a URL.
 
     >>> strip_credentials("https://me:secret@example.com/v1")
     'https://example.com/v1'
+
+    Args:
+        address: the URL.
+
+    Returns:
+        The URL without credentials, or `[hidden]` if it cannot be parsed and contains an `@`.
     """
     try:
         parts = urlsplit(address)
-    except ValueError:  # not an address
+    except ValueError:  # not a URL
         return "[hidden]" if "@" in address else address
-    return urlunsplit(parts._replace(netloc=parts.netloc.rpartition("@")[2]))
+    host = parts.netloc.rpartition("@")[2]
+    return urlunsplit(parts._replace(netloc=host))
 
 
-def _parse(address: str, setting: str) -> httpx2.URL:
+def _parse_url(address: str, setting: str) -> httpx2.URL:
     with suppress(httpx2.InvalidURL):
         url = httpx2.URL(address)
         if url.scheme in ("http", "https") and url.host and url.port != 0:
             return url
     # The message does not show the value, which may contain a password.
-    raise ConfigError(f"{setting} is not a valid address; set one such as http://127.0.0.1:8000/v1")
+    raise ConfigError(f"{setting} is not a valid URL; set one such as http://127.0.0.1:8000/v1")
 
 
-async def _body(response: httpx2.Response) -> bytes:
-    """Read the raw bytes of a reply. Stops soon after MAX_RESPONSE_BYTES."""
+async def _read_body(response: httpx2.Response) -> bytes:
+    """Read the raw body of a response. Stops after the chunk that exceeds `MAX_RESPONSE_BYTES`."""
     body = bytearray()
-    async with aclosing(response.aiter_raw()) as parts:
-        async for part in parts:
-            body += part
+    async with aclosing(response.aiter_raw()) as chunks:
+        async for chunk in chunks:
+            body += chunk
             if len(body) > MAX_RESPONSE_BYTES:
                 break
     return bytes(body)
 
 
-def _used(usage: Json) -> list[int]:
-    """Tokens of the prompt and of the completion. Raises ValueError, TypeError or OverflowError if they are invalid."""
-    used = [int(usage.get(name) or 0) for name in ("prompt_tokens", "completion_tokens")]
-    if not all(0 <= count < MAX_USAGE_TOKENS for count in used):
-        raise ValueError(used)
-    return used
+def _parse_token_count(value: Json) -> int:
+    """Convert a count in `usage` to an int. Raises ValueError, TypeError or OverflowError if it is invalid."""
+    num_tokens = int(value or 0)
+    if not 0 <= num_tokens < MAX_USAGE_TOKENS:
+        raise ValueError(num_tokens)
+    return num_tokens
 
 
-def _run(coroutine: Coroutine[None, None, T]) -> T:
+def _run_in_thread(coroutine: Coroutine[None, None, T]) -> T:
     """Run a coroutine in a separate thread, because a notebook already runs an event loop in this one.
 
     The thread is a daemon, so an interrupt does not have to wait for it.

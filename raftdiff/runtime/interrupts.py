@@ -14,16 +14,27 @@ GRACE_S = 6.0  # seconds that a stage has to reach its next safe point
 
 
 class Interrupted(BaseException):
-    """The process was asked to stop. `exit_code` is 128 + the signal, as in shells; `advice` says how to continue."""
+    """The exception that stops a run after SIGTERM or SIGINT.
+
+    Args:
+        signum: the number of the signal.
+        advice: how to resume, appended to the message.
+
+    Attributes:
+        exit_code: 128 + `signum`, as in shells.
+    """
 
     def __init__(self, signum: int, advice: str = ""):
-        super().__init__(f"stopped by {signal.Signals(signum).name}" + (f"; {advice}" if advice else ""))
+        message = f"stopped by {signal.Signals(signum).name}"
+        if advice:
+            message += f"; {advice}"
+        super().__init__(message)
         self.signum = signum
         self.exit_code = 128 + signum
 
 
 class StopRequest:
-    """Whether the process was asked to stop. Stages check it at their safe points."""
+    """A flag that is true once the process has received a stop signal. Stages check it at their safe points."""
 
     def __init__(self) -> None:
         self.signum: int | None = None
@@ -33,7 +44,11 @@ class StopRequest:
         return self.signum is not None
 
     def check(self) -> None:
-        """Raise Interrupted if the process was asked to stop."""
+        """Stop here if a stop signal was received.
+
+        Raises:
+            Interrupted: the process has received a stop signal.
+        """
         if self.signum is not None:
             raise Interrupted(self.signum)
 
@@ -54,19 +69,23 @@ class StopRequest:
 
 @contextmanager
 def handle_stop_signals() -> Iterator[StopRequest]:
-    """Context in which SIGTERM and SIGINT stop the process at its next safe point.
+    """Context manager in which SIGTERM and SIGINT stop the process at its next safe point.
 
-    A second signal, or GRACE_S seconds without a safe point outside `StopRequest.deferred`, stops it at once. Files on
-    disk are complete at every moment, so only the unfinished part of a stage is lost.
+    A second signal, or `GRACE_S` seconds without a safe point outside `StopRequest.deferred`, stops it immediately.
+    Files on disk are complete at every moment, so only the unfinished part of a stage is lost.
 
-    Only the main thread of a process receives signals. In other threads the request is never set.
+    Yields:
+        The flag to check at safe points. Only the main thread receives signals, so in other threads it is never set.
+
+    Raises:
+        Interrupted: a second signal arrived, or the grace period ended.
     """
     request = StopRequest()
     if threading.current_thread() is not threading.main_thread():
         yield request
         return
 
-    announced = False
+    has_warned = False
 
     def request_stop(signum: int, frame: object) -> None:
         if request:
@@ -74,21 +93,23 @@ def handle_stop_signals() -> Iterator[StopRequest]:
         request.signum = signum
         signal.setitimer(signal.ITIMER_REAL, GRACE_S)
 
-    def stop_now(signum: int, frame: object) -> None:
-        nonlocal announced
+    def on_grace_period_end(signum: int, frame: object) -> None:
+        nonlocal has_warned
         assert request.signum is not None
         if not request.is_deferred:
             raise Interrupted(request.signum)
-        if not announced:
-            announced = True
+        if not has_warned:
+            has_warned = True
             logger.warning("stopping once the training progress is saved; press Ctrl-C again to stop at once")
         signal.setitimer(signal.ITIMER_REAL, GRACE_S)
 
-    handlers = {signal.SIGALRM: stop_now, signal.SIGTERM: request_stop, signal.SIGINT: request_stop}
-    previous: dict[int, Callable | int | None] = {s: signal.signal(s, handler) for s, handler in handlers.items()}
+    handlers = {signal.SIGALRM: on_grace_period_end, signal.SIGTERM: request_stop, signal.SIGINT: request_stop}
+    previous_handlers: dict[int, Callable | int | None] = {}
+    for signum, handler in handlers.items():
+        previous_handlers[signum] = signal.signal(signum, handler)
     try:
         yield request
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        for signum, handler in previous.items():
-            signal.signal(signum, handler)
+        for number, previous in previous_handlers.items():
+            signal.signal(number, previous)

@@ -19,42 +19,52 @@ from .batches import is_out_of_memory
 logger = logging.getLogger(__name__)
 
 Group = Literal["pipeline", "rewards"]
-"""Frozen models that are used together, and so share the GPU."""
+"""Frozen models that are used together, and so are on the GPU at the same time."""
+
+M_ARENA_MAX = -8  # the parameter of glibc's `mallopt` for the maximum number of arenas
 
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """Copy a tensor from the CPU to a device.
+    """Copy a tensor from the CPU to a device, without synchronizing the GPU where that is safe.
 
-    By default, torch then waits until the GPU has done everything that it was given before. This is not needed for
-    memory that is not pinned: CUDA has read it when the call returns.
+    By default, torch waits until the GPU has finished all queued work. This is not needed for pageable memory, because
+    CUDA has read it by the time the call returns.
+
+    Args:
+        tensor: the tensor to copy.
+        device: the target device.
+
+    Returns:
+        The tensor on the device.
     """
-    return tensor.to(device, non_blocking=device.type == "cuda" and not tensor.is_pinned())
+    non_blocking = device.type == "cuda" and not tensor.is_pinned()
+    return tensor.to(device, non_blocking=non_blocking)
 
 
 def release_memory() -> None:
-    """Return the memory that this process has freed.
+    """Return freed host memory to the operating system. Takes a few milliseconds.
 
-    The C library keeps it for later. But the lists of samples lie between the large tensors of each batch, so that what
-    is freed is not reused, and a process would grow by the size of its samples. Takes some milliseconds. Does nothing
-    except on Linux with glibc.
+    malloc keeps freed memory for reuse. But the lists of samples are allocated between the large tensors of each batch,
+    which fragments the heap, so the process would grow by the size of its samples. This releases the unused memory of
+    Arrow's pool and, on Linux with glibc, that of malloc.
     """
     import pyarrow
 
     pyarrow.default_memory_pool().release_unused()
-    library = ctypes.CDLL(None)
-    if hasattr(library, "malloc_trim"):
-        library.malloc_trim(0)
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "malloc_trim"):
+        libc.malloc_trim(0)
 
 
 def limit_malloc_arenas() -> None:
-    """Let all threads that start from now on reuse each other's freed memory.
+    """Limit malloc to one arena, so that threads started from now on reuse each other's freed memory.
 
-    The C library gives threads their own heaps. In a server, each of them would keep what a model once needed in it.
-    Does nothing except on Linux with glibc.
+    By default, threads get their own arenas. In a server, each of them would keep the memory that a model once needed
+    in it. Does nothing except on Linux with glibc.
     """
-    library, most_heaps = ctypes.CDLL(None), -8  # M_ARENA_MAX
-    if hasattr(library, "mallopt"):
-        library.mallopt(most_heaps, 1)
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "mallopt"):
+        libc.mallopt(M_ARENA_MAX, 1)
 
 
 class OffloadManager:
@@ -65,8 +75,8 @@ class OffloadManager:
     it decodes, and rewards while they score.
 
     Args:
-        device: The GPU.
-        restore_pipeline: Whether the components of the pipeline return to the GPU on exit, as a caller who owns the
+        device: the GPU.
+        restore_pipeline: whether the components of the pipeline return to the GPU on exit, as a caller who owns the
             pipeline expects. Reward models always return, because later runs in the process share them.
     """
 
@@ -79,15 +89,24 @@ class OffloadManager:
         self._can_pin = True
 
     def add(self, models: Iterable[torch.nn.Module], group: Group) -> None:
-        """Manage frozen models. Those that are quantized or not on the GPU stay where they are."""
+        """Register frozen models for offloading.
+
+        Args:
+            models: the models. Those that are quantized or not on the GPU are skipped.
+            group: the group of models that they are used with.
+        """
         for model in models:
             weights = list(model.parameters())
-            is_movable = all(type(w) is torch.nn.Parameter and w.device == self._device for w in weights)
+            is_movable = all(type(weight) is torch.nn.Parameter and weight.device == self._device for weight in weights)
             if weights and is_movable:
                 self._frozen.setdefault(id(model), _FrozenModel(model, group))
 
     def offload_before(self, trained: torch.nn.Module) -> None:
-        """Offload the frozen models before each forward pass of `trained`."""
+        """Offload the frozen models before each forward pass of a model, once the context is entered.
+
+        Args:
+            trained: the model that samples or trains.
+        """
         self._trained.append(trained)
 
     def __enter__(self) -> Self:
@@ -112,7 +131,11 @@ class OffloadManager:
 
     @torch.compiler.disable
     def offload(self, *_: Any) -> None:
-        """Move all frozen models to host memory until they are called."""
+        """Move all frozen models to host memory until they are called.
+
+        Args:
+            *_: ignored, so that the method can be a forward pre-hook.
+        """
         for frozen in self._frozen.values():
             self._offload(frozen)
 
@@ -153,7 +176,7 @@ class OffloadManager:
             except RuntimeError as error:
                 self._can_pin = False
                 reason = str(error).splitlines()[0]
-                logger.warning("the system pins no more host memory (%s), so offloading is slower", reason)
+                logger.warning("cannot pin more host memory (%s), so offloading is slower", reason)
         return weight.to("cpu")
 
 
@@ -169,6 +192,13 @@ class _FrozenModel:
 
 
 def list_modules(pipeline: Any) -> list[torch.nn.Module]:
-    """The modules of a pipeline, or of a `LanguageModel`."""
-    parts = pipeline.components.values() if hasattr(pipeline, "components") else vars(pipeline).values()
-    return [part for part in parts if isinstance(part, torch.nn.Module)]
+    """List the components of a pipeline that are torch modules.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`.
+
+    Returns:
+        Its top-level modules, such as the denoiser, the VAE and the text encoders.
+    """
+    components = pipeline.components if hasattr(pipeline, "components") else vars(pipeline)
+    return [component for component in components.values() if isinstance(component, torch.nn.Module)]

@@ -1,4 +1,4 @@
-"""The data types that the settings name, and which of them suits a device."""
+"""Map dtype settings to torch dtypes, and choose the dtype for a device."""
 
 from __future__ import annotations
 
@@ -10,10 +10,15 @@ DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 def resolve_dtype(dtype: AutoDtype, device: torch.device | str) -> Dtype:
-    """Return `dtype`, or for `auto` what is fast on the device.
+    """Replace `auto` with the dtype that is fast on a device.
 
-    This is bf16 on NVIDIA GPUs that compute in it (from the A100 and RTX 30 series on), fp16 on older ones, and fp32 on
-    all other devices.
+    Args:
+        dtype: `auto`, `fp32`, `bf16` or `fp16`.
+        device: the device that the model computes on.
+
+    Returns:
+        `dtype`, unless it is `auto`. Then bf16 on NVIDIA GPUs with native support (from the A100 and RTX 30 series on),
+        fp16 on older ones, and fp32 on all other devices.
     """
     if dtype != "auto":
         return dtype
@@ -25,6 +30,5 @@ def resolve_dtype(dtype: AutoDtype, device: torch.device | str) -> Dtype:
 
 
 def cpu_has_bf16() -> bool:
-    """Whether this processor has instructions for bf16. Without them, matrix products take 20 to 80 times as long as in
-    fp32."""
+    """Return True if the CPU has bf16 instructions. Without them, bf16 matmuls are 20 to 80 times slower than fp32."""
     return torch.backends.mkldnn.is_available() and bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())

@@ -1,11 +1,11 @@
-"""Split the weights of a model over the processes, if it is too large for one device.
+"""Shard a model that is too large for one device across the processes, with torch's FSDP2.
 
 Each pass through the model gathers its blocks one by one from all processes, so all processes must make the same number
-of passes. `count_padding_passes` tells a process how many passes to make without work of its own.
+of passes. `count_padding_passes` returns how many dummy passes a process must add.
 
-A LoRA is small, so torch's FSDP2 splits only the frozen weights, and every process keeps the whole LoRA. In full
-fine-tuning, the trained weights are split too, with their gradients, optimizer state and moving average.
-`gather_to_cpu` collects them, and `distribute` splits them again.
+A LoRA is small, so only the frozen weights are sharded, and every process keeps the whole LoRA. In full fine-tuning,
+the trained weights are sharded too, with their gradients, optimizer state and EMA. `gather_to_cpu` gathers them, and
+`distribute` shards them again.
 """
 
 from __future__ import annotations
@@ -25,44 +25,63 @@ from raftdiff.core.policy import Policy, Sampler
 
 
 def should_shard(accelerator: Accelerator) -> bool:
-    """Whether to split the weights: there are several processes, started by `accelerate launch --use_fsdp`."""
+    """Check whether the run was launched with FSDP.
+
+    Args:
+        accelerator: connects the processes.
+
+    Returns:
+        True if there are several processes, started by `accelerate launch --use_fsdp`.
+    """
     return accelerator.num_processes > 1 and parse_flag_from_env("ACCELERATE_USE_FSDP")
 
 
 def is_sharded(model: torch.nn.Module) -> bool:
-    """Whether `shard_model` has split the weights of this denoiser."""
-    several = torch.distributed.is_initialized()  # known at once, and every batch asks
-    return several and any(isinstance(parameter, DTensor) for parameter in model.parameters())
+    """Check whether `shard_model` has sharded a model.
+
+    Args:
+        model: the denoiser.
+
+    Returns:
+        True if any of its parameters is a DTensor.
+    """
+    if not torch.distributed.is_initialized():  # fast path: this is called for every batch
+        return False
+    return any(isinstance(parameter, DTensor) for parameter in model.parameters())
 
 
 def shard_model(sampler: Sampler, accelerator: Accelerator) -> None:
-    """Split the weights of a model over the processes, and move the rest of its pipeline to the device.
+    """Shard the denoiser of a sampler in place, and move its other modules to the device.
 
-    Works in place and block by block, so the weights can be on the CPU before.
+    Blocks are sharded one by one, so the weights can start on the CPU.
+
+    Args:
+        sampler: the policy or the teacher.
+        accelerator: connects the processes.
 
     Raises:
-        ConfigError: the model cannot be split.
+        ConfigError: the sampler has no denoiser, or the denoiser has no `_no_split_modules`.
     """
     denoiser = sampler.denoiser
     if denoiser is None:
-        raise ConfigError(f"{type(sampler).__name__} cannot be split over processes; launch without --use_fsdp")
-    trained = set(sampler.parameters()) if isinstance(sampler, Policy) else set()
-    if trained.issuperset(denoiser.parameters()):  # full fine-tuning
-        trained -= set(denoiser.parameters())
-    blocks = getattr(denoiser, "_no_split_modules", None)
-    if not blocks:
-        raise ConfigError(f"{type(denoiser).__name__} does not name the blocks to split; launch without --use_fsdp")
-    for parameter in denoiser.parameters():  # torch splits no other layout, such as channels last
+        raise ConfigError(f"{type(sampler).__name__} cannot be sharded; launch without --use_fsdp")
+    replicated = set(sampler.parameters()) if isinstance(sampler, Policy) else set()
+    if replicated.issuperset(denoiser.parameters()):  # full fine-tuning
+        replicated -= set(denoiser.parameters())
+    block_classes = getattr(denoiser, "_no_split_modules", None)
+    if not block_classes:
+        raise ConfigError(f"{type(denoiser).__name__} does not list its blocks for sharding; launch without --use_fsdp")
+    for parameter in denoiser.parameters():  # FSDP2 supports no other layout, such as channels last
         parameter.data = parameter.data.contiguous()
     mesh = init_device_mesh(accelerator.device.type, (accelerator.num_processes,))
     for module in reversed(list(denoiser.modules())):  # inner blocks before those that hold them
-        if module is denoiser or type(module).__name__ in blocks:
-            # The root is split again after each pass too. Otherwise saving would split it, in the main process alone.
-            split = fully_shard(module, mesh=mesh, reshard_after_forward=True, ignored_params=trained)
-            assert isinstance(split, FSDPModule)
-            split.set_gradient_divide_factor(1.0)  # the loss is already a mean over the rows of all processes
-            split.set_force_sum_reduction_for_comms(True)
-    for parameter in trained:
+        if module is denoiser or type(module).__name__ in block_classes:
+            # Reshard the root after each pass too. Otherwise saving would reshard it, in the main process alone.
+            sharded = fully_shard(module, mesh=mesh, reshard_after_forward=True, ignored_params=replicated)
+            assert isinstance(sharded, FSDPModule)
+            sharded.set_gradient_divide_factor(1.0)  # the loss is already a mean over the rows of all processes
+            sharded.set_force_sum_reduction_for_comms(True)
+    for parameter in replicated:
         parameter.data = parameter.data.to(accelerator.device)
     from diffusers.hooks.group_offloading import _is_group_offload_enabled
 
@@ -72,20 +91,29 @@ def shard_model(sampler: Sampler, accelerator: Accelerator) -> None:
 
 
 def count_padding_passes(work: int, accelerator: Accelerator) -> int:
-    """Number of extra passes that this process must make because of split weights.
+    """Count the dummy passes that this process must add, so that all make the same number under FSDP.
 
-    The processes take turns at `work` units. The result is 1 if others have one more unit than this process, otherwise
-    0. It is always 0 if the weights are not split.
+    Args:
+        work: the total number of items, which are assigned to the processes round-robin.
+        accelerator: connects the processes.
+
+    Returns:
+        1 if the weights are sharded and other processes have one more item than this one, otherwise 0.
     """
-    last = work % accelerator.num_processes
-    return int(bool(last) and accelerator.process_index >= last and should_shard(accelerator))
+    remainder = work % accelerator.num_processes
+    has_fewer_items = remainder > 0 and accelerator.process_index >= remainder
+    return int(has_fewer_items and should_shard(accelerator))
 
 
 def gather_to_cpu(tensor: torch.Tensor) -> torch.Tensor:
-    """Copy a tensor to the CPU.
+    """Copy a tensor to the CPU, gathering it first if it is sharded.
 
-    If it is split over processes, all of them must call this. Only the main process then gets the tensor, because a
-    machine's memory may not hold it several times; the others get an empty one.
+    Args:
+        tensor: the tensor. If it is sharded, all processes must call this.
+
+    Returns:
+        A detached copy. Only the main process gets a sharded tensor, because host memory may not hold it several
+        times; the others get an empty tensor.
     """
     if not isinstance(tensor, DTensor):
         return tensor.detach().to("cpu", copy=True)
@@ -94,7 +122,15 @@ def gather_to_cpu(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def distribute(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
-    """Move a tensor to the device of another, split over the processes in the same way."""
+    """Move a tensor to the device of another, and shard it in the same way.
+
+    Args:
+        tensor: the full tensor, or one that is sharded already.
+        like: the tensor whose device and placements to match.
+
+    Returns:
+        The tensor on that device, as a DTensor if `like` is one.
+    """
     if isinstance(tensor, DTensor) or not isinstance(like, DTensor):
         return tensor.to(like.device)
     return distribute_tensor(tensor.to(like.device), like.device_mesh, like.placements, src_data_rank=None)
@@ -102,26 +138,32 @@ def distribute(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 
 @contextmanager
 def swap_parameters(parameters: Sequence[torch.nn.Parameter], values: Sequence[torch.Tensor]) -> Iterator[None]:
-    """While open, the parameters have other values, which are moved to their device."""
-    if any(isinstance(p, DTensor) for p in parameters):  # FSDP2 gathers them from memory that must stay the same
-        trained = [p.detach().clone() for p in parameters]
-        _copy(values, parameters)
+    """Context manager that replaces the values of parameters, and restores them on exit.
+
+    Args:
+        parameters: the parameters.
+        values: a tensor for each parameter, with the same shape. It is moved to the parameter's device.
+    """
+    if any(isinstance(parameter, DTensor) for parameter in parameters):
+        # Copy in place, because FSDP2 keeps references to the storage that it gathers from.
+        originals = [parameter.detach().clone() for parameter in parameters]
+        _copy_values(values, parameters)
         try:
             yield
         finally:
-            _copy(trained, parameters)
+            _copy_values(originals, parameters)
         return
-    trained = [p.data for p in parameters]
+    originals = [parameter.data for parameter in parameters]
     try:
-        for p, value in zip(parameters, values, strict=True):
-            p.data = value.to(p.device)
+        for parameter, value in zip(parameters, values, strict=True):
+            parameter.data = value.to(parameter.device)
         yield
     finally:
-        for p, value in zip(parameters, trained, strict=True):
-            p.data = value.to(p.device)  # offloading may have moved the model
+        for parameter, original in zip(parameters, originals, strict=True):
+            parameter.data = original.to(parameter.device)  # offloading may have moved the model
 
 
 @torch.no_grad()
-def _copy(values: Sequence[torch.Tensor], parameters: Sequence[torch.nn.Parameter]) -> None:
-    for p, value in zip(parameters, values, strict=True):
-        p.copy_(value)
+def _copy_values(values: Sequence[torch.Tensor], parameters: Sequence[torch.nn.Parameter]) -> None:
+    for parameter, value in zip(parameters, values, strict=True):
+        parameter.copy_(value)

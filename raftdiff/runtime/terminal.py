@@ -1,6 +1,6 @@
 """Rich's terminal output, with all text shown literally.
 
-Labels, paths, prompts and other people's texts are never read as markup, and their control characters are escaped.
+Labels, paths, prompts and untrusted texts are never read as markup, and their control characters are escaped.
 """
 
 from __future__ import annotations
@@ -17,7 +17,15 @@ from raftdiff.core.errors import escape_control_characters
 
 
 def to_literal_text(value: RenderableType, style: str = "") -> RenderableType:
-    """Convert a string to literal text with control characters escaped. Other renderables are returned unchanged."""
+    """Convert a string to text that Rich shows literally.
+
+    Args:
+        value: a string, or any other renderable.
+        style: the Rich style for a string.
+
+    Returns:
+        A `Text` with control characters escaped. Other renderables are returned unchanged.
+    """
     return Text(escape_control_characters(value), style=style) if isinstance(value, str) else value
 
 
@@ -28,9 +36,11 @@ class Console(console.Console):
         super().__init__(markup=False, emoji=False, highlight=False, **options)
 
     def render_str(self, text: str, **options: Any) -> Text:
+        """Render a string with its control characters escaped. See `rich.console.Console.render_str`."""
         return super().render_str(escape_control_characters(text), **options)
 
     def status(self, status: RenderableType, **options: Any) -> Status:
+        """Create a spinner whose message is shown literally. See `rich.console.Console.status`."""
         return Status(status, console=self, **options)
 
 
@@ -41,30 +51,35 @@ class Status(status.Status):
         super().__init__(to_literal_text(status), **options)
 
     def update(self, status: RenderableType | None = None, **options: Any) -> None:
+        """Update the spinner, showing its message literally. See `rich.status.Status.update`."""
         super().update(None if status is None else to_literal_text(status), **options)
 
 
 class Table(table.Table):
-    """A table without lines."""
+    """A table without borders."""
 
     def __init__(self, *headers: str, title: str | None = None, **options: Any) -> None:
-        shown = None if title is None else to_literal_text(title, style="table.title")
-        super().__init__(title=shown, title_justify="left", box=None, pad_edge=False, **options)  # type: ignore[arg-type]
+        literal_title = None if title is None else to_literal_text(title, style="table.title")
+        super().__init__(title=literal_title, title_justify="left", box=None, pad_edge=False, **options)  # type: ignore[arg-type]
         for header in headers:
             self.add_column(header)
 
     def add_column(self, header: RenderableType = "", *others: Any, **options: Any) -> None:
+        """Add a column whose header is shown literally. See `rich.table.Table.add_column`."""
         super().add_column(to_literal_text(header), *others, **options)
 
     def add_row(self, *cells: RenderableType | None, **options: Any) -> None:
-        super().add_row(*(None if cell is None else to_literal_text(cell) for cell in cells), **options)
+        """Add a row whose cells are shown literally. See `rich.table.Table.add_row`."""
+        literal_cells = [None if cell is None else to_literal_text(cell) for cell in cells]
+        super().add_row(*literal_cells, **options)
 
 
 class LogHandler(RichHandler):
-    """Writes log messages to standard error, so that standard output has only the results of a command."""
+    """A log handler that writes to standard error, so that standard output has only the results of a command."""
 
     def __init__(self) -> None:
         super().__init__(console=Console(stderr=True), show_time=False, show_path=False)
 
     def render_message(self, record: logging.LogRecord, message: str) -> ConsoleRenderable:
+        """Render a message with its control characters escaped. See `RichHandler.render_message`."""
         return super().render_message(record, escape_control_characters(message))

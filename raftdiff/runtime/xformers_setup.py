@@ -1,4 +1,4 @@
-"""Set up and check xformers. This imports no diffusers, which a broken xformers can keep from loading."""
+"""Set up and check xformers. This module does not import diffusers, whose import a broken xformers can break."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def check_xformers_import() -> None:
         importlib.import_module("xformers.ops")
     except Exception as error:  # ImportError, OSError or RuntimeError, depending on what does not match
         raise MissingExtraError(
-            f"xformers cannot be imported ({truncate(str(error), 200)}), and diffusers loads no model beside it; "
+            f"xformers cannot be imported ({truncate(str(error), 200)}), so diffusers cannot load any model; "
             "pip uninstall xformers"
         ) from error
 
@@ -35,12 +35,12 @@ def prepare_xformers(device: torch.device, dtype: torch.dtype) -> None:
     """Enable xformers' attention, and try it with a small forward and backward pass.
 
     Args:
-        device: where the model computes. For any other than a CUDA device, only the installation is checked.
-        dtype: the data type of the model.
+        device: the device of the model. Unless it is a CUDA device, only the installation is checked.
+        dtype: the dtype of the model.
 
     Raises:
         MissingExtraError: xformers is not installed, cannot be imported, or has no attention.
-        ConfigError: it has no kernel for this GPU and data type.
+        ConfigError: it has no kernel for this GPU and dtype.
     """
     import torch
 
@@ -55,7 +55,7 @@ def prepare_xformers(device: torch.device, dtype: torch.dtype) -> None:
     if device.type != "cuda":
         return
     if xformers.__version__ == "0.0.35":
-        # Its C extension links to CUDA 12, and does not load beside a torch for CUDA 13. xformers then rejects all
+        # Its C extension links to CUDA 12, and does not load with a torch for CUDA 13. xformers then rejects all
         # CUDA tensors, although its attention calls only torch's kernels.
         xformers.ops.fmha.common._built_with_cuda = True
     try:

@@ -58,7 +58,7 @@ def last_line(*arguments: object) -> str:
 @pytest.mark.parametrize("hub", ["pipeline", "language model", "reward"], indirect=True)
 def test_a_download_that_fails_is_told_in_one_line_and_the_same_command_goes_on(hub):
     hub.name = "someone/else"
-    assert f"the model '{NAME}' is no folder, and the Hub has no such model" in run_cli_failing(
+    assert f"the model '{NAME}' is not a folder, and the Hub has no such model" in run_cli_failing(
         "train", "run.yaml", code=1
     )
     hub.name, hub.cuts_weights = NAME, True
@@ -68,7 +68,7 @@ def test_a_download_that_fails_is_told_in_one_line_and_the_same_command_goes_on(
     )
     hub.cuts_weights = False
     with limit_file_size(200):
-        assert "cannot be downloaded, the disk is full: make room, or set HF_HOME" in last_line("train", "run.yaml")
+        assert "the disk is full: free up space, or set HF_HOME" in last_line("train", "run.yaml")
     assert run_cli("train", "run.yaml").code == 0
     hub.name, hub.former_name = "new/name", NAME
     assert "resumed after round 1" in run_cli("resume", "runs/run", "--rounds", 2).out
@@ -80,7 +80,7 @@ def test_a_hub_that_is_down_is_told_once_with_how_to_use_a_downloaded_model(hub,
     assert run_cli("train", "run.yaml").code == 1
     hub.is_down = False
     assert run_cli("train", "run.yaml").code == 0
-    assert caplog.text.count("the Hub does not answer, and retries can take minutes; set HF_HUB_OFFLINE=1") == 1
+    assert caplog.text.count("retries can take minutes; set HF_HUB_OFFLINE=1") == 1
     hub.is_down = True
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)

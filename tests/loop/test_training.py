@@ -291,9 +291,7 @@ def test_out_of_memory_half_way_through_a_batch_does_not_count_its_rows_twice(fu
 
 
 def test_no_memory_for_a_single_sample_is_an_error_that_says_what_to_lower():
-    with pytest.raises(
-        ConfigError, match=r"\Aout of memory with 1 of the samples at once \(training\.micro.*; set .*\Z"
-    ):
+    with pytest.raises(ConfigError, match=r"\Aout of memory at batch size 1,.* \(training\.micro.*; set .*\Z"):
         trainer(Linear(memory=0), batch_size=4, steps=1).train(SEVEN, round=1)
 
 

@@ -150,9 +150,9 @@ def test_a_server_that_does_not_fit_is_one_clear_line(tmp_path):
         with pytest.raises(ConfigError, match=r"cannot load the LoRA in .*: HTTP 500: .*greater than max_lora_rank 1"):
             sample(served(tmp_path, address))
         server.faults = [error(404, "Not Found")]
-        with pytest.raises(ConfigError, match=r"load_lora_adapter does not know this address .*RUNTIME_LORA_UPDATING"):
+        with pytest.raises(ConfigError, match=r"load_lora_adapter .*HTTP 404.*RUNTIME_LORA_UPDATING"):
             sample(served(tmp_path, address))
-    unknown = "does not know this address or the model 'other'"
+    unknown = "or the model 'other'"
     with serve_replies(Vllm()) as (_, address), pytest.raises(ConfigError, match=unknown):
         sample_base(served(tmp_path, address, server={"model": "other"}))
 

@@ -406,14 +406,14 @@ def test_a_password_in_the_address_is_sent_and_shown_nowhere(tmp_path, monkeypat
 )
 def test_what_is_no_address_is_one_line_without_its_password(tmp_path, address):
     with pytest.raises(
-        ConfigError, match="the judge: its base_url is not a valid address; set one such as http"
+        ConfigError, match="the judge: its base_url is not a valid URL; set one such as http"
     ) as refused:
         judge(address, tmp_path)
     assert "secret" not in str(refused.value)
 
 
 def test_an_address_with_a_host_that_none_can_have_is_one_line(tmp_path):
-    with pytest.raises(ConfigError, match="the judge: its base_url is not a valid address"):
+    with pytest.raises(ConfigError, match="the judge: its base_url is not a valid URL"):
         judge("http://exa\x01mple/v1", tmp_path).grade([said("Hm.")], TOXICITY)
 
 
@@ -434,9 +434,7 @@ def test_a_request_that_is_refused_for_its_content_costs_only_its_sample(tmp_pat
     assert sum(map(math.isnan, values)) == 1
 
 
-@pytest.mark.parametrize(
-    ("status", "message"), [(401, "refuses the key"), (404, "does not know this address or the model 'm'")]
-)
+@pytest.mark.parametrize(("status", "message"), [(401, "rejects the key"), (404, "the model 'm'")])
 def test_what_only_the_user_can_mend_is_one_clear_line(tmp_path, status, message):
     with serve_replies(rude_first) as (server, address):
         server.faults = [(status, {})] * 9
@@ -451,7 +449,7 @@ def test_a_judge_that_is_down_stops_the_run_in_one_clear_line(tmp_path):
         address = f"http://127.0.0.1:{free.getsockname()[1]}/v1"
     options = {"principle": "text/toxicity", "model": "m", "base_url": address, "cache": str(tmp_path / "c.sqlite")}
     reward = build_reward(RewardConfig(name="judge", options=options)).reward
-    with pytest.raises(EndpointError, match=f"nothing answers at {address}/chat/completions") as down:
+    with pytest.raises(EndpointError, match=f"cannot reach {address}/chat/completions") as down:
         score_in_batches([said("x"), said("y")], reward)
     assert "\n" not in str(down.value)
 

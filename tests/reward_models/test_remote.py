@@ -130,41 +130,41 @@ def test_a_server_that_is_gone_behind_a_tunnel_or_proxy_is_no_failure_of_the_sam
     with serve_replies(lambda request: {"choices": [about]}) as (server, address):
         reward = RemoteReward(base_url=address, reward="jpeg", retries=1, backoff_s=1e-6)
         server.faults = [fault] * 3
-        with pytest.raises(EndpointError, match=r"nothing answers at .*: start the reward server there"):
+        with pytest.raises(EndpointError, match=r"cannot reach .*: start the reward server there"):
             reward.score(pictures(2))
         assert reward.score(pictures(2)).tolist() == [1.0, 2.0]  # after one retry
 
 
 @pytest.mark.parametrize("limit", ["timeout_s", "deadline_s"])
 def test_a_frozen_server_is_no_failure_of_the_samples(limit, monkeypatch):
-    monkeypatch.setattr("raftdiff.runtime.endpoint.SIGN_OF_LIFE_S", 0.1)
+    monkeypatch.setattr("raftdiff.runtime.endpoint.HEALTH_CHECK_TIMEOUT_S", 0.1)
     with served({"jpeg": JpegReward()}) as address:
         reward = RemoteReward(base_url=address, reward="jpeg", retries=0, **{limit: 2})
     # The system accepts connections for a process that has stopped.
     frozen = socket.create_server(("127.0.0.1", urlsplit(address).port))
-    with frozen, pytest.raises(EndpointError, match=r"nothing answers at .*within 2 s"):
+    with frozen, pytest.raises(EndpointError, match=r"cannot reach .*within 2 s"):
         reward.score(pictures(1))
 
 
 def test_a_server_that_is_still_gone_at_the_deadline_is_no_failure_of_the_samples():
     with served({"jpeg": JpegReward()}) as address:
         reward = RemoteReward(base_url=address, reward="jpeg", backoff_s=60, deadline_s=2)
-    with pytest.raises(EndpointError, match="nothing answers at"):
+    with pytest.raises(EndpointError, match="cannot reach"):
         reward.score(pictures(1))
 
 
 def test_a_server_that_is_wrong_or_absent_is_one_clear_line(monkeypatch):
     with served({"jpeg": JpegReward()}, key="secret-key") as address:
-        with pytest.raises(ConfigError, match=r"refuses the key .* set RAFTDIFF_KEY"):
+        with pytest.raises(ConfigError, match=r"key .* set RAFTDIFF_KEY"):
             RemoteReward(base_url=address, reward="jpeg")
         monkeypatch.setenv("RAFTDIFF_KEY", "secret-key")
         reward = RemoteReward(base_url=address, reward="jpeg", retries=0)
-        with pytest.raises(ConfigError, match="does not know this address or the model 'jpg'"):
+        with pytest.raises(ConfigError, match="the model 'jpg'"):
             RemoteReward(base_url=address, reward="jpg")
         monkeypatch.setattr("raftdiff.reward_models.remote.reward.PROTOCOL_VERSION", 99)
         with pytest.raises(ConfigError, match=f"server .* version {PROTOCOL_VERSION}"):
             RemoteReward(base_url=address, reward="jpeg")
-    with pytest.raises(EndpointError, match="nothing answers at"):
+    with pytest.raises(EndpointError, match="cannot reach"):
         reward.score(pictures(1))
     with pytest.raises(EndpointError, match="start the reward server there"):
         RemoteReward(base_url=address, reward="jpeg", retries=0)

@@ -56,13 +56,13 @@ def test_a_short_batch_that_does_not_fit_halves_what_was_tried():
 
 
 def test_one_row_that_does_not_fit_is_one_clear_line():
-    with pytest.raises(ConfigError, match=r"^out of memory with 1 of the rows at once \(setting\); lower the setting$"):
+    with pytest.raises(ConfigError, match=r"^out of memory at batch size 1,.* \(setting\); lower the setting$"):
         batches(2).run(2, limited(0, []))
 
 
 def test_a_size_that_must_stay_is_not_lowered_but_refused():
     calls: list[int] = []
-    with pytest.raises(ConfigError, match=r"^out of memory with 4 of the rows .*; use fewer, or lower the setting$"):
+    with pytest.raises(ConfigError, match=r"^out of memory at batch size 4,.*; reduce it, or lower the setting$"):
         AdaptiveBatcher(4, "rows at once (setting)", "lower the setting", fixed=True).run(8, limited(3, calls))
     assert calls == [4]
 
@@ -170,7 +170,7 @@ def test_a_reward_that_has_no_room_for_one_picture_stops_the_run_with_one_line()
         def score(self, samples):
             raise torch.OutOfMemoryError("no room")
 
-    with pytest.raises(ConfigError, match=r"^out of memory with 1 of the images for reward 'large'.*`device: cpu`"):
+    with pytest.raises(ConfigError, match=r"^out of memory at batch size 1,.* reward 'large'.*`device: cpu`"):
         score_in_batches(make_samples(3), Large(), batch_size=2, max_failed=1)
 
 

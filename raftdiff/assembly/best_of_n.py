@@ -1,7 +1,7 @@
 """Best-of-N: generate N candidates for each image and keep the one with the highest reward. Nothing is trained.
 
-How far this moves the model is bounded: KL(best of N || model) <= log N - (N - 1)/N (arXiv 2009.01325; proved to be an
-upper bound in arXiv 2401.01879).
+The divergence from the model is bounded: KL(best of N || model) <= log N - (N - 1)/N (arXiv 2009.01325; proved to be
+an upper bound in arXiv 2401.01879).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.sections import PruningStage, RewardConfig
+from raftdiff.config.sections import CombineMethod, PruningStage, RewardConfig
 from raftdiff.core.errors import ScoringError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward, WeightedReward
@@ -28,9 +28,9 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.terminal import Table
 
 from .devices import get_default_device
-from .rewards import assign_reward_names, build_reward
+from .rewards import assign_reward_names, build_reward, list_weighted_rewards
 
-COMBINED = "combined"
+COMBINED = "combined"  # the row of the combined reward in the results table
 
 
 @block_hub_kernels()
@@ -49,20 +49,28 @@ def best_of(
         n: number of candidates for each image, 2 or more.
         batch_size: number of candidates of an image in one call of the pipeline.
 
+    Returns:
+        A wrapper that is called like the pipeline.
+
     Raises:
         ConfigError: a name is unknown, or n is out of range.
     """
     check_num_candidates(n)
-    weighted = list(reward.items()) if isinstance(reward, Mapping) else [(reward, 1.0)]
-    names, live = assign_reward_names([value for value, _ in weighted])
-    plain = [{"name": name, "weight": weight} for name, (_, weight) in zip(names, weighted, strict=True)]
-    configs = [validate_settings(RewardConfig, settings, where="best_of()") for settings in plain]
-    rewards = [build_reward(config, device=get_default_device(), live=live) for config in configs]
+    values, weights = list_weighted_rewards(reward)
+    names, reward_objects = assign_reward_names(values)
+    configs = []
+    for name, weight in zip(names, weights, strict=True):
+        configs.append(validate_settings(RewardConfig, {"name": name, "weight": weight}, where="best_of()"))
+    rewards = [build_reward(config, device=get_default_device(), live=reward_objects) for config in configs]
     return BestOfNPipeline(pipeline, CombinedReward(rewards), n, batch_size=batch_size)
 
 
 class CombinedReward(Reward):
-    """The combined reward of `score_candidates` as a single Reward. Samples on which a reward fails have none."""
+    """A single Reward that combines several, as `score_candidates` does.
+
+    Args:
+        rewards: the rewards and their weights.
+    """
 
     name = "ranking"
     modality: Modality = "image"
@@ -72,31 +80,51 @@ class CombinedReward(Reward):
         self._rewards = rewards
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, float32 [B], NaN if a reward fails on it. Raises ScoringError if all fail."""
-        return torch.tensor(
-            [math.nan if s.reward is None else s.reward for s in score_candidates(samples, self._rewards)]
-        )
+        """Score samples with the combined reward.
+
+        Args:
+            samples: the B samples.
+
+        Returns:
+            float32 [B], NaN where a reward fails.
+
+        Raises:
+            ScoringError: no sample could be scored.
+        """
+        scored_samples = score_candidates(samples, self._rewards)
+        return torch.tensor([math.nan if scored.reward is None else scored.reward for scored in scored_samples])
 
 
 def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> list[ScoredSample]:
-    """Score the samples with the reward to rank them by.
+    """Compute the reward by which candidates are ranked.
 
-    For one reward, that is its raw value. For several, it is the weighted mean of their values, each standardized over
-    all the samples.
+    With one reward, this is its raw value times the sign of its weight. With several, it is the weighted mean of their
+    values, each standardized over all the samples.
+
+    Args:
+        samples: the candidates.
+        rewards: the rewards and their weights.
+
+    Returns:
+        The scored samples in order. `reward` is None for those that could not be scored.
 
     Raises:
         ConfigError: two rewards have the same name, or none has a weight.
         ScoringError: no sample could be scored.
     """
-    total = sum(abs(weighted.weight) for weighted in rewards) or 1.0
-    shares = [replace(weighted, weight=weighted.weight / total) for weighted in rewards]
+    total_weight = sum(abs(weighted.weight) for weighted in rewards) or 1.0
+    normalized = [replace(weighted, weight=weighted.weight / total_weight) for weighted in rewards]
+    combine: CombineMethod = "standardized" if len(rewards) > 1 else "sum"
     # The images are already generated, so keep all that can be scored, however many fail.
-    scored = score_samples(samples, shares, combine="standardized" if len(rewards) > 1 else "sum", max_failed=1.0)
-    if all(s.reward is None for s in scored):
-        flaws = [f"the first flaw: {s.invalid_reason}" for s in samples if s.invalid_reason]
-        reason = flaws[0] if flaws else "the warnings contain the error of each reward"
+    scored_samples = score_samples(samples, normalized, combine=combine, max_failed=1.0)
+    if all(scored.reward is None for scored in scored_samples):
+        invalid_reasons = [sample.invalid_reason for sample in samples if sample.invalid_reason]
+        if invalid_reasons:
+            reason = f"first invalid sample: {invalid_reasons[0]}"
+        else:
+            reason = "the warnings contain the error of each reward"
         raise ScoringError(f"none of the {len(samples)} candidates could be scored; {reason}")
-    return scored
+    return scored_samples
 
 
 def generate_candidates(
@@ -109,58 +137,81 @@ def generate_candidates(
     first_seed: int = 0,
     pruning: Sequence[PruningStage] = (),
 ) -> list[Group]:
-    """Generate `seeds` groups of n ranked candidates for each prompt.
-
-    The k-th group of a prompt has the seeds first_seed + k * n to first_seed + k * n + n - 1.
+    """Generate and score groups of n candidates for each prompt.
 
     Args:
-        pruning: when to prune candidates before they are finished.
+        sampler: the model to sample from.
+        prompts: the prompts.
+        rewards: the rewards to rank by, see `score_candidates`.
+        n: number of candidates in each group, 2 or more.
+        seeds: number of groups for each prompt.
+        first_seed: the k-th group of a prompt has the seeds first_seed + k * n to first_seed + k * n + n - 1.
+        pruning: the steps after which the worst candidates are dropped before they are finished.
+
+    Returns:
+        The groups, ordered by prompt and then by seed. Their samples have no latents.
 
     Raises:
-        ConfigError, ScoringError: as in `score_candidates`, or n is out of range.
+        ConfigError: n is less than 2, two rewards have the same name, or none has a weight.
+        ScoringError: no candidate could be scored.
     """
     check_num_candidates(n)
-    jobs = [(prompt, first_seed + i) for prompt in prompts for i in range(seeds * n)]
+    all_prompts = []
+    all_seeds = []
+    for prompt in prompts:
+        for offset in range(seeds * n):
+            all_prompts.append(prompt)
+            all_seeds.append(first_seed + offset)
     if pruning:
-        samples = _finish_the_best(sampler, jobs, rewards, n, seeds, pruning)
+        samples = _sample_with_pruning(sampler, all_prompts, all_seeds, rewards, pruning, n=n, groups_per_prompt=seeds)
     else:
-        samples = sampler.sample([prompt for prompt, _ in jobs], [seed for _, seed in jobs])
+        samples = sampler.sample(all_prompts, all_seeds)
     scored = score_candidates([replace(sample, latents=None) for sample in samples], rewards)
-    rows = [scored[start : start + n] for start in range(0, len(scored), n)]
-    return [Group(prompt=row[0].sample.prompt, samples=tuple(row)) for row in rows]
+    groups = []
+    for start in range(0, len(scored), n):
+        candidates = tuple(scored[start : start + n])
+        groups.append(Group(prompt=candidates[0].sample.prompt, samples=candidates))
+    return groups
 
 
-def _finish_the_best(
+def _sample_with_pruning(
     sampler: Sampler,
-    jobs: Sequence[tuple[Prompt, int]],
+    prompts: Sequence[Prompt],
+    seeds: Sequence[int],
     rewards: Sequence[WeightedReward],
-    n: int,
-    seeds: int,
     pruning: Sequence[PruningStage],
+    *,
+    n: int,
+    groups_per_prompt: int,
 ) -> list[Sample]:
-    """Generate the samples of `jobs`, whose candidates are compared in groups of n."""
+    """Generate a sample for each prompt and seed, pruning within each group of n consecutive candidates."""
 
-    def reward_of(previews: Sequence[Sample]) -> list[float | None]:
+    def score_previews(previews: Sequence[Sample]) -> list[float | None]:
         try:
             return [scored.reward for scored in score_candidates(previews, rewards)]
-        except ScoringError:  # of these candidates; others may be scored
+        except ScoringError:  # other candidates may still be scored
             return [None] * len(previews)
 
     samples: dict[int, Sample] = {}
-    for k in range(seeds):  # the groups of one prompt must not be compared with each other
-        rows = [start + i for start in range(k * n, len(jobs), seeds * n) for i in range(n)]
-        found = sampler.sample_best(
-            [jobs[row][0] for row in rows], [jobs[row][1] for row in rows], pruning=pruning, rank=reward_of
+    # `sample_best` compares all candidates of a prompt, so each call gets only one group of each prompt.
+    for group_index in range(groups_per_prompt):
+        indices: list[int] = []
+        for start in range(group_index * n, len(prompts), groups_per_prompt * n):
+            indices.extend(range(start, start + n))
+        batch = sampler.sample_best(
+            [prompts[i] for i in indices], [seeds[i] for i in indices], pruning=pruning, rank=score_previews
         )
-        samples |= zip(rows, found, strict=True)
-    return [samples[row] for row in range(len(jobs))]
+        samples.update(zip(indices, batch, strict=True))
+    return [samples[i] for i in range(len(prompts))]
 
 
 @dataclass(frozen=True, kw_only=True)
 class BestCandidate:
-    """The best sample of a group, with the group.
+    """The best sample of a group.
 
-    BestCandidate(scored=<ScoredSample>, group=<Group>)
+    Attributes:
+        scored: the sample with the highest reward.
+        group: all candidates, including this one.
     """
 
     scored: ScoredSample
@@ -169,7 +220,7 @@ class BestCandidate:
     @property
     def record(self) -> dict[str, object]:
         """The fields for metadata.jsonl: the scores of the sample, and statistics of the group's rewards."""
-        rewards = [reward_key(s) for s in self.group.scored]
+        rewards = [reward_key(scored) for scored in self.group.scored]
         return {
             "scores": dict(self.scored.parts),
             "reward": reward_key(self.scored),
@@ -181,53 +232,91 @@ class BestCandidate:
 
 
 def select_best(groups: Sequence[Group]) -> list[BestCandidate]:
-    """Choose the best sample of each group. Groups in which no sample has a reward are skipped."""
-    return [BestCandidate(scored=scored, group=group) for group in groups for scored in select_best_per_group([group])]
+    """Select the sample with the highest reward in each group.
+
+    Args:
+        groups: the result of `generate_candidates`.
+
+    Returns:
+        One candidate for each group, in order. Groups in which no sample has a reward are skipped.
+    """
+    winners = []
+    for group in groups:
+        for scored in select_best_per_group([group]):
+            winners.append(BestCandidate(scored=scored, group=group))
+    return winners
 
 
 def compute_kl_bound(n: int) -> float:
-    """Upper bound of KL(best of n || model) in nats: log n - (n - 1)/n.
+    """Compute the upper bound of KL(best of n || model), see arXiv 2401.01879.
 
     >>> round(compute_kl_bound(8), 3)
     1.204
+
+    Args:
+        n: number of candidates.
+
+    Returns:
+        log n - (n - 1)/n, in nats.
     """
     return math.log(n) - (n - 1) / n
 
 
 def build_results_table(winners: Sequence[BestCandidate]) -> Table:
-    """Compare the mean of all candidates with the mean of the best ones, for each reward.
+    """Compare the mean reward of all candidates with that of the best ones.
 
-    If there are several, the last row is for the combined reward. The interval is that of the gain, over prompts.
+    Args:
+        winners: the result of `select_best`, not empty.
+
+    Returns:
+        A table with a row for each reward and, if there are several, a last row for the combined reward. The 95%
+        interval is that of the gain, over prompts.
     """
-    comparison = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
-    prompts = [one.group.prompt.id for one in winners]
+    table = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
+    prompt_ids = [winner.group.prompt.id for winner in winners]
     names = list(winners[0].scored.parts)
-    for name in [*names, COMBINED] if len(names) > 1 else names:
-        top = [_read_reward(one.scored, name) for one in winners]
-        every = [fmean(_read_reward(scored, name) for scored in one.group.scored) for one in winners]
-        gain = paired_interval([t - e for t, e in zip(top, every, strict=True)], prompts)
+    if len(names) > 1:
+        names.append(COMBINED)
+    for name in names:
+        best_rewards = []
+        group_means = []
+        for winner in winners:
+            best_rewards.append(_get_reward(winner.scored, name))
+            group_means.append(fmean(_get_reward(scored, name) for scored in winner.group.scored))
+        gains = [best - mean for best, mean in zip(best_rewards, group_means, strict=True)]
+        gain = paired_interval(gains, prompt_ids)
         interval = f"{gain.low:.4g} to {gain.high:.4g}" if gain.count > 1 else "one prompt: none"
-        mean = round(fmean(every), 9) + 0.0  # standardized values have a mean of 0, up to rounding errors
-        comparison.add_row(name, f"{mean:.4g}", f"{fmean(top):.4g}", f"{gain.mean:+.4g}", interval)
-    return comparison
+        # Standardized values have a mean of 0, up to rounding errors. Adding 0.0 turns -0.0 into 0.0.
+        overall_mean = round(fmean(group_means), 9) + 0.0
+        table.add_row(name, f"{overall_mean:.4g}", f"{fmean(best_rewards):.4g}", f"{gain.mean:+.4g}", interval)
+    return table
 
 
-def _read_reward(scored: ScoredSample, name: str) -> float:
+def _get_reward(scored: ScoredSample, name: str) -> float:
     return reward_key(scored) if name == COMBINED else scored.parts.get(name, math.nan)
 
 
 def format_summary(groups: Sequence[Group]) -> str:
-    """Describe in one line the number of candidates, those without a score, and the KL bound."""
+    """Summarize a best-of-N search.
+
+    Args:
+        groups: the result of `generate_candidates`, not empty.
+
+    Returns:
+        One line with the number of candidates, how many were pruned or could not be scored, and the KL bound.
+    """
     n = len(groups[0].samples)
-    pruned = sum(scored.sample.pruned is not None for group in groups for scored in group.samples)
-    failed = sum(n - len(group.scored) for group in groups) - pruned
-    empty = sum(not group.scored for group in groups)
-    parts = [f"best of {n}, {len(groups)} times: {n * len(groups)} candidates"]
-    if pruned:
-        parts.append(f"{pruned} pruned before they were finished")
-    if failed:
-        parts.append(f"{failed} without a score")
-    if empty:
-        parts.append(f"{empty} of {len(groups)} images skipped because no candidate has a score")
+    num_pruned = 0
+    for group in groups:
+        num_pruned += sum(scored.sample.pruned is not None for scored in group.samples)
+    num_failed = sum(n - len(group.scored) for group in groups) - num_pruned
+    num_empty_groups = sum(not group.scored for group in groups)
+    clauses = [f"best of {n}, {len(groups)} times: {n * len(groups)} candidates"]
+    if num_pruned:
+        clauses.append(f"{num_pruned} pruned before they were finished")
+    if num_failed:
+        clauses.append(f"{num_failed} without a score")
+    if num_empty_groups:
+        clauses.append(f"{num_empty_groups} of {len(groups)} images skipped because no candidate has a score")
     bound = f"KL(best of {n} || model) <= log {n} - {n - 1}/{n} = {compute_kl_bound(n):.3f} nats"
-    return f"{', '.join(parts)}; {bound}"
+    return f"{', '.join(clauses)}; {bound}"

@@ -1,9 +1,9 @@
-"""Build the objects of a run from its configuration. Only this file knows all of them."""
+"""Build the objects of a run from its configuration. This is the only module that depends on all of them."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from operator import attrgetter
@@ -20,10 +20,12 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.registry import ALGORITHMS, POLICIES, validate_options
 from raftdiff.core.reward import DifferentiableReward, Reward
+from raftdiff.core.types import Prompt
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.distributed import detect_lost_peers
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.memory import OffloadManager
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import shard_model, should_shard
 from raftdiff.storage.cache import Cache
@@ -45,16 +47,20 @@ if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
     from raftdiff.pipelines.sampler import PipelineSampler
 
+    from .prompt_writer import PromptWriter
+
 logger = logging.getLogger(__name__)
 
 
 class InputCounts(NamedTuple):
-    """How much a run reads before its model loads."""
+    """The sizes of a run's inputs, which are known before the model is loaded."""
 
     prompts: int
+    """Number of training prompts."""
     held_out: int
+    """Number of evaluation prompts."""
     data: int
-    """The user's own examples."""
+    """Number of examples in `data.path`."""
 
 
 @block_hub_kernels()
@@ -72,119 +78,173 @@ def build(
     """Build everything that a run needs. Cheap checks come first, before any weights are loaded.
 
     Args:
+        config: the settings of the run.
         pipeline: a loaded pipeline to align instead of `config.model.path`.
         rewards: Reward objects by name, used instead of registered ones.
         allow_code: whether names like `module:Class` may be imported.
-        trains: False for a run that is only evaluated, which needs no prompts to train on.
-        before_loading: called once prompts and data are checked. What it raises ends the run.
+        trains: False for a run that is only evaluated, which needs no training prompts.
+        display: receives progress and messages. By default, messages go to the log.
+        before_loading: called after prompts and data are checked, and before the model is loaded. Its exceptions
+            propagate.
+
+    Returns:
+        The run, to pass to `run_rounds`. Its `config` has the resolved dtypes in place of `auto`.
+
+    Raises:
+        ConfigError: a setting is invalid, or incompatible with the model, the algorithm or the device.
+        DataError: the prompts or the data cannot be used.
+        WeightsError: a model cannot be loaded.
     """
-    live = rewards or {}
-    has_user_objects = bool(live) or pipeline is not None
+    reward_objects = rewards or {}
+    is_user_pipeline = pipeline is not None
+    has_user_objects = bool(reward_objects) or is_user_pipeline
+    display = display or LoggingDisplay()
+
+    # Checks and inputs that need no weights.
     accelerator = build_accelerator(config)
-    split = should_shard(accelerator)
-    algorithm = check_run(config, pipeline=pipeline, live=live, split=split, allow_code=allow_code)
+    sharded = should_shard(accelerator)
+    algorithm = check_run(config, pipeline=pipeline, live=reward_objects, split=sharded, allow_code=allow_code)
     trains_on_prompts = algorithm.trains_on != "data"
     prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=trains_on_prompts)
-    display = display or LoggingDisplay()
     if not config.evaluation.prompts and held_out != prompts:
         total = len(prompts) + len(held_out)
         display.log(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
-    compute_device = resolve_device(config, accelerator, None if split else pipeline)
-    device = str(compute_device)
-    config = resolve_dtypes(config, compute_device, live=live, allow_code=allow_code)
-    if pipeline is None and config.model.modality == "image":
-        from raftdiff.pipelines.pipeline_utils import prepare_attention
+    device = resolve_device(config, accelerator, None if sharded else pipeline)
+    config = resolve_dtypes(config, device, live=reward_objects, allow_code=allow_code)
+    if not is_user_pipeline:
+        _configure_backends(config, device, display)
+    data_summary = find_user_data(config, algorithm, accelerator)
+    num_examples = 0 if data_summary is None else data_summary.num_examples
+    before_loading(algorithm, InputCounts(len(prompts), len(held_out), num_examples))
+    per_round = config.prompts.per_round
+    if trains_on_prompts and per_round and per_round < len(prompts):
+        display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
+    _log_ignored_settings(config, algorithm, display)
+    writer = _build_prompt_writer(config, prompts, held_out, device)
 
-        prepare_attention(config.model.attention, compute_device, DTYPES[config.model.dtype])
-    if compute_device.type == "cuda" and pipeline is None:
-        weights, precision = config.model.quantization or config.model.dtype, config.training.precision
-        display.log(f"on {torch.cuda.get_device_name(compute_device)}: weights in {weights}, training in {precision}")
-        torch.set_float32_matmul_precision("high")  # TF32 for what stays in fp32
-        # Convolutions try their algorithms once for each size, which pays off if sizes repeat.
-        torch.backends.cudnn.benchmark = config.data is None or not config.data.aspect_ratio_buckets
-    found = find_user_data(config, algorithm, accelerator)
-    before_loading(algorithm, InputCounts(len(prompts), len(held_out), found[0] if found else 0))
-    if (most := config.prompts.per_round) and most < len(prompts) and algorithm.trains_on != "data":
-        display.log(f"each round takes {most} of the {len(prompts):,} prompts (prompts.per_round)")
-    if algorithm.noise_level is None:
-        ignores = f"algorithm {config.algorithm.name} ignores sampling"
-        steps = config.sampling.num_inference_steps
-        if config.trajectory_length != steps and algorithm.trains_on != "rollouts":
-            display.log(f"{ignores}.trajectory_steps: images take {steps} steps")
-        if config.sampling.trajectory_sampler != "sde":
-            display.log(f"{ignores}.trajectory_sampler, which is for policy-gradient")
-    writer = None
-    if config.prompts.writer is not None:
-        from .prompt_writer import PromptWriter
-
-        writer = PromptWriter(config.prompts.writer, held_out=held_out, seed=config.seed, device=device)
-        writer.check(prompts)  # its weights load later
-    # A large model may not fit on the device as a whole, unless it is quantized, which happens on the device.
-    is_user_pipeline = pipeline is not None
-    in_parts = pipeline is None and not config.model.quantization
-    if in_parts:
-        pipeline = load_model(config.model.model_copy(update={"device": "auto"}))
-    elif pipeline is None:
-        pipeline = load_model(config.model, device)
-    offloading = None
-    if can_offload(config, algorithm):
-        offloading = build_offloading(config.model, pipeline, compute_device, is_user_pipeline=is_user_pipeline)
-    if in_parts and not split:
-        move_pipeline_to_device(pipeline, config.model, compute_device, offloading)
+    # The policy and the teacher.
+    pipeline, offloading = _prepare_pipeline(config, algorithm, pipeline, device, sharded=sharded)
     cache = Cache(config.output)
     if accelerator.is_main_process:
         cache.trim(config.cache_gb * 1e9)
     policy = build_policy(
         config,
         pipeline,
-        device=compute_device,
+        device=device,
         value_head=algorithm.value_head,
         encodings=lambda encoder: cache.open(f"prompts-{encoder}", f"prompts encoded for {config.model.path}"),
     )
-    if start := config.adapter.init_from:
-        compared = "it" if config.adapter.reference == "start" else "the base model without it"
-        display.log(f"training starts from the LoRA {start}, and evaluations compare with {compared}")
-    teacher = _build_teacher(config, policy, algorithm, "cpu" if split else device, compute_device)
+    initial_lora = config.adapter.init_from
+    if initial_lora:
+        baseline = "it" if config.adapter.reference == "start" else "the base model without it"
+        display.log(f"training starts from the LoRA {initial_lora}, and evaluations compare with {baseline}")
+    teacher = _build_teacher(config, policy, load_device="cpu" if sharded else str(device), compute_device=device)
     policy.check_run(algorithm, teacher)
     policy.check_prompts([*prompts, *held_out])
-    if split:
+    if sharded:
         for sampler in (policy, teacher):
             if sampler is not None and sampler.denoiser is not None:
                 shard_model(sampler, accelerator)
+
+    # The rewards and the diversity metric.
     if offloading is not None:
         offloading.offload()  # the text encoders have been used, and reward models load onto the GPU
-    make = partial(build_reward, device=device, live=live, allow_code=allow_code)
-    trained, measured = [*map(make, config.rewards)], [*map(make, config.evaluation.held_out_rewards)]
+    make_reward = partial(build_reward, device=str(device), live=reward_objects, allow_code=allow_code)
+    trained_rewards = [make_reward(reward) for reward in config.rewards]
+    held_out_rewards = [make_reward(reward) for reward in config.evaluation.held_out_rewards]
     features = None
     if config.evaluation.lpips is not None:
         from raftdiff.reward_models.lpips import Lpips
 
-        features = Lpips(config.evaluation.lpips, device=device)
+        features = Lpips(config.evaluation.lpips, device=str(device))
     if offloading is not None:
-        scorers = [weighted.reward for weighted in (*trained, *measured)]
+        scorers = [weighted.reward for weighted in (*trained_rewards, *held_out_rewards)]
         register_frozen_models(offloading, [policy, teacher], [*scorers, features])
-    data, held_out_data, fingerprint = read_user_data(found, config, policy, algorithm, display, cache, accelerator)
+
+    data, held_out_data, data_fingerprint = read_user_data(
+        data_summary, config, policy, algorithm, display, cache, accelerator
+    )
     return Run(
         config=config,
         policy=policy,
         algorithm=algorithm,
-        rewards=trained,
-        held_out_rewards=measured,
+        rewards=trained_rewards,
+        held_out_rewards=held_out_rewards,
         features=features,
         prompts=prompts,
         held_out=held_out,
         data=data,
         held_out_data=held_out_data,
-        data_fingerprint=fingerprint,
+        data_fingerprint=data_fingerprint,
         teacher=teacher,
         writer=writer,
         accelerator=accelerator,
         offloading=offloading or nullcontext(),
         display=display,
         track=build_tracker(config, accelerator),
-        load_snippet=_load_line(config, policy),
+        load_snippet=_build_load_snippet(config, policy),
         has_user_objects=has_user_objects,
     )
+
+
+def _configure_backends(config: RunConfig, device: torch.device, display: Display) -> None:
+    """Prepare the attention backend and set torch's global CUDA flags, for a model that raftdiff loads."""
+    if config.model.modality == "image":
+        from raftdiff.pipelines.pipeline_utils import prepare_attention
+
+        prepare_attention(config.model.attention, device, DTYPES[config.model.dtype])
+    if device.type == "cuda":
+        gpu_name = torch.cuda.get_device_name(device)
+        weight_format = config.model.quantization or config.model.dtype
+        display.log(f"on {gpu_name}: weights in {weight_format}, training in {config.training.precision}")
+        torch.set_float32_matmul_precision("high")  # TF32 for what stays in fp32
+        # cuDNN benchmarks its convolution algorithms once for each input size, which pays off if sizes repeat.
+        torch.backends.cudnn.benchmark = config.data is None or not config.data.aspect_ratio_buckets
+
+
+def _log_ignored_settings(config: RunConfig, algorithm: Algorithm, display: Display) -> None:
+    """Log the trajectory settings that have no effect, if the algorithm does not train on trajectories."""
+    if algorithm.noise_level is not None:
+        return
+    name = config.algorithm.name
+    steps = config.sampling.num_inference_steps
+    if config.trajectory_length != steps and algorithm.trains_on != "rollouts":
+        display.log(f"algorithm {name} ignores sampling.trajectory_steps: images take {steps} steps")
+    if config.sampling.trajectory_sampler != "sde":
+        display.log(f"algorithm {name} ignores sampling.trajectory_sampler, which is for policy-gradient")
+
+
+def _build_prompt_writer(
+    config: RunConfig, prefixes: Sequence[Prompt], held_out: Sequence[Prompt], device: torch.device
+) -> PromptWriter | None:
+    """Build and check the prompt writer, if one is configured. Its weights are loaded on first use."""
+    if config.prompts.writer is None:
+        return None
+    from .prompt_writer import PromptWriter
+
+    writer = PromptWriter(config.prompts.writer, held_out=held_out, seed=config.seed, device=str(device))
+    writer.check(prefixes)
+    return writer
+
+
+def _prepare_pipeline(
+    config: RunConfig, algorithm: Algorithm, pipeline: object, device: torch.device, *, sharded: bool
+) -> tuple[object, OffloadManager | None]:
+    """Load the pipeline unless the user passed one, and set up offloading."""
+    is_user_pipeline = pipeline is not None
+    # A large model may not fit on the device all at once, so it is loaded on the CPU and moved component by component.
+    # Quantization happens on the device, so a quantized model is loaded there directly.
+    load_on_cpu = not is_user_pipeline and not config.model.quantization
+    if load_on_cpu:
+        pipeline = load_model(config.model.model_copy(update={"device": "auto"}))
+    elif not is_user_pipeline:
+        pipeline = load_model(config.model, str(device))
+    offloading = None
+    if can_offload(config, algorithm):
+        offloading = build_offloading(config.model, pipeline, device, is_user_pipeline=is_user_pipeline)
+    if load_on_cpu and not sharded:
+        move_pipeline_to_device(pipeline, config.model, device, offloading)
+    return pipeline, offloading
 
 
 def check_run(
@@ -195,108 +255,151 @@ def check_run(
     split: bool = False,
     allow_code: bool = False,
 ) -> Algorithm:
-    """Build the algorithm, and check everything that needs neither weights nor the device of the run.
+    """Build the algorithm, and run all checks that need neither weights nor the device of the run.
 
     Args:
-        pipeline, live, allow_code: as in `build`, with `live` for its `rewards`.
-        split: whether weights are split over processes.
+        config: the settings of the run.
+        pipeline: a loaded pipeline to align instead of `config.model.path`.
+        live: Reward objects by name, used instead of registered ones.
+        split: whether the weights are sharded across processes (FSDP).
+        allow_code: whether names like `module:Class` may be imported.
+
+    Returns:
+        The algorithm.
+
+    Raises:
+        ConfigError: a setting is invalid, or incompatible with another.
     """
     if key := find_url_with_password(config.model_dump(mode="json")):
         raise ConfigError(
-            f"{key} has a password, which the run folder would keep: leave only the name before the @, and set the "
-            "password in the environment (docs/troubleshooting.md#passwords)"
+            f"{key} has a password, which would be saved in the run folder: leave only the name before the @, and set "
+            "the password in the environment (docs/troubleshooting.md#passwords)"
         )
     algorithm = build_algorithm(config, allow_code=allow_code)
-    rolls_out = algorithm.trains_on == "rollouts"
-    for reward in (*config.rewards, *config.evaluation.held_out_rewards):
-        built = (live or {}).get(reward.name)
-        kind: type[Reward] = type(built) if built else resolve_reward_class(reward, allow_code=allow_code)[0]
-        if rolls_out and reward in config.rewards and reward.weight:
-            if not issubclass(kind, DifferentiableReward):
-                raise ConfigError(
-                    f"algorithm {config.algorithm.name} follows the gradient of its rewards, and {reward.name} has "
-                    "none: give it weight 0, or choose a differentiable reward (docs/rewards.md#gradients)"
-                )
-            kind.check_gradients(reward.options)
-    check_policy_supported(algorithm, config.algorithm.name, POLICIES.load(config.model.modality))
+    name = config.algorithm.name
+    uses_reward_gradients = algorithm.trains_on == "rollouts"
+    _check_rewards(config, live or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
+    check_policy_supported(algorithm, name, POLICIES.load(config.model.modality))
     if split and config.sampling.vllm:
-        raise ConfigError("sampling.vllm does not work with weights that are split over processes; remove it")
+        raise ConfigError("sampling.vllm does not support sharded weights (FSDP); remove it")
     if pipeline is not None:
-        named = [name for name in WEIGHT_SETTINGS if name not in ("path", "revision", "variant")]
-        if given := [name for name in named if getattr(config.model, name)]:
-            raise ConfigError(
-                f"model.{given[0]} is for models that raftdiff loads: change this {type(pipeline).__name__} before, "
-                "and leave the setting out"
-            )
-    _check_quantization(config, pipeline, split)
+        _check_user_pipeline(config, pipeline)
+    _check_quantization(config, pipeline, sharded=split)
     if config.adapter.init_from:
         from raftdiff.pipelines.lora.read import find_initial_lora
 
         find_initial_lora(config.adapter)
-    if config.adapter.text_encoders and (split or rolls_out):
-        reason = "weights are split over processes (FSDP)" if split else f"algorithm is {config.algorithm.name}"
+    if config.adapter.text_encoders and (split or uses_reward_gradients):
+        reason = "weights are sharded (FSDP)" if split else f"algorithm is {name}"
         raise ConfigError(f"adapter.text_encoders: text encoders cannot be trained if the {reason}; remove it")
-    if split and rolls_out:
-        raise ConfigError(
-            f"algorithm {config.algorithm.name} needs the whole model in each process: launch it without FSDP"
-        )
+    if split and uses_reward_gradients:
+        raise ConfigError(f"algorithm {name} needs the whole model in each process: launch it without FSDP")
     return algorithm
 
 
-def _load_line(config: RunConfig, policy: PipelinePolicy) -> str:
-    """The Python that loads the trained adapter into the pipeline `pipe`, after the LoRAs that its base includes."""
-    loras = config.model.loras if config.adapter.method != "full" else ()
-    merged = [f"raftdiff.load_lora(pipe, {lora.path!r}, {lora.weight:g})" for lora in loras]
-    return "; ".join([*["import raftdiff"][: len(merged)], *merged, policy.load_snippet(str(config.folder / "lora"))])
+def _check_rewards(
+    config: RunConfig, reward_objects: Mapping[str, Reward], *, needs_gradients: bool, allow_code: bool
+) -> None:
+    """Validate the names and options of all rewards, and that the trained ones are differentiable if needed."""
+    for reward in (*config.rewards, *config.evaluation.held_out_rewards):
+        reward_class: type[Reward]
+        if reward.name in reward_objects:
+            reward_class = type(reward_objects[reward.name])
+        else:
+            reward_class, _ = resolve_reward_class(reward, allow_code=allow_code)
+        is_trained = reward in config.rewards and reward.weight != 0
+        if needs_gradients and is_trained:
+            if not issubclass(reward_class, DifferentiableReward):
+                raise ConfigError(
+                    f"algorithm {config.algorithm.name} follows the gradient of its rewards, and {reward.name} has "
+                    "none: give it weight 0, or choose a differentiable reward (docs/rewards.md#gradients)"
+                )
+            reward_class.check_gradients(reward.options)
 
 
-def _check_quantization(config: RunConfig, pipeline: object, split: bool) -> None:
-    """Raise ConfigError if the weights cannot be quantized in this run, or would take more memory than otherwise."""
+def _check_user_pipeline(config: RunConfig, pipeline: object) -> None:
+    """Reject settings that apply only while raftdiff loads the model."""
+    for name in WEIGHT_SETTINGS:
+        if name not in ("path", "revision", "variant") and getattr(config.model, name):
+            raise ConfigError(
+                f"model.{name} is for models that raftdiff loads: modify this {type(pipeline).__name__} before you "
+                "pass it, and remove the setting"
+            )
+
+
+def _build_load_snippet(config: RunConfig, policy: PipelinePolicy) -> str:
+    """Return a line of Python that loads the LoRAs of the base model into `pipe`, and then the trained adapter."""
+    statements = []
+    if config.model.loras and config.adapter.method != "full":
+        statements.append("import raftdiff")
+        for lora in config.model.loras:
+            statements.append(f"raftdiff.load_lora(pipe, {lora.path!r}, {lora.weight:g})")
+    statements.append(policy.load_snippet(str(config.folder / "lora")))
+    return "; ".join(statements)
+
+
+def _check_quantization(config: RunConfig, pipeline: object, *, sharded: bool) -> None:
+    """Raise ConfigError if the weights cannot be quantized in this run, or if that would save no memory."""
     from raftdiff.pipelines.lora.files import get_quantized_format
     from raftdiff.pipelines.pipeline_utils import get_denoiser
 
-    wanted, denoiser = config.model.quantization, get_denoiser(pipeline)
-    if pipeline is not None and wanted:
+    quantization = config.model.quantization
+    denoiser = get_denoiser(pipeline)
+    if pipeline is not None and quantization:
         raise ConfigError(
-            f"model.quantization: {wanted} is for models that raftdiff loads; load this {type(pipeline).__name__} with "
-            "a quantization_config, and leave the setting out"
+            f"model.quantization: {quantization} is for models that raftdiff loads; load this "
+            f"{type(pipeline).__name__} with a quantization_config, and remove the setting"
         )
-    if split and (wanted or (denoiser is not None and get_quantized_format(denoiser))):
-        raise ConfigError("quantized weights cannot be split over processes: launch without --use_fsdp")
-    if wanted in ("int8", "fp8") and not config.model.gradient_checkpointing:
+    if sharded:
+        is_quantized = quantization or (denoiser is not None and get_quantized_format(denoiser))
+        if is_quantized:
+            raise ConfigError("quantized weights cannot be sharded: launch without --use_fsdp")
+    if quantization in ("int8", "fp8") and not config.model.gradient_checkpointing:
         raise ConfigError(
-            f"model.quantization: {wanted} saves memory only with model.gradient_checkpointing: true, because the "
-            "backward pass needs all weights in 16 bits otherwise"
+            f"model.quantization: {quantization} saves memory only with model.gradient_checkpointing: true, because "
+            "the backward pass needs all weights in 16 bits otherwise"
         )
 
 
 def _build_teacher(
-    config: RunConfig, policy: PipelinePolicy, algorithm: Algorithm, place: str, device: torch.device
+    config: RunConfig, policy: PipelinePolicy, *, load_device: str, compute_device: torch.device
 ) -> Sampler | None:
-    """Build the model that samples instead of the policy, if the configuration has one.
-
-    Its weights are loaded to `place`; it computes on `device`.
-    """
+    """Build the model that samples instead of the policy, if one is configured."""
     if config.algorithm.teacher is None:
         return None
     if not config.algorithm.is_served:
-        own = {name: ModelConfig.model_fields[name].default for name in WEIGHT_SETTINGS}
-        model = config.model.model_copy(update={**own, "path": config.algorithm.teacher, "device": "auto"})
-        return build_sampler(config, load_model(model, place), device=device)
+        # The settings that describe the policy's weights do not apply to the teacher.
+        defaults = {name: ModelConfig.model_fields[name].default for name in WEIGHT_SETTINGS}
+        model = config.model.model_copy(update={**defaults, "path": config.algorithm.teacher, "device": "auto"})
+        return build_sampler(config, load_model(model, load_device), device=compute_device)
     from raftdiff.pipelines.language.policy import LanguagePolicy
     from raftdiff.pipelines.language.served import ServedModel
 
-    assert isinstance(policy, LanguagePolicy)  # the configuration allows an address only for texts
+    assert isinstance(policy, LanguagePolicy)  # the configuration allows a URL only for language models
     return ServedModel(config, policy)
 
 
 def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:
-    """Build the configured algorithm and check that the rest of the configuration fits it."""
-    kind = ALGORITHMS.load(config.algorithm.name, allow_code=allow_code)
-    where, page = f"algorithm.options: {config.algorithm.name}", "docs/extending.md#an-algorithm"
-    algorithm = kind(**validate_options(kind, config.algorithm.options, where, page=page))
+    """Build the configured algorithm, and check that the other settings are compatible with it.
+
+    Args:
+        config: the settings of the run.
+        allow_code: whether names like `module:Class` may be imported.
+
+    Returns:
+        The algorithm, constructed with `algorithm.options`.
+
+    Raises:
+        ConfigError: the name or an option is unknown, or a setting is incompatible with the algorithm.
+    """
     name = config.algorithm.name
-    if unused := [key for key in INCOMPATIBLE_SETTINGS[algorithm.trains_on] if attrgetter(key)(config)]:
+    algorithm_class = ALGORITHMS.load(name, allow_code=allow_code)
+    options = validate_options(
+        algorithm_class, config.algorithm.options, f"algorithm.options: {name}", page="docs/extending.md#an-algorithm"
+    )
+    algorithm = algorithm_class(**options)
+    unused = [key for key in INCOMPATIBLE_SETTINGS[algorithm.trains_on] if attrgetter(key)(config)]
+    if unused:
         raise ConfigError(f"algorithm {name} trains only on {algorithm.trains_on}: remove {' and '.join(unused)}")
     if config.sampling.samples_per_prompt < algorithm.min_samples_per_prompt:
         raise ConfigError(
@@ -310,34 +413,58 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
     if config.data and config.data.eval_fraction and not algorithm.pairs:
         raise ConfigError(f"data.eval_fraction is for preferences, and algorithm {name} trains on none: remove it")
     algorithm.validate(config)
-    if pruning := config.sampling.pruning:
-        count = config.sampling.samples_per_prompt
-        needed = algorithm.num_samples_needed(count)
-        if needed >= count:
-            raise ConfigError(
-                f"algorithm {config.algorithm.name} with these options needs all samples of a prompt: remove "
-                "sampling.pruning (docs/algorithms.md#pruning lists what it is for)"
-            )
-        if pruning != "auto" and pruning[-1].keep < needed:
-            raise ConfigError(
-                f"sampling.pruning finishes {pruning[-1].keep} of a prompt's samples, but algorithm "
-                f"{config.algorithm.name} with these options needs {needed}: raise the last `keep`"
-            )
+    _check_pruning(config, algorithm)
     return algorithm
 
 
-def check_policy_supported(algorithm: Algorithm, name: str, policy: type[Policy]) -> None:
-    """Raise ConfigError if the algorithm cannot train such a policy."""
-    if algorithm.supported_policies and not issubclass(policy, algorithm.supported_policies):
-        needed = " or ".join(need.__name__ for need in algorithm.supported_policies)
+def _check_pruning(config: RunConfig, algorithm: Algorithm) -> None:
+    """Raise ConfigError if pruning would leave fewer samples than the algorithm needs."""
+    pruning = config.sampling.pruning
+    if not pruning:
+        return
+    name = config.algorithm.name
+    num_samples = config.sampling.samples_per_prompt
+    num_needed = algorithm.num_samples_needed(num_samples)
+    if num_needed >= num_samples:
         raise ConfigError(
-            f"algorithm {name} with these options trains policies of the kind {needed}, and {policy.__name__} is none: "
-            "choose another algorithm, or another model.modality"
+            f"algorithm {name} with these options needs all samples of a prompt: remove sampling.pruning "
+            "(docs/algorithms.md#pruning lists what it is for)"
+        )
+    if pruning != "auto" and pruning[-1].keep < num_needed:
+        raise ConfigError(
+            f"sampling.pruning finishes {pruning[-1].keep} of a prompt's samples, but algorithm {name} with these "
+            f"options needs {num_needed}: raise the last `keep`"
+        )
+
+
+def check_policy_supported(algorithm: Algorithm, name: str, policy: type[Policy]) -> None:
+    """Check that an algorithm can train a class of policies.
+
+    Args:
+        algorithm: the algorithm.
+        name: its name, for the error message.
+        policy: the class of the policy.
+
+    Raises:
+        ConfigError: the algorithm has `supported_policies`, and the class inherits from none of them.
+    """
+    if algorithm.supported_policies and not issubclass(policy, algorithm.supported_policies):
+        supported = " or ".join(policy_class.__name__ for policy_class in algorithm.supported_policies)
+        raise ConfigError(
+            f"algorithm {name} with these options supports only {supported}, not {policy.__name__}: choose another "
+            "algorithm, or another model.modality"
         )
 
 
 def load_model(model: ModelConfig, device: str = "cpu") -> Any:
-    """Load the pipeline that `model` names, or the language model with its tokenizer, onto its device.
+    """Load a diffusers pipeline, or a language model with its tokenizer.
+
+    Args:
+        model: the `model` section of the configuration.
+        device: the device to load it on if `model.device` is `auto`.
+
+    Returns:
+        The pipeline, or a `LanguageModel`.
 
     Raises:
         WeightsError: the model is missing, incomplete, or not in safetensors.
@@ -346,13 +473,18 @@ def load_model(model: ModelConfig, device: str = "cpu") -> Any:
 
 
 def build_sampler(config: RunConfig, pipeline: Any, *, device: torch.device | None = None) -> PipelineSampler:
-    """Build what only samples from a model that `load_model` returned, with the settings of `config`.
+    """Wrap a model for sampling only, without an adapter to train.
 
     Args:
-        device: where it will compute, if its weights are not there yet.
+        config: the settings of the run.
+        pipeline: the result of `load_model`.
+        device: the device that it will compute on, if its weights are not there yet.
+
+    Returns:
+        The sampler for `model.modality`.
 
     Raises:
-        ConfigError: a setting does not fit the model.
+        ConfigError: a setting is incompatible with the model.
     """
     return POLICIES.load(config.model.modality).sampler.from_config(config, pipeline, device=device)
 
@@ -365,18 +497,25 @@ def build_policy(
     value_head: bool = False,
     encodings: Callable[[str], Path] | None = None,
 ) -> PipelinePolicy:
-    """Build the policy from a model that `load_model` returned and the settings of the run.
+    """Wrap a model as a trainable policy.
 
     Args:
-        device: where the policy will compute, if its weights are not there yet.
-        value_head: `Algorithm.value_head`.
-        encodings: returns a folder for encoded prompts, see `DiffusionSampler.from_config`.
+        config: the settings of the run.
+        pipeline: the result of `load_model`.
+        device: the device that the policy will compute on, if its weights are not there yet.
+        value_head: whether to add a value head, see `Algorithm.value_head`.
+        encodings: returns the cache folder for prompt embeddings, see `DiffusionSampler.from_config`.
+
+    Returns:
+        The policy for `model.modality`, or a `ServedPolicy` if `sampling.vllm` is set.
 
     Raises:
-        ConfigError: a setting does not fit the model.
+        ConfigError: a setting is incompatible with the model.
     """
-    kind = POLICIES.load(config.model.modality)
+    policy_class = POLICIES.load(config.model.modality)
     if config.sampling.vllm:
-        from raftdiff.pipelines.language.served_policy import ServedPolicy as kind
-    head = {"value_head": True} if value_head else {}
-    return kind.from_config(config, pipeline, device=device, encodings=encodings, **head)
+        from raftdiff.pipelines.language.served_policy import ServedPolicy
+
+        policy_class = ServedPolicy
+    options = {"value_head": True} if value_head else {}  # not every policy takes this argument
+    return policy_class.from_config(config, pipeline, device=device, encodings=encodings, **options)

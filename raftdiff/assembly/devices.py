@@ -1,4 +1,4 @@
-"""The processes and devices of a run, and which models leave the GPU while they are not used (`model.offload`)."""
+"""Choose the processes, devices and dtypes of a run, and set up CPU offloading (`model.offload`)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_fla
 
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AutoDtype, Dtype, ModelConfig, RewardConfig
+from raftdiff.config.sections import ModelConfig, RewardConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.policy import Sampler
@@ -26,22 +26,28 @@ from raftdiff.runtime.precision import cpu_has_bf16, resolve_dtype
 logger = logging.getLogger(__name__)
 
 WORLD_SIZE_VARIABLES = ("WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")  # torchrun, MPI
-AUTO_OFFLOAD_FRACTION = 1 / 4  # of the GPU's memory: from there on `offload: auto` offloads
+AUTO_OFFLOAD_FRACTION = 1 / 4  # `offload: auto` offloads if the weights exceed this fraction of GPU memory
 
 
 def build_accelerator(config: RunConfig) -> Accelerator:
-    """Create the object that connects the processes of this run.
+    """Create the Accelerator that connects the processes of a run.
+
+    Args:
+        config: the settings of the run.
+
+    Returns:
+        The accelerator. Several processes run on CPUs if `model.device` is `cpu`, or if there is no suitable GPU.
 
     Raises:
-        ConfigError: the run was launched with DeepSpeed, or the processes that the launcher started are not connected.
+        ConfigError: the run was launched with DeepSpeed, or accelerate did not connect all launched processes.
     """
     if parse_flag_from_env("ACCELERATE_USE_DEEPSPEED"):
         raise ConfigError(
-            "DeepSpeed wraps the model in an engine of its own, which pipelines cannot call: to split the weights, "
+            "DeepSpeed wraps the model in its own engine, which pipelines cannot call: to shard the weights, "
             "launch with --use_fsdp --fsdp_version 2 instead of --use_deepspeed"
         )
-    launched = get_int_from_env(WORLD_SIZE_VARIABLES, 1)
-    if launched == 1:
+    world_size = get_int_from_env(WORLD_SIZE_VARIABLES, 1)
+    if world_size == 1:
         if _is_single_process_fallback():
             logger.warning(
                 "`accelerate launch` was asked for several processes or machines, but started one process that trains "
@@ -49,17 +55,17 @@ def build_accelerator(config: RunConfig) -> Accelerator:
             )
         # accelerate keeps its first settings for all later runs in a process, so a single process sets no device.
         return Accelerator()
-    # accelerate connects processes on CPUs only if it is told to. torch cannot connect them on Apple's GPUs.
+    # accelerate connects processes on CPUs only with cpu=True. torch cannot connect them on Apple's GPUs.
     gpu = torch.accelerator.current_accelerator(check_available=True)
     use_cpu = config.model.device == "cpu" or gpu is None or gpu.type == "mps"
-    # The others wait while the main process copies a run folder, which can take longer than torch's 10 minutes.
+    # The other ranks wait while the main process copies a run folder, which can exceed torch's default of 10 minutes.
     timeout = InitProcessGroupKwargs(timeout=timedelta(hours=6))
     accelerator = Accelerator(cpu=use_cpu, kwargs_handlers=[timeout])
-    if accelerator.num_processes != launched:
+    if accelerator.num_processes != world_size:
         raise ConfigError(
-            f"the launcher started {launched} processes (WORLD_SIZE), but accelerate connected "
+            f"the launcher started {world_size} processes (WORLD_SIZE), but accelerate connected "
             f"{accelerator.num_processes}: launch with torchrun, and on CPUs set ACCELERATE_USE_CPU=1 if your script "
-            "creates an Accelerator of its own"
+            "creates its own Accelerator"
         )
     return accelerator
 
@@ -71,48 +77,74 @@ def _is_single_process_fallback() -> bool:
     return from_accelerate and "MASTER_ADDR" in os.environ and "WORLD_SIZE" not in os.environ
 
 
-def _usable(wanted: str, where: str, advice: str) -> torch.device:
+def _check_device(name: str, subject: str, remedy: str) -> torch.device:
+    """Return the device with its index, or raise ConfigError if no tensor can be created on it."""
     try:
-        return torch.empty(0, device=wanted).device
+        return torch.empty(0, device=name).device
     except (RuntimeError, AssertionError) as error:  # AssertionError: torch is built without CUDA
         reason = str(error).split("\n")[0]
-        raise ConfigError(f"{where} cannot be used here ({reason}); {advice}") from error
+        raise ConfigError(f"{subject} cannot be used here ({reason}); {remedy}") from error
 
 
 def get_reward_device(reward: RewardConfig) -> torch.device | None:
-    """The device in the options of a reward, if they have one. Raises ConfigError if it does not exist."""
-    wanted = reward.options.get("device")
-    return None if wanted is None else _usable(str(wanted), f"rewards: {reward.name}: device {wanted!r}", "remove it")
+    """Get the device that the options of a reward name.
+
+    Args:
+        reward: the configuration of the reward.
+
+    Returns:
+        The device, or None if the options have no `device`.
+
+    Raises:
+        ConfigError: the device is not available.
+    """
+    requested = reward.options.get("device")
+    if requested is None:
+        return None
+    return _check_device(str(requested), f"rewards: {reward.name}: device {requested!r}", "remove it")
 
 
 def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object = None) -> torch.device:
-    """Choose the device for the models of this process: that of a loaded pipeline, otherwise `model.device`.
+    """Choose the device for the models of this process.
+
+    Args:
+        config: the settings of the run.
+        accelerator: provides the device for `model.device: auto`.
+        pipeline: a pipeline that the user has loaded, if any.
+
+    Returns:
+        The device of the pipeline if there is one, otherwise `model.device`.
 
     Raises:
-        ConfigError: the device does not exist or belongs to another process, or fp16 is set without a GPU.
+        ConfigError: the device is unavailable or belongs to another process, or fp16 is set without a GPU.
     """
-    where, wanted = f"model.device: {config.model.device!r}", config.model.device
-    if pipeline is not None:
+    if pipeline is None:
+        requested = config.model.device
+        subject = f"model.device: {requested!r}"
+    else:
         from raftdiff.pipelines.pipeline_utils import get_device
 
-        wanted = str(get_device(pipeline))
-        where = f"{type(getattr(pipeline, 'transformer', pipeline)).__name__} is on {wanted}, which"
+        requested = str(get_device(pipeline))
+        model = getattr(pipeline, "transformer", pipeline)
+        subject = f"{type(model).__name__} is on {requested}, which"
     process_device = torch.empty(0, device=accelerator.device).device  # adds the index, which accelerate may omit
-    device = process_device if wanted == "auto" else _usable(wanted, where, "set it to auto")
+    device = process_device if requested == "auto" else _check_device(requested, subject, "set it to auto")
     if accelerator.num_processes > 1 and device != process_device:
         raise ConfigError(
-            f"{where} is a single device, but each process needs its own, this one {process_device}: set model.device "
-            "to auto, or move the pipeline to accelerate.Accelerator().device"
+            f"{subject} is a single device, but each process needs its own ({process_device} for this one): set "
+            "model.device to auto, or move the pipeline to accelerate.Accelerator().device"
         )
-    precisions = {config.training.precision} | ({config.model.dtype} if pipeline is None else set())
+    precisions = {config.training.precision}
+    if pipeline is None:
+        precisions.add(config.model.dtype)
     if device.type == "cpu" and "fp16" in precisions:
         raise ConfigError(
             "fp16 needs a GPU, but this model is on the CPU: set model.dtype and training.precision to bf16 or fp32"
         )
     if device.type == "cpu" and "bf16" in precisions and not cpu_has_bf16():
         logger.warning(
-            "this processor has no instructions for bf16, which makes the run many times slower: leave out model.dtype "
-            "and training.precision, or set them to fp32"
+            "this CPU has no instructions for bf16, which makes the run many times slower: remove model.dtype and "
+            "training.precision, or set them to fp32"
         )
     return device
 
@@ -120,49 +152,68 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
 def resolve_dtypes(
     config: RunConfig, device: torch.device, *, live: Collection[str] = (), allow_code: bool = False
 ) -> RunConfig:
-    """Replace `auto` data types in the settings by those that suit the device, for the models of rewards too.
+    """Replace `auto` dtypes with those that are fast on the device, and choose the dtypes of reward models.
 
-    A run keeps the data types that it was started with, which its config.yaml has, also on another device.
+    A resumed run keeps the dtypes in its config.yaml, even on another device.
 
     Args:
-        live: the names of rewards that are given as objects, which have their own.
+        config: the settings of the run.
+        device: the device of the run.
+        live: the names of rewards that are passed as objects. Their dtypes are left alone.
+        allow_code: whether names like `module:Class` may be imported.
+
+    Returns:
+        The updated settings, or `config` itself if neither `model.dtype` nor `training.precision` is `auto`.
     """
     if "auto" not in (config.model.dtype, config.training.precision):
         return config
-    started = _started(config)
+    saved = _load_existing_config(config)
 
-    def settle(reward: RewardConfig) -> RewardConfig:
+    def with_dtype(reward: RewardConfig) -> RewardConfig:
         if reward.name in live or "dtype" in reward.options:
             return reward
-        if started is not None:
-            every = (*started.rewards, *started.evaluation.held_out_rewards)
-            dtype = next((r.options.get("dtype") for r in every if r.reported_name == reward.reported_name), None)
-        elif (dtype := resolve_dtype("auto", get_reward_device(reward) or device)) != "fp32":
-            takes = inspect.signature(REWARDS.load(reward.name, allow_code=allow_code)).parameters
-            dtype = dtype if "dtype" in takes else None
+        if saved is not None:
+            dtype = _get_saved_reward_dtype(reward, saved)
         else:
+            dtype = _choose_reward_dtype(reward, device, allow_code=allow_code)
+        if not dtype:
             return reward
-        return reward.model_copy(update={"options": reward.options | {"dtype": dtype}}) if dtype else reward
+        return reward.model_copy(update={"options": reward.options | {"dtype": dtype}})
 
-    def choose(dtype: AutoDtype, before: AutoDtype) -> Dtype:
-        return resolve_dtype(before if dtype == "auto" else dtype, device)
-
-    before = started or config
-    model = config.model.model_copy(update={"dtype": choose(config.model.dtype, before.model.dtype)})
-    precision = choose(config.training.precision, before.training.precision)
-    changes = {
-        "model": model,
-        "training": config.training.model_copy(update={"precision": precision}),
-        "rewards": [*map(settle, config.rewards)],
-        "evaluation": config.evaluation.model_copy(
-            update={"held_out_rewards": [*map(settle, config.evaluation.held_out_rewards)]}
-        ),
-    }
+    model_dtype = config.model.dtype
+    if model_dtype == "auto" and saved is not None:
+        model_dtype = saved.model.dtype
+    precision = config.training.precision
+    if precision == "auto" and saved is not None:
+        precision = saved.training.precision
+    model = config.model.model_copy(update={"dtype": resolve_dtype(model_dtype, device)})
+    training = config.training.model_copy(update={"precision": resolve_dtype(precision, device)})
+    rewards = [with_dtype(reward) for reward in config.rewards]
+    held_out_rewards = [with_dtype(reward) for reward in config.evaluation.held_out_rewards]
+    evaluation = config.evaluation.model_copy(update={"held_out_rewards": held_out_rewards})
+    changes = {"model": model, "training": training, "rewards": rewards, "evaluation": evaluation}
     return config.model_copy(update=changes)
 
 
-def _started(config: RunConfig) -> RunConfig | None:
-    """The settings of the run in the folder, or None if there is none that can be read."""
+def _get_saved_reward_dtype(reward: RewardConfig, saved: RunConfig) -> object:
+    """Return the `dtype` option that the reward has in the saved settings, or None."""
+    for saved_reward in (*saved.rewards, *saved.evaluation.held_out_rewards):
+        if saved_reward.reported_name == reward.reported_name:
+            return saved_reward.options.get("dtype")
+    return None
+
+
+def _choose_reward_dtype(reward: RewardConfig, device: torch.device, *, allow_code: bool) -> str | None:
+    """Return the 16-bit dtype for the reward's device, or None if it has none or the reward takes no `dtype`."""
+    dtype = resolve_dtype("auto", get_reward_device(reward) or device)
+    if dtype == "fp32":
+        return None
+    reward_class = REWARDS.load(reward.name, allow_code=allow_code)
+    return dtype if "dtype" in inspect.signature(reward_class).parameters else None
+
+
+def _load_existing_config(config: RunConfig) -> RunConfig | None:
+    """Load the config.yaml in the run folder. Returns None if it is missing or invalid."""
     try:
         return load_config(config.folder / "config.yaml")
     except RaftdiffError:
@@ -178,28 +229,45 @@ def get_default_device() -> str:
 
 
 def can_offload(config: RunConfig, algorithm: Algorithm) -> bool:
-    """Whether models can leave the GPU. Gradients that pass text encoders, or the VAE and rewards, need them there."""
+    """Check whether the frozen models of a run can be offloaded to the CPU.
+
+    Args:
+        config: the settings of the run.
+        algorithm: the algorithm of the run.
+
+    Returns:
+        False if gradients flow through the text encoders, or through the VAE and the rewards. They must then stay on
+        the GPU.
+    """
     return algorithm.trains_on != "rollouts" and not config.adapter.text_encoders
 
 
 def build_offloading(
     model: ModelConfig, pipeline: object, device: torch.device, *, is_user_pipeline: bool
 ) -> OffloadManager | None:
-    """Decide whether frozen models are offloaded while they are not used.
+    """Set up offloading of frozen models, as `model.offload` specifies.
 
     Args:
-        is_user_pipeline: Whether the caller loaded the pipeline, and so gets all of it back on the GPU.
+        model: the `model` section of the configuration.
+        pipeline: the loaded pipeline. With `offload: auto`, the size of its weights decides.
+        device: the device of the run.
+        is_user_pipeline: whether the caller loaded the pipeline, and so gets all of it back on the GPU.
+
+    Returns:
+        A manager that has no models yet, or None if nothing is offloaded.
 
     Raises:
-        ConfigError: they should, but the device is not an NVIDIA GPU.
+        ConfigError: `model.offload` is `stages`, but the device is not an NVIDIA GPU.
     """
     if device.type != "cuda":
         if model.offload == "stages":
-            raise ConfigError(f"model.offload: stages makes room on an NVIDIA GPU, not on {device.type}; leave it out")
+            raise ConfigError(f"model.offload: stages needs an NVIDIA GPU, not {device.type}; remove it")
         return None
     if model.offload == "auto":
-        weights = sum(weight.nbytes for part in list_modules(pipeline) for weight in part.parameters())
-        offload = weights > AUTO_OFFLOAD_FRACTION * torch.cuda.get_device_properties(device).total_memory
+        weight_bytes = 0
+        for component in list_modules(pipeline):
+            weight_bytes += sum(weight.nbytes for weight in component.parameters())
+        offload = weight_bytes > AUTO_OFFLOAD_FRACTION * torch.cuda.get_device_properties(device).total_memory
     else:
         offload = model.offload != "none"
     return OffloadManager(device, restore_pipeline=is_user_pipeline) if offload else None
@@ -208,17 +276,26 @@ def build_offloading(
 def move_pipeline_to_device(
     pipeline: object, model: ModelConfig, device: torch.device, offloading: OffloadManager | None
 ) -> None:
-    """Move a pipeline that was loaded to the CPU to its device. With offloading, the device needs no room for all parts
-    at once."""
+    """Move a pipeline from the CPU to its device, one component at a time.
+
+    Args:
+        pipeline: the pipeline or language model.
+        model: the `model` section of the configuration.
+        device: the device of the run.
+        offloading: if given, each frozen component is offloaded before the next is moved, so they need not fit on the
+            device together.
+    """
     from raftdiff.pipelines.pipeline_utils import get_denoiser
 
     denoiser = get_denoiser(pipeline)
-    others = [part for part in list_modules(pipeline) if part is not denoiser]
-    for part in others if model.offload != "components" else ():  # those are moved when the policy is built
-        part.to(device)
-        if offloading is not None:
-            offloading.add([part], "pipeline")
-            offloading.offload()
+    if model.offload != "components":  # otherwise they are moved when the policy is built
+        for component in list_modules(pipeline):
+            if component is denoiser:
+                continue
+            component.to(device)
+            if offloading is not None:
+                offloading.add([component], "pipeline")
+                offloading.offload()
     if denoiser is not None:
         denoiser.to(device)
 
@@ -226,7 +303,13 @@ def move_pipeline_to_device(
 def register_frozen_models(
     offloading: OffloadManager, samplers: Iterable[Sampler | None], scorers: Iterable[Reward | Features | None]
 ) -> None:
-    """Let the models of rewards, text encoders and VAEs leave the GPU while a model samples or trains."""
+    """Register reward models, text encoders and VAEs to be offloaded while a denoiser samples or trains.
+
+    Args:
+        offloading: the manager to register them with.
+        samplers: the policy and the teacher. None is skipped.
+        scorers: the rewards and the feature extractor. None is skipped.
+    """
     for sampler in samplers:
         if sampler is not None and sampler.denoiser is not None:
             offloading.offload_before(sampler.denoiser)

@@ -24,7 +24,7 @@ from .rewards import build_reward
 
 
 class GeneratedImageReward(Reward):
-    """How well images that a frozen image model generates from the text score on other rewards.
+    """A text reward that generates images from the text with a frozen model, and scores them with image rewards.
 
     The score is the weighted sum of the rewards, averaged over the images of the text, which is also their prompt. The
     noise of an image depends on the id of the sample, so the same sample always has the same images.
@@ -49,11 +49,17 @@ class GeneratedImageReward(Reward):
         """Load the image model and the rewards.
 
         Args:
-            rewards: written as for a run (`name`, `weight`, `options`). Their raw values are added up.
-            model: `shapes`, a folder in diffusers format, or a hub id.
+            rewards: the image rewards, as in a run's configuration (`name`, `weight`, `options`). They are not
+                standardized.
+            model: `shapes`, a folder in diffusers format, or a Hub id.
+            steps: number of denoising steps.
             guidance: guidance scale, 1 for none; None for the pipeline's default.
             size: height and width of the images in pixels; None for the pipeline's default.
+            images_per_text: number of images to average over, 1 or more.
             batch_size: number of images generated at once.
+            dtype: the dtype of the image model.
+            device: the device of the image model and the rewards.
+            name: the name that reports show.
 
         Raises:
             ConfigError: an option is out of range, or a reward is unknown or scores texts.
@@ -74,7 +80,7 @@ class GeneratedImageReward(Reward):
             if weighted.reward.modality == "text":
                 raise ConfigError(f"the reward {name} needs rewards of images, but {weighted.reward.name} scores texts")
         self._sampler = build_sampler(config, load_model(config.model, device))
-        self.weights_from = f"pictures of {model}"
+        self.weights_from = f"pictures of {model}"  # recorded in checkpoints
         # The denoiser is not offloaded, because the sampler computes on its device.
         models = self._sampler.other_modules()
         for weighted in self._rewards:
@@ -82,15 +88,25 @@ class GeneratedImageReward(Reward):
         self.models = models
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each text, float32 [B], NaN if one of its images could not be generated or scored.
+        """Score each text by its generated images.
+
+        Args:
+            samples: the B text samples.
+
+        Returns:
+            float32 [B], NaN if one of the text's images could not be generated or scored.
 
         Raises:
             DataError: a sample has no text.
         """
-        rows = [(sample, k) for sample in samples for k in range(self._images_per_text)]
-        prompts = [Prompt(text=get_text(sample).strip()) for sample, _ in rows]
-        seeds = [derive_sample_seed(0, 0, sample.id, k) for sample, k in rows]
+        prompts = []
+        seeds = []
+        for sample in samples:
+            for index in range(self._images_per_text):
+                prompts.append(Prompt(text=get_text(sample).strip()))
+                seeds.append(derive_sample_seed(0, 0, sample.id, index))
         images = self._sampler.sample(prompts, seeds)
-        scored = score_samples(images, self._rewards, combine="sum", max_failed=1.0)
-        values = [float("nan") if s.reward is None else s.reward for s in scored]
-        return torch.tensor(values).view(len(samples), self._images_per_text).mean(1)
+        scored_images = score_samples(images, self._rewards, combine="sum", max_failed=1.0)
+        values = [float("nan") if scored.reward is None else scored.reward for scored in scored_images]
+        reward_BK = torch.tensor(values).view(len(samples), self._images_per_text)
+        return reward_BK.mean(1)

@@ -1,4 +1,4 @@
-"""The prompts of a run, with the pictures that its model needs."""
+"""Load the prompts of a run with the input images that its model needs, and hold some out for evaluation."""
 
 from __future__ import annotations
 
@@ -15,25 +15,39 @@ from raftdiff.data.prompts import PromptSource, load_prompts
 
 logger = logging.getLogger(__name__)
 
-SETTINGS = ("negative_prompt", "width", "height", "seed", "steps", "num_inference_steps", "guidance_scale", "cfg_scale")
-"""Columns of other programs that set how a single image is generated. Options begin with `--`."""
-NO_PROMPTS: tuple[list[str], ...] = ([], [""])  # sources for a model that reads none
-MASKS = 100  # read before the model loads; a wrong column shows in the first ones
+# Columns with which other programs configure a single image. Their inline options begin with `--`.
+PER_PROMPT_SETTINGS = (
+    "negative_prompt",
+    "width",
+    "height",
+    "seed",
+    "steps",
+    "num_inference_steps",
+    "guidance_scale",
+    "cfg_scale",
+    "weights",
+)
+EMPTY_SOURCES: tuple[list[str], ...] = ([], [""])  # for unconditional models
+NUM_CHECKED_MASKS = 100  # read before the model loads; a wrong column shows in the first ones
 
 HELD_OUT_FRACTION = 0.2
-MIN_HELD_OUT = 8  # intervals over fewer prompts say little
+MIN_HELD_OUT = 8  # confidence intervals over fewer prompts are too wide to be useful
 MAX_HELD_OUT = 48  # as many as the presets evaluate on
 
 
 def build_prompts(
     config: RunConfig, pipeline: object = None, *, trains: bool = True, trains_on_prompts: bool = True
 ) -> tuple[list[Prompt], list[Prompt]]:
-    """Load the prompts to train on and those to evaluate on. If none are held out, they are the same.
+    """Load the training and evaluation prompts of a run.
 
     Args:
+        config: the settings of the run.
         pipeline: the pipeline, if it is loaded already.
-        trains: False to only evaluate. Training prompts are then not read if others are held out.
+        trains: False to only evaluate. Training prompts are then not read if `evaluation.prompts` is set.
         trains_on_prompts: False if the algorithm trains only on the user's data, so that none need to be held out.
+
+    Returns:
+        The training prompts and the evaluation prompts. If none are held out, they are the same.
 
     Raises:
         ConfigError: every training prompt is also held out.
@@ -47,15 +61,15 @@ def build_prompts(
             return _split_prompts(prompts)
         return prompts, prompts
     held_out = load_model_prompts(config.evaluation.prompts, config.model, pipeline)
-    excluded = {p.id for p in held_out}
-    prompts = [p for p in prompts if p.id not in excluded]
+    held_out_ids = {prompt.id for prompt in held_out}
+    prompts = [prompt for prompt in prompts if prompt.id not in held_out_ids]
     if not prompts:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
     return prompts, held_out
 
 
 def _split_prompts(prompts: list[Prompt]) -> tuple[list[Prompt], list[Prompt]]:
-    """Split prompts into training and held-out ones. If there are too few, both are all of them."""
+    """Split prompts into training and held-out ones. If there are too few, both lists have all prompts."""
     num_held_out = min(int(HELD_OUT_FRACTION * len(prompts)), MAX_HELD_OUT)
     if num_held_out < MIN_HELD_OUT:
         return prompts, prompts
@@ -69,14 +83,20 @@ def _split_prompts(prompts: list[Prompt]) -> tuple[list[Prompt], list[Prompt]]:
 def load_model_prompts(
     source: PromptSource, model: ModelConfig, pipeline: object = None, *, varied: bool = False
 ) -> list[Prompt]:
-    """Load prompts with `load_prompts`, and the pictures that the model's pipeline takes. No weights are loaded.
+    """Load prompts with the input images that the model's pipeline takes. No weights are loaded.
 
     Args:
+        source: a list, a file or a registered source, see `load_prompts`.
+        model: the `model` section of the configuration.
         pipeline: the pipeline, if it is loaded already.
         varied: as in `load_prompts`.
 
+    Returns:
+        The distinct prompts, in order. An unconditional model has a single one, which only rewards read.
+
     Raises:
-        DataError: as in `load_prompts`, or a prompt lacks a picture or has one that does not fit.
+        ConfigError: an unconditional model is given several prompts.
+        DataError: as in `load_prompts`, or an input image is missing or unsuitable for the pipeline.
     """
     if model.modality == "text":
         return load_prompts(source, verbatim=True, varied=varied)
@@ -84,65 +104,94 @@ def load_model_prompts(
     from raftdiff.pipelines.diffusion.loading import get_pipeline_class
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments, list_required_images
 
-    kind = type(pipeline) if pipeline is not None else get_pipeline_class(model)
-    if kind is None:  # loading the model says why
-        return [Prompt(text="")] if source in NO_PROMPTS else load_prompts(source, varied=varied)
-    if is_unconditional(kind):
-        return _text_for_rewards(source, kind.__name__)
-    names = list_image_arguments(kind)
-    prompts = load_prompts(source, pictures=names, varied=varied)
+    pipeline_class = type(pipeline) if pipeline is not None else get_pipeline_class(model)
+    if pipeline_class is None:  # loading the model reports the reason
+        return [Prompt(text="")] if source in EMPTY_SOURCES else load_prompts(source, varied=varied)
+    pipeline_name = pipeline_class.__name__
+    if is_unconditional(pipeline_class):
+        return _load_unconditional_prompt(source, pipeline_name)
+    image_arguments = list_image_arguments(pipeline_class)
+    prompts = load_prompts(source, pictures=image_arguments, varied=varied)
     if unused := describe_unused_settings(prompts):
         logger.warning(
-            "%s: not used: %s; model.negative_prompt, model.height and the settings of sampling are for all prompts",
+            "%s: not used: %s; model.negative_prompt, model.height and the sampling settings apply to all prompts",
             source if isinstance(source, str) else "the list of prompts",
             unused,
         )
-    needed = [name for name in list_required_images(pipeline or kind) if name not in model.call_kwargs]
-    _check_pictures(prompts, names, needed, kind.__name__)
-    if "image" in names and not any(prompt.input_images for prompt in prompts):
-        logger.info("no prompt has an `image`: %s makes images from the texts alone", kind.__name__)
+    required = [name for name in list_required_images(pipeline or pipeline_class) if name not in model.call_kwargs]
+    for index, prompt in enumerate(prompts):
+        _check_image_arguments(prompt, image_arguments, required, pipeline_name)
+        _check_inpainting_mask(prompt, check_content=index < NUM_CHECKED_MASKS)
+    if "image" in image_arguments and not any(prompt.input_images for prompt in prompts):
+        logger.info("no prompt has an `image`: %s generates images from the texts alone", pipeline_name)
     return prompts
 
 
-def _text_for_rewards(source: PromptSource, pipeline: str) -> list[Prompt]:
-    """The only prompt of a model that reads none. Raises ConfigError if there are several."""
-    prompts = [Prompt(text="")] if source in NO_PROMPTS else load_prompts(source, limit=2)
+def _load_unconditional_prompt(source: PromptSource, pipeline_name: str) -> list[Prompt]:
+    """Load the single prompt of an unconditional model. Raises ConfigError if there are several."""
+    if source in EMPTY_SOURCES:
+        return [Prompt(text="")]
+    prompts = load_prompts(source, limit=2)
     if len(prompts) > 1:
         raise ConfigError(
-            f"{pipeline} reads no prompts, so it cannot tell several apart: give one text for the rewards to read "
+            f"{pipeline_name} is unconditional and reads no prompts: give one text for the rewards to read "
             "(prompts: [a photo of a car]), or none (prompts: [])"
         )
     return prompts
 
 
 def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
-    """Say how many prompts bring settings of their own, which are not used, and which. None if there are none."""
-    found = [
-        [name for name in prompt.metadata if name in (*SETTINGS, "weights") or name.startswith("--")]
-        for prompt in prompts
-    ]
-    if not any(found):
+    """Describe the per-prompt generation settings in the metadata, which raftdiff ignores.
+
+    Args:
+        prompts: the loaded prompts.
+
+    Returns:
+        A text such as `seed, width (in 3 of 4 prompts)`, or None if no prompt has such settings.
+    """
+    all_names: set[str] = set()
+    num_prompts = 0
+    for prompt in prompts:
+        names = [name for name in prompt.metadata if name in PER_PROMPT_SETTINGS or name.startswith("--")]
+        if names:
+            all_names.update(names)
+            num_prompts += 1
+    if not all_names:
         return None
-    return f"{', '.join(sorted(set().union(*found)))} (in {sum(map(bool, found)):,} of {len(prompts):,} prompts)"
+    return f"{', '.join(sorted(all_names))} (in {num_prompts:,} of {len(prompts):,} prompts)"
 
 
-def _check_pictures(prompts: Sequence[Prompt], names: Sequence[str], needed: Sequence[str], pipeline: str) -> None:
-    for number, prompt in enumerate(prompts):
-        pictures, problem = prompt.input_images, ""
-        if missing := [name for name in needed if name not in pictures]:
-            problem = (
-                f" has no `{missing[0]}`, and {pipeline} makes images from pictures: add a column `{missing[0]}` with "
-                "the path of an image file"
+def _check_image_arguments(
+    prompt: Prompt, accepted: Sequence[str], required: Sequence[str], pipeline_name: str
+) -> None:
+    """Raise DataError if the prompt lacks a required input image, or has one that the pipeline does not take."""
+    for name in required:
+        if name not in prompt.input_images:
+            raise DataError(
+                f"the prompt {truncate(prompt.text)!r} has no `{name}`, which {pipeline_name} requires: add a column "
+                f"`{name}` with the path of an image file"
             )
-        elif unknown := [name for name in pictures if name not in names]:
-            takes = f"takes {', '.join(names)}" if names else "takes no pictures"
-            problem = f" has a picture `{unknown[0]}`, but {pipeline} {takes}"
-        elif {"image", "mask_image"} <= pictures.keys():
-            [image, *_], [mask, *_] = pictures["image"], pictures["mask_image"]
-            if image.size != mask.size:
-                sizes = [f"{width}x{height}" for height, width in (image.size, mask.size)]
-                problem = f": its image has {sizes[0]} pixels and its mask {sizes[1]}; give them the same size"
-            elif number < MASKS:
-                check_mask(mask)
-        if problem:
-            raise DataError(f"the prompt {truncate(prompt.text)!r}{problem}")
+    for name in prompt.input_images:
+        if name not in accepted:
+            accepted_names = ", ".join(accepted) or "no input images"
+            raise DataError(
+                f"the prompt {truncate(prompt.text)!r} has an input image `{name}`, but {pipeline_name} takes "
+                f"{accepted_names}"
+            )
+
+
+def _check_inpainting_mask(prompt: Prompt, *, check_content: bool) -> None:
+    """Check the size of the prompt's mask, if it has one, and with `check_content` also its pixels."""
+    if "image" not in prompt.input_images or "mask_image" not in prompt.input_images:
+        return
+    image = prompt.input_images["image"][0]
+    mask = prompt.input_images["mask_image"][0]
+    if image.size != mask.size:
+        image_height, image_width = image.size
+        mask_height, mask_width = mask.size
+        raise DataError(
+            f"the prompt {truncate(prompt.text)!r}: its image has {image_width}x{image_height} pixels and its mask "
+            f"{mask_width}x{mask_height}; give them the same size"
+        )
+    if check_content:
+        check_mask(mask)

@@ -7,7 +7,6 @@ import inspect
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial
-from itertools import chain, count
 from typing import Any
 
 import torch
@@ -20,8 +19,25 @@ from raftdiff.core.reward import Reward, WeightedReward
 from .devices import get_reward_device
 
 
+def list_weighted_rewards(reward: object) -> tuple[list[object], list[float]]:
+    """Unpack the `reward` argument of `align` and `best_of`.
+
+    Args:
+        reward: a mapping from rewards to weights, or a single reward, which gets weight 1.
+
+    Returns:
+        The rewards and their weights, in the same order.
+    """
+    if isinstance(reward, Mapping):
+        return list(reward.keys()), list(reward.values())
+    return [reward], [1.0]
+
+
 def assign_reward_names(values: Sequence[object]) -> tuple[list[str], dict[str, Reward]]:
-    """Give each reward a unique name.
+    """Name each reward. Callables and Reward objects whose name is taken get a suffix: `-2`, `-3`, ...
+
+    Args:
+        values: registered names, callables `f(images, prompts) -> scores`, or Reward objects.
 
     Returns:
         The names in order, and the Reward objects of all values that are not registered names, by name.
@@ -31,24 +47,34 @@ def assign_reward_names(values: Sequence[object]) -> tuple[list[str], dict[str, 
     """
     taken = {value for value in values if isinstance(value, str)}
     names: list[str] = []
-    live: dict[str, Reward] = {}
+    reward_objects: dict[str, Reward] = {}
     for value in values:
         if isinstance(value, str):
             names.append(value)
             continue
-        built = as_reward(value)
-        numbered = chain([built.name], (f"{built.name}-{i}" for i in count(2)))
-        names.append(next(free for free in numbered if free not in taken))
-        live[names[-1]] = built
-        taken.add(names[-1])
-    return names, live
+        reward = as_reward(value)
+        name = reward.name
+        number = 1
+        while name in taken:
+            number += 1
+            name = f"{reward.name}-{number}"
+        names.append(name)
+        taken.add(name)
+        reward_objects[name] = reward
+    return names, reward_objects
 
 
 def as_reward(value: object) -> Reward:
-    """Return a Reward unchanged, and wrap a callable `f(images, prompts) -> scores` as one.
+    """Convert a value to a Reward.
+
+    Args:
+        value: a Reward, or a callable `f(images, prompts) -> scores`.
+
+    Returns:
+        The Reward itself, or a `FunctionReward` that is named after the callable.
 
     Raises:
-        ConfigError: the value is neither.
+        ConfigError: the value is neither a Reward nor a callable.
     """
     from raftdiff.reward_models.function import FunctionReward
 
@@ -64,41 +90,63 @@ def as_reward(value: object) -> Reward:
 def build_reward(
     reward: RewardConfig, *, device: str = "cpu", live: Mapping[str, Reward] | None = None, allow_code: bool = False
 ) -> WeightedReward:
-    """Build a configured reward, with the name that reports show.
+    """Build a reward from its configuration.
+
+    Args:
+        reward: the name, weight and options of the reward.
+        device: the device for its models, unless its options name another.
+        live: existing Reward objects by name, used instead of registered ones. They are not modified.
+        allow_code: whether names like `module:Class` may be imported.
+
+    Returns:
+        The reward with its weight, under the name that reports show.
 
     Raises:
-        ConfigError: the name or an option is unknown.
+        ConfigError: the name or an option is unknown, the device is unavailable, or the class is not a Reward.
     """
-    built = (live or {}).get(reward.name)
-    if built is None:
-        kind, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
-        own = get_reward_device(reward)
-        built = kind(**options)
-        if not isinstance(built, Reward):
+    instance = (live or {}).get(reward.name)
+    if instance is None:
+        reward_class, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
+        reward_device = get_reward_device(reward)
+        instance = reward_class(**options)
+        if not isinstance(instance, Reward):
             raise ConfigError(f"rewards: {reward.name} is not a Reward; its class must inherit from raftdiff.Reward")
-        if own is not None and _differ(own, torch.device(device)):
-            built.is_remote = True
-    frames = reward.frames or built.frames
-    if (built.name, built.frames) != (reward.reported_name, frames):
-        built = copy.copy(built)
-        built.name, built.frames = reward.reported_name, frames
-    return WeightedReward(reward=built, weight=reward.weight)
+        if reward_device is not None and not _is_same_device(reward_device, torch.device(device)):
+            instance.is_remote = True
+    frames = reward.frames or instance.frames
+    if instance.name != reward.reported_name or instance.frames != frames:
+        instance = copy.copy(instance)
+        instance.name = reward.reported_name
+        instance.frames = frames
+    return WeightedReward(reward=instance, weight=reward.weight)
 
 
 def resolve_reward_class(
     reward: RewardConfig, *, device: str = "cpu", allow_code: bool = False
 ) -> tuple[Any, dict[str, object]]:
-    """Find the class of a configured reward, and check its options. No weights are loaded.
+    """Look up the class of a reward and validate its options, without loading weights.
+
+    Args:
+        reward: the name and options of the reward.
+        device: the default for the `device` argument, if the class has one.
+        allow_code: whether names like `module:Class` may be imported.
+
+    Returns:
+        The class, and the keyword arguments to construct it with.
 
     Raises:
         ConfigError: the name or an option is unknown.
     """
-    kind = REWARDS.load(reward.name, allow_code=allow_code)
-    options = ({"device": device} if "device" in inspect.signature(kind).parameters else {}) | reward.options
-    return kind, validate_options(kind, options, f"rewards: {reward.name}", page="docs/rewards.md")
+    reward_class = REWARDS.load(reward.name, allow_code=allow_code)
+    options: dict[str, object] = {}
+    if "device" in inspect.signature(reward_class).parameters:
+        options["device"] = device
+    options.update(reward.options)
+    return reward_class, validate_options(reward_class, options, f"rewards: {reward.name}", page="docs/rewards.md")
 
 
-def _differ(device: torch.device, other: torch.device) -> bool:
-    """Whether these are two devices. One without an index is the same as any of its type."""
-    indices = {device.index, other.index} - {None}
-    return device.type != other.type or len(indices) > 1
+def _is_same_device(first: torch.device, second: torch.device) -> bool:
+    """Compare two devices. A device without an index matches any device of its type."""
+    if first.type != second.type:
+        return False
+    return first.index is None or second.index is None or first.index == second.index

@@ -458,6 +458,6 @@ def test_settings_under_which_another_policy_would_be_trained_are_refused(settin
 
 
 def test_it_needs_a_model_with_values():
-    with pytest.raises(ConfigError, match="algorithm ppo .* kind TextPolicy, and DiffusionPolicy is none"):
+    with pytest.raises(ConfigError, match="algorithm ppo .* TextPolicy, not DiffusionPolicy"):
         check_policy_supported(Ppo(), "ppo", DiffusionPolicy)
     check_policy_supported(Ppo(), "ppo", Writer)

@@ -133,7 +133,7 @@ def test_below_the_anchor_raft_learns_the_base_models_prediction(family: str):
 @pytest.mark.parametrize("option", ["norm_weight", "anchor_below"])
 def test_texts_have_no_penalty_on_the_norm_and_no_anchor(tmp_path, option: str):
     config = text_config(tmp_path, rewards=[{"name": "length"}], algorithm={"options": {option: 0.1}})
-    with pytest.raises(ConfigError, match="raft with these options trains policies of the kind ImagePolicy"):
+    with pytest.raises(ConfigError, match="raft .* only ImagePolicy"):
         check_run(config)
 
 

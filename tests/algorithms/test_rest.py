@@ -190,7 +190,7 @@ def test_gold_weighs_by_the_reward_scaled_over_all_prompts_and_the_worst_of_all_
 def test_gold_is_for_policies_with_tokens():
     assert Rest(loss_type="gold").supported_policies == (TextPolicy,) and Rest().supported_policies == ()
     check_policy_supported(Rest(loss_type="gold"), "rest", LanguagePolicy)
-    with pytest.raises(ConfigError, match="algorithm rest .* kind TextPolicy, and DiffusionPolicy is none"):
+    with pytest.raises(ConfigError, match="algorithm rest .* TextPolicy, not DiffusionPolicy"):
         check_policy_supported(Rest(loss_type="gold"), "rest", DiffusionPolicy)
 
 

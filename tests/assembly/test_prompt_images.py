@@ -22,7 +22,7 @@ WHITE, BLACK = (Image.new("RGB", (8, 8), color) for color in ("white", "black"))
         (
             QwenImageEditPipeline,
             {},
-            "has no `image`, and QwenImageEditPipeline makes images from pictures: add a",
+            "has no `image`, which QwenImageEditPipeline",
         ),
         (StableDiffusionInpaintPipeline, {"image": WHITE}, "has no `mask_image`"),
         (
@@ -44,7 +44,7 @@ def test_a_picture_for_a_pipeline_that_takes_none_is_refused(tmp_path, monkeypat
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     [prompt] = prompts.load_prompts([{"prompt": "snow", "image": WHITE}], pictures=["image"])
     monkeypatch.setattr(loading, "get_pipeline_class", lambda model: StableDiffusionPipeline)
-    with pytest.raises(DataError, match="has a picture `image`, but StableDiffusionPipeline takes ip_adapter_image"):
+    with pytest.raises(DataError, match="`image`, but StableDiffusionPipeline takes ip_adapter_image"):
         prompts.load_model_prompts([prompt], ModelConfig())
 
 

@@ -24,7 +24,7 @@ DPO = {"name": "dpo", "options": {"source": "offline", "beta": 4.0}}
 @pytest.fixture
 def encoded(monkeypatch, tmp_path) -> Path:
     """A file with a line for each image that any process encodes. Parts of the data have two pairs."""
-    monkeypatch.setattr(user_data, "PART", 2)
+    monkeypatch.setattr(user_data, "EXAMPLES_PER_SHARD", 2)
     log = tmp_path / "encoded"
     log.touch()
     encode = DiffusionPolicy.encode_outputs

@@ -63,9 +63,9 @@ def test_what_is_empty_repeated_held_out_or_unreadable_is_written_again_with_the
 def test_an_opening_that_gets_no_prompt_is_left_out_with_a_warning_and_none_at_all_is_an_error(caplog):
     texts = {"A": ["a cat"], "B": ["a cat"] * MAX_ATTEMPTS, "C": ["", *["a cat"] * MAX_ATTEMPTS]}
     assert [p.text for p in generate_prompts(told(texts), [A, B, C], round=3, seed=5)] == ["a cat"]
-    warning = "2 of 3 openings have no prompt after 8 attempts each (rejected texts: 15 repeated, 1 empty)"
+    warning = "2 of 3 prefixes have no prompt after 8 attempts each (rejected texts: 15 repeated, 1 empty)"
     assert f"round 3: {warning}; the round has 1 prompts" in caplog.text
-    with pytest.raises(DataError, match=r"round 3: 1 of 1 openings .*: 8 held out\); use other openings"):
+    with pytest.raises(DataError, match=r"round 3: 1 of 1 .*: 8 held out\).*prompts\.writer"):
         generate_prompts(told(texts), [B], excluded={"a cat"}, round=3, seed=5)
 
 

@@ -119,7 +119,7 @@ def test_own_texts_are_scored_selected_and_mixed_in_like_own_pictures(tmp_path):
 
 
 def test_what_a_language_model_cannot_do_is_said_before_it_is_loaded(tmp_path):
-    with pytest.raises(ConfigError, match="algorithm nft .* kind ImagePolicy, and LanguagePolicy is none"):
+    with pytest.raises(ConfigError, match="algorithm nft .* ImagePolicy, not LanguagePolicy"):
         text_run(text_config(tmp_path, algorithm={"name": "nft"}, training={"ema_decay": 0.5}))
     with pytest.raises(ConfigError, match="the prompt 'a a a .* does not fit"):
         text_run(text_config(tmp_path, evaluation={"prompts": ["a " * 60]}))

@@ -160,7 +160,7 @@ def test_a_flawed_picture_is_never_the_best():
         policy, PROMPTS, [in_order(1, 2)], n=2, seeds=1
     )  # which sees those of the other prompt alone
     assert [one.scored.sample.prompt.text for one in select_best(groups)] == ["a blue square"]
-    with pytest.raises(ScoringError, match="the first flaw: black image"):
+    with pytest.raises(ScoringError, match="invalid sample: black image"):
         generate_candidates(policy, PROMPTS[:1], [in_order()], n=2, seeds=1)
 
 

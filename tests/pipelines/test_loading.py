@@ -166,7 +166,7 @@ def test_a_users_picture_is_encoded_by_an_offloaded_vae():
 def test_offloading_on_the_cpu_is_refused():
     with refused(r"model\.offload: this pipeline is on the CPU.*; set it to none"):
         configure_pipeline(build("sd-eps"), ModelConfig(offload="components"))
-    with refused(r"model\.offload: stages makes room on an NVIDIA GPU, not on cpu; leave it out"):
+    with refused(r"model\.offload: stages .* not cpu.*"):
         build_offloading(ModelConfig(offload="stages"), build("sd-eps"), torch.device("cpu"), is_user_pipeline=True)
 
 

@@ -239,7 +239,7 @@ def test_what_quantized_weights_cannot_do_is_refused_before_they_load(tmp_path: 
     with refused(r"model\.quantization: int8 is for models that raftdiff loads; load this StableDiffusionPipeline .*"):
         build(tiny_config(tmp_path, model=int8), rewards=rewards, pipeline=tiny_pipeline())
     monkeypatch.setattr("raftdiff.assembly.build.should_shard", lambda accelerator: True)
-    with refused(r"quantized weights cannot be split over processes: launch without --use_fsdp"):
+    with refused(r"quantized weights .* --use_fsdp"):
         build(tiny_config(tmp_path, model=int8), rewards=rewards)
 
 

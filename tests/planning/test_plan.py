@@ -422,4 +422,4 @@ def test_the_command_takes_settings_as_train_does(tmp_path, monkeypatch):
         "plan", "run.yaml", "--preset", "demo", "--no-probe"
     )
     ppo = run_cli_failing("plan", "--no-probe", "--algorithm.name=ppo")
-    assert "algorithm ppo" in ppo and "policies of the kind TextPolicy" in ppo
+    assert "algorithm ppo" in ppo and "only TextPolicy" in ppo

@@ -1,0 +1,1 @@
+"""LoRA adapters: attaching, saving, reading and merging them."""

@@ -1,4 +1,4 @@
-"""The contract of what training changes in a model: a LoRA, or all weights."""
+"""The interface of the trainable part of a model: a LoRA, or all weights."""
 
 from __future__ import annotations
 
@@ -16,71 +16,90 @@ from .files import hash_base_weights
 
 
 class Adapter(ABC):
-    """The trained parameters of a denoiser or a language model."""
+    """The trainable parameters of a denoiser or a language model.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`.
+        name: the name of the component to adapt, such as `unet` or `transformer`.
+
+    Attributes:
+        denoiser: the module `pipeline.<name>`.
+        fingerprint: a short hash that identifies the base model.
+    """
 
     def __init__(self, pipeline: DiffusionPipeline, name: str):
-        """Adapt the module `pipeline.<name>`."""
-        self.pipeline, self.name = pipeline, name
+        self.pipeline = pipeline
+        self.name = name
         self.denoiser = getattr(pipeline, name)
         self.fingerprint = hash_base_weights(self.denoiser)
-        """A short hash that identifies the base model."""
 
     def parameters(self) -> list[torch.nn.Parameter]:
-        """The parameters that training changes, in a fixed order."""
+        """Return the trainable parameters, in a fixed order."""
         return [p for p in self.denoiser.parameters() if p.requires_grad]
 
     @abstractmethod
     def disabled(self) -> AbstractContextManager[None]:
-        """Switch to the base model while the context is open."""
+        """Return a context manager that switches to the base model."""
 
     def reference(self) -> AbstractContextManager[None]:
-        """Switch to the model that the trained one is compared with while the context is open."""
+        """Return a context manager that switches to the reference model, by default the base model."""
         return self.disabled()
 
     def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Make passes without gradients faster while the context is open, see `PipelineSampler.sampling`."""
+        """Return a context manager that speeds up passes without gradients. See `PipelineSampler.sampling`."""
         return nullcontext()
 
     @abstractmethod
     def state(self) -> dict[str, torch.Tensor]:
-        """The trained tensors by name. They share memory with the model."""
+        """Return the trainable tensors by name. They share memory with the model."""
 
     @abstractmethod
     def load_state(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Load tensors under the names of `state`."""
+        """Load tensors into the adapter.
+
+        Args:
+            state: the tensors, under the names that the method `state` uses.
+        """
 
     def gather(self) -> None:
-        """Collect trained weights that are split over processes in the main one, for `save`. All must call it."""
+        """Gather sharded trainable weights on the main process, for `save`. All processes must call this."""
         return None
 
     @abstractmethod
     def save(self, path: Path, metadata: Mapping[str, str], *, format: LoraFormat, dtype: torch.dtype) -> list[str]:
-        """Write the adapter.
+        """Save the adapter.
 
         Args:
-            path: a folder; a file in the format `kohya`.
-            metadata: goes into the file's header, beside the base model's fingerprint.
+            path: the output folder, or the output file for the format `kohya`.
+            metadata: entries for the file's header, in addition to the base model's fingerprint.
+            format: `diffusers` or `kohya`. `diffusers` means peft's format if diffusers has none for the model.
+            dtype: the dtype of a LoRA's weights in the file.
 
         Returns:
-            The layers that are missing from the file because the format has no names for them.
+            The layers that were skipped because the format has no names for them.
 
         Raises:
-            ConfigError: the format does not exist for this model.
+            ConfigError: the format does not support this model.
         """
 
     @abstractmethod
     def check(self, path: Path, draw: Callable[[], torch.Tensor], without: Collection[str] = ()) -> None:
-        """Load what `save` wrote to `path`, and compare it with the model.
+        """Reload a saved adapter, and compare it with the trained one.
 
         Args:
+            path: the path that was passed to `save`.
             draw: computes the model's output for a fixed input.
-            without: the layers that `save` left out.
+            without: the layers that `save` skipped.
 
         Raises:
-            WeightsError: the file holds something else than what was trained; the message says where.
+            WeightsError: the saved adapter differs from the trained one. The message reports where.
             Exception: whatever a library raises for a file that it cannot load.
         """
 
     @abstractmethod
     def load_snippet(self, path: str) -> str:
-        """The Python that loads the adapter saved to `path` into the pipeline `pipe`."""
+        """Return Python code that loads the saved adapter into a pipeline named `pipe`.
+
+        Args:
+            path: the path of the saved adapter.
+        """

@@ -1,4 +1,4 @@
-"""Adding a LoRA to a pipeline, beside its weights or merged into them, and taking it off again."""
+"""Load a LoRA into a pipeline, as an adapter or merged into its weights, and remove a policy's LoRA."""
 
 from __future__ import annotations
 
@@ -27,60 +27,72 @@ from .read import read_lora
 
 logger = logging.getLogger(__name__)
 
-MIN_MERGED_FRACTION = 0.95  # of the change of a LoRA that is merged
+MIN_MERGED_FRACTION = 0.95  # warn if less of a LoRA's update survives rounding to the dtype of the weights
 
 
 def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> None:
-    """Merge a LoRA into the weights of a pipeline, which can then get the LoRA of a policy like any other.
+    """Merge a LoRA into the weights of a pipeline, so that a policy can train a new LoRA on top of it.
 
-    Warns as `attach_lora` does, and if the weights are too coarse for the LoRA.
+    Logs the warnings of `read_lora`, and another if rounding to the dtype of the weights loses part of the update.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
+        path: a safetensors file, or a folder with one.
+        weight: the factor that multiplies the LoRA's update.
 
     Raises:
-        WeightsError: as in `attach_lora`.
+        WeightsError: the LoRA is missing, corrupt, or made for another model.
         ConfigError: the weights are quantized or offloaded layer by layer.
     """
-    weights = read_lora(Path(path), pipeline)
-    parts = [getattr(pipeline, part) for part in group_by_component(weights)]
-    if any(parameter.is_meta for part in parts for parameter in part.parameters()):
-        raise ConfigError(
-            f"this {type(pipeline).__name__} is offloaded layer by layer, so {path} cannot be merged into its weights: "
-            "call load_lora before enable_sequential_cpu_offload"
-        )
-    for part in parts:
-        if form := get_quantized_format(part):
+    state = read_lora(Path(path), pipeline)
+    modules = [getattr(pipeline, component) for component in group_by_component(state)]
+    for module in modules:
+        if any(parameter.is_meta for parameter in module.parameters()):
             raise ConfigError(
-                f"{path} cannot be merged into the {form} weights of this {type(pipeline).__name__}, which would round "
-                "most of it away: merge it into a model that is not quantized"
+                f"this {type(pipeline).__name__} is offloaded layer by layer, so {path} cannot be merged into its "
+                "weights: call load_lora before enable_sequential_cpu_offload"
             )
-    share = _merge(pipeline, weights, weight)
-    if share < MIN_MERGED_FRACTION:
+    for module in modules:
+        quantized_format = get_quantized_format(module)
+        if quantized_format:
+            raise ConfigError(
+                f"{path} cannot be merged into the {quantized_format} weights of this {type(pipeline).__name__}, which "
+                "would round most of it away: merge it into a model that is not quantized"
+            )
+    merged_fraction = _merge(pipeline, state, weight)
+    if merged_fraction < MIN_MERGED_FRACTION:
         logger.warning(
-            "%s: %.0f%% of its change of the weights is left after merging, the rest is lost in rounding to %s; load "
-            "the model in fp32 or fp16",
+            "%s: %.0f%% of its weight update is left after merging, the rest is lost in rounding to %s; load the model "
+            "in fp32 or fp16",
             path,
-            100 * share,
+            100 * merged_fraction,
             str(get_denoiser(pipeline).dtype).removeprefix("torch."),
         )
 
 
 def attach_lora(
-    pipeline: DiffusionPipeline, path: Path, name: str, replaced: Mapping[str, torch.Tensor] | None = None
+    pipeline: DiffusionPipeline, path: Path, name: str, overrides: Mapping[str, torch.Tensor] | None = None
 ) -> None:
-    """Load the LoRA at `path`, a folder or a safetensors file, as the adapter `name` beside existing ones.
+    """Load a LoRA as a frozen adapter, in addition to any existing ones.
 
-    Warns as `read_lora` does.
+    Logs the warnings of `read_lora`.
 
     Args:
-        replaced: see `read_lora`.
+        pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
+        path: a safetensors file, or a folder with one.
+        name: the name of the new adapter.
+        overrides: weights to use instead of those in the file. See `read_lora`.
 
     Raises:
-        WeightsError: the LoRA is missing, damaged, or made for another model. The pipeline stays as it was.
+        WeightsError: the LoRA is missing, corrupt, or made for another model. The pipeline is left unchanged.
     """
-    for part, state in group_by_component(read_lora(path, pipeline, replaced)).items():
-        module = getattr(pipeline, part)
-        dora = any(weight.endswith(MAGNITUDE) for weight in state)
-        config = build_lora_config(module, AdapterConfig(method="dora" if dora else "lora"), state, (), None)
-        config.inference_mode = True  # its weights are not trained
+    weights = read_lora(path, pipeline, overrides)
+    for component, state in group_by_component(weights).items():
+        module = getattr(pipeline, component)
+        is_dora = any(key.endswith(MAGNITUDE) for key in state)
+        adapter = AdapterConfig(method="dora" if is_dora else "lora")
+        config = build_lora_config(module, adapter, state, attention=(), task_type=None)
+        config.inference_mode = True  # freezes its weights
         with suppress_lora_warnings():
             inject_adapter_in_model(config, module, name, low_cpu_mem_usage=True, state_dict=state)
             set_peft_model_state_dict(module, state, name, low_cpu_mem_usage=True)
@@ -89,43 +101,62 @@ def attach_lora(
 
 
 @torch.no_grad()
-def _merge(pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], strength: float) -> float:
-    """Add a LoRA, multiplied by `strength`, to the weights of a pipeline. Only the sums are rounded to their precision.
+def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor], strength: float) -> float:
+    """Add a LoRA, multiplied by `strength`, to the weights in float32, and round only the sums to the weights' dtype.
 
     Returns:
-        The share of the change that is left after rounding, 1 in float32.
+        The fraction of the update that survives rounding: the projection of the applied update onto the exact one.
+        It is 1 for float32 weights.
     """
-    wanted = left = 0.0
-    for name in list_layer_names(weights):
-        part, _, inside = name.partition(".")
-        layer = getattr(pipeline, part).get_submodule(inside)
-        layer = layer.get_base_layer() if isinstance(layer, LoraLayer) else layer
-        own = layer.weight.mT if isinstance(layer, Conv1D) else layer.weight
-        a, b = (weights[name + side].to(own.device) for side in (LORA_A, LORA_B))
-        full = own.float()
-        changed = full + strength * (b.flatten(1) @ a.flatten(1)).view(own.shape)
-        if name + MAGNITUDE in weights:
-            lengths = changed.flatten(1).norm(dim=1)
-            changed *= (weights[name + MAGNITUDE].to(own.device).flatten() / lengths).view(-1, *[1] * (own.ndim - 1))
-        rounded, change = changed.to(own.dtype), changed - full
-        wanted += float(change.square().sum())
-        left += float((change * (rounded.float() - full)).sum())
-        # A new parameter: the old one may also be the embeddings of a language model.
-        layer.weight = torch.nn.Parameter(rounded.mT if isinstance(layer, Conv1D) else rounded, requires_grad=False)
-        if name + BIAS in weights:
-            bias = strength * weights[name + BIAS].to(own.device) + (0 if layer.bias is None else layer.bias)
-            layer.bias = torch.nn.Parameter(bias.to(own.dtype), requires_grad=False)
-    for part in group_by_component(weights):
-        _maybe_remove_and_reapply_group_offloading(getattr(pipeline, part))
-    return left / wanted if wanted else 1.0
+    squared_norm = 0.0
+    dot_product = 0.0
+    for name in list_layer_names(state):
+        component, _, layer_name = name.partition(".")
+        layer = getattr(pipeline, component).get_submodule(layer_name)
+        if isinstance(layer, LoraLayer):
+            layer = layer.get_base_layer()
+        is_transposed = isinstance(layer, Conv1D)
+        weight = layer.weight.mT if is_transposed else layer.weight
+
+        lora_a = state[name + LORA_A].to(weight.device)
+        lora_b = state[name + LORA_B].to(weight.device)
+        original = weight.float()
+        merged = original + strength * (lora_b.flatten(1) @ lora_a.flatten(1)).view(weight.shape)
+        if name + MAGNITUDE in state:  # DoRA: rescale each output channel to its magnitude
+            magnitude = state[name + MAGNITUDE].to(weight.device).flatten()
+            channel_scale = magnitude / merged.flatten(1).norm(dim=1)
+            broadcast_shape = [-1] + [1] * (weight.ndim - 1)
+            merged *= channel_scale.view(broadcast_shape)
+        rounded = merged.to(weight.dtype)
+
+        exact_update = merged - original
+        squared_norm += float(exact_update.square().sum())
+        dot_product += float((exact_update * (rounded.float() - original)).sum())
+
+        # A new parameter, because the old one may be tied to the embeddings of a language model.
+        layer.weight = torch.nn.Parameter(rounded.mT if is_transposed else rounded, requires_grad=False)
+        if name + BIAS in state:
+            base_bias = 0 if layer.bias is None else layer.bias
+            bias = strength * state[name + BIAS].to(weight.device) + base_bias
+            layer.bias = torch.nn.Parameter(bias.to(weight.dtype), requires_grad=False)
+    for component in group_by_component(state):
+        _maybe_remove_and_reapply_group_offloading(getattr(pipeline, component))
+    return dot_product / squared_norm if squared_norm else 1.0
 
 
 def remove_policy_lora(pipeline: DiffusionPipeline) -> bool:
-    """Remove the LoRA of an earlier policy from a pipeline, but no others. Returns whether there was one."""
+    """Remove the LoRA of an earlier policy from a pipeline, unless the denoiser also has other LoRAs.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
+
+    Returns:
+        Whether a LoRA was removed.
+    """
     denoiser = unwrap_module(get_denoiser(pipeline))
     if denoiser is None or list_adapters(denoiser) != [ADAPTER_NAME]:
         return False
-    for part in map(unwrap_module, list_modules(pipeline)):
-        if list_adapters(part) == [ADAPTER_NAME]:
-            remove_adapters(part)
+    for module in map(unwrap_module, list_modules(pipeline)):
+        if list_adapters(module) == [ADAPTER_NAME]:
+            remove_adapters(module)
     return True

@@ -1,4 +1,4 @@
-"""LoRA files: their headers, and the base that they belong to."""
+"""Find, read and write LoRA files, and identify the base model that they were trained on."""
 
 from __future__ import annotations
 
@@ -16,137 +16,212 @@ from safetensors.torch import save
 from raftdiff.core.errors import WeightsError
 from raftdiff.storage.files import find_corruption
 
-METADATA_PREFIX = "raftdiff."  # before our names in the header of a safetensors file
+METADATA_PREFIX = "raftdiff."  # of our keys in the header of a safetensors file
+NUM_HASHED_VALUES = 16  # of each weight of a base model
 
 
 def hash_base_weights(denoiser: torch.nn.Module, dtype: torch.dtype | None = None) -> str:
-    """Hash the names, shapes and some values of all weights, except those of LoRAs.
+    """Hash the names, the shapes and a few values of a model's weights, excluding LoRA weights.
 
-    Reading all values of a large model is slow. They are rounded to `dtype` if it is given.
+    Reading all values of a large model would be slow.
+
+    Args:
+        denoiser: any model.
+        dtype: if given, the values are rounded to it first.
+
+    Returns:
+        16 hexadecimal digits.
     """
     digest = hashlib.sha256()
     for name, parameter in denoiser.named_parameters():
         if "lora_" in name:
             continue
         name = name.replace(".base_layer.", ".")
-        stored = getattr(parameter, "qdata", parameter).detach()  # the numbers of torchao's quantized weights
-        values = stored.flatten()[:: max(1, stored.numel() // 16)][:16].to(dtype).float().cpu()
+        data = getattr(parameter, "qdata", parameter).detach()  # torchao keeps quantized values in `qdata`
+        stride = max(1, data.numel() // NUM_HASHED_VALUES)
+        values = data.flatten()[::stride][:NUM_HASHED_VALUES]
+        values = values.to(dtype).float().cpu()
         digest.update(f"{name}{list(parameter.shape)}".encode() + values.numpy().tobytes())
     return digest.hexdigest()[:16]
 
 
 def hash_lora_weights(state: Mapping[str, torch.Tensor]) -> str:
-    """Hash the names and values of the weights of a LoRA."""
-    found = hashlib.sha256()
+    """Hash the names and all values of a LoRA's weights.
+
+    Args:
+        state: the weights by name.
+
+    Returns:
+        16 hexadecimal digits.
+    """
+    digest = hashlib.sha256()
     for name, tensor in sorted(state.items()):
-        found.update(name.encode() + tensor.detach().cpu().contiguous().view(torch.uint8).numpy().tobytes())
-    return found.hexdigest()[:16]
+        raw_bytes = tensor.detach().cpu().contiguous().view(torch.uint8).numpy().tobytes()
+        digest.update(name.encode() + raw_bytes)
+    return digest.hexdigest()[:16]
 
 
 def base_differs(denoiser: torch.nn.Module, path: Path) -> bool:
-    """Whether the LoRA at `path` was trained from other weights than these, according to its header.
+    """Check whether a LoRA was trained on other base weights, according to its header.
 
-    False if the header does not say, or if the weights cannot be compared: they are on `meta`, one of the two is
-    quantized, or the base is loaded in a lower precision than it was trained in.
+    Args:
+        denoiser: the loaded base model.
+        path: a safetensors file, or a folder with one.
+
+    Returns:
+        True if the fingerprints differ. False if they match, if the header has none, or if they cannot be compared:
+        the weights are on `meta`, or their format is neither the one used in training nor a float32 upcast of it.
     """
-    header = {key: value for file in list_weight_files(path) for key, value in read_header(file).items()}
-    recorded, trained = header.get(f"{METADATA_PREFIX}base_fingerprint"), header.get(f"{METADATA_PREFIX}base_dtype")
-    known = {_name_of(one): one for one in (torch.float32, torch.bfloat16, torch.float16)}
-    loaded = get_base_format(denoiser)
+    header: dict[str, str] = {}
+    for file in list_weight_files(path):
+        header.update(read_header(file))
+    trained_fingerprint = header.get(f"{METADATA_PREFIX}base_fingerprint")
+    trained_format = header.get(f"{METADATA_PREFIX}base_dtype", "")
+    dtypes = {_format_dtype(dtype): dtype for dtype in (torch.float32, torch.bfloat16, torch.float16)}
+    loaded_format = get_base_format(denoiser)
     if any(parameter.is_meta for parameter in denoiser.parameters()):
         return False
-    if recorded is None or (loaded != trained and (loaded != "float32" or trained not in known)):
+    can_round_to_trained = loaded_format == "float32" and trained_format in dtypes
+    is_comparable = loaded_format == trained_format or can_round_to_trained
+    if trained_fingerprint is None or not is_comparable:
         return False
-    return hash_base_weights(denoiser, known.get(trained)) != recorded
+    return hash_base_weights(denoiser, dtypes.get(trained_format)) != trained_fingerprint
 
 
 def get_base_format(denoiser: torch.nn.Module) -> str:
-    """The number format of a base model's weights, such as `bfloat16`, or `nf4 of bfloat16` if they are quantized."""
-    quantized = get_quantized_format(denoiser)
-    return f"{quantized} of {_name_of(denoiser.dtype)}" if quantized else _name_of(denoiser.dtype)
+    """Return the number format of a model's weights, such as `bfloat16`, or `nf4 of bfloat16` if they are quantized.
+
+    Args:
+        denoiser: a diffusers or transformers model.
+    """
+    quantized_format = get_quantized_format(denoiser)
+    dtype = _format_dtype(denoiser.dtype)
+    return f"{quantized_format} of {dtype}" if quantized_format else dtype
 
 
 def get_quantized_format(denoiser: torch.nn.Module) -> str | None:
-    """The number format of quantized weights, such as `nf4`, or None if there are none."""
+    """Return the number format of a model's quantized weights, such as `nf4`, or None if it has none.
+
+    Args:
+        denoiser: any model.
+    """
     for parameter in denoiser.parameters():
-        if hasattr(parameter, "quant_type"):  # bitsandbytes with 4 bits, GGUF
+        if hasattr(parameter, "quant_type"):  # 4-bit bitsandbytes, GGUF
             return str(getattr(parameter.quant_type, "name", parameter.quant_type))
-        if hasattr(parameter, "SCB"):  # bitsandbytes with 8 bits
+        if hasattr(parameter, "SCB"):  # 8-bit bitsandbytes
             return "LLM.int8"
         if hasattr(parameter, "qdata"):  # torchao
-            return _name_of(parameter.qdata.dtype)
+            return _format_dtype(parameter.qdata.dtype)
     return None
 
 
 def list_weight_files(path: Path) -> list[Path]:
-    """The safetensors file at `path`, or all those in the folder `path`."""
+    """Return the existing safetensors files at a path, sorted.
+
+    Args:
+        path: a safetensors file, or a folder. Subfolders are not searched.
+    """
     files = [path] if path.suffix == ".safetensors" else sorted(path.glob("*.safetensors"))
     return [file for file in files if file.is_file()]
 
 
 def find_lora_file(path: Path) -> Path:
-    """The LoRA at `path`, a safetensors file or a folder with one.
+    """Return the one safetensors file of a LoRA.
+
+    Args:
+        path: a safetensors file, or a folder with one.
 
     Raises:
-        WeightsError: there is none, there are several, or the folder has changed since it was written.
+        WeightsError: there is no such file, there are several, or the folder has changed since it was written.
     """
-    if reason := find_corruption(path if path.is_dir() else path.parent):
-        raise WeightsError(f"{path} is not as it was written: {reason}; export it again, or `raftdiff resume` its run")
-    match list_weight_files(path):
-        case [file]:
-            return file
-        case [] if any(path.glob("*/diffusion_pytorch_model*.safetensors")):
-            raise WeightsError(
-                f"{path} has whole weights, as adapter.method: full trains them, and no LoRA; copy its folders over "
-                "those in a copy of the base pipeline, and give that as the model"
-            )
-        case []:
-            missing = "there is no LoRA in safetensors" if path.exists() else "there is no such file or folder"
-            raise WeightsError(f"{path}: {missing}; a finished run has one in its folder `lora`")
-        case files:
-            names = ", ".join(file.name for file in files[:3]) + (" and others" if len(files) > 3 else "")
-            raise WeightsError(f"{path} holds {len(files)} safetensors files ({names}); give the one that you want")
+    corruption = find_corruption(path if path.is_dir() else path.parent)
+    if corruption:
+        raise WeightsError(
+            f"{path} has changed since it was written: {corruption}; export it again, or `raftdiff resume` its run"
+        )
+    files = list_weight_files(path)
+    if len(files) == 1:
+        return files[0]
+    if files:
+        names = ", ".join(file.name for file in files[:3])
+        if len(files) > 3:
+            names += " and others"
+        raise WeightsError(f"{path} holds {len(files)} safetensors files ({names}); specify one of them")
+    if any(path.glob("*/diffusion_pytorch_model*.safetensors")):
+        raise WeightsError(
+            f"{path} has full model weights (adapter.method: full), not a LoRA; copy its folders over those in a copy "
+            "of the base pipeline, and use that as the model"
+        )
+    problem = "there is no LoRA in safetensors" if path.exists() else "there is no such file or folder"
+    raise WeightsError(f"{path}: {problem}; a finished run has one in its folder `lora`")
 
 
 def read_shapes(file: Path) -> dict[str, torch.Tensor]:
-    """The tensors of a file by name, on the device `meta`. Raises WeightsError if it cannot be read."""
+    """Read the shapes of the tensors in a file without loading their values.
+
+    Args:
+        file: a safetensors or GGUF file.
+
+    Returns:
+        A tensor on the device `meta` for each name.
+
+    Raises:
+        WeightsError: the file cannot be read.
+    """
     try:
         if file.suffix == ".gguf":
             from gguf import GGUFReader
 
-            # GGUF lists the dimensions from the last to the first.
+            # GGUF lists the dimensions in reverse order.
             shapes = {tensor.name: tensor.shape.tolist()[::-1] for tensor in GGUFReader(file).tensors}
         else:
-            with safe_open(file, framework="pt") as opened:
-                names = opened.keys()
-                shapes = {name: opened.get_slice(name).get_shape() for name in names}
+            with safe_open(file, framework="pt") as reader:
+                names = reader.keys()
+                shapes = {name: reader.get_slice(name).get_shape() for name in names}
     except (SafetensorError, OSError, ValueError) as error:
         raise WeightsError(f"{file} cannot be read ({error}); export or download it again") from error
     return {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
 
 
 def read_header(file: Path) -> dict[str, str]:
-    """Read the metadata of a safetensors file. Raises WeightsError if that fails."""
+    """Return the metadata in the header of a safetensors file.
+
+    Args:
+        file: the safetensors file.
+
+    Raises:
+        WeightsError: the file cannot be read.
+    """
     try:
-        with safe_open(file, framework="pt") as opened:
-            return dict(opened.metadata() or {})
+        with safe_open(file, framework="pt") as reader:
+            return dict(reader.metadata() or {})
     except (SafetensorError, OSError) as error:
         raise WeightsError(f"{file} cannot be read as safetensors ({error}); export or download it again") from error
 
 
-def _write(file: Path, state: dict[str, torch.Tensor], header: dict[str, str]) -> None:
-    file.unlink(missing_ok=True)  # safetensors itself writes files that only their owner may read
+def write_safetensors(file: Path, state: dict[str, torch.Tensor], header: dict[str, str]) -> None:
+    """Write a safetensors file with the default permissions.
+
+    Args:
+        file: the output file. An existing one is replaced.
+        state: the tensors by name.
+        header: the metadata.
+    """
+    file.unlink(missing_ok=True)  # a file that safetensors wrote is readable only by its owner
     file.write_bytes(save(state, header))
 
 
-def _name_of(dtype: object) -> str:
+def _format_dtype(dtype: object) -> str:
     return str(dtype).removeprefix("torch.")
 
 
 @contextmanager
 def suppress_lora_warnings() -> Iterator[None]:
-    """While open, no library warns about a part of a pipeline without a LoRA or with a second one, or logs the errors
-    that it raises."""
+    """Context manager that silences Python warnings and the loggers of diffusers and transformers.
+
+    While loading a LoRA, the libraries warn about components that have no LoRA or already have one, and log the errors
+    that they also raise.
+    """
     loggers = [logging.getLogger(name) for name in ("diffusers", "transformers")]
     levels = [logger.level for logger in loggers]
     for logger in loggers:

@@ -1,4 +1,4 @@
-"""The LoRA of a denoiser or language model: attached, switched off, written, and read again."""
+"""The trainable LoRA of a denoiser or language model: attach, disable, save and verify it."""
 
 from __future__ import annotations
 
@@ -29,40 +29,59 @@ from raftdiff.runtime.sharding import is_sharded, swap_parameters
 from .adapter import Adapter
 from .files import (
     METADATA_PREFIX,
-    _write,
     get_base_format,
     get_quantized_format,
     hash_lora_weights,
     list_weight_files,
     read_header,
     suppress_lora_warnings,
+    write_safetensors,
 )
 from .names import BIAS, LORA_A, LORA_B, PEFT_PREFIX, convert_to_kohya, get_layer_name, group_by_component
 from .read import read_initial_lora
 from .targets import ATTENTION_MODULES, ENCODER_ATTENTION_MODULES, find_target_modules
 
 ADAPTER_NAME = "raftdiff"
-CHECK = "check"  # the name of the adapter that is read again after writing
-ROUNDING = {torch.float32: 1e-3, torch.float16: 2e-2}
-"""Relative difference that rounding may cause between two outputs of one model; 5e-2 in other formats."""
+RELOADED_ADAPTER_NAME = "check"  # a saved LoRA is loaded under this name for verification
+DEFAULT_RANK = 16
+RTOL_BY_DTYPE = {torch.float32: 1e-3, torch.float16: 2e-2}
+"""The relative difference that rounding may cause between two outputs of the same model."""
+DEFAULT_RTOL = 5e-2  # for other dtypes
 
 
 class TrainingDropout(torch.nn.Dropout):
-    """Dropout that is active whenever there are gradients, whatever the mode of the model.
+    """Dropout that is active exactly when gradients are enabled, regardless of the module's training mode.
 
-    So it drops again when a checkpointed layer is recomputed in the backward pass, and never in a pass of the reference
-    between the two.
+    So it is applied again when a checkpointed layer is recomputed in the backward pass, but not in a pass of the
+    reference model between the forward and the backward pass.
     """
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
+        """Apply dropout if gradients are enabled. See `torch.nn.Dropout`."""
         return torch.nn.functional.dropout(input, self.p, torch.is_grad_enabled())
 
 
 class Lora(Adapter):
-    """The LoRA on the denoiser of a pipeline, or on a language model.
+    """A trainable LoRA on the denoiser of a pipeline, or on a language model.
 
-    Its files have the format of diffusers if the pipeline can load a LoRA itself. Language models and pipelines that
-    cannot, such as PixArt and HunyuanDiT, have the format of peft. The header of each file identifies the base model.
+    The constructor attaches it to `pipeline.<name>`, and to the text encoders if `adapter.text_encoders` is set. It
+    does not change the model's output at first, unless it is initialized from `adapter.init_from`.
+
+    It is saved in diffusers' format if the pipeline can load a LoRA. Language models and other pipelines, such as
+    PixArt and HunyuanDiT, use peft's format. The header of each file identifies the base model.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`.
+        name: the name of the component to adapt, such as `unet` or `transformer`.
+        adapter: the LoRA's settings.
+        attention: the name suffixes of the attention projections.
+        task_type: peft's task type, such as `CAUSAL_LM`.
+
+    Attributes:
+        modules: the components that have a LoRA, by name: the denoiser or language model, then the text encoders.
+        configs: the peft config of each of these components.
+        config: the peft config of the denoiser or language model.
+        base_metadata: the header entries that identify the base model.
     """
 
     def __init__(
@@ -74,252 +93,306 @@ class Lora(Adapter):
         attention: Sequence[str] = ATTENTION_MODULES,
         task_type: str | None = None,
     ):
-        """Attach a LoRA to the module `pipeline.<name>`, and to text encoders if `adapter.text_encoders` says so. It
-        changes nothing yet, unless it is `adapter.init_from`.
-
-        Args:
-            attention: the endings of the names of attention projections.
-            task_type: peft's name for the kind of model.
-        """
         super().__init__(pipeline, name)
-        self.base = {"base_fingerprint": self.fingerprint, "base_dtype": get_base_format(self.denoiser)}
-        encoders = self._trained_encoders() if adapter.text_encoders else []
-        self.modules = {part: getattr(pipeline, part) for part in (name, *encoders)}
-        """What has a LoRA: the denoiser or language model, then text encoders, by their names in the pipeline."""
-        start = read_initial_lora(pipeline, self.modules, adapter)
-        given = group_by_component(start)
-        self.config = build_lora_config(self.denoiser, adapter, given.get(name, {}), attention, task_type)
+        self.base_metadata = {"base_fingerprint": self.fingerprint, "base_dtype": get_base_format(self.denoiser)}
+        encoders = self._find_text_encoders() if adapter.text_encoders else []
+        self.modules = {component: getattr(pipeline, component) for component in (name, *encoders)}
+        initial_state = read_initial_lora(pipeline, self.modules, adapter)
+        initial_by_component = group_by_component(initial_state)
+
+        self.config = build_lora_config(
+            self.denoiser, adapter, initial_by_component.get(name, {}), attention, task_type
+        )
         self.configs = {name: self.config}
-        own = adapter.model_copy(update={"targets": None, "rank": self.config.r})
+        encoder_adapter = adapter.model_copy(update={"targets": None, "rank": self.config.r})
         for encoder in encoders:
+            encoder_state = initial_by_component.get(encoder, {})
             self.configs[encoder] = build_lora_config(
-                self.modules[encoder], own, given.get(encoder, {}), ENCODER_ATTENTION_MODULES, None
+                self.modules[encoder], encoder_adapter, encoder_state, ENCODER_ATTENTION_MODULES, None
             )
+
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(0)  # the same initial LoRA in every process and every run
-            for part, module in self.modules.items():
+            for component, module in self.modules.items():
                 if hasattr(module, "add_adapter"):
-                    module.add_adapter(self.configs[part], adapter_name=ADAPTER_NAME)
+                    module.add_adapter(self.configs[component], adapter_name=ADAPTER_NAME)
                 else:
-                    inject_adapter_in_model(self.configs[part], module, adapter_name=ADAPTER_NAME)
+                    inject_adapter_in_model(self.configs[component], module, adapter_name=ADAPTER_NAME)
         if adapter.dropout:
-            for _, layer in self._layers():
+            for _, layer in self._list_layers():
                 layer.lora_dropout[ADAPTER_NAME] = TrainingDropout(adapter.dropout)
-        cast_training_params([*self.modules.values()], dtype=torch.float32)
-        self._reference: list[torch.Tensor] = []  # the values of the parameters, if the reference is a LoRA too
-        if start:  # whose B contain the scales of their layers
-            scales = self._scales()
-            state = self.state() | {
-                name: tensor / scales[get_layer_name(name)] if name.endswith(LORA_B) else tensor
-                for name, tensor in start.items()
-            }
-            check_state(self.state(), state)
-            self.load_state(state)
-            self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"
+        cast_training_params(list(self.modules.values()), dtype=torch.float32)
+
+        self._reference_values: list[torch.Tensor] = []  # of the parameters; empty if the reference is the base model
+        if initial_state:
+            self._load_initial_state(initial_state)
             if adapter.reference == "start":
-                self._reference = [p.detach().clone() for p in self.parameters()]
+                self._reference_values = [p.detach().clone() for p in self.parameters()]
 
-    def _trained_encoders(self) -> list[str]:
-        """The text encoders that the pipeline can load a LoRA for. Raises ConfigError if there are none."""
-        save = getattr(self.pipeline, "save_lora_weights", None)
-        known = inspect.signature(save).parameters if save else {}
-        names = [name for name in ("text_encoder", "text_encoder_2") if f"{name}_lora_layers" in known]
-        if found := [name for name in names if getattr(self.pipeline, name) is not None]:
-            return found
-        raise ConfigError(
-            f"adapter.text_encoders: diffusers loads no LoRA for the text encoders of {type(self.pipeline).__name__}; "
-            "remove it"
-        )
+    def _load_initial_state(self, initial_state: Mapping[str, torch.Tensor]) -> None:
+        """Load the weights of `adapter.init_from`, and add their hash to the fingerprint."""
+        scales = self._get_scales()
+        state = self.state()
+        for name, tensor in initial_state.items():
+            # `read_lora` includes the scale in B, and peft applies this LoRA's scale on top.
+            state[name] = tensor / scales[get_layer_name(name)] if name.endswith(LORA_B) else tensor
+        check_state(self.state(), state)
+        self.load_state(state)
+        self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"
 
-    def _layers(self) -> list[tuple[str, LoraLayer]]:
-        return [
-            (f"{part}.{name}", layer) for part, module in self.modules.items() for name, layer in lora_layers(module)
-        ]
+    def _find_text_encoders(self) -> list[str]:
+        """Return the text encoders that the pipeline can load a LoRA for. Raises ConfigError if there are none."""
+        save_lora_weights = getattr(self.pipeline, "save_lora_weights", None)
+        arguments = inspect.signature(save_lora_weights).parameters if save_lora_weights else {}
+        supported = [name for name in ("text_encoder", "text_encoder_2") if f"{name}_lora_layers" in arguments]
+        encoders = [name for name in supported if getattr(self.pipeline, name) is not None]
+        if not encoders:
+            raise ConfigError(
+                "adapter.text_encoders: diffusers cannot load a LoRA for the text encoders of "
+                f"{type(self.pipeline).__name__}; remove the setting"
+            )
+        return encoders
 
-    def _scales(self) -> dict[str, float]:
-        """The factor of the LoRA on each layer."""
-        return {name: layer.scaling[ADAPTER_NAME] for name, layer in self._layers()}
+    def _list_layers(self) -> list[tuple[str, LoraLayer]]:
+        """Return the LoRA layers of all components, each with its name `<component>.<layer>`."""
+        layers = []
+        for component, module in self.modules.items():
+            for name, layer in list_lora_layers(module):
+                layers.append((f"{component}.{name}", layer))
+        return layers
+
+    def _get_scales(self) -> dict[str, float]:
+        """Return the scale alpha / rank of each layer."""
+        return {name: layer.scaling[ADAPTER_NAME] for name, layer in self._list_layers()}
 
     def parameters(self) -> list[torch.nn.Parameter]:
-        return [p for module in self.modules.values() for p in module.parameters() if p.requires_grad]
+        """Return the trainable parameters, those of the text encoders last. See `Adapter.parameters`."""
+        parameters: list[torch.nn.Parameter] = []
+        for module in self.modules.values():
+            parameters.extend(p for p in module.parameters() if p.requires_grad)
+        return parameters
 
     @contextmanager
     def reference(self) -> Iterator[None]:
-        if not self._reference:
+        """Switch to the initial LoRA if that is the reference, or else to the base model. See `Adapter.reference`."""
+        if not self._reference_values:
             with self.disabled():
                 yield
             return
         # peft freezes a disabled LoRA, so `parameters` would be empty inside `disabled`.
-        with lora_enabled([*self.modules.values()], enabled=True):
+        with lora_enabled(list(self.modules.values()), enabled=True):
             parameters = self.parameters()
-            self._reference = [value.to(p.device) for value, p in zip(self._reference, parameters, strict=True)]
-            with swap_parameters(parameters, self._reference):
+            self._reference_values = [
+                value.to(p.device) for value, p in zip(self._reference_values, parameters, strict=True)
+            ]
+            with swap_parameters(parameters, self._reference_values):
                 yield
 
     def disabled(self) -> AbstractContextManager[None]:
-        return lora_enabled([*self.modules.values()], enabled=False)
+        """Disable the LoRA layers of all components. See `Adapter.disabled`."""
+        return lora_enabled(list(self.modules.values()), enabled=False)
 
     @property
     def is_enabled(self) -> bool:
-        """False inside `disabled`."""
-        return not any(layer.disable_adapters for _, layer in self._layers())
+        """Whether the LoRA is active. False inside `disabled`."""
+        return not any(layer.disable_adapters for _, layer in self._list_layers())
 
     def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Compute the LoRA in the base's 16 bits, or fold it into a base in fp32.
+        """Cast the LoRA to the dtype of a 16-bit base model, or merge it into an fp32 one. See `Adapter.sampling`.
 
-        Peft computes a LoRA in the precision of its own weights, which is fp32 for training. 16-bit weights would round
-        the small changes of a folded LoRA away, as would quantized ones.
+        peft computes a LoRA in the dtype of its weights, which is fp32 for training. Merging into 16-bit or quantized
+        weights is not an option, because rounding would erase the small updates.
         """
-        if self.config.use_dora:  # rounded magnitudes would scale whole channels, and the deltas are not the change
+        # In a DoRA, rounded magnitudes would rescale whole channels, and the delta weights are not the whole update.
+        if self.config.use_dora:
             return nullcontext()
-        base, parameters = self.denoiser.dtype, super().parameters()  # text encoders compute as in training
-        if base != torch.float32 and precision in (None, base):
-            return swap_parameters(parameters, [p.detach().to(base) for p in parameters])
-        return merge_temporarily([*self.modules.values()]) if precision is None else nullcontext()
+        base_dtype = self.denoiser.dtype
+        parameters = super().parameters()  # only the denoiser's: text encoders compute as in training
+        if base_dtype != torch.float32 and precision in (None, base_dtype):
+            return swap_parameters(parameters, [p.detach().to(base_dtype) for p in parameters])
+        if precision is None:
+            return merge_temporarily(list(self.modules.values()))
+        return nullcontext()
 
     def state(self) -> dict[str, torch.Tensor]:
-        return {
-            f"{part}.{name}": tensor
-            for part, module in self.modules.items()
-            # peft would otherwise ask the hub, each time, whether the vocabulary has changed.
-            for name, tensor in get_peft_model_state_dict(
-                module, None, ADAPTER_NAME, save_embedding_layers=False
-            ).items()
-        }
+        """Return the LoRA's tensors under the names `<component>.<peft name>`. See `Adapter.state`."""
+        state = {}
+        for component, module in self.modules.items():
+            # Without `save_embedding_layers`, peft asks the hub on each call whether the vocabulary has changed.
+            weights = get_peft_model_state_dict(module, None, ADAPTER_NAME, save_embedding_layers=False)
+            for name, tensor in weights.items():
+                state[f"{component}.{name}"] = tensor
+        return state
 
     def load_state(self, state: Mapping[str, torch.Tensor]) -> None:
-        for part, weights in group_by_component(state).items():
-            set_peft_model_state_dict(self.modules[part], weights, adapter_name=ADAPTER_NAME)
+        """Load the LoRA's tensors. See `Adapter.load_state`."""
+        for component, weights in group_by_component(state).items():
+            set_peft_model_state_dict(self.modules[component], weights, adapter_name=ADAPTER_NAME)
 
     def load_snippet(self, path: str) -> str:
+        """Return code that loads the LoRA with diffusers, or else with peft. See `Adapter.load_snippet`."""
         if supports_diffusers_lora(self.pipeline, self.denoiser):
             return f"pipe.load_lora_weights({path!r})"
         return f"import peft; pipe.{self.name} = peft.PeftModel.from_pretrained(pipe.{self.name}, {path!r})"
 
-    # -- writing --------------------------------------------------------------------------------------------------
+    # -- saving ---------------------------------------------------------------------------------------------------
 
     def save(self, path: Path, metadata: Mapping[str, str], *, format: LoraFormat, dtype: torch.dtype) -> list[str]:
+        """Save the LoRA in the format of kohya, diffusers or peft. See `Adapter.save`."""
         state = {name: tensor.detach().cpu().contiguous() for name, tensor in self.state().items()}
-        header = {f"{METADATA_PREFIX}{key}": value for key, value in {**self.base, **metadata}.items()}
+        entries = {**self.base_metadata, **metadata}
+        header = {f"{METADATA_PREFIX}{key}": value for key, value in entries.items()}
         if format == "kohya":
             if self.config.use_dora:
                 raise ConfigError(
                     "there is no kohya format for adapter.method: dora, which diffusers would load as a LoRA"
                 )
-            renamed, nameless = convert_to_kohya(type(self.pipeline).__name__, state, self._scales())
-            _write(path, _cast(renamed, dtype), {"format": "pt", **header})
-            return nameless
+            kohya_state, skipped_layers = convert_to_kohya(type(self.pipeline).__name__, state, self._get_scales())
+            write_safetensors(path, _cast_state(kohya_state, dtype), {"format": "pt", **header})
+            return skipped_layers
         if supports_diffusers_lora(self.pipeline, self.denoiser):
-            parts: Kwargs = {}
-            for part, weights in group_by_component(_cast(state, dtype)).items():
-                parts[f"{part}_lora_layers"] = weights
-                parts[f"{part}_lora_adapter_metadata"] = _plain(self.configs[part]).to_dict()
-            self.pipeline.save_lora_weights(path, **parts)
-            for file in list_weight_files(path):
-                _write(file, load_file(file), read_header(file) | header)
+            kwargs: Kwargs = {}
+            for component, weights in group_by_component(_cast_state(state, dtype)).items():
+                kwargs[f"{component}_lora_layers"] = weights
+                kwargs[f"{component}_lora_adapter_metadata"] = _sort_target_modules(self.configs[component]).to_dict()
+            self.pipeline.save_lora_weights(path, **kwargs)
+            for file in list_weight_files(path):  # add our entries to the header
+                write_safetensors(file, load_file(file), read_header(file) | header)
         else:
-            config = _plain(self.config)
+            config = _sort_target_modules(self.config)
             config.base_model_name_or_path = metadata.get("base_model")
             config.save_pretrained(str(path))
-            renamed = {PEFT_PREFIX + name: tensor for name, tensor in group_by_component(state)[self.name].items()}
-            _write(path / SAFETENSORS_WEIGHTS_NAME, _cast(renamed, dtype), {"format": "pt", **header})
+            weights = group_by_component(state)[self.name]
+            peft_state = {PEFT_PREFIX + name: tensor for name, tensor in weights.items()}
+            file = path / SAFETENSORS_WEIGHTS_NAME
+            write_safetensors(file, _cast_state(peft_state, dtype), {"format": "pt", **header})
         return []
 
-    # -- reading again --------------------------------------------------------------------------------------------
+    # -- verifying a saved LoRA -----------------------------------------------------------------------------------
 
     @torch.no_grad()
     def check(self, path: Path, draw: Callable[[], torch.Tensor], without: Collection[str] = ()) -> None:
-        """Load what `save` wrote as its users will, beside the LoRA, compare the two, and remove it again.
+        """Load the saved LoRA as a second adapter, compare it with the trained one, and remove it. See `Adapter.check`.
 
-        The trained weights are rounded as the file and the libraries have rounded the others. In 16 bits, the outputs
-        for rare inputs differ by 15% otherwise.
+        The delta weights of the layers are compared first, then the model's outputs. For the outputs, the trained
+        weights are rounded as saving and loading have rounded the others. Otherwise, in 16 bits, the outputs for rare
+        inputs differ by 15%.
 
-        `draw` is not called if the denoiser's weights are split over processes, which would all have to take part, nor
-        if layers are missing from the file: then only the layers are compared.
+        The outputs are not compared, and `draw` is not called, if layers are missing from the file, or if the denoiser
+        is sharded, because all processes would have to take part.
         """
-        dtypes = {tensor.dtype for file in list_weight_files(path) for tensor in load_file(file).values()}
-        written = max(dtypes, key=lambda dtype: torch.finfo(dtype).eps)
-        rounding = max(ROUNDING.get(dtype, 5e-2) for dtype in (self.denoiser.dtype, written))
-        with torch.compiler.set_stance("force_eager"):  # compiled layers would all be compiled anew
+        saved_dtype = _read_coarsest_dtype(path)
+        rtol = max(RTOL_BY_DTYPE.get(dtype, DEFAULT_RTOL) for dtype in (self.denoiser.dtype, saved_dtype))
+        with torch.compiler.set_stance("force_eager"):  # compiled layers would all be recompiled
             with self.use_saved(path):
-                for name, layer in self._layers():
-                    if name in without:
-                        continue
-                    if (
-                        CHECK not in layer.r
-                        or not _apart(*map(layer.get_delta_weight, (CHECK, ADAPTER_NAME))) <= rounding
-                    ):
+                for name, layer in self._list_layers():
+                    if name not in without and not _reloaded_layer_matches(layer, rtol):
                         raise WeightsError(f"its {name} differs")
                 if without or is_sharded(self.denoiser):
                     return
-                read = draw()
-                rounded = [pair for module in self.modules.values() for pair in _rounded_as_read(module, written)]
-            with swap_parameters(*zip(*rounded, strict=True)):
-                if not (apart := _apart(read, draw())) <= rounding:  # nor is it NaN
-                    raise WeightsError(f"its outputs are {apart:.1%} off")
+                reloaded_output = draw()
+                rounded = []
+                for module in self.modules.values():
+                    rounded.extend(_round_like_reloaded(module, saved_dtype))
+            parameters, rounded_values = zip(*rounded, strict=True)
+            with swap_parameters(parameters, rounded_values):
+                error = _relative_error(reloaded_output, draw())
+                if not error <= rtol:  # also if it is NaN
+                    raise WeightsError(f"its outputs differ by {error:.1%}")
 
-    def _load(self, path: Path) -> None:
-        """Load a written LoRA as its users do: by the pipeline's own method, or else by peft."""
+    def _load_saved(self, path: Path) -> None:
+        """Load a saved LoRA as a user would: with the pipeline's `load_lora_weights`, or else with peft."""
         if supports_diffusers_lora(self.pipeline, self.denoiser):
             file = list_weight_files(path)[0]
             self.pipeline.load_lora_weights(
-                str(file.parent), weight_name=file.name, adapter_name=CHECK, use_safetensors=True
+                str(file.parent), weight_name=file.name, adapter_name=RELOADED_ADAPTER_NAME, use_safetensors=True
             )
         else:
-            inject_adapter_in_model(PeftConfig.from_pretrained(str(path)), self.denoiser, CHECK)
-            set_peft_model_state_dict(self.denoiser, load_peft_weights(str(path), "cpu"), CHECK)
-        for _, layer in self._layers():
-            if CHECK in layer.lora_dropout:
-                layer.lora_dropout[CHECK].eval()  # peft adds layers in training mode, whatever the model's mode is
+            inject_adapter_in_model(PeftConfig.from_pretrained(str(path)), self.denoiser, RELOADED_ADAPTER_NAME)
+            set_peft_model_state_dict(self.denoiser, load_peft_weights(str(path), "cpu"), RELOADED_ADAPTER_NAME)
+        # peft adds layers in training mode, regardless of the model's mode.
+        for _, layer in self._list_layers():
+            if RELOADED_ADAPTER_NAME in layer.lora_dropout:
+                layer.lora_dropout[RELOADED_ADAPTER_NAME].eval()
 
     @contextmanager
     def use_saved(self, path: Path) -> Iterator[None]:
-        """While open, the LoRA in the file at `path` is active in place of the trained one."""
-        trained = [(parameter, parameter.detach().clone()) for parameter in self.parameters()]
+        """Context manager that activates a saved LoRA in place of the trained one.
+
+        Args:
+            path: the path that was passed to `save`.
+        """
+        backups = [(parameter, parameter.detach().clone()) for parameter in self.parameters()]
         try:
             with suppress_lora_warnings(), torch.random.fork_rng(devices=[]):
-                self._load(path)
+                self._load_saved(path)
             yield
         finally:
-            for _, layer in self._layers():
+            for _, layer in self._list_layers():
                 layer.set_adapter(ADAPTER_NAME)
-                layer.delete_adapter(CHECK)
+                layer.delete_adapter(RELOADED_ADAPTER_NAME)
             for module in self.modules.values():
-                module.peft_config.pop(CHECK, None)
+                module.peft_config.pop(RELOADED_ADAPTER_NAME, None)
                 module.requires_grad_(False)
-            for parameter, data in trained:  # diffusers rounds those of text encoders to 16 bits
+            for parameter, data in backups:  # loading in diffusers casts the LoRA of text encoders to 16 bits
                 parameter.data = data
                 parameter.requires_grad_()
 
 
 def supports_diffusers_lora(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> bool:
-    """Whether diffusers loads a LoRA into a pipeline. Some have the method, and a denoiser without it (Kandinsky 3)."""
+    """Return whether diffusers can load a LoRA into a pipeline.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`.
+        denoiser: its denoiser. Some pipelines have `load_lora_weights` although their denoiser does not support it,
+            such as Kandinsky 3.
+    """
     return hasattr(pipeline, "load_lora_weights") and hasattr(denoiser, "load_lora_adapter")
 
 
 def list_adapters(denoiser: torch.nn.Module) -> list[str]:
-    """The names of the LoRAs on a denoiser."""
-    return sorted({name for _, layer in lora_layers(denoiser) for name in layer.r})
+    """Return the sorted names of the LoRAs on a model.
+
+    Args:
+        denoiser: a denoiser, text encoder or language model.
+    """
+    names: set[str] = set()
+    for _, layer in list_lora_layers(denoiser):
+        names.update(layer.r)  # the rank of each adapter, by name
+    return sorted(names)
 
 
-def check_state(own: Mapping[str, torch.Tensor], state: Mapping[str, torch.Tensor]) -> None:
-    """Raise WeightsError unless `state` has the names and shapes of `own`, a model's tensors."""
-    unmatched = sorted(own.keys() ^ state.keys())
+def check_state(expected: Mapping[str, torch.Tensor], state: Mapping[str, torch.Tensor]) -> None:
+    """Check that an adapter state can be loaded into a model.
+
+    Args:
+        expected: the model's current adapter state.
+        state: the state to load.
+
+    Raises:
+        WeightsError: their names or shapes differ.
+    """
+    unmatched = sorted(expected.keys() ^ state.keys())
     if unmatched:
+        num_matched = len(expected.keys() & state.keys())
         raise WeightsError(
-            f"the adapter does not fit this model: {len(own.keys() & state.keys())} of {len(own)} weights match, "
+            f"the adapter does not fit this model: {num_matched} of {len(expected)} weights match, "
             f"{unmatched[0]!r} is only on one side; was it trained from another base or with other targets?"
         )
     for name, tensor in state.items():
-        if tensor.shape != own[name].shape:
+        if tensor.shape != expected[name].shape:
             raise WeightsError(
                 f"the adapter does not fit this model: {name} is {list(tensor.shape)} in the file and "
-                f"{list(own[name].shape)} in the model; was it trained with another rank or base?"
+                f"{list(expected[name].shape)} in the model; was it trained with another rank or base?"
             )
 
 
 def remove_adapters(denoiser: torch.nn.Module) -> None:
-    """Remove all LoRAs from a denoiser."""
+    """Remove all LoRAs from a model.
+
+    Args:
+        denoiser: a denoiser, text encoder or language model, changed in place.
+    """
     recurse_remove_peft_layers(denoiser)
     for name in ("peft_config", "_hf_peft_config_loaded"):  # where diffusers looks for adapters
         vars(denoiser).pop(name, None)
@@ -327,116 +400,177 @@ def remove_adapters(denoiser: torch.nn.Module) -> None:
 
 @contextmanager
 def lora_enabled(modules: Sequence[torch.nn.Module], *, enabled: bool) -> Iterator[None]:
-    """Context manager that enables or disables the LoRAs of the modules, and restores each layer's state on exit."""
-    layers = [layer for module in modules for layer in module.modules() if isinstance(layer, BaseTunerLayer)]
-    switched = [layer for layer in layers if layer.disable_adapters == enabled]
-    for layer in switched:
+    """Context manager that enables or disables LoRAs, and restores each layer's state on exit.
+
+    Args:
+        modules: the models that have the LoRAs.
+        enabled: whether the LoRAs are active inside the context.
+    """
+    toggled = []
+    for module in modules:
+        for layer in module.modules():
+            if isinstance(layer, BaseTunerLayer) and layer.disable_adapters == enabled:
+                toggled.append(layer)
+    for layer in toggled:
         layer.enable_adapters(enabled)
     try:
         yield
     finally:
-        for layer in switched:
+        for layer in toggled:
             layer.enable_adapters(not enabled)
 
 
 @contextmanager
 def merge_temporarily(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
-    """While open, the weights of the modules include their active LoRAs, which then cost nothing.
+    """Context manager that merges the active LoRAs into the weights, so that they add no compute.
 
-    Only weights in fp32 do: coarser ones would round the small changes away. A DoRA does not just add to them, and a
-    LoRA may have biases beside them.
+    It does nothing unless the weights are fp32, because rounding would erase the small updates. It also does nothing
+    for quantized or sharded weights, and for a DoRA or a LoRA with biases, which do more than add to the weights.
+
+    Args:
+        modules: the models that have the LoRAs. The weights of the first decide whether merging is possible.
     """
-    base = modules[0]
-    layers = [layer for module in modules for _, layer in lora_layers(module) if not layer.disable_adapters]
-    more = any(layer.use_dora.get(n) or layer.lora_bias.get(n) for layer in layers for n in layer.active_adapters)
-    if not layers or more or base.dtype != torch.float32 or get_quantized_format(base) or is_sharded(base):
+    denoiser = modules[0]
+    layers: list[LoraLayer] = []
+    for module in modules:
+        layers.extend(layer for _, layer in list_lora_layers(module) if not layer.disable_adapters)
+    if (
+        not layers
+        or any(_has_dora_or_bias(layer) for layer in layers)
+        or denoiser.dtype != torch.float32
+        or get_quantized_format(denoiser)
+        or is_sharded(denoiser)
+    ):
         yield
         return
-    own = {layer.get_base_layer().weight: layer.get_base_layer().weight.data for layer in layers}
+    weights = [layer.get_base_layer().weight for layer in layers]
+    original_data = {weight: weight.data for weight in weights}
     try:
-        for layer in layers:
+        for layer, weight in zip(layers, weights, strict=True):
             deltas = [layer.get_delta_weight(name) for name in layer.active_adapters if name in layer.lora_A]
-            layer.get_base_layer().weight.data = sum(deltas, start=layer.get_base_layer().weight.data)
+            weight.data = sum(deltas, start=weight.data)
         with lora_enabled(modules, enabled=False):
             yield
     finally:
-        for weight, data in own.items():
+        for weight, data in original_data.items():
             weight.data = data.to(weight.device)
 
 
-def lora_layers(denoiser: torch.nn.Module) -> list[tuple[str, LoraLayer]]:
+def _has_dora_or_bias(layer: LoraLayer) -> bool:
+    return any(layer.use_dora.get(name) or layer.lora_bias.get(name) for name in layer.active_adapters)
+
+
+def list_lora_layers(denoiser: torch.nn.Module) -> list[tuple[str, LoraLayer]]:
+    """Return the LoRA layers of a model, each with its name.
+
+    Args:
+        denoiser: a denoiser, text encoder or language model.
+    """
     return [(name, module) for name, module in denoiser.named_modules() if isinstance(module, LoraLayer)]
 
 
-def _rounded_as_read(module: torch.nn.Module, written: torch.dtype) -> list[tuple[torch.nn.Parameter, torch.Tensor]]:
-    """The trained parameters of a module, each with its value as a file in `written` and the layer read from it have
-    rounded it."""
+def _read_coarsest_dtype(path: Path) -> torch.dtype:
+    """Return the least precise dtype among the tensors of a saved LoRA."""
+    dtypes: set[torch.dtype] = set()
+    for file in list_weight_files(path):
+        dtypes.update(tensor.dtype for tensor in load_file(file).values())
+    return max(dtypes, key=lambda dtype: torch.finfo(dtype).eps)
+
+
+def _reloaded_layer_matches(layer: LoraLayer, rtol: float) -> bool:
+    """Return whether a layer has the reloaded adapter, with the same delta weight as the trained one."""
+    if RELOADED_ADAPTER_NAME not in layer.r:
+        return False
+    reloaded_delta = layer.get_delta_weight(RELOADED_ADAPTER_NAME)
+    trained_delta = layer.get_delta_weight(ADAPTER_NAME)
+    return _relative_error(reloaded_delta, trained_delta) <= rtol
+
+
+def _round_like_reloaded(
+    module: torch.nn.Module, saved_dtype: torch.dtype
+) -> list[tuple[torch.nn.Parameter, torch.Tensor]]:
+    """Return each trained parameter with its value cast to `saved_dtype`, then to the dtype of its reloaded copy."""
     parameters = dict(module.named_parameters())
-    twins = ((p, parameters[name.replace(f".{ADAPTER_NAME}", f".{CHECK}")]) for name, p in parameters.items())
-    return [(p, p.detach().to(written).to(twin.dtype)) for p, twin in twins if twin is not p]
+    rounded = []
+    for name, parameter in parameters.items():
+        reloaded = parameters[name.replace(f".{ADAPTER_NAME}", f".{RELOADED_ADAPTER_NAME}")]
+        if reloaded is not parameter:
+            rounded.append((parameter, parameter.detach().to(saved_dtype).to(reloaded.dtype)))
+    return rounded
 
 
-def _plain(config: LoraConfig) -> LoraConfig:
-    """A configuration with its target modules sorted: the order of a set changes from run to run."""
-    plain = copy.copy(config)
-    plain.target_modules = sorted(config.target_modules)
-    return plain
+def _sort_target_modules(config: LoraConfig) -> LoraConfig:
+    """Return a copy of the config with sorted target modules: the order of a set changes from run to run."""
+    sorted_config = copy.copy(config)
+    sorted_config.target_modules = sorted(config.target_modules)
+    return sorted_config
 
 
-def _cast(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
+def _cast_state(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
+    """Cast all tensors except kohya's alphas."""
     return {name: tensor if name.endswith(".alpha") else tensor.to(dtype) for name, tensor in state.items()}
 
 
-def _apart(one: torch.Tensor, other: torch.Tensor) -> float:
-    distance = (one.float() - other.float()).norm()
-    return float(distance / other.float().norm()) if distance else 0.0
+def _relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    distance = (actual.float() - expected.float()).norm()
+    return float(distance / expected.float().norm()) if distance else 0.0
 
 
 def build_lora_config(
     denoiser: torch.nn.Module,
     adapter: AdapterConfig,
-    start: Mapping[str, torch.Tensor],
+    initial_state: Mapping[str, torch.Tensor],
     attention: Sequence[str],
     task_type: str | None,
 ) -> LoraConfig:
-    """Configure the LoRA that `adapter` describes.
+    """Build the peft config of a LoRA.
 
     Args:
-        start: the weights that training starts from, or none. Their layers and ranks are those of the LoRA.
-        attention: the endings of the names of attention projections.
-        task_type: peft's name for the kind of model.
+        denoiser: the model to adapt: a denoiser, text encoder or language model.
+        adapter: the LoRA's settings.
+        initial_state: the initial weights, by their names within the model. If there are any, they determine the
+            target layers and their ranks.
+        attention: the name suffixes of the attention projections.
+        task_type: peft's task type, such as `CAUSAL_LM`.
+
+    Returns:
+        The config, with the full name of each target layer.
 
     Raises:
-        ConfigError: `adapter.targets` names no layer, or others than `start` has.
+        ConfigError: `adapter.targets` matches no layer, or other layers than those of `initial_state`.
     """
-    ranks = {get_layer_name(name): len(tensor) for name, tensor in start.items() if name.endswith(LORA_A)}
-    targets = list(ranks)
-    if not start or adapter.targets is not None:
+    ranks = {get_layer_name(name): len(tensor) for name, tensor in initial_state.items() if name.endswith(LORA_A)}
+    if initial_state and adapter.targets is None:
+        targets = list(ranks)
+    else:
         targets = find_target_modules(denoiser, adapter.targets or "attention", attention)
-    if start and ranks.keys() != set(targets):
-        raise ConfigError(
-            f"adapter.targets: {adapter.targets} means {len(targets)} layers, and {adapter.init_from} has a LoRA on "
-            f"{len(ranks)} that are not the same; remove adapter.targets"
-        )
-    rank = Counter(ranks.values()).most_common(1)[0][0] if start else adapter.rank or 16
-    others = {f"^{layer}": own for layer, own in ranks.items() if own != rank}
-    biased = any(name.endswith(BIAS) for name in start)
+    if initial_state:
+        if ranks.keys() != set(targets):
+            raise ConfigError(
+                f"adapter.targets: {adapter.targets} matches {len(targets)} layers, but {adapter.init_from} has a "
+                f"LoRA on a different set of {len(ranks)}; remove adapter.targets"
+            )
+        rank, _ = Counter(ranks.values()).most_common(1)[0]
+    else:
+        rank = adapter.rank or DEFAULT_RANK
+    rank_pattern = {f"^{layer}": layer_rank for layer, layer_rank in ranks.items() if layer_rank != rank}
+    has_bias = any(name.endswith(BIAS) for name in initial_state)
     return LoraConfig(
         r=rank,
-        lora_alpha=_alpha(adapter, rank),
-        rank_pattern=others,
-        alpha_pattern={layer: _alpha(adapter, own) for layer, own in others.items()},
+        lora_alpha=_compute_alpha(adapter, rank),
+        rank_pattern=rank_pattern,
+        alpha_pattern={pattern: _compute_alpha(adapter, layer_rank) for pattern, layer_rank in rank_pattern.items()},
         use_dora=adapter.method == "dora",
         lora_dropout=adapter.dropout,
         target_modules=targets,
-        lora_bias=biased,
+        lora_bias=has_bias,
         fan_in_fan_out=any(isinstance(denoiser.get_submodule(name), Conv1D) for name in targets),
-        init_lora_weights=biased or "gaussian",  # peft refuses the second with biases
+        init_lora_weights=True if has_bias else "gaussian",  # peft rejects "gaussian" with biases
         task_type=task_type,
     )
 
 
-def _alpha(adapter: AdapterConfig, rank: int) -> float:
-    """The alpha of a plain LoRA of this rank with the same scale, which every program can load."""
+def _compute_alpha(adapter: AdapterConfig, rank: int) -> float:
+    """Return the alpha for this rank. rsLoRA becomes a plain LoRA with the same scale, which every tool can load."""
     alpha = rank if adapter.alpha is None else adapter.alpha
     return alpha * math.sqrt(rank) if adapter.rank_stabilized else alpha

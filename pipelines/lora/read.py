@@ -1,5 +1,4 @@
-"""Reading a LoRA file in any format: of diffusers, of kohya-ss and the trainers that use its names, of DiffSynth or of
-peft."""
+"""Read a LoRA file in the format of diffusers, peft, DiffSynth, or kohya-ss and the trainers that use its names."""
 
 from __future__ import annotations
 
@@ -39,253 +38,336 @@ from .names import (
 
 logger = logging.getLogger(__name__)
 
-OTHER_KINDS = {"lokr": "LoKr", "hada": "LoHa", "oft": "OFT", "lora_mid": "Tucker", "diff": "whole differences"}
-"""Adapters that are no LoRAs, by the names of their weights."""
-OTHER = re.compile(rf"\.({'|'.join(OTHER_KINDS)})(?:_\w+)?(?:\.weight)?$")
-ENCODERS = ("text_encoder", "lora_te")  # before the names of their weights
+UNSUPPORTED_METHODS = {
+    "lokr": "LoKr",
+    "hada": "LoHa",
+    "oft": "OFT",
+    "lora_mid": "Tucker",
+    "diff": "full weight differences",
+}
+"""Adapter types other than LoRA, by the marker in the names of their weights."""
+UNSUPPORTED_PATTERN = re.compile(rf"\.({'|'.join(UNSUPPORTED_METHODS)})(?:_\w+)?(?:\.weight)?$")
+TEXT_ENCODER_PREFIXES = ("text_encoder", "lora_te")
 
 
 def read_lora(
-    path: Path, pipeline: DiffusionPipeline, replaced: Mapping[str, torch.Tensor] | None = None
+    path: Path, pipeline: DiffusionPipeline, overrides: Mapping[str, torch.Tensor] | None = None
 ) -> dict[str, torch.Tensor]:
-    """Read the LoRA at `path`, a safetensors file or a folder with one, for the layers of a pipeline.
+    """Read a LoRA, and map its weights to the layers of a pipeline.
 
-    Weights that belong neither to a LoRA nor to the model, such as a bundled embedding, are left out with a warning.
-    Another one says if the LoRA was trained from other weights, such as those before a fine-tune.
+    Tensors that belong neither to a LoRA nor to the model, such as a bundled embedding, are skipped with a warning.
+    Another warning is logged if the LoRA was trained on other base weights, such as those before a fine-tune.
 
     Args:
+        path: a safetensors file, or a folder with one.
         pipeline: a diffusers pipeline or a `LanguageModel`. It is not changed, and its weights may be on `meta`.
-        replaced: weights to read in place of those in the file, by their names in `Adapter.state`.
+        overrides: weights to use instead of those in the file, by their names in `Adapter.state`.
 
     Returns:
-        `<part>.<layer>.lora_A.weight` `[rank, ...]` and `<part>.<layer>.lora_B.weight` `[..., rank]` of each layer in
-        float32, where the part is an attribute of the pipeline, such as `unet` or `text_encoder`. B is multiplied by
-        the scale alpha / rank, so the LoRA adds B A to the weights of a layer. The layers of a DoRA also have a
+        For each layer, `<component>.<layer>.lora_A.weight` `[rank, ...]` and `<component>.<layer>.lora_B.weight`
+        `[..., rank]` in float32. The component is an attribute of the pipeline, such as `unet` or `text_encoder`. B
+        includes the scale alpha / rank, so the LoRA adds B A to the layer's weight. The layers of a DoRA also have a
         `lora_magnitude_vector`.
 
     Raises:
-        WeightsError: there is no LoRA, it is damaged, or not all of it belongs to the layers of the pipeline.
+        WeightsError: there is no LoRA, it is corrupt, or some of its layers do not match the pipeline.
     """
     file = find_lora_file(path)
-    header, stored, places = read_header(file), load_file(file), LayerIndex(pipeline)
-    if replaced:
-        own = {key: key.replace(PEFT_PREFIX, f"{places.denoiser}.") for key in stored}
-        stored = {key: replaced.get(own[key], tensor) for key, tensor in stored.items()}
-    keys = _lora_keys(file, stored, places)
-    _check_numbers(file, {name: stored[key] for name, key in keys.items()})
-    state = {name: stored[key].float() for name, key in keys.items()}
-    _apply_scales(file, state, stored, header)
-    found = places.find(list_layer_names(state))
-    if len(found) < len(list_layer_names(state)) and hasattr(pipeline, "lora_state_dict"):
-        with (
-            suppress_lora_warnings(),
-            suppress(Exception),
-        ):  # diffusers' converters raise many kinds for names that they do not know
-            renamed = convert_to_diffusers(state, keys, pipeline)
-            if len(there := places.find(list_layer_names(renamed))) == len(list_layer_names(renamed)):
-                found, state = there, renamed
-    fitted = _fitted(f"{file} does not fit {type(pipeline).__name__}", state, found, places)
-    if base_differs(getattr(pipeline, places.denoiser), path):
-        logger.warning("%s was trained from other weights than these: it loads, but was not measured on them", path)
-    return fitted
+    header = read_header(file)
+    tensors = load_file(file)
+    index = LayerIndex(pipeline)
+    if overrides:
+        for key, tensor in tensors.items():
+            state_name = key.replace(PEFT_PREFIX, f"{index.denoiser}.")
+            tensors[key] = overrides.get(state_name, tensor)
+
+    file_keys = _find_lora_keys(file, tensors, index)
+    state = {name: tensors[key] for name, key in file_keys.items()}
+    _check_tensors(file, state)
+    state = {name: tensor.float() for name, tensor in state.items()}
+    _apply_scales(file, state, tensors, header)
+
+    layers = list_layer_names(state)
+    layer_map = index.find(layers)
+    if len(layer_map) < len(layers) and hasattr(pipeline, "lora_state_dict"):
+        # The names may be those of the original model. diffusers' converters raise many types for unknown names.
+        with suppress_lora_warnings(), suppress(Exception):
+            converted = convert_to_diffusers(state, file_keys, pipeline)
+            converted_layers = list_layer_names(converted)
+            converted_map = index.find(converted_layers)
+            if len(converted_map) == len(converted_layers):
+                state = converted
+                layer_map = converted_map
+    weights = _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)
+    if base_differs(getattr(pipeline, index.denoiser), path):
+        logger.warning("%s was trained on different base weights: it loads, but was not evaluated with these", path)
+    return weights
 
 
-def _lora_keys(file: Path, stored: Mapping[str, torch.Tensor], places: LayerIndex) -> dict[str, str]:
-    """The keys of the LoRA's weights in a file, by peft's names. Warns of what else is in it.
+def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: LayerIndex) -> dict[str, str]:
+    """Map the peft name of each LoRA weight to its key in the file, and warn about other tensors.
 
     Raises:
-        WeightsError: there is no LoRA, there are several, or other changes of the model.
+        WeightsError: the file has no LoRA, several LoRAs, or other changes to the model.
     """
-    names = {key: name for key in stored if (name := to_peft_name(key))}
-    others = [key for key in stored if key not in names and not key.endswith(".alpha")]
-    kinds = {OTHER_KINDS[found[1]] for key in others if (found := OTHER.search(key))}
-    if any(key.endswith("dora_scale") and stored[key].shape[:1] == (1,) for key in names):
-        kinds.add("DoRA by inputs")
-    if kinds:
-        raise WeightsError(f"{file} is no LoRA that peft has ({', '.join(sorted(kinds))}); give a plain LoRA or DoRA")
-    if not names:
-        raise WeightsError(f"{file} has no weights of a LoRA, but {_some(others or ['nothing'])}")
-    if len({*names.values()}) < len(names) or len({name for key in names for name in ADAPTER_PATTERN.findall(key)}) > 1:
-        raise WeightsError(f"{file} holds several LoRAs for the same layers; save the one that you want by itself")
-    if whole := places.find(key.rpartition(".")[0] for key in others):
+    peft_names = {}
+    other_keys = []
+    for key in tensors:
+        name = to_peft_name(key)
+        if name:
+            peft_names[key] = name
+        elif not key.endswith(".alpha"):
+            other_keys.append(key)
+
+    unsupported = set()
+    for key in other_keys:
+        match = UNSUPPORTED_PATTERN.search(key)
+        if match:
+            unsupported.add(UNSUPPORTED_METHODS[match[1]])
+    if any(key.endswith("dora_scale") and tensors[key].shape[:1] == (1,) for key in peft_names):
+        unsupported.add("DoRA over input channels")
+    if unsupported:
+        methods = ", ".join(sorted(unsupported))
+        raise WeightsError(f"{file} has an unsupported adapter type ({methods}); use a plain LoRA or DoRA")
+    if not peft_names:
+        raise WeightsError(f"{file} has no LoRA weights; it contains {_summarize(other_keys or ['nothing'])}")
+
+    adapter_names = set()
+    for key in peft_names:
+        adapter_names.update(ADAPTER_PATTERN.findall(key))
+    has_duplicates = len(set(peft_names.values())) < len(peft_names)
+    if has_duplicates or len(adapter_names) > 1:
+        raise WeightsError(f"{file} holds several LoRAs for the same layers; save each one in its own file")
+
+    overwritten_layers = list(index.find(key.rpartition(".")[0] for key in other_keys))
+    if overwritten_layers:
         raise WeightsError(
-            f"{file} also replaces the weights of {_some([*whole])}, which no LoRA can: merge it into its model with "
-            "the program that trained it"
+            f"{file} also replaces the weights of {_summarize(overwritten_layers)}, which a LoRA cannot do: merge it "
+            "into its model with the program that trained it"
         )
-    if others:
-        logger.warning("%s: %s is no part of a LoRA, and is left out", file, _some(others))
-    return {name: key for key, name in names.items()}
+    if other_keys:
+        logger.warning("%s: skipping %s (not part of a LoRA)", file, _summarize(other_keys))
+    return {name: key for key, name in peft_names.items()}
 
 
-def _check_numbers(file: Path, state: Mapping[str, torch.Tensor]) -> None:
-    """Raise WeightsError if numbers are not finite, or if the two matrices of a layer do not belong together."""
-    again = "download or export the LoRA again"
-    if spoiled := [n for n, t in state.items() if not t.is_floating_point() or not t.float().isfinite().all()]:
+def _check_tensors(file: Path, state: Mapping[str, torch.Tensor]) -> None:
+    """Raise WeightsError unless all values are finite floats, and each layer has an A and a B of the same rank."""
+    remedy = "download or export the LoRA again"
+    invalid_weights = [
+        name for name, tensor in state.items() if not tensor.is_floating_point() or not tensor.float().isfinite().all()
+    ]
+    if invalid_weights:
         raise WeightsError(
-            f"{file}: {len(spoiled)} of {len(state)} weights hold integers, NaN or infinite numbers, such as "
-            f"{spoiled[0]}; {again}"
+            f"{file}: {len(invalid_weights)} of {len(state)} weights hold integers, NaN or infinite numbers, such as "
+            f"{invalid_weights[0]}; {remedy}"
         )
     empty = torch.empty(0, 0)
-    pairs = {
-        layer: (state.get(layer + LORA_A, empty), state.get(layer + LORA_B, empty)) for layer in list_layer_names(state)
-    }
-    torn = [layer for layer, (a, b) in pairs.items() if not a.numel() or b.ndim < 2 or len(a) != b.shape[1]]
-    if torn:
+    layers = list_layer_names(state)
+    invalid_layers = []
+    for layer in layers:
+        lora_a = state.get(layer + LORA_A, empty)
+        lora_b = state.get(layer + LORA_B, empty)
+        if not lora_a.numel() or lora_b.ndim < 2 or len(lora_a) != lora_b.shape[1]:
+            invalid_layers.append(layer)
+    if invalid_layers:
         raise WeightsError(
-            f"{file}: {len(torn)} of {len(pairs)} layers lack a matrix or have two of different ranks, such as "
-            f"{torn[0]}; {again}"
+            f"{file}: {len(invalid_layers)} of {len(layers)} layers lack a matrix or have two of different ranks, such "
+            f"as {invalid_layers[0]}; {remedy}"
         )
 
 
 def _apply_scales(
-    file: Path, state: dict[str, torch.Tensor], stored: Mapping[str, torch.Tensor], header: Mapping[str, str]
+    file: Path, state: dict[str, torch.Tensor], tensors: Mapping[str, torch.Tensor], header: Mapping[str, str]
 ) -> None:
-    """Multiply each B by the scale of its layer, which is in a tensor beside it, in the header or in peft's settings.
+    """Replace each B and bias in `state` by its product with the layer's scale.
+
+    The scale comes from the layer's `alpha` tensor, from the header, or from peft's config file.
 
     Raises:
-        WeightsError: the settings are missing or damaged.
+        WeightsError: the config is missing or corrupt.
     """
-    settings: dict[str, Kwargs] = {}
+    configs: dict[str, Kwargs] = {}  # by the prefix of the layers that they apply to
     try:
-        for name, value in json.loads(header.get(LORA_ADAPTER_METADATA_KEY, "{}")).items():
-            part, _, setting = name.partition(".")
-            settings.setdefault(f"{part}.", {})[setting] = value
-        config = file.parent / CONFIG_NAME
-        if any(name.startswith(PEFT_PREFIX) for name in state) and (config.is_file() or file.name == PEFT_FILE):
-            settings[PEFT_PREFIX] = json.loads(config.read_text(encoding="utf-8"))
+        metadata = json.loads(header.get(LORA_ADAPTER_METADATA_KEY, "{}"))
+        for name, value in metadata.items():
+            component, _, setting = name.partition(".")
+            configs.setdefault(f"{component}.", {})[setting] = value
+        config_file = file.parent / CONFIG_NAME
+        has_peft_names = any(name.startswith(PEFT_PREFIX) for name in state)
+        if has_peft_names and (config_file.is_file() or file.name == PEFT_FILE):
+            configs[PEFT_PREFIX] = json.loads(config_file.read_text(encoding="utf-8"))
         for layer in list_layer_names(state):
-            scale = _scale(layer, len(state[layer + LORA_A]), stored.get(f"{layer}.alpha"), settings)
+            rank = len(state[layer + LORA_A])
+            scale = _compute_scale(layer, rank, tensors.get(f"{layer}.alpha"), configs)
             if not math.isfinite(scale):
                 raise ValueError(f"it is {scale} for {layer}")
-            state |= {
-                name: state[name] * scale for name in (layer + LORA_B, layer + BIAS) if name in state and scale != 1
-            }
-    except Exception as error:  # JSON can hold anything
+            for name in (layer + LORA_B, layer + BIAS):
+                if name in state and scale != 1:
+                    state[name] = state[name] * scale
+    except Exception as error:  # the JSON can have any structure
         raise WeightsError(
             f"{file}: the scale of the LoRA cannot be read from its settings ({truncate(str(error), 200)}); "
-            f"download or export it again, with {CONFIG_NAME} if it is peft's"
+            f"download or export it again, with {CONFIG_NAME} if it is in peft's format"
         ) from error
 
 
-def _scale(layer: str, rank: int, alpha: torch.Tensor | None, settings: Mapping[str, Kwargs]) -> float:
-    """The factor of a layer's change, alpha / rank. It is 1 if the file does not say."""
-    if alpha is not None:
-        return float(alpha) / rank
-    part = next((part for part in settings if layer.startswith(part)), "")
-    own = settings.get(part, {})
-    patterns: Kwargs = own.get("alpha_pattern") or {}
-    key = get_pattern_key(patterns, layer.removeprefix(part))
-    known = patterns[key] if key in patterns else own.get("lora_alpha", rank)
-    return float(known) / (math.sqrt(rank) if own.get("use_rslora") else rank)
+def _compute_scale(layer: str, rank: int, alpha_tensor: torch.Tensor | None, configs: Mapping[str, Kwargs]) -> float:
+    """Return a layer's scale: alpha / rank, or alpha / sqrt(rank) for rsLoRA. Alpha defaults to the rank."""
+    if alpha_tensor is not None:
+        return float(alpha_tensor) / rank
+    prefix = next((prefix for prefix in configs if layer.startswith(prefix)), "")
+    config = configs.get(prefix, {})
+    alpha_pattern: Kwargs = config.get("alpha_pattern") or {}
+    key = get_pattern_key(alpha_pattern, layer.removeprefix(prefix))
+    alpha = alpha_pattern[key] if key in alpha_pattern else config.get("lora_alpha", rank)
+    divisor = math.sqrt(rank) if config.get("use_rslora") else rank
+    return float(alpha) / divisor
 
 
-def _fitted(
-    where: str, state: Mapping[str, torch.Tensor], found: Mapping[str, str], places: LayerIndex
+def _map_to_pipeline(
+    error_prefix: str, state: Mapping[str, torch.Tensor], layer_map: Mapping[str, str], index: LayerIndex
 ) -> dict[str, torch.Tensor]:
-    """The weights by their names in the pipeline, in the shapes that peft gives them.
+    """Rename the weights after the pipeline's layers, and reshape them as peft expects.
 
     Args:
-        where: begins an error.
-        found: the layers of the pipeline, by their names in the file.
+        error_prefix: the start of error messages.
+        state: the weights, with the layer names of the file.
+        layer_map: the name of each layer in the pipeline, by its name in the file.
+        index: the layers of the pipeline.
 
     Raises:
-        WeightsError: some layers are not in the pipeline, or have another size there.
+        WeightsError: some layers are not in the pipeline, have a different shape there, or occur twice.
     """
-    layers, fitted, resized = list_layer_names(state), {}, {}
-    found = {layer: place for layer, place in found.items() if places.sizes[place]}
-    biased = any(name.endswith(BIAS) for name in state)  # peft gives a bias to all layers or to none
-    for layer, place in found.items():
-        (outputs, *inputs), rank = places.sizes[place], len(state[layer + LORA_A])
-        ones = [1] * (len(inputs) - 1)  # of a convolution
-        shapes = {
-            LORA_A: [rank, *inputs],
-            LORA_B: [outputs, rank, *ones],
-            MAGNITUDE: [*ones[:1], outputs, *ones],
-            BIAS: [outputs],
-        }
-        for kind, shape in shapes.items():
-            tensor = state.get(layer + kind, torch.zeros(outputs) if biased and kind == BIAS else None)
-            if tensor is not None and [n for n in tensor.shape if n > 1] != [n for n in shape if n > 1]:
-                resized[layer] = f"{layer} ({[*tensor.shape]} in place of {shape})"
-            elif tensor is not None:
-                fitted[place + kind] = tensor.reshape(shape)
-    if problems := [*resized.values()] or [layer for layer in layers if layer not in found]:
-        what = "have another size" if resized else "are not in it"
-        related = not resized and any(place.startswith(places.denoiser) for place in found.values())
-        advice = "use the model that it was trained on" if related else "use a LoRA for a model of this family"
-        raise WeightsError(f"{where}: {len(problems)} of {len(layers)} layers {what}, such as {problems[0]}; {advice}")
-    if len({*found.values()}) < len(layers):
-        raise WeightsError(f"{where}: it has some layers twice; save one LoRA by itself")
-    return fitted
+    layers = list_layer_names(state)
+    layer_map = {layer: target for layer, target in layer_map.items() if index.sizes[target]}
+    has_bias = any(name.endswith(BIAS) for name in state)
+    weights = {}
+    mismatches = {}
+    for layer, target in layer_map.items():
+        shapes = _get_peft_shapes(index.sizes[target], rank=len(state[layer + LORA_A]))
+        for suffix, shape in shapes.items():
+            tensor = state.get(layer + suffix)
+            if tensor is None and suffix == BIAS and has_bias:  # in peft, all layers have a bias or none has
+                tensor = torch.zeros(shape)
+            if tensor is None:
+                continue
+            if _squeeze_shape(tensor.shape) == _squeeze_shape(shape):
+                weights[target + suffix] = tensor.reshape(shape)
+            else:
+                mismatches[layer] = f"{layer} ({list(tensor.shape)} instead of {shape})"
+
+    family_advice = "use a LoRA for a model of this family"
+    if mismatches:
+        example = next(iter(mismatches.values()))
+        raise WeightsError(
+            f"{error_prefix}: {len(mismatches)} of {len(layers)} layers have a different shape, such as {example}; "
+            f"{family_advice}"
+        )
+    missing = [layer for layer in layers if layer not in layer_map]
+    if missing:
+        is_same_family = any(target.startswith(index.denoiser) for target in layer_map.values())
+        advice = "use the model that it was trained on" if is_same_family else family_advice
+        raise WeightsError(
+            f"{error_prefix}: {len(missing)} of {len(layers)} layers are not in it, such as {missing[0]}; {advice}"
+        )
+    if len(set(layer_map.values())) < len(layers):
+        raise WeightsError(f"{error_prefix}: it has some layers twice; save each LoRA in its own file")
+    return weights
 
 
-def _some(names: Sequence[str]) -> str:
-    """The first of some names, and how many others there are."""
+def _get_peft_shapes(layer_size: Sequence[int], rank: int) -> dict[str, list[int]]:
+    """Return the shape of each LoRA weight of a layer, by its suffix. `layer_size` is from `LayerIndex.sizes`."""
+    out_channels, in_channels, *kernel_size = layer_size
+    ones = [1] * len(kernel_size)
+    return {
+        LORA_A: [rank, in_channels, *kernel_size],
+        LORA_B: [out_channels, rank, *ones],
+        MAGNITUDE: [1, out_channels, *ones] if kernel_size else [out_channels],
+        BIAS: [out_channels],
+    }
+
+
+def _squeeze_shape(shape: Sequence[int]) -> list[int]:
+    return [size for size in shape if size > 1]
+
+
+def _summarize(names: Sequence[str]) -> str:
+    """Return the first name and the number of others, for a message."""
     return f"{names[0]} and {len(names) - 1} others" if len(names) > 1 else names[0]
 
 
-# -- the LoRA that training starts from --------------------------------------------------------------------------------
+# -- the initial LoRA of a run -----------------------------------------------------------------------------------------
 
 
 def find_initial_lora(adapter: AdapterConfig) -> Path | None:
-    """Find the LoRA that `adapter.init_from` names, without a model. None if the setting is absent.
+    """Find and check the LoRA that `adapter.init_from` names, without loading a model.
+
+    Args:
+        adapter: the adapter's settings. `init_from` may also name a run folder.
 
     Returns:
-        The file, or the folder that contains it.
+        The LoRA's file or the folder that contains it, or None if `adapter.init_from` is not set.
 
     Raises:
-        WeightsError: there is no LoRA, or it is damaged.
-        ConfigError: it has another rank than `adapter.rank`.
+        WeightsError: there is no LoRA, or it is corrupt.
+        ConfigError: its rank differs from `adapter.rank`.
     """
     if adapter.init_from is None:
         return None
     path = Path(adapter.init_from)
     if (path / "config.yaml").is_file():  # a run folder
         path /= "lora"
-    ranks = {
-        key: len(tensor)
-        for key, tensor in read_shapes(find_lora_file(path)).items()
-        if (to_peft_name(key) or "").endswith(LORA_A)
-    }
+    ranks = {}
+    for key, tensor in read_shapes(find_lora_file(path)).items():
+        name = to_peft_name(key)
+        if name and name.endswith(LORA_A):
+            ranks[key] = len(tensor)
     if not ranks:
         raise WeightsError(
-            f"adapter.init_from: {path} has no weights of a LoRA; LoKr, LoHa and whole models cannot be trained further"
+            f"adapter.init_from: {path} has no LoRA weights; LoKr, LoHa and full models cannot be trained further"
         )
-    own = {rank for key, rank in ranks.items() if not key.startswith(ENCODERS)}
-    if adapter.rank and own and own != {adapter.rank}:
-        raise ConfigError(
-            f"adapter.rank is {adapter.rank}, but {path} has rank {' and '.join(map(str, sorted(own)))}; remove "
-            "adapter.rank"
-        )
+    denoiser_ranks = {rank for key, rank in ranks.items() if not key.startswith(TEXT_ENCODER_PREFIXES)}
+    if adapter.rank and denoiser_ranks and denoiser_ranks != {adapter.rank}:
+        found = " and ".join(str(rank) for rank in sorted(denoiser_ranks))
+        raise ConfigError(f"adapter.rank is {adapter.rank}, but {path} has rank {found}; remove adapter.rank")
     return path
 
 
 def read_initial_lora(
-    pipeline: DiffusionPipeline, parts: Collection[str], adapter: AdapterConfig
+    pipeline: DiffusionPipeline, components: Collection[str], adapter: AdapterConfig
 ) -> dict[str, torch.Tensor]:
-    """Read the weights of `adapter.init_from` for these parts of a pipeline, the denoiser first.
+    """Read the weights of `adapter.init_from` for the trained components, and warn if it has others.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`.
+        components: the names of the trained components, the denoiser first.
+        adapter: the adapter's settings.
 
     Returns:
-        The weights as `read_lora` does, or none if the setting is absent.
+        The weights in the format of `read_lora`. Empty if `adapter.init_from` is not set.
 
     Raises:
-        WeightsError, ConfigError: as in `find_initial_lora`, or the LoRA does not fit this model.
+        WeightsError: the LoRA is missing, corrupt, or does not fit this model.
+        ConfigError: it does not match `adapter.rank` or `adapter.method`.
     """
-    path, denoiser = find_initial_lora(adapter), next(iter(parts))
+    path = find_initial_lora(adapter)
     if path is None:
         return {}
+    denoiser = next(iter(components))
     weights = read_lora(path, pipeline)
-    start = {name: tensor for name, tensor in weights.items() if name.partition(".")[0] in parts}
-    if not any(name.startswith(f"{denoiser}.") for name in start):
-        raise WeightsError(f"adapter.init_from: {path} has no weights for {denoiser}, which is what is trained")
-    if left_out := len(weights) - len(start):
+    state = {name: tensor for name, tensor in weights.items() if name.partition(".")[0] in components}
+    if not any(name.startswith(f"{denoiser}.") for name in state):
+        raise WeightsError(f"adapter.init_from: {path} has no weights for {denoiser}, the component being trained")
+    num_skipped = len(weights) - len(state)
+    if num_skipped:
         logger.warning(
             "%s also has %d weights for text encoders, and training starts without them: set adapter.text_encoders to "
             "train them too",
             path,
-            left_out,
+            num_skipped,
         )
-    if (adapter.method == "dora") != any(name.endswith(MAGNITUDE) for name in start):
-        kind = "lora" if adapter.method == "dora" else "dora"
-        raise ConfigError(f"adapter.method is {adapter.method}, but {path} is a {kind}; set it to {kind}")
-    return start
+    is_dora = any(name.endswith(MAGNITUDE) for name in state)
+    if is_dora != (adapter.method == "dora"):
+        method = "dora" if is_dora else "lora"
+        raise ConfigError(f"adapter.method is {adapter.method}, but {path} is a {method}; set it to {method}")
+    return state

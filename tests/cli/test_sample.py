@@ -160,8 +160,8 @@ def test_a_reward_from_a_module_is_refused_with_advice_that_works(tmp_path):
 def test_a_run_that_trained_all_weights_is_refused_as_a_lora_with_advice_that_works(write, tmp_path, model):
     assert run_cli("train", write(adapter={"method": "full", "rank": None})).code == 0
     run, arguments = tmp_path / "runs" / "run", ("sample", "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
-    assert "has whole weights, as adapter.method: full" in run_cli_failing(*arguments, "--lora", run, code=1)
-    assert "has whole weights" in run_cli_failing("train", write(name="next", adapter={"init_from": str(run)}), code=1)
+    assert "adapter.method: full" in run_cli_failing(*arguments, "--lora", run, code=1)
+    assert "full model weights" in run_cli_failing("train", write(name="next", adapter={"init_from": str(run)}), code=1)
     shutil.copytree(run / "lora" / "unet", shutil.copytree(model, tmp_path / "copy") / "unet", dirs_exist_ok=True)
     assert run_cli(*arguments, "--model", tmp_path / "copy").code == 0
 

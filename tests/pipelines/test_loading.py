@@ -524,7 +524,7 @@ def test_a_lora_of_another_base_is_refused(tmp_path: Path):
         load_lora(build("sd3"), str(tmp_path))
     wider = build("sd-eps")
     wider.unet = tiny_models.unet(cross_attention_dim=2 * tiny_models.WIDTH)
-    with refused(r".* does not fit StableDiffusionPipeline: \d+ of \d+ layers have another size, .*", WeightsError):
+    with refused(r".* does not fit StableDiffusionPipeline: \d+ of \d+ layers .* shape, .*", WeightsError):
         load_lora(wider, str(tmp_path))
     with refused(r".*: there is no such file or folder; a finished run has one in its folder `lora`", WeightsError):
         load_lora(build("sd-eps"), str(tmp_path / "nowhere"))

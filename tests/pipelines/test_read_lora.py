@@ -228,7 +228,7 @@ def test_an_embedding_in_the_file_is_named_and_left_out(tmp_path: Path, caplog):
     changed = write_lora(pipeline, file)
     save_file(load_file(file) | {"bundle_emb.dotted.string_to_param.*": torch.ones(2, 16)}, file)
     assert len(read_lora(file, pipeline)) == 2 * len(changed)
-    assert "bundle_emb.dotted.string_to_param.* is no part of a LoRA, and is left out" in caplog.text
+    assert "bundle_emb.dotted.string_to_param.*" in caplog.text
 
 
 def without(part: str) -> Callable[[dict], dict]:
@@ -253,7 +253,7 @@ QUERY = "lora_te_text_model_encoder_layers_0_self_attn_q_proj"
         (
             "sdxl",
             also(),
-            r"does not fit .*XLPipeline: 1 of 6 layers have another size, .*; use a LoRA .* of this family",
+            r"does not fit .*XLPipeline: 1 of 6 layers .* shape, .*; use a LoRA .* of this family",
         ),
         (
             "sd-eps",
@@ -266,16 +266,16 @@ QUERY = "lora_te_text_model_encoder_layers_0_self_attn_q_proj"
             lambda state: state | {f"{QUERY}.alpha": torch.tensor(torch.nan)},
             r"the scale of the LoRA cannot be read from its settings \(it is nan for .*q_proj\); download .*",
         ),
-        ("sd-eps", lambda state: {}, r"has no weights of a LoRA, but nothing"),
+        ("sd-eps", lambda state: {}, r"has no LoRA weights.* nothing"),
         (
             "sd-eps",
             lambda state: {"unet.conv_in.weight": torch.ones(2)},
-            r"has no weights of a LoRA, but unet.conv_in.weight",
+            r"has no LoRA weights.* unet.conv_in.weight",
         ),
-        ("sd-eps", also(f"{QUERY}.lokr_w1", f"{QUERY}.hada_w1_a"), r"is no LoRA that peft has \(LoHa, LoKr\); .*"),
-        ("sd-eps", also(f"{QUERY}.lora_mid.weight"), r"is no LoRA that peft has \(Tucker\); .*"),
-        ("sd-eps", also(f"{QUERY}.diff_b"), r"is no LoRA that peft has \(whole differences\); .*"),
-        ("sd-eps", also(f"{QUERY}.dora_scale", shape=(1, 16)), r"is no LoRA that peft has \(DoRA by inputs\); .*"),
+        ("sd-eps", also(f"{QUERY}.lokr_w1", f"{QUERY}.hada_w1_a"), r".* unsupported .* \(LoHa, LoKr\); .*"),
+        ("sd-eps", also(f"{QUERY}.lora_mid.weight"), r".* unsupported .* \(Tucker\); .*"),
+        ("sd-eps", also(f"{QUERY}.diff_b"), r".* unsupported .* \(full weight differences\); .*"),
+        ("sd-eps", also(f"{QUERY}.dora_scale", shape=(1, 16)), r".* unsupported .* \(DoRA over input channels\); .*"),
         ("sd-eps", also("unet.conv_norm_out.weight"), r"also replaces the weights of unet\.conv_norm_out, .*"),
         ("sd-eps", also(f"{QUERY}.lora_A.one.weight", f"{QUERY}.lora_A.two.weight"), r"holds several LoRAs .*"),
     ],
@@ -299,4 +299,4 @@ def test_merging_rounds_once_and_says_what_is_left_of_a_small_change(tmp_path: P
     save_file({f"{UNET}.attn1.to_q.lora_A.weight": torch.ones(1, 16), f"{UNET}.attn1.to_q.lora_B.weight": change}, file)
     load_lora(pipeline, str(file))
     assert layer.weight[:, 0].tolist() == [1 + 4 / 512] * 4 + [1.0] * 12
-    assert "66% of its change of the weights is left" in caplog.text  # 4 * 3 * 4 / (4 * 3 ** 2 + 12 * 1.75 ** 2)
+    assert "66% of its weight update" in caplog.text  # 4 * 3 * 4 / (4 * 3 ** 2 + 12 * 1.75 ** 2)

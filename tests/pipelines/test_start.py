@@ -134,11 +134,11 @@ def test_a_lora_that_does_not_fit_is_refused_in_one_line(tmp_path: Path):
     cases: list[tuple[str, str, dict[str, Any]]] = [
         ("nothing", r".*/nothing: there is no such file or folder; .*", {}),
         ("empty", r".*/empty: there is no LoRA in safetensors; .*", {}),
-        (".", r".* holds 2 safetensors files \(broken\.safetensors, model\.safetensors\); give the one .*", {}),
-        ("model.safetensors", r"adapter\.init_from: .* has no weights of a LoRA; .*", {}),
+        (".", r".* holds 2 safetensors files \(broken\.safetensors, model\.safetensors\); .*", {}),
+        ("model.safetensors", r"adapter\.init_from: .* has no LoRA weights; .*", {}),
         ("broken.safetensors", r".*/broken\.safetensors cannot be read \(.*", {}),
         ("lora", r"adapter\.rank is 4, but .*/lora has rank 2; remove adapter\.rank", {"rank": 4}),
-        ("lora", r"adapter\.targets: all means \d+ layers, and .* remove adapter\.targets", {"targets": "all"}),
+        ("lora", r"adapter\.targets: all .* \d+ layers, .* remove adapter\.targets", {"targets": "all"}),
         ("lora", r"adapter\.method is dora, but .*/lora is a lora; set it to lora", {"method": "dora"}),
         ("dora", r"adapter\.method is lora, but .*/dora is a dora; set it to dora", {}),
     ]

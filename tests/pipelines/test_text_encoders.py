@@ -93,7 +93,5 @@ def test_settings_that_do_not_fit_text_encoders_are_refused(settings: dict, line
 
 
 def test_text_encoders_that_diffusers_loads_no_lora_for_are_refused():
-    with pytest.raises(
-        ConfigError, match="adapter.text_encoders: diffusers loads no LoRA for the text encoders of Sana"
-    ):
+    with pytest.raises(ConfigError, match="adapter.text_encoders: .* Sana"):
         make_policy("sana", adapter=ADAPTER)

@@ -274,7 +274,7 @@ def test_a_lora_on_another_base_of_its_architecture_is_warned_about_in_one_line(
     tuned.unet.conv_in.weight.data += 0.01
     load_lora(tuned, str(tmp_path))
     [message] = warnings_of(caplog)
-    assert message == f"{tmp_path} was trained from other weights than these: it loads, but was not measured on them"
+    assert message.startswith(f"{tmp_path} was trained on different base weights")
 
 
 def test_a_lora_trained_on_a_bf16_base_fits_the_same_base_in_fp32(tmp_path: Path, caplog):

@@ -65,7 +65,7 @@ def skip_values(tracker: UsageTracker) -> None:
     mock.patch("imwatermark.WatermarkEncoder.encode", new=lambda self, image, method: image).start()
     # An exported LoRA is still reloaded and run, but its outputs cannot be compared with those of the trained one.
     wrap_in_context("raftdiff.pipelines.lora.lora:Lora.check", shape_kernels.skip_arithmetic)
-    mock.patch("raftdiff.pipelines.lora.lora._apart", new=lambda *_: 0.0).start()
+    mock.patch("raftdiff.pipelines.lora.lora._relative_error", new=lambda *_: 0.0).start()
 
 
 def track_stages(tracker: UsageTracker) -> list[Usage]:

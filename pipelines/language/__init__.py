@@ -1,0 +1,1 @@
+"""Sampling from and training of causal and encoder-decoder language models."""

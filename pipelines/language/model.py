@@ -1,4 +1,4 @@
-"""Loading a language model with its tokenizer, and encoding its prompts."""
+"""Load a language model with its tokenizer, prepare it for training, and encode its prompts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import torch
 import transformers
-from diffusers.utils.torch_utils import unwrap_module as uncompiled
+from diffusers.utils.torch_utils import unwrap_module
 from transformers import (
     AutoConfig,
     AutoModelForCausalLM,
@@ -37,221 +37,333 @@ from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
 logger = logging.getLogger(__name__)
 
-Loaded = TypeVar("Loaded")
-KERNELS = {"sdpa": "sdpa", "flash": "flash_attention_2"}
+T = TypeVar("T")
+ATTENTION_IMPLEMENTATIONS = {"sdpa": "sdpa", "flash": "flash_attention_2"}  # `model.attention` -> transformers' name
 
 
 @dataclass(frozen=True, kw_only=True)
 class LanguageModel:
-    """A language model, causal or an encoder-decoder, and its tokenizer. They have diffusers' names."""
+    """A causal or encoder-decoder language model with its tokenizer, named like the components of a diffusers pipeline.
+
+    Attributes:
+        transformer: the model. A `torch.compile` wrapper is removed.
+        tokenizer: its tokenizer.
+    """
 
     transformer: PreTrainedModel
     tokenizer: PreTrainedTokenizerBase
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "transformer", uncompiled(self.transformer))
+        object.__setattr__(self, "transformer", unwrap_module(self.transformer))
 
     def save_pretrained(self, folder: Path) -> None:
-        """Write both to a folder that transformers loads."""
+        """Save the model and the tokenizer in transformers' format.
+
+        Args:
+            folder: the output folder.
+        """
         self.transformer.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
 
 
 def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageModel:
-    """Load the language model at `model.path` with its tokenizer, onto its device.
+    """Load the language model at `model.path` with its tokenizer.
+
+    Args:
+        model: the `model` section of the run's configuration.
+        device: the device to use if `model.device` is `auto`.
+
+    Returns:
+        The model, on its device, and the tokenizer.
 
     Raises:
-        WeightsError: it is missing, incomplete, not a language model, or not in safetensors.
-        ConfigError, MissingExtraError: `model.quantization` is not possible here.
+        WeightsError: the model is missing, incomplete, not a language model, or not in safetensors.
+        ConfigError: `model.quantization` is not supported here.
+        MissingExtraError: `model.quantization` needs a package that is not installed.
     """
-    kind = model_class(_read_config(model))
-    tokenizer, device = load_tokenizer(model), device if model.device == "auto" else model.device
+    auto_class = get_auto_class(_load_config(model))
+    tokenizer = load_tokenizer(model)
+    if model.device != "auto":
+        device = model.device
     check_quantization(model, device)
     with quantize_on_device(model, device):
-        loaded, found = _loaded(
+        transformer, loading_info = _load_pretrained(
             model,
-            kind.from_pretrained,
+            auto_class.from_pretrained,
             dtype=DTYPES[resolve_dtype(model.dtype, device)],
             quantization_config=build_quantization_config(model, device, transformers),
             use_safetensors=True,
             output_loading_info=True,
         )
-    if found["missing_keys"]:
+    missing_keys = loading_info["missing_keys"]
+    if missing_keys:
         raise WeightsError(
-            f"the language model {model.path!r}: {len(found['missing_keys'])} weights are missing, such as "
-            f"{min(found['missing_keys'])}; download or save it again"
+            f"the language model {model.path!r}: {len(missing_keys)} weights are missing, such as "
+            f"{min(missing_keys)}; download or save it again"
         )
-    return LanguageModel(transformer=loaded.to(device), tokenizer=tokenizer)
+    return LanguageModel(transformer=transformer.to(device), tokenizer=tokenizer)
 
 
-def _read_config(model: ModelConfig) -> PretrainedConfig:
-    """Read the configuration of the model at `model.path`. Raises WeightsError unless it is a language model."""
-    config = _loaded(model, AutoConfig.from_pretrained)
-    check_architecture(model_class(config), config, f"the language model {model.path!r}")
+def _load_config(model: ModelConfig) -> PretrainedConfig:
+    """Load the transformers config at `model.path`. Raises WeightsError unless it describes a language model."""
+    config = _load_pretrained(model, AutoConfig.from_pretrained)
+    check_architecture(get_auto_class(config), config, f"the language model {model.path!r}")
     return config
 
 
-def model_class(config: PretrainedConfig) -> type[PreTrainedModel]:
-    """The class of transformers that loads a language model."""
+def get_auto_class(config: PretrainedConfig) -> type[PreTrainedModel]:
+    """Return the transformers auto class that loads a language model.
+
+    Args:
+        config: the model's transformers config.
+    """
     return AutoModelForSeq2SeqLM if config.is_encoder_decoder else AutoModelForCausalLM
 
 
 def load_tokenizer(model: ModelConfig) -> PreTrainedTokenizerBase:
-    """Load the tokenizer of the model at `model.path`. Raises WeightsError if that fails."""
-    return _loaded(model, AutoTokenizer.from_pretrained)
+    """Load the tokenizer of the model at `model.path`.
+
+    Args:
+        model: the `model` section of the run's configuration.
+
+    Returns:
+        The tokenizer.
+
+    Raises:
+        WeightsError: it cannot be loaded.
+    """
+    return _load_pretrained(model, AutoTokenizer.from_pretrained)
 
 
 def check_language_model(config: RunConfig, prompts: Sequence[Prompt], lora: str | None = None) -> None:
-    """Check a language model without loading its weights.
+    """Check a language model, its prompts and a LoRA without loading the model's weights.
+
+    Args:
+        config: the run's configuration.
+        prompts: the prompts that the model will complete.
+        lora: the path of a LoRA that must fit the model.
 
     Raises:
-        WeightsError: `config` names no language model, or the LoRA in the folder `lora` does not fit it.
+        WeightsError: `config` does not name a language model, or the LoRA does not fit it.
         ConfigError: a prompt leaves no room for its completion.
     """
-    settings, tokenizer = _read_config(config.model), load_tokenizer(config.model)
+    model_config = _load_config(config.model)
+    tokenizer = load_tokenizer(config.model)
     with torch.device("meta"):
-        empty = model_class(settings).from_config(settings)
-    chat, most = config.model.chat_template, config.sampling.max_new_tokens
-    tokens = PromptEncoder(tokenizer, settings, max_new_tokens=most, chat=chat)
+        meta_model = get_auto_class(model_config).from_config(model_config)
+    encode_prompt = PromptEncoder(
+        tokenizer, model_config, max_new_tokens=config.sampling.max_new_tokens, chat=config.model.chat_template
+    )
     for prompt in prompts:
-        tokens(prompt)
+        encode_prompt(prompt)
     if lora is not None:
-        read_lora(Path(lora), LanguageModel(transformer=empty, tokenizer=tokenizer))
+        read_lora(Path(lora), LanguageModel(transformer=meta_model, tokenizer=tokenizer))
 
 
-def _loaded(model: ModelConfig, load: Callable[..., Loaded], **options: object) -> Loaded:
+def _load_pretrained(model: ModelConfig, from_pretrained: Callable[..., T], **kwargs: object) -> T:
+    """Call `from_pretrained` on `model.path` without remote code, and turn its errors into one-line messages."""
     path = model_path(model.path, "text")
     check_model_path(path, "the language model")
     try:
-        return load(path, revision=model.revision, trust_remote_code=False, **options)
-    except Exception as error:  # the hub, safetensors and transformers each raise their own
+        return from_pretrained(path, revision=model.revision, trust_remote_code=False, **kwargs)
+    except Exception as error:  # the hub, safetensors and transformers raise different types
         if "trust_remote_code" in str(error):
             raise WeightsError(
-                f"the language model {model.path!r} comes with Python code of its own (auto_map), which raftdiff does "
-                "not run; give a model whose architecture transformers has"
+                f"the language model {model.path!r} needs custom Python code (auto_map), which raftdiff does not run; "
+                "use a model whose architecture is built into transformers"
             ) from error
         check_download(error, path)
+        reason = " ".join(str(error).split())[:300]
         raise WeightsError(
-            f"the language model {model.path!r} cannot be loaded: {' '.join(str(error).split())[:300]}; give `shapes`, "
-            "a folder with a language model and its tokenizer as transformers saves them, or a hub id"
+            f"the language model {model.path!r} cannot be loaded: {reason}; use `shapes`, a folder with a language "
+            "model and its tokenizer in transformers' format, or a hub id"
         ) from error
 
 
 class PromptEncoder:
-    """Encodes prompts for a language model, in the chat template of its tokenizer if it has one.
+    """A caching tokenizer of prompts, which applies the chat template and checks the context length.
 
     Args:
-        config: that of the model, which may say how many tokens it takes at once.
-        max_new_tokens: the most tokens of a completion.
-        chat: whether to use the chat template.
+        tokenizer: the model's tokenizer.
+        config: the model's transformers config. Its `max_position_embeddings`, if any, is the context length.
+        max_new_tokens: the maximum length of a completion, in tokens.
+        chat: whether to apply the tokenizer's chat template, if it has one.
     """
 
     def __init__(
         self, tokenizer: PreTrainedTokenizerBase, config: PretrainedConfig, *, max_new_tokens: int, chat: bool
     ):
-        self._tokenizer, self._max_new_tokens = tokenizer, max_new_tokens
-        self._context: int | None = getattr(config, "max_position_embeddings", None)
-        self._apart = config.is_encoder_decoder  # then prompt and completion have a context each
-        self._chat = chat and bool(getattr(tokenizer, "chat_template", None))
-        self._known: dict[str, list[int]] = {}
+        self._tokenizer = tokenizer
+        self._max_new_tokens = max_new_tokens
+        self._context_length: int | None = getattr(config, "max_position_embeddings", None)
+        self._is_encoder_decoder = config.is_encoder_decoder
+        self._use_chat_template = chat and bool(getattr(tokenizer, "chat_template", None))
+        self._cache: dict[str, list[int]] = {}
 
     def __call__(self, prompt: Prompt) -> list[int]:
-        """The tokens of a prompt. Raises ConfigError if it has none, or leaves no room for its completion."""
-        if prompt.text not in self._known:
-            self._known[prompt.text] = self._encode(prompt.text)
-        return self._known[prompt.text]
+        """Return the token ids of a prompt.
+
+        Args:
+            prompt: the prompt to encode.
+
+        Raises:
+            ConfigError: the prompt has no tokens, or leaves no room for its completion.
+        """
+        if prompt.text not in self._cache:
+            self._cache[prompt.text] = self._encode(prompt.text)
+        return self._cache[prompt.text]
 
     def apply_template(self, text: str) -> str:
-        """Put the text into the chat template as the turn of a user. Without a template it stays as it is."""
-        if not self._chat:
+        """Format a text as a user message in the chat template.
+
+        Args:
+            text: the text of a prompt.
+
+        Returns:
+            The formatted text, which ends in the generation prompt. Without a template, `text` itself.
+        """
+        if not self._use_chat_template:
             return text
-        turns = [{"role": "user", "content": text}]
-        return self._tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
+        messages = [{"role": "user", "content": text}]
+        return self._tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
 
     def _encode(self, text: str) -> list[int]:
-        ids = self._tokenizer(self.apply_template(text), add_special_tokens=not self._chat).input_ids
+        ids = self._tokenizer(self.apply_template(text), add_special_tokens=not self._use_chat_template).input_ids
         self.check_length(text, len(ids), self._max_new_tokens, "lower max_new_tokens or shorten the prompt")
         if not ids:
-            raise ConfigError(f"the prompt {text!r} has no tokens, and this tokenizer adds none; give another one")
+            raise ConfigError(f"the prompt {text!r} has no tokens, and this tokenizer adds none; use another prompt")
         return ids
 
-    def check_length(self, text: str, prompt: int, completion: int, remedy: str) -> None:
-        """Raise ConfigError unless the context has room for so many tokens of a prompt and its completion."""
-        needed = max(prompt, completion + 1) if self._apart else prompt + completion
-        if self._context is not None and needed > self._context:
-            shown = text if len(text) <= 60 else f"{text[:60]}..."
+    def check_length(self, text: str, prompt_length: int, completion_length: int, remedy: str) -> None:
+        """Check that a prompt and its completion fit into the model's context.
+
+        Args:
+            text: the text of the prompt, for the error message.
+            prompt_length: the number of prompt tokens.
+            completion_length: the number of completion tokens.
+            remedy: the advice that ends the error message.
+
+        Raises:
+            ConfigError: they do not fit.
+        """
+        if self._is_encoder_decoder:  # the encoder and the decoder each have a context
+            required = max(prompt_length, completion_length + 1)
+        else:
+            required = prompt_length + completion_length
+        if self._context_length is not None and required > self._context_length:
+            preview = text if len(text) <= 60 else f"{text[:60]}..."
             raise ConfigError(
-                f"the prompt {shown!r} has {prompt} tokens, and with {completion} more it does not fit into the "
-                f"{self._context} of this model; {remedy}"
+                f"the prompt {preview!r} has {prompt_length} tokens, and with {completion_length} more it does not fit "
+                f"into the model's context of {self._context_length}; {remedy}"
             )
 
 
 def check_generates(model: PreTrainedModel) -> None:
-    """Raise ConfigError unless this model generates texts from texts."""
+    """Check that a model generates text from text.
+
+    Args:
+        model: a transformers model.
+
+    Raises:
+        ConfigError: it has no `generate`, or its main input is not `input_ids`.
+    """
     if not hasattr(model, "generate") or model.main_input_name != "input_ids":
         raise ConfigError(
-            f"{type(model).__name__} is no language model: a causal one or an encoder-decoder of texts is needed here"
+            f"{type(model).__name__} is not a language model: use a causal language model or a text encoder-decoder"
         )
 
 
 def check_trainable(model: PreTrainedModel, adapter: AdapterConfig) -> None:
-    """Raise ConfigError unless a language model can get this adapter."""
-    kind = type(model).__name__
-    if carried := list_adapters(model):
+    """Check that an adapter can be trained on a language model.
+
+    Args:
+        model: the language model.
+        adapter: the adapter's settings.
+
+    Raises:
+        ConfigError: the model already has a LoRA, is offloaded, is on several devices or has 8-bit float weights; or
+            `adapter.method` is `full`.
+    """
+    class_name = type(model).__name__
+    existing_adapters = list_adapters(model)
+    if existing_adapters:
         raise ConfigError(
-            f"this {kind} already carries the LoRA {carried[0]!r}: load the model again, and to train that LoRA "
-            "further set adapter.init_from to its folder; to train another one on top of it, use peft's "
-            "merge_and_unload()"
+            f"this {class_name} already carries the LoRA {existing_adapters[0]!r}: load the model again, and set "
+            "adapter.init_from to that LoRA's folder to continue training it; to train another one on top of it, use "
+            "peft's merge_and_unload()"
         )
     if any(parameter.is_meta for parameter in model.parameters()):
         raise ConfigError(
-            f"this {kind} is offloaded layer by layer (device_map), and cannot be trained so: load it without, "
-            "onto one device"
+            f"this {class_name} is offloaded layer by layer (device_map) and cannot be trained: load it onto one device"
         )
     check_weights_for_training(model)
     if adapter.method == "full":
-        raise ConfigError("adapter.method: full is for images; language models are trained by a lora")
+        raise ConfigError("adapter.method: full is for images; set it to lora for a language model")
 
 
 def check_weights_dtype(weights: torch.dtype, precision: torch.dtype, device: torch.device) -> None:
-    """Warn if a GPU has to convert the frozen weights of a model in each pass."""
-    if device.type == "cuda" and weights == torch.float32 != precision:
+    """Warn if a GPU has to cast float32 weights to the compute dtype in each forward pass.
+
+    Args:
+        weights: the dtype of the model's frozen weights.
+        precision: the compute dtype.
+        device: the device that the model runs on.
+    """
+    if device.type == "cuda" and weights == torch.float32 and precision != torch.float32:
         name = str(precision).removeprefix("torch.")
         logger.warning(
             "the model's weights are in float32, but it computes in %s: load them in %s (model.dtype) to halve their "
-            "memory and to save their conversion in each pass",
+            "memory and avoid a cast in each forward pass",
             name,
             name,
         )
 
 
 def enable_gradient_checkpointing(model: PreTrainedModel) -> None:
-    """Recompute activations in the backward pass. Raises ConfigError if the model cannot."""
-    newer = getattr(model, "activation_checkpointing_enable", None)
-    enable = newer or model.gradient_checkpointing_enable  # which newer transformers warn of
+    """Enable gradient checkpointing, and set the model's dropout probabilities to 0.
+
+    Checkpointing needs training mode, which would otherwise turn on dropout.
+
+    Args:
+        model: the language model, changed in place.
+
+    Raises:
+        ConfigError: the model does not support gradient checkpointing.
+    """
+    # Newer versions of transformers warn about the old name.
+    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
     try:
         enable({"use_reentrant": False})
     except ValueError as error:
         raise ConfigError(
-            f"model.gradient_checkpointing: {type(model).__name__} does not have it; leave it out"
+            f"model.gradient_checkpointing: {type(model).__name__} does not support it; remove the setting"
         ) from error
-    for module in model.modules():  # checkpointing needs training mode, in which some would drop
+    for module in model.modules():
         for name, value in vars(module).items():
             if isinstance(value, float) and (isinstance(module, torch.nn.Dropout) or "drop" in name):
                 setattr(module, name, 0.0)
 
 
-def set_attention(model: PreTrainedModel, kernels: str) -> None:
-    """Choose the attention kernels of a model. Raises ConfigError or MissingExtraError if it cannot use them."""
-    where = f"model.attention: {kernels}"
-    if kernels not in KERNELS:
-        raise ConfigError(f"{where} is for images; for a language model set it to sdpa or flash")
+def set_attention(model: PreTrainedModel, backend: str) -> None:
+    """Set the attention backend of a model.
+
+    Args:
+        model: the language model, changed in place.
+        backend: the value of `model.attention`.
+
+    Raises:
+        ConfigError: the backend is for image models, or the model is not on an NVIDIA GPU in 16 bits.
+        MissingExtraError: the backend is not installed, or the model does not support it.
+    """
+    setting = f"model.attention: {backend}"
+    if backend not in ATTENTION_IMPLEMENTATIONS:
+        raise ConfigError(f"{setting} is for images; for a language model set it to sdpa or flash")
     if next(model.parameters()).device.type != "cuda" or model.dtype == torch.float32:
-        raise ConfigError(f"{where} needs an NVIDIA GPU and model.dtype bf16 or fp16; set it to sdpa")
+        raise ConfigError(f"{setting} needs an NVIDIA GPU and model.dtype bf16 or fp16; set it to sdpa")
     try:
-        model.set_attn_implementation(KERNELS[kernels])
-    except Exception as error:  # import errors, missing kernels, models without it
+        model.set_attn_implementation(ATTENTION_IMPLEMENTATIONS[backend])
+    except Exception as error:  # import errors, missing kernels, unsupported models
+        reason = " ".join(str(error).split())[:200]
         raise MissingExtraError(
-            f"{where} cannot be used here ({' '.join(str(error).split())[:200]}); pip install flash-attn, or set it to "
-            "sdpa"
+            f"{setting} cannot be used here ({reason}); pip install flash-attn, or set it to sdpa"
         ) from error

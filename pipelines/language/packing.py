@@ -1,7 +1,8 @@
-"""Completions behind one copy of their prompt.
+"""Sequence packing with a shared prompt prefix.
 
-The completions of a prompt are trained in one row of the batch: the prompt, then each completion as if it stood alone
-after it, by its positions and by an attention mask. So the model computes the prompt once.
+The completions of a prompt are trained in one row of the batch: first the prompt, then the completions one after the
+other. Position ids and a 4D attention mask make each completion directly follow the prompt, so the model computes the
+prompt only once.
 """
 
 from __future__ import annotations
@@ -16,98 +17,140 @@ from transformers import PreTrainedModel
 
 from raftdiff.runtime.memory import to_device
 
-MASKED = ("sdpa", "eager")  # attention that takes a mask of pairs
-REACH = ("max_position_embeddings", "sliding_window", "attention_chunk_size", "window_size")  # in a configuration
-PROMPT, PADDING = 0, -1  # owners of tokens; completions are counted from 1
+BACKENDS_WITH_4D_MASK = ("sdpa", "eager")
+# Attributes of a transformers config that limit how far a token can attend.
+LENGTH_LIMIT_ATTRIBUTES = ("max_position_embeddings", "sliding_window", "attention_chunk_size", "window_size")
+# Segment ids. The completions of a row are numbered from 1.
+PROMPT_SEGMENT = 0
+PADDING_SEGMENT = -1
 
 
 @dataclass(frozen=True, kw_only=True)
 class PackingLimits:
-    """How much fits behind one prompt."""
+    """Limits on how many completions are packed into one row. The defaults disable packing.
 
-    tokens: int = 0
-    """The longest row. 0 gives each completion a row of its own."""
+    Attributes:
+        max_length: the maximum length of a packed row, in tokens. 0 gives each completion its own row.
+        token_cost: the cost of one token in the model's linear layers, as a multiple of the cost of attention for one
+            query-key pair.
+    """
+
+    max_length: int = 0
     token_cost: int = 0
-    """What a token costs in a model's linear layers, in pairs of tokens that attend to each other."""
 
 
 def get_packing_limits(model: PreTrainedModel) -> PackingLimits:
-    """How much fits behind one prompt for a model."""
+    """Derive the packing limits from a model's config.
+
+    Args:
+        model: a causal language model.
+
+    Returns:
+        The limits. They disable packing if the attention backend does not take a 4D mask.
+    """
     config = model.config.get_text_config()
-    if config._attn_implementation not in MASKED:
+    if config._attn_implementation not in BACKENDS_WITH_4D_MASK:
         return PackingLimits()
-    longest = [getattr(config, name, None) or sys.maxsize for name in REACH]
-    return PackingLimits(
-        tokens=min(longest), token_cost=6 * config.hidden_size
-    )  # 12 D^2 weights in a layer, 2 D for a pair
+    max_length = min(getattr(config, name, None) or sys.maxsize for name in LENGTH_LIMIT_ATTRIBUTES)
+    # With hidden size D, a layer has 12 D^2 weights, and a query-key pair costs 2 D.
+    return PackingLimits(max_length=max_length, token_cost=6 * config.hidden_size)
 
 
 class PackedRow:
-    """A prompt and the completions behind it."""
+    """One row of a packed batch: a prompt followed by its completions.
+
+    Args:
+        prompt: the token ids of the prompt.
+    """
 
     def __init__(self, prompt: Sequence[int]):
         self.prompt = torch.tensor(prompt)
         self.completions: list[torch.Tensor] = []
         self.length = len(prompt)
 
-    def has_room(self, length: int, limits: PackingLimits) -> bool:
-        """Whether so many tokens of another completion are computed faster in this row than with a prompt of their own.
+    def has_room(self, num_tokens: int, limits: PackingLimits) -> bool:
+        """Return whether another completion fits into this row, and costs no more here than in a new row.
 
-        Kernels compute the attention to all earlier tokens of a row, also to those that the mask hides.
+        A new row computes the prompt again. In this row, the kernels also compute the attention to the earlier
+        completions, although it is masked.
+
+        Args:
+            num_tokens: the number of tokens that the completion would add.
+            limits: the model's packing limits.
         """
-        prompt = len(self.prompt)
-        hidden, saved = 2 * length * (self.length - prompt), prompt * (prompt + limits.token_cost)
-        return self.length + length <= limits.tokens and hidden <= saved
+        prompt_length = len(self.prompt)
+        masked_attention_cost = 2 * num_tokens * (self.length - prompt_length)
+        prompt_cost = prompt_length * (prompt_length + limits.token_cost)
+        return self.length + num_tokens <= limits.max_length and masked_attention_cost <= prompt_cost
 
     def add(self, completion: torch.Tensor) -> torch.Tensor:
-        """Append a completion without its last token, after which nothing is predicted. Returns the place before each
-        of its tokens, int64 [T]."""
-        before = torch.arange(self.length - 1, self.length + len(completion) - 1)
-        before[:1] = len(self.prompt) - 1
+        """Append a completion without its last token, whose logits are not needed.
+
+        Args:
+            completion: the token ids, int64 [T].
+
+        Returns:
+            For each token, the index in this row whose logits predict it, int64 [T].
+        """
+        logit_indices_T = torch.arange(self.length - 1, self.length + len(completion) - 1)
+        logit_indices_T[:1] = len(self.prompt) - 1  # the first token follows the prompt, not the previous completion
         self.completions.append(completion[:-1])
         self.length += len(completion[:-1])
-        return before
+        return logit_indices_T
 
     @property
-    def ids(self) -> torch.Tensor:
-        """The tokens of the row, int64 [L]."""
+    def input_ids(self) -> torch.Tensor:
+        """The token ids of the row, int64 [L]."""
         return torch.cat([self.prompt, *self.completions])
 
     @property
-    def positions(self) -> torch.Tensor:
-        """The position of each token in its own text, int64 [L]."""
-        prompt = len(self.prompt)
-        return torch.cat([torch.arange(prompt), *(prompt + torch.arange(len(c)) for c in self.completions)])
+    def position_ids(self) -> torch.Tensor:
+        """The position that each token would have without packing, int64 [L]."""
+        prompt_length = len(self.prompt)
+        completion_positions = [prompt_length + torch.arange(len(completion)) for completion in self.completions]
+        return torch.cat([torch.arange(prompt_length), *completion_positions])
 
     @property
-    def owners(self) -> torch.Tensor:
-        """The completion that each token belongs to, from 1, or PROMPT, int64 [L]."""
-        lengths = torch.tensor([len(self.prompt), *map(len, self.completions)])
+    def segment_ids(self) -> torch.Tensor:
+        """The segment of each token, int64 [L]: `PROMPT_SEGMENT`, or the number of its completion, from 1."""
+        lengths = torch.tensor([len(segment) for segment in (self.prompt, *self.completions)])
         return torch.arange(len(lengths)).repeat_interleave(lengths)
 
 
 @dataclass(frozen=True, kw_only=True)
 class PackedBatch:
-    """Rows of a batch, padded on the right."""
+    """A batch of R packed rows, padded on the right to length L.
 
-    ids: torch.Tensor
-    """Int64 [R, L]."""
-    positions: torch.Tensor
-    """Int64 [R, L]."""
-    owners: torch.Tensor
-    """Int64 [R, L], see `PackedRow.owners`; PADDING beyond the end."""
-    before_N: torch.Tensor
-    """Where the token before each token of the completions is in the flattened rows, in the order of the samples."""
-    shared: bool
-    """Whether a row has several completions."""
+    Attributes:
+        input_ids: the token ids, int64 [R, L].
+        position_ids: see `PackedRow.position_ids`, int64 [R, L].
+        segment_ids: see `PackedRow.segment_ids`, int64 [R, L]. Padding has `PADDING_SEGMENT`.
+        logit_indices_N: for each completion token, in the order of the samples, the index in the flattened rows whose
+            logits predict it, int64 [N].
+        has_shared_prompts: whether any row has more than one completion.
+    """
+
+    input_ids: torch.Tensor
+    position_ids: torch.Tensor
+    segment_ids: torch.Tensor
+    logit_indices_N: torch.Tensor
+    has_shared_prompts: bool
 
     def attention_mask(self, dtype: torch.dtype) -> torch.Tensor:
-        """The mask of the tokens, int64 [R, L], or if completions share a prompt what is added to the attention of each
-        pair of tokens, [R, 1, L, L]."""
-        if not self.shared:
-            return (self.owners != PADDING).long()
-        asking, asked = self.owners[:, None, :, None], self.owners[:, None, None, :]
-        visible = ((asked == PROMPT) | (asked == asking)).tril()
+        """Build the attention mask.
+
+        Args:
+            dtype: the dtype of the 4D mask.
+
+        Returns:
+            If completions share a prompt, an additive causal mask, [R, 1, L, L], in which a token attends only to the
+            prompt and to its own segment. Otherwise the padding mask, int64 [R, L].
+        """
+        if not self.has_shared_prompts:
+            return (self.segment_ids != PADDING_SEGMENT).long()
+        query_segment = self.segment_ids[:, None, :, None]
+        key_segment = self.segment_ids[:, None, None, :]
+        visible = ((key_segment == PROMPT_SEGMENT) | (key_segment == query_segment)).tril()
         return torch.zeros_like(visible, dtype=dtype).masked_fill(~visible, torch.finfo(dtype).min)
 
 
@@ -116,33 +159,42 @@ def pack(
     completions: Sequence[torch.Tensor],
     limits: PackingLimits,
     *,
-    padding: int,
+    pad_token_id: int,
     device: torch.device,
 ) -> PackedBatch:
-    """Put completions, int64 [T], behind their prompts.
+    """Pack completions of the same prompt into shared rows.
 
     Args:
-        padding: the token that fills short rows.
-        device: of the tensors in the result.
+        prompts: the token ids of each sample's prompt.
+        completions: the token ids of each sample's completion, int64 [T].
+        limits: the model's packing limits.
+        pad_token_id: the token that pads short rows.
+        device: the device of the returned tensors.
+
+    Returns:
+        The packed batch.
     """
     rows: list[PackedRow] = []
-    latest: dict[tuple[int, ...], int] = {}  # the last row of each prompt
-    places = []
+    last_row_of_prompt: dict[tuple[int, ...], int] = {}
+    placements = []  # for each completion: its row, and its logit indices within that row
     for prompt, completion in zip(prompts, completions, strict=True):
-        number = latest.get(tuple(prompt))
-        if number is None or not rows[number].has_room(len(completion) - 1, limits):
-            number = latest[tuple(prompt)] = len(rows)
+        row_index = last_row_of_prompt.get(tuple(prompt))
+        if row_index is None or not rows[row_index].has_room(len(completion) - 1, limits):
+            row_index = len(rows)
             rows.append(PackedRow(prompt))
-        places.append((number, rows[number].add(completion)))
-    length = max(row.length for row in rows)
+            last_row_of_prompt[tuple(prompt)] = row_index
+        indices_T = rows[row_index].add(completion)
+        placements.append((row_index, indices_T))
+    row_length = max(row.length for row in rows)
+    logit_indices_N = torch.cat([row_index * row_length + indices_T for row_index, indices_T in placements])
 
-    def padded(values: Sequence[torch.Tensor], fill: int) -> torch.Tensor:
-        return to_device(pad_sequence(list(values), batch_first=True, padding_value=fill), device)
+    def pad(values: list[torch.Tensor], padding_value: int) -> torch.Tensor:
+        return to_device(pad_sequence(values, batch_first=True, padding_value=padding_value), device)
 
     return PackedBatch(
-        ids=padded([row.ids for row in rows], padding),
-        positions=padded([row.positions for row in rows], 0),
-        owners=padded([row.owners for row in rows], PADDING),
-        before_N=to_device(torch.cat([number * length + before_T for number, before_T in places]), device),
-        shared=len(rows) < len(completions),
+        input_ids=pad([row.input_ids for row in rows], pad_token_id),
+        position_ids=pad([row.position_ids for row in rows], 0),
+        segment_ids=pad([row.segment_ids for row in rows], PADDING_SEGMENT),
+        logit_indices_N=to_device(logit_indices_N, device),
+        has_shared_prompts=len(rows) < len(completions),
     )

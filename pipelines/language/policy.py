@@ -1,7 +1,7 @@
-"""Any causal language model or encoder-decoder of transformers as a policy, with no code per model family.
+"""A policy for any causal or encoder-decoder language model of transformers, without code for single model families.
 
-`LanguageSampler` generates the texts. Training runs prompts and completions through the model at once. Completions of
-one prompt share a copy of it (see `packing`), and logits are computed of the completions alone.
+`LanguageSampler` generates the completions. Training runs each prompt with its completion in one forward pass.
+Completions of the same prompt share one copy of it (see `packing`), and logits are computed only for completion tokens.
 """
 
 from __future__ import annotations
@@ -43,31 +43,46 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-ATTENTION = [
-    *("q_proj", "k_proj", "v_proj", "o_proj", "out_proj", "qkv_proj"),
-    *("in_proj", "x_proj"),  # of Mamba's mixers
-    *("c_attn", "attn.c_proj", "query_key_value", "attention.dense", "self_attention.dense", "Wqkv"),
-    *("q", "k", "v", "o"),  # of T5
+LM_ATTENTION_MODULES = [
+    "q_proj",
+    "k_proj",
+    "v_proj",
+    "o_proj",
+    "out_proj",
+    "qkv_proj",
+    "in_proj",  # Mamba
+    "x_proj",  # Mamba
+    "c_attn",
+    "attn.c_proj",
+    "query_key_value",
+    "attention.dense",
+    "self_attention.dense",
+    "Wqkv",
+    "q",  # T5
+    "k",  # T5
+    "v",  # T5
+    "o",  # T5
 ]
-LARGE_LOGIT = 32  # logits of some tens are common, and their rounding grows with them
-SENTENCE = "The library will open again on Thursday, after a long summer in which nobody came to read."
-VALUE = "value_head."  # before the names of its weights in the state
+LARGE_LOGIT = 32  # logits of this magnitude are common, and rounding errors grow with the magnitude
+PROBE_TEXT = "The library will open again on Thursday, after a long summer in which nobody came to read."
+VALUE_HEAD_PREFIX = "value_head."  # of its keys in the adapter state
 
-Temperatures = Callable[[Sequence[Sample]], torch.Tensor]
+TemperatureFn = Callable[[Sequence[Sample]], torch.Tensor]
+"""Returns the temperature of each sample, [B]."""
 
 
 class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
-    """A language model being aligned.
+    """A language model with a trainable LoRA.
 
     Args:
-        language_model: the model, on its device, and its tokenizer. A chat template of the tokenizer is applied.
-        adapter: the LoRA to train.
-        gradient_checkpointing: recompute activations in the backward pass.
+        language_model: the model, on its device, and its tokenizer. The tokenizer's chat template is applied.
+        adapter: the settings of the LoRA to train.
+        gradient_checkpointing: whether to recompute activations in the backward pass.
         value_head: whether to add a value head, for algorithms that need `log_prob_and_value`.
-        sampling: the settings of `LanguageSampler`, such as `max_new_tokens`.
+        **sampling: the arguments of `LanguageSampler`, such as `max_new_tokens`.
 
     Raises:
-        ConfigError: the model or a setting does not fit.
+        ConfigError: the model cannot be trained, or does not support a setting.
     """
 
     def __init__(
@@ -83,26 +98,27 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         adapter = adapter or AdapterConfig()
         check_trainable(self.model, adapter)
         self.model.requires_grad_(False)
-        self._takes = inspect.signature(self.model.forward).parameters.keys()
+        self._forward_args = inspect.signature(self.model.forward).parameters.keys()
         if gradient_checkpointing:
             enable_gradient_checkpointing(self.model)
         task = "CAUSAL_LM" if self._encoder_decoder is None else "SEQ_2_SEQ_LM"
-        self.adapter = Lora(language_model, "transformer", adapter, attention=ATTENTION, task_type=task)
-        self._value_head = _value_head(self.model) if value_head else None
-        self._refers = False
+        self.adapter = Lora(language_model, "transformer", adapter, attention=LM_ATTENTION_MODULES, task_type=task)
+        self._value_head = _build_value_head(self.model) if value_head else None
+        self._in_reference = False
         self.cache_reference(())
-        self._checkpointed = [
+        self._checkpointed_layers = [
             module
             for module in self.model.modules()
             if gradient_checkpointing and isinstance(module, GradientCheckpointingLayer)
         ]
 
-    sampler, load = LanguageSampler, staticmethod(load_language_model)
+    sampler = LanguageSampler
+    load = staticmethod(load_language_model)
     shares_prompts = True
 
     @classmethod
     def from_config(cls, config: RunConfig, language_model: LanguageModel, **options: Any) -> Self:
-        """Wrap a language model with the settings of a run, see `LanguageSampler.from_config`."""
+        """Wrap a language model with the settings of a run. See `LanguageSampler.from_config`."""
         checkpointing = config.model.gradient_checkpointing
         return super().from_config(
             config, language_model, adapter=config.adapter, gradient_checkpointing=checkpointing, **options
@@ -111,59 +127,71 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
     # -- sampling -------------------------------------------------------------------------------------------------
 
     def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        # In fp32, a folded LoRA moves log-probabilities less than `log_prob_rounding`. But a value head comes with
-        # passes of the base model, whose weights a folded LoRA changes.
-        folds = precision == self.model.dtype == torch.float32 and self._value_head is None
-        return super().sampling(None if folds else precision)
+        """Speed up sampling, in fp32 by merging the LoRA. See `PipelineSampler.sampling`."""
+        # In fp32, merging changes log-probabilities by less than `log_prob_rounding`. But with a value head, sampling
+        # also runs the base model, which needs the unmerged weights.
+        is_fp32 = precision == torch.float32 and self.model.dtype == torch.float32
+        can_merge = is_fp32 and self._value_head is None
+        return super().sampling(None if can_merge else precision)
 
     def _sample_batch(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
     ) -> list[Sample]:
-        self._set_training()
+        self._update_training_mode()
         samples = super()._sample_batch(prompts, seeds, guidance_scale, noise_level)
-        return samples if self._value_head is None else self._with_values(samples)
+        return samples if self._value_head is None else self._add_values(samples)
 
-    def _with_values(self, samples: Sequence[Sample]) -> list[Sample]:
-        """Add the value head's estimates and the base model's log-probabilities to the completions, each [T]."""
+    def _add_values(self, samples: Sequence[Sample]) -> list[Sample]:
+        """Return the samples with value estimates and reference log-probabilities, each [T], in their completions."""
         value_BT = self.log_prob_and_value(samples)[1].cpu()
         with self.reference():
             reference_BT = self.log_prob(samples, [None] * len(samples)).cpu()
-        completed = []
-        for sample, value_T, log_prob_T in zip(samples, value_BT, reference_BT, strict=True):
+        updated = []
+        for sample, value_T, reference_T in zip(samples, value_BT, reference_BT, strict=True):
             completion = get_completion(sample)
-            own = slice(len(completion.tokens_T))
-            completion = replace(completion, value_T=value_T[own].clone(), reference_log_prob_T=log_prob_T[own].clone())
-            completed.append(replace(sample, completion=completion))
-        return completed
+            length = len(completion.tokens_T)
+            completion = replace(
+                completion, value_T=value_T[:length].clone(), reference_log_prob_T=reference_T[:length].clone()
+            )
+            updated.append(replace(sample, completion=completion))
+        return updated
 
     # -- training -------------------------------------------------------------------------------------------------
 
     def draw_noise(self, samples: Sequence[Sample], generator: torch.Generator) -> TrainingNoise:
-        """Draw nothing: the likelihood of a text has no randomness."""
-        rows = len(samples)
+        """Return empty noise, because the likelihood of a text is deterministic. See `Policy.draw_noise`."""
+        batch_size = len(samples)
         return TrainingNoise(
-            eps=torch.zeros(rows, 0), quantile_B=torch.zeros(rows), dropped_B=torch.zeros(rows, dtype=torch.bool)
+            eps=torch.zeros(batch_size, 0),
+            quantile_B=torch.zeros(batch_size),
+            dropped_B=torch.zeros(batch_size, dtype=torch.bool),
         )
 
     def per_sample_loss(self, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
-        """Negative log-likelihood of each completion at temperature 1, summed over its tokens, float32 [B]."""
+        """Compute each completion's NLL at temperature 1, summed over its tokens. See `Policy.per_sample_loss`."""
         return -self.token_log_prob(samples).sum(1)
 
     def token_log_prob(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Log-probabilities of the tokens at temperature 1, float32 [B, T], 0 beyond the end of a completion.
+        """Compute the log-probabilities of the completion tokens at temperature 1.
 
-        They are over the whole vocabulary, whatever `top_p` was in sampling.
+        They are normalized over the whole vocabulary, regardless of the `top_p` used for sampling.
+
+        Args:
+            samples: samples with completions.
+
+        Returns:
+            The log-probabilities, float32 [B, T], 0 beyond the end of a completion.
         """
-        return self._log_prob(samples, _untempered)
+        return self._log_prob(samples, _get_unit_temperatures)
 
     def log_prob(self, samples: Sequence[Sample], steps: Sequence[int | None]) -> torch.Tensor:
-        """As `token_log_prob`, at the temperature that each sample was drawn at."""
-        return self._log_prob(samples, _temperatures)
+        """Compute `token_log_prob` at each sample's sampling temperature. See `TextPolicy.log_prob`."""
+        return self._log_prob(samples, _get_sampling_temperatures)
 
     def log_prob_and_kl(
         self, samples: Sequence[Sample], steps: Sequence[int | None]
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """`log_prob` and an estimate of each token's KL divergence from the base model, both float32 [B, T]."""
+        """Compute `log_prob` and a per-token KL estimate against the reference. See `TextPolicy.log_prob_and_kl`."""
         with torch.no_grad(), self.reference():
             reference_BT = self.log_prob(samples, steps)
         log_prob_BT = self.log_prob(samples, steps)
@@ -171,150 +199,198 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
 
     @property
     def log_prob_rounding(self) -> float:
+        """The rounding error between sampling and training. See `TextPolicy.log_prob_rounding`."""
         # Sampling computes token by token, and training all tokens at once.
         return max(1e-4, LARGE_LOGIT * self._rounding())
 
     def log_prob_and_value(self, samples: Sequence[Sample]) -> tuple[torch.Tensor, torch.Tensor]:
-        """`log_prob` and the value head's estimate before each token, both float32 [B, T], from one forward pass."""
+        """Compute `log_prob` and the value before each token in one pass. See `TextPolicy.log_prob_and_value`."""
         assert self._value_head is not None
-        logits_NV, states_ND = self._forward(samples)
-        value_N = self._value_head(states_ND.float())[:, 0]
-        return self._log_prob_from(logits_NV, samples, _temperatures(samples)), self._padded(value_N, samples)
+        logits_NV, hidden_ND = self._forward(samples)
+        value_N = self._value_head(hidden_ND.float())[:, 0]
+        log_prob_BT = self._log_prob_from_logits(logits_NV, samples, _get_sampling_temperatures(samples))
+        return log_prob_BT, self._unflatten(value_N, samples)
 
     def cache_reference(self, batches: Iterable[Sequence[Sample]]) -> None:
-        # With split weights, all processes compute each pass together, whatever they know.
-        self._batch_of = {} if is_sharded(self.model) else {sample.id: batch for batch in batches for sample in batch}
-        self._kept: dict[tuple[str, Temperatures], torch.Tensor] = {}
+        """Reset the cache of reference log-probabilities to these batches. See `Policy.cache_reference`."""
+        self._reference_batches: dict[str, Sequence[Sample]] = {}  # by sample id
+        self._reference_cache: dict[tuple[str, TemperatureFn], torch.Tensor] = {}
+        if is_sharded(self.model):  # under FSDP all ranks must run every forward pass, so none may skip one
+            return
+        for batch in batches:
+            for sample in batch:
+                self._reference_batches[sample.id] = batch
 
     @contextmanager
     def reference(self) -> Iterator[None]:
-        before, self._refers = self._refers, True
+        """Switch to the reference model and its cached log-probabilities. See `Policy.reference`."""
+        was_in_reference = self._in_reference
+        self._in_reference = True
         try:
             with super().reference():
                 yield
         finally:
-            self._refers = before
+            self._in_reference = was_in_reference
 
-    def _log_prob(self, samples: Sequence[Sample], temperatures: Temperatures) -> torch.Tensor:
-        def compute(some: Sequence[Sample]) -> torch.Tensor:
-            return self._log_prob_from(self._forward(some)[0], some, temperatures(some))
-
-        if not self._refers or any(sample.id not in self._batch_of for sample in samples):
-            return compute(samples)
+    def _log_prob(self, samples: Sequence[Sample], temperature_fn: TemperatureFn) -> torch.Tensor:
+        """Return token log-probabilities, float32 [B, T]. Those of the reference come from its cache if possible."""
+        use_cache = self._in_reference and all(sample.id in self._reference_batches for sample in samples)
+        if not use_cache:
+            return self._compute_log_prob(samples, temperature_fn)
         for sample in samples:
-            if (sample.id, temperatures) not in self._kept:
-                batch = self._batch_of[sample.id]
-                for one, row_T in zip(batch, compute(batch).detach(), strict=True):
-                    self._kept[one.id, temperatures] = row_T[: len(get_completion(one).tokens_T)]
-        return pad_sequence([self._kept[sample.id, temperatures] for sample in samples], batch_first=True)
+            if (sample.id, temperature_fn) not in self._reference_cache:
+                self._fill_reference_cache(self._reference_batches[sample.id], temperature_fn)
+        rows = [self._reference_cache[sample.id, temperature_fn] for sample in samples]
+        return pad_sequence(rows, batch_first=True)
 
-    def _log_prob_from(
+    def _fill_reference_cache(self, batch: Sequence[Sample], temperature_fn: TemperatureFn) -> None:
+        log_prob_BT = self._compute_log_prob(batch, temperature_fn).detach()
+        for sample, log_prob_T in zip(batch, log_prob_BT, strict=True):
+            length = len(get_completion(sample).tokens_T)
+            self._reference_cache[sample.id, temperature_fn] = log_prob_T[:length]
+
+    def _compute_log_prob(self, samples: Sequence[Sample], temperature_fn: TemperatureFn) -> torch.Tensor:
+        logits_NV = self._forward(samples)[0]
+        return self._log_prob_from_logits(logits_NV, samples, temperature_fn(samples))
+
+    def _log_prob_from_logits(
         self, logits_NV: torch.Tensor, samples: Sequence[Sample], temperature_B: torch.Tensor
     ) -> torch.Tensor:
-        """Log-probabilities of completion tokens, float32 [B, T], 0 beyond the end of a completion."""
-        completions = _completions(samples)
-        temperature_N = temperature_B.repeat_interleave(torch.tensor([*map(len, completions)]))
-        tokens_N, temperature_N = (to_device(t, self.device) for t in (torch.cat(completions), temperature_N))
-        return self._padded(token_log_prob(logits_NV, tokens_N, temperature_N), samples)
+        """Return the log-probabilities of the completion tokens, float32 [B, T], padded with 0."""
+        completions = _get_completion_tokens(samples)
+        length_B = torch.tensor([len(tokens_T) for tokens_T in completions])
+        tokens_N = to_device(torch.cat(completions), self.device)
+        temperature_N = to_device(temperature_B.repeat_interleave(length_B), self.device)
+        return self._unflatten(token_log_prob(logits_NV, tokens_N, temperature_N), samples)
 
-    def _padded(self, value_N: torch.Tensor, samples: Sequence[Sample]) -> torch.Tensor:
-        """The values of all tokens as rows, one for each completion, float32 [B, T], 0 beyond the end."""
-        mask_BT = to_device(pad_rows(_completions(samples))[1], self.device)
+    def _unflatten(self, value_N: torch.Tensor, samples: Sequence[Sample]) -> torch.Tensor:
+        """Scatter per-token values into one row for each completion, float32 [B, T], padded with 0."""
+        _, mask_BT = pad_rows(_get_completion_tokens(samples))
+        mask_BT = to_device(mask_BT, self.device)
         return value_N.new_zeros(mask_BT.shape).masked_scatter(mask_BT, value_N)
 
     def _forward(self, samples: Sequence[Sample]) -> tuple[torch.Tensor, torch.Tensor]:
-        """Run the model on prompts and completions.
+        """Run the model on the samples' prompts and completions.
 
         Returns:
-            The logits for the tokens of all completions, [N, V], and the hidden states that they are made of, [N, D].
+            The logits that predict the N completion tokens, [N, V], and the hidden states before the LM head, [N, D].
         """
         prompts = [self.prompt_tokens(sample.prompt) for sample in samples]
-        # With split weights, all processes try out the model together, whatever their samples are.
-        shared = is_sharded(self.model) or len({sample.prompt.id for sample in samples}) < len(samples)
-        output = self._run(prompts, _completions(samples), self._limits if shared else PackingLimits())
-        self._count(samples)
+        has_repeated_prompts = len({sample.prompt.id for sample in samples}) < len(samples)
+        # The first use of `_packing_limits` runs the model. Under FSDP all ranks must do so, whatever their samples.
+        use_packing = is_sharded(self.model) or has_repeated_prompts
+        completions = _get_completion_tokens(samples)
+        limits = self._packing_limits if use_packing else PackingLimits()
+        output = self._forward_tokens(prompts, completions, limits)
+        self._count_tokens(samples)
         return output
 
-    def _run(
+    def _forward_tokens(
         self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: PackingLimits
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        self._set_training()
+        """Run the model on token ids, with the same result as `_forward`."""
+        self._update_training_mode()
         with self._autocast():
-            inputs, before_N = self._training_inputs(prompts, completions, limits)
-        states: list[torch.Tensor] = []
+            inputs, logit_indices_N = self._prepare_training_inputs(prompts, completions, limits)
+        if "use_cache" in self._forward_args:
+            inputs["use_cache"] = False
+        hidden_states: list[torch.Tensor] = []
 
-        def choose(_: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-            """Give the output layer the states that it needs, which lie together: of a view, matrix products on CPUs
-            copy the layer's weights for each row."""
-            states.append(inputs[0].flatten(0, 1)[before_N])
-            return states[0][None], *inputs[1:]
+        def select_hidden_states(_: torch.nn.Module, args: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+            # The LM head gets only the positions that predict completion tokens, as a contiguous copy. With a view,
+            # matmul on the CPU would copy the head's weights for each row.
+            hidden_states.append(args[0].flatten(0, 1)[logit_indices_N])
+            return hidden_states[0][None], *args[1:]
 
-        with self._autocast(), self.model.get_output_embeddings().register_forward_pre_hook(choose):
-            output = self.model(**inputs, **{"use_cache": False} if "use_cache" in self._takes else {})
-        return output.logits[0], states[0]
+        lm_head = self.model.get_output_embeddings()
+        with self._autocast(), lm_head.register_forward_pre_hook(select_hidden_states):
+            output = self.model(**inputs)
+        return output.logits[0], hidden_states[0]
 
-    def _training_inputs(
+    def _prepare_training_inputs(
         self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: PackingLimits
     ) -> tuple[Kwargs, torch.Tensor]:
-        """The model's inputs, and where the token before each token of the completions is in their flattened rows."""
-        if (model := self._encoder_decoder) is not None:
-            return model.inputs(prompts, completions), to_device(model.places(completions), self.device)
-        packed = pack(prompts, completions, limits, padding=self._pad, device=self.device)
-        inputs = {"input_ids": packed.ids, "attention_mask": packed.attention_mask(self.model.dtype)}
-        return inputs | ({"position_ids": packed.positions} if "position_ids" in self._takes else {}), packed.before_N
+        """Return the model's inputs, and the indices in their flattened rows that predict the completion tokens."""
+        if self._encoder_decoder is not None:
+            inputs = self._encoder_decoder.prepare(prompts, completions)
+            logit_indices_N = self._encoder_decoder.get_logit_indices(completions)
+            return inputs, to_device(logit_indices_N, self.device)
+        packed = pack(prompts, completions, limits, pad_token_id=self._pad_token_id, device=self.device)
+        inputs = {"input_ids": packed.input_ids, "attention_mask": packed.attention_mask(self.model.dtype)}
+        if "position_ids" in self._forward_args:
+            inputs["position_ids"] = packed.position_ids
+        return inputs, packed.logit_indices_N
 
     @cached_property
-    def _limits(self) -> PackingLimits:
-        """How many completions share a copy of their prompt: none if the model would mix them up."""
-        if self._encoder_decoder is not None:  # which shares the encoder's pass instead
+    def _packing_limits(self) -> PackingLimits:
+        """The model's packing limits. They disable packing if the model does not support it."""
+        if self._encoder_decoder is not None:  # its completions share the encoder's output instead
             return PackingLimits()
-        limits = get_packing_limits(self.model) if "position_ids" in self._takes else PackingLimits()
-        if limits.tokens and self._mixes_up():
-            limits = PackingLimits()
-        if not limits.tokens:
-            logger.info("%s computes a prompt again for each of its completions", type(self.model).__name__)
-        return limits
+        if "position_ids" in self._forward_args:
+            limits = get_packing_limits(self.model)
+            if limits.max_length and not self._packing_changes_logits():
+                return limits
+        logger.info(
+            "%s computes a prompt again for each of its completions: it does not support sequence packing",
+            type(self.model).__name__,
+        )
+        return PackingLimits()
 
     @torch.no_grad()
-    def _mixes_up(self) -> bool:
-        """Whether a completion has other logits behind another one than alone."""
-        ids = self._sentence() * 16
-        prompts, completions = [ids[:4]] * 2, [torch.tensor(ids[4:12]), torch.tensor(ids[12:16])]
-        try:
-            alone, together = (
-                self._run(prompts, completions, limits)[0][8:].float()
-                for limits in (PackingLimits(), PackingLimits(tokens=16, token_cost=16))
-            )
-        except Exception:  # each model that takes no such mask refuses it in its own way
-            return True
-        return not (together - alone).norm() <= self._rounding() ** 0.5 * (alone - alone.mean()).norm()
+    def _packing_changes_logits(self) -> bool:
+        """Return True if sequence packing changes the logits or fails (the model ignores or rejects the 4D mask)."""
+        ids = self._encode_probe_text() * 16  # at least 16 tokens
+        prompts = [ids[:4]] * 2
+        completions = [torch.tensor(ids[4:12]), torch.tensor(ids[12:16])]
 
-    def _set_training(self) -> None:
-        """Switch the checkpointed layers to training mode if there are gradients: transformers checkpoints no others.
-        The model itself stays in evaluation mode."""
-        for module in self._checkpointed:
+        def compute_second_logits(limits: PackingLimits) -> torch.Tensor:
+            logits_NV, _ = self._forward_tokens(prompts, completions, limits)
+            return logits_NV[len(completions[0]) :].float()
+
+        try:
+            unpacked = compute_second_logits(PackingLimits())
+            packed = compute_second_logits(PackingLimits(max_length=16, token_cost=16))
+        except Exception:  # models that reject the mask raise different types
+            return True
+        tolerance = self._rounding() ** 0.5 * (unpacked - unpacked.mean()).norm()
+        return not (packed - unpacked).norm() <= tolerance  # True for NaN
+
+    def _update_training_mode(self) -> None:
+        """Put the checkpointed layers in training mode exactly when gradients are enabled."""
+        # transformers checkpoints only layers in training mode. The rest of the model stays in eval mode.
+        for module in self._checkpointed_layers:
             module.training = torch.is_grad_enabled()
 
-    # -- prompts and texts ----------------------------------------------------------------------------------------
+    # -- user data ------------------------------------------------------------------------------------------------
 
     def check_run(self, algorithm: Algorithm, teacher: Sampler | None = None) -> None:
-        """Raise ConfigError for a teacher of other tokens."""
+        """Raise ConfigError if the teacher has a different vocabulary. See `PipelinePolicy.check_run`."""
         if isinstance(teacher, LanguageSampler) and teacher.tokenizer.get_vocab() != self.tokenizer.get_vocab():
-            raise ConfigError("algorithm.teacher: its tokens are not those of model.path; give one of the same family")
+            raise ConfigError(
+                "algorithm.teacher: its vocabulary differs from that of model.path; use a model of the same family"
+            )
 
     def read_user_data(
         self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path
     ) -> Iterator[tuple[Any, ...]]:
-        """Read rows as `load_texts` does."""
+        """Read prompts and completions with `load_texts`. See `PipelinePolicy.read_user_data`."""
         return load_texts(data, pairs=pairs, wanted=wanted)
 
     def output_encoder_hash(self) -> str:
+        """Hash the vocabulary, special tokens and chat template. See `PipelinePolicy.output_encoder_hash`."""
         tokenizer = self.tokenizer
         key = f"{sorted(tokenizer.get_vocab().items())} {tokenizer.special_tokens_map} {tokenizer.chat_template}"
         return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
 
     def encode_outputs(self, prompts: Sequence[Prompt], texts: Sequence[str]) -> list[Sample]:
-        """Encode the user's own completions as training samples, each followed by the end token.
+        """Encode user-supplied completions as training samples.
+
+        Args:
+            prompts: the prompt of each completion.
+            texts: the completions.
+
+        Returns:
+            One sample for each text. Its tokens end with the EOS token.
 
         Raises:
             ConfigError: a completion with its prompt is longer than the model's context.
@@ -328,10 +404,15 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         return Sample(id=f"data-{digest}", prompt=prompt, seed=0, text=text, completion=completion)
 
     def encode_completion(self, prompt: Prompt, text: str, *, finished: bool = True) -> Completion:
-        """Encode a text that this model has not sampled. Its log-probabilities are NaN.
+        """Encode a text that this model did not sample.
 
         Args:
-            finished: whether the text ended by itself; then the end token follows it.
+            prompt: the prompt that the text completes.
+            text: the completion.
+            finished: whether the text is complete rather than truncated. If so, the EOS token is appended.
+
+        Returns:
+            The completion, with NaN log-probabilities.
 
         Raises:
             ConfigError: the text with its prompt is longer than the model's context.
@@ -339,62 +420,79 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         """
         tokens = self.tokenizer(text_target=text, add_special_tokens=False).input_ids
         if not tokens:
-            raise DataError(f"the completion {text!r} of the prompt {prompt.text!r} has no tokens; leave it out")
-        tokens = [*tokens, *(self._ends[:1] if finished else [])]
-        length = len(self.prompt_tokens(prompt))
-        self.prompt_tokens.check_length(prompt.text, length, len(tokens), "shorten the completion")
-        unsampled_T = torch.full((len(tokens),), torch.nan)
-        return Completion(tokens_T=torch.tensor(tokens), log_prob_T=unsampled_T, finished=finished)
+            raise DataError(f"the completion {text!r} of the prompt {prompt.text!r} has no tokens; remove it")
+        if finished and self._eos_token_ids:
+            tokens = [*tokens, self._eos_token_ids[0]]
+        prompt_length = len(self.prompt_tokens(prompt))
+        self.prompt_tokens.check_length(prompt.text, prompt_length, len(tokens), "shorten the completion")
+        log_prob_T = torch.full((len(tokens),), torch.nan)
+        return Completion(tokens_T=torch.tensor(tokens), log_prob_T=log_prob_T, finished=finished)
 
     # -- the model and its adapter --------------------------------------------------------------------------------
 
     def parameters(self) -> list[torch.nn.Parameter]:
-        head = [] if self._value_head is None else [*self._value_head.parameters()]
-        return super().parameters() + head
+        """Return the parameters of the LoRA, then those of the value head. See `Policy.parameters`."""
+        head_parameters = [] if self._value_head is None else list(self._value_head.parameters())
+        return super().parameters() + head_parameters
 
     def adapter_tensors(self) -> dict[str, torch.Tensor]:
-        return super().adapter_tensors() | self._head_state()
+        """Return the tensors of the LoRA and of the value head. See `Policy.adapter_tensors`."""
+        return super().adapter_tensors() | self._get_value_head_state()
 
-    def _head_state(self) -> dict[str, torch.Tensor]:
-        return {} if self._value_head is None else self._value_head.state_dict(prefix=VALUE)
+    def _get_value_head_state(self) -> dict[str, torch.Tensor]:
+        return {} if self._value_head is None else self._value_head.state_dict(prefix=VALUE_HEAD_PREFIX)
 
     def load_adapter(self, state: Mapping[str, torch.Tensor]) -> None:
-        check_state(self.adapter.state() | self._head_state(), state)
-        self.adapter.load_state({name: tensor for name, tensor in state.items() if not name.startswith(VALUE)})
+        """Load the LoRA and the value head. See `Policy.load_adapter`."""
+        check_state(self.adapter.state() | self._get_value_head_state(), state)
+        lora_state = {}
+        head_state = {}
+        for name, tensor in state.items():
+            if name.startswith(VALUE_HEAD_PREFIX):
+                head_state[name.removeprefix(VALUE_HEAD_PREFIX)] = tensor
+            else:
+                lora_state[name] = tensor
+        self.adapter.load_state(lora_state)
         if self._value_head is not None:
-            head = {name.removeprefix(VALUE): tensor for name, tensor in state.items() if name.startswith(VALUE)}
-            self._value_head.load_state_dict(head)
+            self._value_head.load_state_dict(head_state)
 
     def load_snippet(self, path: str) -> str:
+        """Return Python code that loads the exported LoRA into a transformers model named `model`.
+
+        Args:
+            path: the folder of the exported LoRA.
+        """
         return f"import peft; model = peft.PeftModel.from_pretrained(model, {path!r})"
 
-    def _sentence(self) -> list[int]:
-        """The tokens of an ordinary sentence, at most 16."""
-        return self.tokenizer(SENTENCE).input_ids[:16] or [0]
+    def _encode_probe_text(self) -> list[int]:
+        """Return 1 to 16 token ids of an ordinary sentence."""
+        return self.tokenizer(PROBE_TEXT).input_ids[:16] or [0]
 
     def _probe(self) -> torch.Tensor:
-        """The logits of each token of an ordinary sentence that answers itself."""
-        ids = self._sentence()
-        return self._run([ids], [torch.tensor(ids)], PackingLimits())[0].float()
+        """Return the logits for the probe text, used as both prompt and completion."""
+        ids = self._encode_probe_text()
+        logits_NV, _ = self._forward_tokens([ids], [torch.tensor(ids)], PackingLimits())
+        return logits_NV.float()
 
 
-def _completions(samples: Sequence[Sample]) -> list[torch.Tensor]:
-    """The tokens of each completion, int64 [T]."""
+def _get_completion_tokens(samples: Sequence[Sample]) -> list[torch.Tensor]:
+    """Return the token ids of each completion, int64 [T]."""
     return [get_completion(sample).tokens_T for sample in samples]
 
 
-def _temperatures(samples: Sequence[Sample]) -> torch.Tensor:
+def _get_sampling_temperatures(samples: Sequence[Sample]) -> torch.Tensor:
     return torch.tensor([get_completion(sample).temperature for sample in samples])
 
 
-def _untempered(samples: Sequence[Sample]) -> torch.Tensor:
+def _get_unit_temperatures(samples: Sequence[Sample]) -> torch.Tensor:
     return torch.ones(len(samples))
 
 
-def _value_head(model: PreTrainedModel) -> torch.nn.Linear:
-    """A zero-initialized value head. Draws no random numbers."""
-    width, device = model.config.get_text_config().hidden_size, next(model.parameters()).device
-    head = torch.nn.utils.skip_init(torch.nn.Linear, width, 1, device=device)
+def _build_value_head(model: PreTrainedModel) -> torch.nn.Linear:
+    """Build a zero-initialized value head without drawing random numbers."""
+    hidden_size = model.config.get_text_config().hidden_size
+    device = next(model.parameters()).device
+    head = torch.nn.utils.skip_init(torch.nn.Linear, hidden_size, 1, device=device)
     for parameter in head.parameters():
         torch.nn.init.zeros_(parameter)
     return head

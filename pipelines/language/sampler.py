@@ -1,13 +1,14 @@
-"""Sampling of completions with transformers' own `generate`, its cache and its stopping.
+"""Sample completions with transformers' `generate`, reusing its KV cache and stopping criteria.
 
-`generate` is asked for the most likely token, and a logits processor leaves it only the sampled one: the token at which
-the cumulative distribution passes a random number from the row's own seed. So a prompt and a seed give the same text in
-any batch. The processor keeps the log-probabilities, which are therefore those of the pass that sampled.
+`generate` runs greedy decoding, and a logits processor masks every token except the sampled one. The processor samples
+by inverting the CDF at a uniform number from the row's own seed, so a prompt and a seed give the same text in any
+batch. It also records the log-probabilities, which therefore come from the forward pass that sampled.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -42,22 +43,25 @@ from .model import LanguageModel, PromptEncoder, check_generates, check_weights_
 
 logger = logging.getLogger(__name__)
 
-CACHE_STEP = 128  # tokens; the size of the cache of compiled decoding is a multiple of it, as each shape is compiled
+CACHE_LENGTH_MULTIPLE = 128  # tokens; the static KV cache is rounded up, because each shape is compiled separately
 
 
 class LanguageSampler(PipelineSampler):
-    """Generates texts with a causal language model or an encoder-decoder.
+    """A sampler of completions from a causal or encoder-decoder language model.
 
     Args:
-        language_model: the model, on its device, and its tokenizer. A chat template of the tokenizer is applied.
-        stop: a text ends before the first of these strings; its tokens are kept up to the end of that string.
-        batch_size: texts generated at once.
-        chat: whether to put prompts into the tokenizer's chat template, if it has one.
-        compile: compile the sampling of tokens, if transformers can do so for this model.
-        precision: the arithmetic of sampling.
+        language_model: the model, on its device, and its tokenizer.
+        temperature: the softmax temperature.
+        top_p: the probability mass of nucleus sampling. 1 samples from the whole vocabulary.
+        max_new_tokens: the maximum length of a completion, in tokens.
+        stop: stop strings. The text ends before the first one; the tokens are kept through the end of that string.
+        batch_size: the number of completions generated at once.
+        chat: whether to apply the tokenizer's chat template, if it has one.
+        compile: whether to compile the decoding steps, if transformers supports that for this model.
+        precision: the compute dtype. Anything but fp32 uses autocast.
 
     Raises:
-        ConfigError: it is neither.
+        ConfigError: the model does not generate text from text.
     """
 
     modality: Literal["text"] = "text"
@@ -78,18 +82,23 @@ class LanguageSampler(PipelineSampler):
         compile: bool = False,
         precision: Dtype = "fp32",
     ):
-        self.pipeline, self.tokenizer = language_model, language_model.tokenizer
+        self.pipeline = language_model
+        self.tokenizer = language_model.tokenizer
         self.model = self.denoiser = language_model.transformer
         check_generates(self.model)
-        self.temperature, self.top_p, self.max_new_tokens, self.stop = temperature, top_p, max_new_tokens, list(stop)
-        self.batch_size, self._compile = batch_size, compile
+        self.temperature = temperature
+        self.top_p = top_p
+        self.max_new_tokens = max_new_tokens
+        self.stop = list(stop)
+        self.batch_size = batch_size
+        self._compile_requested = compile
         self.precision = DTYPES[precision]
         self.passes = 0
         self.prompt_tokens = PromptEncoder(self.tokenizer, self.model.config, max_new_tokens=max_new_tokens, chat=chat)
-        self._ends = end_tokens(self.model, self.tokenizer)
-        self._pad = pad_token(self.tokenizer, self._ends)
+        self._eos_token_ids = get_eos_token_ids(self.model, self.tokenizer)
+        self._pad_token_id = get_pad_token_id(self.tokenizer, self._eos_token_ids)
         self._encoder_decoder = (
-            EncoderDecoderInputs(self.model, self._pad) if self.model.config.is_encoder_decoder else None
+            EncoderDecoderInputs(self.model, self._pad_token_id) if self.model.config.is_encoder_decoder else None
         )
         self.model.eval()
 
@@ -101,57 +110,66 @@ class LanguageSampler(PipelineSampler):
         *,
         device: torch.device | None = None,
         encodings: object = None,
-        **others: object,
+        **kwargs: object,
     ) -> Self:
-        """Wrap a language model with the settings of a run. It computes where its weights are, whatever `device` is.
-        Its prompts are not encoded ahead, so it needs no folder for `encodings`.
+        """Wrap a language model with the settings of a run.
 
         Args:
-            others: further arguments of the class.
+            config: the run's configuration.
+            language_model: the model, on its device, and its tokenizer.
+            device: the device for which `training.precision` is resolved; by default that of the weights. The model is
+                not moved.
+            encodings: ignored, because the prompts of a language model are not encoded in advance.
+            **kwargs: additional arguments of the constructor.
+
+        Returns:
+            The sampler.
 
         Raises:
-            ConfigError: the model or the device does not have the attention kernels, or layers are offloaded.
+            ConfigError: the model is not a language model, or `model.attention` is not supported here. For a policy,
+                also if layers are offloaded.
         """
         if not isinstance(language_model, LanguageModel):
-            raise ConfigError(f"{type(language_model).__name__} is no language model: set model.modality to image")
-        sampling, model = config.sampling, config.model
-        device = device or next(language_model.transformer.parameters()).device
-        if model.attention != "sdpa":
-            set_attention(language_model.transformer, model.attention)
-        apply_autocast_to_4bit_layers(language_model.transformer)
+            raise ConfigError(f"{type(language_model).__name__} is not a language model: set model.modality to image")
+        transformer = language_model.transformer
+        device = device or next(transformer.parameters()).device
+        if config.model.attention != "sdpa":
+            set_attention(transformer, config.model.attention)
+        apply_autocast_to_4bit_layers(transformer)
         precision = resolve_dtype(config.training.precision, device)
-        check_weights_dtype(language_model.transformer.dtype, DTYPES[precision], device)
+        check_weights_dtype(transformer.dtype, DTYPES[precision], device)
         return cls(
             language_model,
-            temperature=sampling.temperature,
-            top_p=sampling.top_p,
-            max_new_tokens=sampling.max_new_tokens,
-            stop=sampling.stop,
-            batch_size=sampling.batch_size,
-            chat=model.chat_template,
-            compile=model.compile,
+            temperature=config.sampling.temperature,
+            top_p=config.sampling.top_p,
+            max_new_tokens=config.sampling.max_new_tokens,
+            stop=config.sampling.stop,
+            batch_size=config.sampling.batch_size,
+            chat=config.model.chat_template,
+            compile=config.model.compile,
             precision=precision,
-            **others,
+            **kwargs,
         )
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
-        """Raise ConfigError for a prompt that leaves no room for its completion."""
+        """Raise ConfigError if a prompt leaves no room for its completion. See `PipelineSampler.check_prompts`."""
         for prompt in prompts:
             self.prompt_tokens(prompt)
 
     def length(self, prompt: Prompt) -> int:
+        """Return the number of tokens of a prompt. See `Sampler.length`."""
         return len(self.prompt_tokens(prompt))
 
     @cached_property
-    def _compiles(self) -> bool:
-        return self._compile and can_compile(self.model)
+    def _use_compile(self) -> bool:
+        return self._compile_requested and can_compile(self.model)
 
     def _sample_batch(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
     ) -> list[Sample]:
-        """Generate completions. Language models have neither guidance nor noise levels, so these are ignored."""
+        """Generate completions. `guidance_scale` and `noise_level` do not apply to language models."""
         with self._autocast():
-            completions = self._complete(prompts, seeds)
+            completions = self._generate(prompts, seeds)
         samples = [
             Sample(
                 id=f"{prompt.id}-{seed:016x}",
@@ -159,80 +177,105 @@ class LanguageSampler(PipelineSampler):
                 seed=seed,
                 text=text,
                 completion=completion,
-                invalid_reason=_flaw(text, completion),
+                invalid_reason=_get_invalid_reason(text, completion),
             )
             for prompt, seed, (text, completion) in zip(prompts, seeds, completions, strict=True)
         ]
-        self._count(samples)
+        self._count_tokens(samples)
         return samples
 
-    def _complete(self, prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[tuple[str, Completion]]:
-        count = len(seeds)
-        if self._compiles:
-            rows = filled_rows(count, self.batch_size)
-            prompts, seeds = [prompts[row] for row in rows], [seeds[row] for row in rows]
-        inputs, more, before = self._inputs(prompts)
-        sampler = _TokenSampler(seeds, self.max_new_tokens, self.temperature, self.top_p, self.device)
-        with self._settings(**more) as settings:
+    def _generate(self, prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[tuple[str, Completion]]:
+        """Return the text and the completion for each prompt and seed."""
+        num_real_rows = len(seeds)
+        if self._use_compile:
+            indices = pad_batch_indices(num_real_rows, self.batch_size)
+            prompts = [prompts[index] for index in indices]
+            seeds = [seeds[index] for index in indices]
+        inputs, config_overrides, prefix_length = self._prepare_generation_inputs(prompts)
+        token_sampler = _TokenSampler(seeds, self.max_new_tokens, self.temperature, self.top_p, self.device)
+        stopping_criteria = StoppingCriteriaList()
+        if self.stop:
+            stopping_criteria.append(partial(self._find_stopped_rows, prefix_length))
+        with self._use_generation_config(**config_overrides) as generation_config:
             output = self.model.generate(
                 **inputs,
-                generation_config=settings,
-                logits_processor=LogitsProcessorList([sampler]),
-                synced_gpus=is_sharded(self.model),  # then all processes generate until the last text has ended
-                stopping_criteria=StoppingCriteriaList([partial(self._has_stopped, before)] if self.stop else []),
+                generation_config=generation_config,
+                logits_processor=LogitsProcessorList([token_sampler]),
+                synced_gpus=is_sharded(self.model),  # all ranks keep generating until the last completion ends
+                stopping_criteria=stopping_criteria,
             )
-        tokens_BT, log_prob_BT = output[:, before:].cpu(), torch.stack(sampler.log_probs, 1).cpu()
-        return [self._cut(tokens_BT[i], log_prob_BT[i]) for i in range(count)]
+        tokens_BT = output[:, prefix_length:].cpu()
+        log_prob_BT = torch.stack(token_sampler.log_probs, 1).cpu()
+        return [self._trim_completion(tokens_BT[i], log_prob_BT[i]) for i in range(num_real_rows)]
 
-    def _inputs(self, prompts: Sequence[Prompt]) -> tuple[Kwargs, Kwargs, int]:
-        """The inputs of `generate`, its further settings, and the number of tokens that precede the completions."""
+    def _prepare_generation_inputs(self, prompts: Sequence[Prompt]) -> tuple[Kwargs, Kwargs, int]:
+        """Return the inputs of `generate`, overrides of its config, and the number of tokens before the completions."""
         if self._encoder_decoder is not None:
-            start, tokens = self._encoder_decoder.start, [*map(self.prompt_tokens, prompts)]
-            return self._encoder_decoder.inputs(tokens), {"decoder_start_token_id": start[0]}, len(start)
-        ids, mask = self._left_padded(prompts)
-        compiled = compiled_settings(ids.shape[1] + self.max_new_tokens) if self._compiles else {}
-        cache = {} if compiled or is_sharded(self.model) else self._prompt_cache(ids, mask)
-        return {"input_ids": ids, "attention_mask": mask, **cache}, compiled, ids.shape[1]
+            start_ids = self._encoder_decoder.start_token_ids
+            inputs = self._encoder_decoder.prepare([self.prompt_tokens(prompt) for prompt in prompts])
+            return inputs, {"decoder_start_token_id": start_ids[0]}, len(start_ids)
+        input_ids, mask = self._left_pad(prompts)
+        prompt_length = input_ids.shape[1]
+        inputs = {"input_ids": input_ids, "attention_mask": mask}
+        if self._use_compile:
+            return inputs, build_compile_settings(prompt_length + self.max_new_tokens), prompt_length
+        if not is_sharded(self.model):
+            inputs |= self._prefill_shared_prompts(input_ids, mask)
+        return inputs, {}, prompt_length
 
-    def _prompt_cache(self, ids: torch.Tensor, mask: torch.Tensor) -> Kwargs:
-        """The cache of all tokens of the prompts but the last, computed once for equal prompts. Empty if all differ."""
-        different, row_B = torch.cat([ids, mask], 1).unique(dim=0, return_inverse=True)
-        length = ids.shape[1]
-        if len(different) == len(ids) or length == 1:
+    def _prefill_shared_prompts(self, input_ids: torch.Tensor, mask: torch.Tensor) -> Kwargs:
+        """Compute the KV cache of each distinct prompt once, without its last token.
+
+        Returns:
+            The cache of the whole batch as an argument of `generate`. Empty if there is nothing to share.
+        """
+        unique_rows, inverse_B = torch.cat([input_ids, mask], 1).unique(dim=0, return_inverse=True)
+        if len(unique_rows) == len(input_ids) or input_ids.shape[1] == 1:
             return {}
-        with self._settings(max_new_tokens=1, return_dict_in_generate=True) as settings:
+        unique_ids, unique_mask = unique_rows.chunk(2, 1)
+        with self._use_generation_config(max_new_tokens=1, return_dict_in_generate=True) as generation_config:
             output = self.model.generate(
-                input_ids=different[:, : length - 1],
-                attention_mask=different[:, length : 2 * length - 1],
-                generation_config=settings,
+                input_ids=unique_ids[:, :-1], attention_mask=unique_mask[:, :-1], generation_config=generation_config
             )
         cache = output.get("cache")
-        if cache is None:  # of a model without attention
+        if cache is None:  # a model without attention
             return {}
-        cache.reorder_cache(row_B)
+        cache.reorder_cache(inverse_B)
         return {"cache": cache}
 
     @contextmanager
-    def _settings(self, **more: object) -> Iterator[GenerationConfig]:
-        """The settings for `generate`. While open, the model has none of its own, which would be mixed into them."""
-        own = {"max_new_tokens": self.max_new_tokens, "eos_token_id": self._ends or None, "pad_token_id": self._pad}
-        settings = GenerationConfig(do_sample=False, **own | more)
-        before, self.model.generation_config = self.model.generation_config, settings
+    def _use_generation_config(self, **overrides: object) -> Iterator[GenerationConfig]:
+        """Yield a greedy generation config. It temporarily replaces the model's, which `generate` would merge in."""
+        defaults = {
+            "max_new_tokens": self.max_new_tokens,
+            "eos_token_id": self._eos_token_ids or None,
+            "pad_token_id": self._pad_token_id,
+        }
+        generation_config = GenerationConfig(do_sample=False, **(defaults | overrides))
+        original = self.model.generation_config
+        self.model.generation_config = generation_config
         try:
-            yield settings
+            yield generation_config
         finally:
-            self.model.generation_config = before
+            self.model.generation_config = original
 
-    def _cut(self, tokens_T: torch.Tensor, log_prob_T: torch.Tensor) -> tuple[str, Completion]:
-        """Cut a row of the batch where its text ends: the batch continues until its last row has ended."""
+    def _trim_completion(self, tokens_T: torch.Tensor, log_prob_T: torch.Tensor) -> tuple[str, Completion]:
+        """Trim a row at its first EOS token or stop string: `generate` continues until all rows have ended."""
         tokens = tokens_T.tolist()
-        length = next((i + 1 for i, token in enumerate(tokens) if token in self._ends), len(tokens))
-        finished = length < len(tokens) or tokens[-1] in self._ends
+        length = len(tokens)
+        finished = False
+        for index, token in enumerate(tokens):
+            if token in self._eos_token_ids:
+                length = index + 1
+                finished = True
+                break
         text = self._decode(tokens[:length])
-        found = [place for place in map(text.find, self.stop) if place >= 0]
-        if found:
-            finished, text = True, text[: min(found)]
-            length = bisect_left(range(1, length), True, key=lambda n: self._stops(tokens[:n])) + 1
+        stop_positions = [text.find(stop) for stop in self.stop if stop in text]
+        if stop_positions:
+            finished = True
+            text = text[: min(stop_positions)]
+            # Binary search for the shortest prefix of the tokens that contains a stop string.
+            length = bisect_left(range(1, length), True, key=lambda n: self._contains_stop(tokens[:n])) + 1
         return text, Completion(
             tokens_T=tokens_T[:length].clone(),
             log_prob_T=log_prob_T[:length].clone(),
@@ -243,31 +286,39 @@ class LanguageSampler(PipelineSampler):
     def _decode(self, tokens: Sequence[int]) -> str:
         return self.tokenizer.decode(tokens, skip_special_tokens=True)
 
-    def _has_stopped(self, prompt: int, ids: torch.Tensor, scores: torch.Tensor, **_: object) -> torch.Tensor:
-        """Whether the last tokens of each row have a stop string. The answer for rows that have ended does not matter.
+    def _find_stopped_rows(
+        self, prefix_length: int, input_ids: torch.Tensor, scores: torch.Tensor, **_: object
+    ) -> torch.Tensor:
+        """Return whether the last tokens of each completion contain a stop string, bool [B].
 
-        Args:
-            prompt: number of tokens before the completions.
+        This is a stopping criterion of `generate`, so the result does not matter for rows that have already ended.
         """
-        # Each token of a stop string has at least one byte of it. Some tokenizers drop the space of the first token.
-        last = 1 + max(len(stop.encode()) for stop in self.stop)
-        return torch.tensor([self._stops(row) for row in ids[:, prompt:][:, -last:].tolist()], device=ids.device)
+        # A stop string has at most one token per byte. One more, because some tokenizers drop the leading space of the
+        # first token.
+        window = 1 + max(len(stop.encode()) for stop in self.stop)
+        completion_ids = input_ids[:, prefix_length:]
+        stopped = [self._contains_stop(row) for row in completion_ids[:, -window:].tolist()]
+        return torch.tensor(stopped, device=input_ids.device)
 
-    def _stops(self, tokens: Sequence[int]) -> bool:
+    def _contains_stop(self, tokens: Sequence[int]) -> bool:
         text = self._decode(tokens)
         return any(stop in text for stop in self.stop)
 
-    def _left_padded(self, prompts: Sequence[Prompt]) -> tuple[torch.Tensor, torch.Tensor]:
-        """Token ids of the prompts and their mask, int64 [B, P], padded on the left."""
+    def _left_pad(self, prompts: Sequence[Prompt]) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the token ids of the prompts and their attention mask, both int64 [B, P], padded on the left."""
         reversed_rows = [torch.tensor(self.prompt_tokens(prompt)[::-1]) for prompt in prompts]
-        ids, mask = (to_device(tensor.flip(1), self.device) for tensor in pad_rows(reversed_rows))
-        return ids.masked_fill(~mask, self._pad), mask.long()
+        reversed_ids, reversed_mask = pad_rows(reversed_rows)
+        input_ids = to_device(reversed_ids.flip(1), self.device)
+        mask = to_device(reversed_mask.flip(1), self.device)
+        return input_ids.masked_fill(~mask, self._pad_token_id), mask.long()
 
-    def _count(self, samples: Sequence[Sample]) -> None:
-        tokens = sum(
+    def _count_tokens(self, samples: Sequence[Sample]) -> None:
+        """Add the tokens of the prompts and completions to `passes`, for the cost tracker."""
+        num_tokens = sum(
             len(self.prompt_tokens(sample.prompt)) + len(get_completion(sample).tokens_T) for sample in samples
         )
-        self.passes += tokens * (3 if torch.is_grad_enabled() else 1)  # a backward pass costs about two forward
+        # A backward pass costs about two forward passes.
+        self.passes += num_tokens * (3 if torch.is_grad_enabled() else 1)
 
     def _autocast(self) -> AbstractContextManager[object]:
         if self.precision == torch.float32:
@@ -276,78 +327,122 @@ class LanguageSampler(PipelineSampler):
 
 
 def get_completion(sample: Sample) -> Completion:
-    """The completion of a sample, which a picture has not."""
+    """Return the completion of a sample.
+
+    Args:
+        sample: a text sample.
+
+    Raises:
+        DataError: the sample has no completion, for example because it is an image.
+    """
     if sample.completion is None:
         raise DataError(f"sample {sample.id} has no tokens to train on")
     return sample.completion
 
 
-def _flaw(text: str, completion: Completion) -> str | None:
+def _get_invalid_reason(text: str, completion: Completion) -> str | None:
     if not completion.log_prob_T.isfinite().all():
         return NON_FINITE_LOG_PROBS
     return None if text.strip() else "empty completion"
 
 
-def end_tokens(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """The tokens that end a text, the tokenizer's own first."""
-    of_model = getattr(model.generation_config, "eos_token_id", None)
-    several = of_model if isinstance(of_model, list) else [of_model]
-    ends = [token for token in dict.fromkeys([tokenizer.eos_token_id, *several]) if token is not None]
-    if not ends:
-        logger.warning("the tokenizer has no end token: every text is as long as sampling.max_new_tokens")
-    return ends
+def get_eos_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Collect the tokens that end a completion, and warn if there are none.
+
+    Args:
+        model: the language model.
+        tokenizer: its tokenizer.
+
+    Returns:
+        The tokenizer's EOS token, then those of the model's generation config, without duplicates.
+    """
+    model_eos = getattr(model.generation_config, "eos_token_id", None)
+    if not isinstance(model_eos, list):
+        model_eos = [model_eos]
+    candidates = dict.fromkeys([tokenizer.eos_token_id, *model_eos])
+    eos_token_ids = [token for token in candidates if token is not None]
+    if not eos_token_ids:
+        logger.warning("the tokenizer has no EOS token: every text is as long as sampling.max_new_tokens")
+    return eos_token_ids
 
 
-def pad_token(tokenizer: PreTrainedTokenizerBase, ends: Sequence[int]) -> int:
-    """The token that fills short rows: the tokenizer's own, or else an end token."""
+def get_pad_token_id(tokenizer: PreTrainedTokenizerBase, eos_token_ids: Sequence[int]) -> int:
+    """Choose the padding token.
+
+    Args:
+        tokenizer: the model's tokenizer.
+        eos_token_ids: the result of `get_eos_token_ids`.
+
+    Returns:
+        The tokenizer's padding token, or else the first EOS token, or else 0.
+    """
     if tokenizer.pad_token_id is not None:
         return tokenizer.pad_token_id
-    logger.info("the tokenizer has no padding token: texts are padded with its end token, which a mask hides")
-    return next(iter(ends), 0)
+    logger.info("the tokenizer has no padding token: texts are padded with its EOS token, which is masked")
+    return eos_token_ids[0] if eos_token_ids else 0
 
 
 class _TokenSampler(LogitsProcessor):
-    """Leaves each row only the token that is sampled for it, and keeps its log-probability."""
+    """A logits processor that samples a token for each row, records its log-probability, and masks all others."""
 
-    def __init__(self, seeds: Sequence[int], steps: int, temperature: float, top_p: float, device: torch.device):
-        # From CPU generators: the same seed is the same text on every device, but for the rounding of its arithmetic.
-        rows = [torch.rand(steps, generator=torch.Generator().manual_seed(s), dtype=torch.float64) for s in seeds]
-        self._uniform_BT = to_device(torch.stack(rows).to(_finest(device)), device)
-        self._temperature, self._top_p = temperature, top_p
+    def __init__(self, seeds: Sequence[int], num_steps: int, temperature: float, top_p: float, device: torch.device):
+        # With CPU generators, a seed gives the same text on every device, up to rounding.
+        rows = []
+        for seed in seeds:
+            generator = torch.Generator().manual_seed(seed)
+            rows.append(torch.rand(num_steps, generator=generator, dtype=torch.float64))
+        self._uniform_BT = to_device(torch.stack(rows).to(_get_widest_dtype(device)), device)
+        self._temperature = temperature
+        self._top_p = top_p
         self.log_probs: list[torch.Tensor] = []
 
     def __call__(self, input_ids: torch.Tensor, scores: torch.Tensor) -> torch.Tensor:
+        step = len(self.log_probs)
         log_prob_BV = (scores.float() / self._temperature).log_softmax(-1)
-        token_B1 = sample_tokens(log_prob_BV, self._uniform_BT[:, len(self.log_probs)], self._top_p)[:, None]
+        token_B1 = sample_tokens(log_prob_BV, self._uniform_BT[:, step], self._top_p)[:, None]
         self.log_probs.append(log_prob_BV.gather(1, token_B1)[:, 0])
         return torch.full_like(scores, -torch.inf).scatter(1, token_B1, 0.0)
 
 
 def sample_tokens(log_prob_BV: torch.Tensor, uniform_B: torch.Tensor, top_p: float) -> torch.Tensor:
-    """The tokens, int64 [B], at which the cumulative distribution passes `uniform_B`, in [0, 1).
+    """Sample one token for each row by inverse transform sampling.
 
-    With `top_p` below 1 the distribution is that of the fewest most likely tokens which together have that probability
-    (nucleus sampling, arXiv 1904.09751).
+    Args:
+        log_prob_BV: the log-probabilities over the vocabulary, [B, V].
+        uniform_B: uniform random numbers in [0, 1), [B].
+        top_p: if below 1, sample only from the smallest set of most likely tokens that has this total probability
+            (nucleus sampling, arXiv 1904.09751).
+
+    Returns:
+        The first token of each row at which the CDF exceeds `uniform_B`, int64 [B].
     """
-    prob_BV = log_prob_BV.exp().to(_finest(log_prob_BV.device))
+    prob_BV = log_prob_BV.exp().to(_get_widest_dtype(log_prob_BV.device))
     order_BV = None
     if top_p < 1:
         prob_BV, order_BV = prob_BV.sort(dim=-1, descending=True)
-        prob_BV = prob_BV.where(prob_BV.cumsum(-1) - prob_BV < top_p, 0.0)
-    cumulative_BV = prob_BV.cumsum_(-1)  # in place: on a CPU, new memory takes longer than the sum
-    wanted_B1 = uniform_B.to(cumulative_BV)[:, None] * cumulative_BV[:, -1:]
-    place_B1 = torch.searchsorted(cumulative_BV, wanted_B1, right=True).clamp(max=prob_BV.shape[-1] - 1)
-    return (place_B1 if order_BV is None else order_BV.gather(1, place_B1))[:, 0]
+        in_nucleus_BV = prob_BV.cumsum(-1) - prob_BV < top_p
+        prob_BV = prob_BV.where(in_nucleus_BV, 0.0)
+    cumulative_BV = prob_BV.cumsum_(-1)  # in place: on a CPU, allocation takes longer than the sum
+    threshold_B1 = uniform_B.to(cumulative_BV)[:, None] * cumulative_BV[:, -1:]
+    index_B1 = torch.searchsorted(cumulative_BV, threshold_B1, right=True).clamp(max=prob_BV.shape[-1] - 1)
+    token_B1 = index_B1 if order_BV is None else order_BV.gather(1, index_B1)
+    return token_B1[:, 0]
 
 
-def _finest(device: torch.device) -> torch.dtype:
+def _get_widest_dtype(device: torch.device) -> torch.dtype:
     return torch.float32 if device.type == "mps" else torch.float64
 
 
 def can_compile(model: PreTrainedModel) -> bool:
-    """Whether transformers can compile the decoding of a model. Warns if it cannot."""
+    """Return whether transformers can compile the decoding steps of a model.
+
+    If it can, torch's recompile limit is raised. Otherwise a warning gives the reason.
+
+    Args:
+        model: the language model.
+    """
     if is_sharded(model):
-        reason = "its weights are split over processes"
+        reason = "the model's weights are sharded"
     elif model.config.is_encoder_decoder:
         reason = "it is for causal language models"
     elif not getattr(model, "_can_compile_fullgraph", False):
@@ -359,24 +454,39 @@ def can_compile(model: PreTrainedModel) -> bool:
     return False
 
 
-def compiled_settings(tokens: int) -> Kwargs:
-    """Settings of `generate` for a cache of a fixed size, which holds at least so many tokens, and compiled steps."""
+def build_compile_settings(num_tokens: int) -> Kwargs:
+    """Build the generation settings for compiled decoding with a static KV cache.
+
+    Args:
+        num_tokens: the number of tokens that the cache must hold. See `CACHE_LENGTH_MULTIPLE`.
+
+    Returns:
+        Arguments of `GenerationConfig`.
+    """
     compile_config = CompileConfig(dynamic=False)
     compile_config._compile_all_devices = True  # by default only GPUs
     return {
         "cache_implementation": "static",
-        "max_cache_len": -(-tokens // CACHE_STEP) * CACHE_STEP,
+        "max_cache_len": math.ceil(num_tokens / CACHE_LENGTH_MULTIPLE) * CACHE_LENGTH_MULTIPLE,
         "compile_config": compile_config,
     }
 
 
-def filled_rows(rows: int, batch_size: int) -> torch.Tensor:
-    """The indices of a batch whose last row is repeated until the batch has one of a few sizes.
+def pad_batch_indices(num_rows: int, batch_size: int) -> torch.Tensor:
+    """Pad a batch to one of a few sizes by repeating its last row, so that few shapes are compiled.
 
-    >>> filled_rows(3, batch_size=18).tolist()
-    [0, 1, 2, 2]
+    Args:
+        num_rows: the number of real rows, from 1 to `batch_size`.
+        batch_size: the largest size. The others come from halving it repeatedly.
+
+    Returns:
+        The row indices of the padded batch, int64.
+
+    Examples:
+        >>> pad_batch_indices(3, batch_size=18).tolist()
+        [0, 1, 2, 2]
     """
     size = batch_size
-    while size // 2 >= rows:
+    while size // 2 >= num_rows:
         size //= 2
-    return torch.arange(size).clamp(max=rows - 1)
+    return torch.arange(size).clamp(max=num_rows - 1)

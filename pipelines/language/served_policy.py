@@ -1,7 +1,7 @@
-"""A policy whose texts a vLLM server writes, while this process trains.
+"""A policy that samples on a vLLM server and trains in this process.
 
-The server has the same base model. It gets the LoRA as files whenever the LoRA has changed, under a new name, by
-`load_lora_adapter` (https://docs.vllm.ai/en/latest/features/lora.html).
+The server runs the same base model. Whenever the LoRA changes, it is saved to disk and loaded on the server under a new
+name, with `load_lora_adapter` (https://docs.vllm.ai/en/latest/features/lora.html).
 """
 
 from __future__ import annotations
@@ -27,42 +27,51 @@ from raftdiff.storage.files import publish_folder, remove
 from .policy import LanguagePolicy
 from .served import STOP_REASONS, CompletionClient
 
-SETTING = "sampling.vllm.base_url"
-ADVICE = "; start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True, and let it read {folder}"
-PLAIN = {"top_k": -1, "min_p": 0.0, "repetition_penalty": 1.0}
-"""Sampling from the model's own distribution. Without these, vLLM uses the `generation_config` of the base."""
-COMPARED = 8  # samples whose log-probabilities are compared with those of the server
-MAX_LOG_PROB_GAP = 0.2  # nats a token, on average; rounding to 16 bits causes some hundredths
+URL_SETTING = "sampling.vllm.base_url"
+SETUP_ADVICE = "; start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True, and let it read {folder}"
+NEUTRAL_SAMPLING_PARAMS = {"top_k": -1, "min_p": 0.0, "repetition_penalty": 1.0}
+"""Values that leave the model's distribution unchanged. Without them, vLLM uses the base's `generation_config`."""
+NUM_COMPARED_SAMPLES = 8  # whose log-probabilities are compared with the server's
+MAX_LOG_PROB_GAP = 0.2  # mean nats per token; 16-bit rounding causes a few hundredths
 
 
 class ServedPolicy(LanguagePolicy):
-    """A language model that is trained here and sampled on the vLLM server at `config.sampling.vllm`.
+    """A language model that is trained locally and sampled on the vLLM server at `config.sampling.vllm`.
 
-    The log-probabilities of its samples are computed here, because those of the server are rounded differently.
+    The log-probabilities of its samples are recomputed locally, because the server rounds differently.
     """
 
     adapter: Lora
-    _server: CompletionClient
+    _client: CompletionClient
     _adapters: ServedAdapters
-    _base: str
+    _base_model_name: str
     """The name of the base model on the server."""
-    _compared: str
-    """The last model on the server that was compared with this one."""
+    _verified_model_name: str
+    """The model on the server whose log-probabilities were last compared with the local ones."""
 
     @classmethod
     def from_config(cls, config: RunConfig, *args: Any, **options: Any) -> Self:
-        """As for `LanguagePolicy`. Also raises ConfigError if the server's key would travel unencrypted."""
-        policy, server = super().from_config(config, *args, **options), config.sampling.vllm
+        """Wrap a language model, and set up the client of the server. See `LanguagePolicy.from_config`.
+
+        Raises:
+            ConfigError: the model is an encoder-decoder, or the API key would be sent unencrypted.
+        """
+        policy = super().from_config(config, *args, **options)
+        server = config.sampling.vllm
         assert server is not None
         if policy.model.config.is_encoder_decoder:
             raise ConfigError("sampling.vllm is for causal language models, and this is an encoder-decoder; remove it")
-        extra = PLAIN | {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy._ends} | server.extra
-        asked = server.model_copy(update={"extra": extra})
-        policy._server = CompletionClient(config, asked, server.base_url, what="sampling server", setting=SETTING)
+        token_fields = {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy._eos_token_ids}
+        client_config = server.model_copy(update={"extra": NEUTRAL_SAMPLING_PARAMS | token_fields | server.extra})
+        policy._client = CompletionClient(
+            config, client_config, server.base_url, what="sampling server", setting=URL_SETTING
+        )
         policy._adapters = ServedAdapters(server, Path(server.adapter_folder).resolve() / config.name)
-        policy._base, policy._compared = server.model, ""
-        rows = config.training.micro_batch_size or config.training.batch_size
-        policy.batch_size = min(policy.batch_size, rows)  # what can be trained at once fits into memory
+        policy._base_model_name = server.model
+        policy._verified_model_name = ""
+        # Log-probabilities are computed in batches of this size, and a training batch is known to fit into memory.
+        train_batch_size = config.training.micro_batch_size or config.training.batch_size
+        policy.batch_size = min(policy.batch_size, train_batch_size)
         return policy
 
     @torch.no_grad()
@@ -74,24 +83,25 @@ class ServedPolicy(LanguagePolicy):
         guidance_scale: float | None = None,
         noise_level: NoiseLevel | None = None,
     ) -> list[Sample]:
-        """Generate one completion for each prompt and seed. Raises as `CompletionClient.sample` does.
+        """Request one completion for each prompt and seed, with the current LoRA. See `CompletionClient.sample`.
 
-        Servers may write another text for the same seed.
+        A server may return different texts for the same seed.
         """
         with self.adapter.sampling(self.precision):
-            adapter = self._adapters.update(self.adapter)
-            model = adapter if self.adapter.is_enabled else self._base
-            requests = [{"model": model, "prompt": self.prompt_tokens(prompt)} for prompt in prompts]
-            samples = self._server.sample(prompts, seeds, requests, self._completion)
-            if model != self._compared:
-                self._compare([sample for sample in samples if sample.invalid_reason is None][:COMPARED])
-                self._compared = model
-            return self.run_batched(len(samples), lambda rows: self._with_log_prob(samples[rows]))
+            adapter_name = self._adapters.update(self.adapter)
+            model_name = adapter_name if self.adapter.is_enabled else self._base_model_name
+            requests = [{"model": model_name, "prompt": self.prompt_tokens(prompt)} for prompt in prompts]
+            samples = self._client.sample(prompts, seeds, requests, self._build_completion)
+            if model_name != self._verified_model_name:
+                valid_samples = [sample for sample in samples if sample.invalid_reason is None]
+                self._check_server_log_probs(valid_samples[:NUM_COMPARED_SAMPLES])
+                self._verified_model_name = model_name
+            return self.run_batched(len(samples), lambda rows: self._recompute_log_probs(samples[rows]))
 
-    def _completion(self, prompt: Prompt, choice: Mapping[str, Any]) -> Completion:
+    def _build_completion(self, prompt: Prompt, choice: Mapping[str, Any]) -> Completion:
         try:
-            pairs = zip(choice["token_ids"], choice["logprobs"]["token_logprobs"], strict=True)
-            tokens_T, log_prob_T = torch.tensor([*pairs], dtype=torch.float64).T
+            pairs = list(zip(choice["token_ids"], choice["logprobs"]["token_logprobs"], strict=True))
+            tokens_T, log_prob_T = torch.tensor(pairs, dtype=torch.float64).T
         except (KeyError, TypeError, ValueError):
             raise EndpointError(
                 "the sampling server does not return the tokens of its texts (token_ids, logprobs); it must be vLLM "
@@ -102,78 +112,85 @@ class ServedPolicy(LanguagePolicy):
             tokens_T=tokens_T.long(), log_prob_T=log_prob_T.float(), temperature=self.temperature, finished=finished
         )
 
-    def _compare(self, samples: Sequence[Sample]) -> None:
-        """Raise ConfigError if the server's log-probabilities, at temperature 1, are not those of this model."""
+    def _check_server_log_probs(self, samples: Sequence[Sample]) -> None:
+        """Raise ConfigError if the server's log-probabilities, at temperature 1, differ from the local model's."""
         if not samples:
             return
-        served_BT, mask_BT = pad_rows([sample.log_prob_T(None) for sample in samples])
-        apart = float((self.token_log_prob(samples).cpu() - served_BT)[mask_BT].abs().mean())
-        if not apart <= MAX_LOG_PROB_GAP:
+        server_BT, mask_BT = pad_rows([sample.log_prob_T(None) for sample in samples])
+        local_BT = self.token_log_prob(samples).cpu()
+        gap = float((local_BT - server_BT)[mask_BT].abs().mean())
+        if not gap <= MAX_LOG_PROB_GAP:  # also if it is NaN
             raise ConfigError(
-                f"the sampling server has another base: the log-probabilities of its tokens differ by {apart:.2g} on "
-                f"average from those of model.path; serve that model there, as {self._base!r} (sampling.vllm.model)"
+                f"the sampling server runs a different base model: its log-probabilities differ by {gap:.2g} on "
+                f"average from those of model.path; serve that model as {self._base_model_name!r} (sampling.vllm.model)"
             )
 
-    def _with_log_prob(self, samples: Sequence[Sample]) -> list[Sample]:
+    def _recompute_log_probs(self, samples: Sequence[Sample]) -> list[Sample]:
+        """Return the samples with local log-probabilities, and with values if there is a value head."""
         log_prob_BT = self.log_prob(samples, [None] * len(samples)).cpu()
-        known = []
+        updated = []
         for sample, log_prob_T in zip(samples, log_prob_BT, strict=True):
             assert sample.completion is not None
-            own_T = log_prob_T[: len(sample.completion.tokens_T)].clone()
-            known.append(replace(sample, completion=replace(sample.completion, log_prob_T=own_T)))
-        return known if self._value_head is None else self._with_values(known)
+            length = len(sample.completion.tokens_T)
+            completion = replace(sample.completion, log_prob_T=log_prob_T[:length].clone())
+            updated.append(replace(sample, completion=completion))
+        return updated if self._value_head is None else self._add_values(updated)
 
 
 class ServedAdapters:
-    """The LoRAs of a run on a vLLM server: the newest one is loaded, and older ones are unloaded.
+    """The LoRAs of a run on a vLLM server. The newest one is loaded, and older ones are unloaded.
 
     Args:
-        folder: where the files of the LoRA are handed over. It has a folder for each LoRA that is loaded.
+        server: the server's URL and connection settings.
+        folder: a folder that the server can read. It gets a subfolder for each loaded LoRA.
     """
 
     def __init__(self, server: VllmConfig, folder: Path) -> None:
-        server = server.model_copy(
-            update={"retries": 1}
-        )  # for a LoRA that does not fit, vLLM reports an error of its own
-        self._load, self._unload = (
-            Endpoint(
-                server.base_url,
-                path,
-                server,
-                what="sampling server",
-                setting=SETTING,
-                advice=ADVICE.format(folder=folder),
-            )
-            for path in ("load_lora_adapter", "unload_lora_adapter")
-        )
-        self._folder, self._loaded = folder, ""
+        # Retry only once: vLLM reports a LoRA that does not fit as a server error.
+        server = server.model_copy(update={"retries": 1})
+        advice = SETUP_ADVICE.format(folder=folder)
+
+        def build_endpoint(path: str) -> Endpoint:
+            return Endpoint(server.base_url, path, server, what="sampling server", setting=URL_SETTING, advice=advice)
+
+        self._load_endpoint = build_endpoint("load_lora_adapter")
+        self._unload_endpoint = build_endpoint("unload_lora_adapter")
+        self._folder = folder
+        self._loaded_name = ""
 
     def update(self, adapter: Lora) -> str:
-        """Load a LoRA unless the server has it already. Returns its name there.
+        """Load a LoRA on the server unless it is already loaded.
+
+        Args:
+            adapter: the LoRA being trained.
+
+        Returns:
+            Its name on the server.
 
         Raises:
-            ConfigError: the server cannot load this LoRA, or none at all.
-            EndpointError: nothing answers at the address.
+            ConfigError: the server cannot load this LoRA, or does not support loading LoRAs.
+            EndpointError: the server is unreachable.
         """
         state = adapter.state()
-        mark = hashlib.sha256(f"{self._folder} {hash_lora_weights(state)}".encode()).hexdigest()[
-            :12
-        ]  # another one for each run
-        name = f"{self._folder.name}-{mark}"
-        if name == self._loaded:
+        key = f"{self._folder} {hash_lora_weights(state)}"  # with the folder, so that names differ between runs
+        digest = hashlib.sha256(key.encode()).hexdigest()[:12]
+        name = f"{self._folder.name}-{digest}"
+        if name == self._loaded_name:
             return name
         path = self._folder / name
         if not path.exists():
+            dtype = next(iter(state.values())).dtype
             with publish_folder(path) as staging:
-                adapter.save(staging, {}, format="diffusers", dtype=next(iter(state.values())).dtype)
-        fault = self._load.post({"lora_name": name, "lora_path": str(path)})
-        if fault and "already" not in str(fault):  # by another process, or before this run was resumed
-            raise ConfigError(f"the sampling server cannot load the LoRA in {path}: {fault}")
-        self._loaded = name
-        for old in self._folder.glob(f"{self._folder.name}-*"):
-            if old != path:
-                with suppress(ConfigError):  # it is not there: the server was restarted
-                    self._unload.post({"lora_name": old.name})
+                adapter.save(staging, {}, format="diffusers", dtype=dtype)
+        error = self._load_endpoint.post({"lora_name": name, "lora_path": str(path)})
+        # It may already have been loaded by another process, or before this run was resumed.
+        if error and "already" not in str(error):
+            raise ConfigError(f"the sampling server cannot load the LoRA in {path}: {error}")
+        self._loaded_name = name
+        for old_path in self._folder.glob(f"{self._folder.name}-*"):
+            if old_path != path:
+                with suppress(ConfigError):  # not loaded, because the server was restarted
+                    self._unload_endpoint.post({"lora_name": old_path.name})
                 with suppress(FileNotFoundError):  # another process has removed it
-                    remove(old)
+                    remove(old_path)
         return name

@@ -295,7 +295,7 @@ def test_what_cannot_write_is_refused_before_anything_is_loaded(tmp_path, tiny_t
     refused(tmp_path, WeightsError, f"{where}the language model 'nowhere' cannot be loaded", **writing(path="nowhere"))
     refused(tmp_path, WeightsError, f"{where}the language model", **writing(path=str(image_model)))
     refused(tmp_path, WeightsError, f"{where}the language model", **writing(path=str(image_model / "text_encoder")))
-    too_long = "more it does not fit into the 48 of this model; lower max_new_tokens or shorten the prompt"
+    too_long = "context of 48; lower max_new_tokens"
     refused(tmp_path, ConfigError, too_long, **writing(path=str(tiny_text), max_new_tokens=48))
     refused(
         tmp_path,
@@ -311,7 +311,7 @@ def test_what_cannot_write_is_refused_before_anything_is_loaded(tmp_path, tiny_t
         **writing(lora=str(image_lora)),
     )
     LanguagePolicy(tiny_language_model()).export(tmp_path / "other")
-    refused(tmp_path, WeightsError, "layers have another size", **writing(lora=str(tmp_path / "other")))
+    refused(tmp_path, WeightsError, "different shape", **writing(lora=str(tmp_path / "other")))
     data = {"data": {"path": "x"}, "algorithm": {"name": "sft"}}
     refused(tmp_path, ConfigError, "algorithm sft trains only on data: remove prompts.writer", **writing(), **data)
 

@@ -144,7 +144,7 @@ def test_a_teacher_must_have_the_same_tokens_and_then_samples(tmp_path):
     assert taught.reports[1].rewards["goodness"] > alone.reports[1].rewards["goodness"]
     better.tokenizer.add_tokens(["other"])
     better.save_pretrained(tmp_path / "better")
-    with pytest.raises(ConfigError, match="its tokens are not those of model.path"):
+    with pytest.raises(ConfigError, match="algorithm.teacher: its vocabulary"):
         text_run(text_config(tmp_path, name="third", **settings))
 
 

@@ -283,7 +283,7 @@ def test_without_an_end_token_every_text_is_as_long_as_it_may_be(caplog):
     model = tiny_language_model()
     model.tokenizer.eos_token = model.transformer.generation_config.eos_token_id = None
     policy = policy_of(model=model, max_new_tokens=30)
-    assert "the tokenizer has no end token" in caplog.text
+    assert "no EOS token" in caplog.text
     samples = policy.sample(ASKED * 4, range(16))
     assert {len(row) for row in tokens(samples)} == {30} and not any(s.completion.finished for s in samples)
     (own,) = policy.encode_outputs(ASKED[:1], ["good"])
@@ -305,7 +305,7 @@ def test_a_prompt_that_leaves_no_room_is_refused_before_anything_is_sampled():
     policy.check_prompts([Prompt(text="a " * (CONTEXT - 8))])
     long = Prompt(text="a " * (CONTEXT - 7))
     with pytest.raises(
-        ConfigError, match=rf"has {CONTEXT - 7} tokens, and with 8 more .* {CONTEXT} of this model.*lower"
+        ConfigError, match=rf"has {CONTEXT - 7} tokens, and with 8 more .* {CONTEXT}; lower max_new_tokens"
     ):
         policy.check_prompts([*ASKED, long])
     with pytest.raises(ConfigError, match="has no tokens"):
@@ -565,13 +565,13 @@ def test_exporting_leaves_the_policy_as_it_was(tmp_path):
 
 def test_an_export_that_says_something_else_is_told_by_its_layer(tmp_path, monkeypatch):
     policy = policy_of()
-    load = policy.adapter._load
+    load = policy.adapter._load_saved
 
     def damaged(path: Path) -> None:
         load(path)
         policy.model.model.layers[0].self_attn.q_proj.lora_B["check"].weight.data[0] += 1
 
-    monkeypatch.setattr(policy.adapter, "_load", damaged)
+    monkeypatch.setattr(policy.adapter, "_load_saved", damaged)
     assert policy.export(tmp_path, {}) == "its transformer.model.layers.0.self_attn.q_proj differs"
 
 
@@ -676,7 +676,7 @@ def test_an_exported_lora_is_compared_without_rounding_in_any_precision(dtype: t
 
 def test_a_model_that_generates_no_texts_is_refused():
     model = BertModel(BertConfig(vocab_size=12, hidden_size=12, intermediate_size=8, num_hidden_layers=1))
-    with pytest.raises(ConfigError, match="BertModel is no language model"):
+    with pytest.raises(ConfigError, match="BertModel .* language model"):
         LanguagePolicy(LanguageModel(transformer=model, tokenizer=tiny_tokenizer()))
 
 
@@ -735,9 +735,7 @@ def test_layers_that_peft_refuses_carry_no_lora_unless_they_are_asked_for(target
     policy = policy_of(model=mamba(), adapter=AdapterConfig(rank=2, targets=targets))
     layers = {name.split(".lora_")[0].rsplit(".", 1)[-1] for name in policy.adapter_state()}
     assert {"in_proj", "x_proj"} <= layers and not layers & {"out_proj", "conv1d"}
-    with pytest.raises(
-        ConfigError, match=r"\Aadapter.targets: peft puts no LoRA on out_proj of MambaForCausalLM, .*\Z"
-    ):
+    with pytest.raises(ConfigError, match=r"\Aadapter.targets: .* out_proj of MambaForCausalLM, .*\Z"):
         policy_of(model=mamba(), adapter=AdapterConfig(rank=2, targets=["out_proj"]))
 
 
@@ -749,7 +747,7 @@ def test_code_that_comes_with_a_model_is_never_run(tmp_path, monkeypatch):
     )
     (tmp_path / "own.py").write_text(f"open({str(ran)!r}, 'w')\nclass Own: pass\n")
     tiny_tokenizer().save_pretrained(tmp_path)
-    with pytest.raises(WeightsError, match=r"\Athe language model .* comes with Python code of its own .*\Z"):
+    with pytest.raises(WeightsError, match=r"\Athe language model .* \(auto_map\).*\Z"):
         load_language_model(ModelConfig(modality="text", path=str(tmp_path)))
     assert not ran.exists()
 

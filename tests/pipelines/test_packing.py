@@ -16,7 +16,7 @@ from raftdiff.pipelines.language.policy import LanguagePolicy
 from support.rounding import assert_all_same, assert_same
 from support.tiny_text import FAMILIES, WORDS, tiny_language_model, tiny_tokenizer
 
-ROOM = PackingLimits(tokens=100, token_cost=100)
+ROOM = PackingLimits(max_length=100, token_cost=100)
 CPU = torch.device("cpu")
 QUESTION, OTHER = Prompt(text="a b c good two"), Prompt(text="one red")
 ASKED = [QUESTION, OTHER, QUESTION, QUESTION, OTHER, QUESTION]
@@ -45,10 +45,10 @@ def inputs_of(policy: LanguagePolicy, samples: list[Sample]) -> list[torch.Size]
 
 def test_a_completion_continues_its_prompt_and_does_not_see_the_others():
     completions = [torch.tensor([1, 2, 8]), torch.tensor([3, 8]), torch.tensor([4, 8])]
-    packed = pack([[5, 6], [5, 6], [9]], completions, ROOM, padding=0, device=CPU)
-    assert packed.ids.tolist() == [[5, 6, 1, 2, 3], [9, 4, 0, 0, 0]]
-    assert packed.positions.tolist() == [[0, 1, 2, 3, 2], [0, 1, 0, 0, 0]]
-    assert packed.before_N.tolist() == [1, 2, 3, 1, 4, 5, 6]
+    packed = pack([[5, 6], [5, 6], [9]], completions, ROOM, pad_token_id=0, device=CPU)
+    assert packed.input_ids.tolist() == [[5, 6, 1, 2, 3], [9, 4, 0, 0, 0]]
+    assert packed.position_ids.tolist() == [[0, 1, 2, 3, 2], [0, 1, 0, 0, 0]]
+    assert packed.logit_indices_N.tolist() == [1, 2, 3, 1, 4, 5, 6]
     first, second = packed.attention_mask(torch.float32)[:, 0] == 0
     assert first.int().tolist() == [
         [1, 0, 0, 0, 0],
@@ -61,7 +61,7 @@ def test_a_completion_continues_its_prompt_and_does_not_see_the_others():
 
 
 def test_without_shared_prompts_the_mask_is_that_of_the_tokens():
-    packed = pack([[5, 6], [9]], [torch.tensor([1, 8]), torch.tensor([4, 8])], ROOM, padding=0, device=CPU)
+    packed = pack([[5, 6], [9]], [torch.tensor([1, 8]), torch.tensor([4, 8])], ROOM, pad_token_id=0, device=CPU)
     assert packed.attention_mask(torch.float32).tolist() == [[1, 1, 1], [1, 1, 0]]
 
 
@@ -75,8 +75,8 @@ def test_without_shared_prompts_the_mask_is_that_of_the_tokens():
     ],
 )
 def test_completions_share_a_prompt_as_long_as_that_saves_work(prompt: int, completion: int, rows: list[int]):
-    packed = pack([[7] * prompt] * 6, [torch.ones(completion + 1).long()] * 6, ROOM, padding=0, device=CPU)
-    assert [(row >= 0).sum().item() for row in packed.owners] == rows
+    packed = pack([[7] * prompt] * 6, [torch.ones(completion + 1).long()] * 6, ROOM, pad_token_id=0, device=CPU)
+    assert [(row >= 0).sum().item() for row in packed.segment_ids] == rows
 
 
 @pytest.mark.processor
@@ -115,4 +115,4 @@ def test_a_model_that_would_mix_completions_up_gets_separate_rows_and_says_so_on
 def test_rows_are_no_longer_than_the_reach_of_local_attention():
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = MistralConfig(vocab_size=20, num_key_value_heads=1, sliding_window=12, **sizes)
-    assert get_packing_limits(MistralForCausalLM(config)) == PackingLimits(tokens=12, token_cost=96)
+    assert get_packing_limits(MistralForCausalLM(config)) == PackingLimits(max_length=12, token_cost=96)

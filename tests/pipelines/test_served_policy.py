@@ -169,7 +169,7 @@ def test_another_base_or_a_server_without_tokens_is_refused(tmp_path):
     other.transformer.lm_head.weight.data *= 1.5
     with (
         serve_replies(Vllm(other)) as (_, address),
-        pytest.raises(ConfigError, match="the sampling server has another base"),
+        pytest.raises(ConfigError, match="different base model.*sampling.vllm.model"),
     ):
         sample_base(served(tmp_path, address))
     reply = {"choices": [{"text": " good", "finish_reason": "stop"}]}

@@ -1,0 +1,1 @@
+"""Samplers and policies for diffusers pipelines and language models, and their LoRAs."""

@@ -1,4 +1,4 @@
-"""What policies for images and for texts have in common: an adapter that is trained, saved and switched off."""
+"""The base class of the image and text policies, which implements the adapter methods of `Policy`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
+from diffusers import DiffusionPipeline
 
 from raftdiff.config.sections import DataConfig, Dtype
 from raftdiff.core.errors import truncate
@@ -30,63 +31,99 @@ if TYPE_CHECKING:
 
 
 class PipelinePolicy(PipelineSampler, Policy):
-    """A policy that trains an adapter on one module of its pipeline: what `raftdiff train` builds."""
+    """A policy that trains an adapter on one module of its pipeline. This is what `raftdiff train` builds.
+
+    The abstract methods are what setting up a run needs beyond `Policy`. The other methods delegate to `adapter`.
+    """
 
     sampler: ClassVar[type[PipelineSampler]]
-    """The same without an adapter."""
+    """The class that samples from the same kind of model without an adapter."""
     adapter: Adapter
     """The trained parameters: a LoRA, or all weights of a denoiser."""
 
-    def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        return self.adapter.sampling(precision)
-
-    # -- before a run ---------------------------------------------------------------------------------------------
+    # -- implemented by subclasses --------------------------------------------------------------------------------
 
     @abstractmethod
     def check_run(self, algorithm: Algorithm, teacher: Sampler | None = None) -> None:
-        """Raise ConfigError if the model cannot be trained by `algorithm`, or learn from `teacher`.
+        """Check that the model can be trained as configured. Called before anything is sampled.
 
-        Called before anything is sampled."""
+        Args:
+            algorithm: the algorithm of the run.
+            teacher: the model that generates the training samples, if it is not the policy.
+
+        Raises:
+            ConfigError: the model cannot be trained by `algorithm`, or cannot learn from `teacher`.
+        """
 
     @abstractmethod
     def read_user_data(
         self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path
     ) -> Iterator[tuple[Any, ...]]:
-        """Read the user's own data row by row: the prompt, then one output, or with `pairs` the chosen and the rejected
-        one.
+        """Read the user's dataset row by row.
 
         Args:
-            wanted: whether to read the row with this number, counted from 0.
-            pictures: folder for the pictures that the prompts bring.
+            data: the location and settings of the dataset.
+            pairs: whether the rows are preference pairs.
+            wanted: returns whether to read the row with this index, counted from 0.
+            pictures: the folder in which to store the input images of the prompts.
+
+        Returns:
+            An iterator of `(prompt, output)`, or of `(prompt, chosen, rejected)` with `pairs`.
         """
 
     @abstractmethod
     def encode_outputs(self, prompts: Sequence[Prompt], outputs: Sequence[Any]) -> list[Sample]:
-        """Encode the user's own outputs as training samples."""
+        """Encode user-supplied outputs as training samples.
+
+        Args:
+            prompts: the prompt of each output.
+            outputs: images or texts, as `read_user_data` returns them.
+
+        Returns:
+            One sample for each output.
+        """
 
     @abstractmethod
     def output_encoder_hash(self) -> str:
-        """A hash of everything that `encode_outputs` depends on."""
+        """Return a hash of everything that `encode_outputs` depends on."""
+
+    @abstractmethod
+    def _probe(self) -> torch.Tensor:
+        """Return the model's output for a fixed input, to compare an exported adapter with the trained one."""
+
+    def _warn_missing_layers(self, path: Path, layers: Sequence[str]) -> None:
+        """Warn that the file at `path` lacks some layers, because its format has no names for them. Optional."""
+        return None
 
     # -- the adapter ----------------------------------------------------------------------------------------------
 
+    def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
+        """Let the adapter speed up forward passes without gradients. See `PipelineSampler.sampling`."""
+        return self.adapter.sampling(precision)
+
     def parameters(self) -> list[torch.nn.Parameter]:
+        """Return the adapter's parameters. See `Policy.parameters`."""
         return self.adapter.parameters()
 
     def reference(self) -> AbstractContextManager[None]:
+        """Switch to the reference model inside the context. See `Policy.reference`."""
         return self.adapter.reference()
 
     def adapter_state(self) -> dict[str, torch.Tensor]:
+        """Copy the trained tensors to the CPU. See `Policy.adapter_state`."""
         return {name: gather_to_cpu(tensor) for name, tensor in self.adapter_tensors().items()}
 
     def adapter_tensors(self) -> dict[str, torch.Tensor]:
+        """Return the trained tensors without copying them. See `Policy.adapter_tensors`."""
         return {name: tensor.detach() for name, tensor in self.adapter.state().items()}
 
     def load_adapter(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Check the names and shapes of the tensors, and load them. See `Policy.load_adapter`."""
         check_state(self.adapter.state(), state)
         self.adapter.load_state(state)
 
     def gather(self) -> None:
+        """Gather sharded weights in the main process. See `Policy.gather`."""
         self.adapter.gather()
 
     def export(
@@ -97,81 +134,79 @@ class PipelinePolicy(PipelineSampler, Policy):
         format: LoraFormat = "diffusers",
         dtype: Dtype = "fp32",
     ) -> str | None:
-        """Write the adapter, load it again, and check that the model computes the same with it.
+        """Save the adapter, reload it, and check that it reproduces the trained model.
 
         Args:
-            path: a folder, for what `load_snippet` loads; a file in the format `kohya`.
-            metadata: goes into the file's header, beside the base model's fingerprint.
-            format: `diffusers` also stands for the format of peft, where the pipeline has no other.
-            dtype: the precision of a LoRA in the file.
+            path: a folder, which the code of `load_snippet` loads; a file for the format `kohya`.
+            metadata: written to the file's header, beside the base model's fingerprint.
+            format: the file format. `diffusers` means peft's format for pipelines that have no other.
+            dtype: the dtype of a LoRA in the file.
 
         Returns:
-            Why the written file does not reproduce the trained model, or None if it does.
+            The reason why the file does not reproduce the trained model, or None if it does.
 
         Raises:
             ConfigError: the format does not exist for this model.
         """
         path = Path(path)
-        missing = self.adapter.save(path, metadata or {}, format=format, dtype=DTYPES[dtype])
+        missing_layers = self.adapter.save(path, metadata or {}, format=format, dtype=DTYPES[dtype])
         try:
-            self.adapter.check(path, self._probe, missing)
-            if missing:
-                self._report_missing(path, missing)
-        except Exception as error:  # diffusers, peft and safetensors each raise their own
+            self.adapter.check(path, self._probe, missing_layers)
+            if missing_layers:
+                self._warn_missing_layers(path, missing_layers)
+        except Exception as error:  # diffusers, peft and safetensors each raise their own types
             return truncate(str(error)) or type(error).__name__
         return None
 
-    @abstractmethod
-    def _probe(self) -> torch.Tensor:
-        """The model's output for a fixed input, to compare an exported adapter with the trained one."""
-
-    def _report_missing(self, path: Path, layers: Sequence[str]) -> None:
-        """Warn that the file at `path` lacks some layers, because its format has no names for them."""
-        return None
-
     def load_snippet(self, path: str) -> str:
+        """Return the Python code that loads the adapter saved to `path`. See `Adapter.load_snippet`."""
         return self.adapter.load_snippet(path)
 
-    # -- the model ------------------------------------------------------------------------------------------------
-
     def fingerprint(self) -> str:
+        """Return a short hash of the model that training starts from. See `Policy.fingerprint`."""
         return self.adapter.fingerprint
 
     def component_fingerprints(self) -> dict[str, str]:
-        pipeline = self.adapter.pipeline
-        components = pipeline.components if hasattr(pipeline, "components") else vars(pipeline)
-        fingerprints = {}
-        for name, component in components.items():
-            if component is self.adapter.denoiser:
-                continue
-            if isinstance(component, torch.nn.Module):
-                fingerprints[name] = hash_base_weights(component)
-            elif hasattr(component, "get_vocab"):
-                fingerprints[name] = _hash_tokenizer(component)
-            # `fingerprint` reads only some values, so it would miss the vectors of a textual inversion.
-            if name.startswith("text_encoder") and component is not None:
-                tokenizer = components.get(name.replace("text_encoder", "tokenizer"))
-                added_ids = sorted(getattr(tokenizer, "added_tokens_decoder", ()))
-                if added_ids:
-                    embeddings = component.get_input_embeddings().weight
-                    added_ids = [token_id for token_id in added_ids if token_id < len(embeddings)]
-                    fingerprints[f"{name} embeddings"] = hash_lora_weights({name: embeddings[added_ids].float()})
-        scheduler = components.get("scheduler")
-        if scheduler is not None:
-            fingerprints["scheduler"] = type(scheduler).__name__
-            for key, value in scheduler.config.items():
-                if not key.startswith("_"):
-                    fingerprints[f"scheduler.{key}"] = json.dumps(value, default=str)
-        return fingerprints
+        """Hash all components except the trained one. See `Policy.component_fingerprints`."""
+        return _hash_components(self.adapter.pipeline, self.adapter.denoiser)
 
     def _rounding(self) -> float:
-        """The machine epsilon of the coarsest number format that a pass may compute in."""
-        formats = {self.adapter.denoiser.dtype, self.precision}
+        """Return the machine epsilon of the coarsest dtype that a forward pass may compute in."""
+        dtypes = {self.adapter.denoiser.dtype, self.precision}
         if self.device.type == "cuda":
-            formats.add(torch.float16)  # fp32 may be computed in TF32, whose fraction has 10 bits too
+            dtypes.add(torch.float16)  # fp32 may be computed in TF32, whose mantissa also has 10 bits
         if get_quantized_format(self.adapter.denoiser) == "LLM.int8":
-            formats.add(torch.bfloat16)  # about as coarse as the 8 bits of its activations
-        return max(torch.finfo(dtype).eps for dtype in formats)
+            dtypes.add(torch.bfloat16)  # about as coarse as its 8-bit activations
+        return max(torch.finfo(dtype).eps for dtype in dtypes)
+
+
+def _hash_components(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> dict[str, str]:
+    """Return a hash of each module and tokenizer except `denoiser`, and the class and settings of the scheduler."""
+    # A `LanguageModel` has no `components`.
+    components = pipeline.components if hasattr(pipeline, "components") else vars(pipeline)
+    fingerprints = {}
+    for name, component in components.items():
+        if component is denoiser:
+            continue
+        if isinstance(component, torch.nn.Module):
+            fingerprints[name] = hash_base_weights(component)
+        elif hasattr(component, "get_vocab"):
+            fingerprints[name] = _hash_tokenizer(component)
+        # `hash_base_weights` reads only some values, so it would miss the vectors of a textual inversion.
+        if name.startswith("text_encoder") and component is not None:
+            tokenizer = components.get(name.replace("text_encoder", "tokenizer"))
+            added_ids = sorted(getattr(tokenizer, "added_tokens_decoder", ()))
+            if added_ids:
+                embeddings = component.get_input_embeddings().weight
+                added_ids = [token_id for token_id in added_ids if token_id < len(embeddings)]
+                fingerprints[f"{name} embeddings"] = hash_lora_weights({name: embeddings[added_ids].float()})
+    scheduler = components.get("scheduler")
+    if scheduler is not None:
+        fingerprints["scheduler"] = type(scheduler).__name__
+        for key, value in scheduler.config.items():
+            if not key.startswith("_"):
+                fingerprints[f"scheduler.{key}"] = json.dumps(value, default=str)
+    return fingerprints
 
 
 def _hash_tokenizer(tokenizer: Any) -> str:

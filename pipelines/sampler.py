@@ -1,4 +1,4 @@
-"""What sampling images and sampling texts have in common."""
+"""The base class of the image and text samplers, which splits requests into batches that fit into memory."""
 
 from __future__ import annotations
 
@@ -25,20 +25,23 @@ Row = TypeVar("Row")
 
 
 class PipelineSampler(Sampler):
-    """Samples from a diffusers pipeline or a language model, with the LoRAs that it carries."""
+    """A sampler for a diffusers pipeline or a language model, with any LoRAs that are loaded into it.
+
+    Subclasses implement `_sample_batch`.
+    """
 
     pipeline: DiffusionPipeline
     """A pipeline, or a `LanguageModel`, which has the same attributes."""
     denoiser: torch.nn.Module
     guidance_scale: float
     precision: torch.dtype
-    """The arithmetic of texts, of trajectories and of training. Other images are computed in that of the weights."""
+    """The compute dtype of texts, trajectories and training. Other images are computed in the dtype of the weights."""
     batch_size: int
-    """How many samples are generated at once. It shrinks when the device runs out of memory."""
+    """The number of samples generated at once. It is reduced when the device runs out of memory."""
     batch_setting: ClassVar[str]
-    """The unit of `batch_size` and its setting, for messages: `images at once (sampling.batch_size)`."""
+    """What `batch_size` counts and its setting, for error messages: `images at once (sampling.batch_size)`."""
     memory_advice: ClassVar[str]
-    """The settings that let a single sample fit into memory."""
+    """The settings that let a single sample fit into memory, for error messages."""
 
     @torch.no_grad()
     def sample(
@@ -49,43 +52,73 @@ class PipelineSampler(Sampler):
         guidance_scale: float | None = None,
         noise_level: NoiseLevel | None = None,
     ) -> list[Sample]:
-        """Generate one sample for each prompt and seed, in batches that fit into memory."""
+        """Generate one sample for each prompt and seed, in batches that fit into memory. See `Sampler.sample`."""
         scale = self.guidance_scale if guidance_scale is None else guidance_scale
-        with self.sampling(self.precision if noise_level is not None or self.modality == "text" else None):
-            return self.run_batched(
-                len(prompts), lambda rows: self._sample_batch(prompts[rows], seeds[rows], scale, noise_level)
-            )
+
+        def sample_rows(rows: slice) -> list[Sample]:
+            return self._sample_batch(prompts[rows], seeds[rows], scale, noise_level)
+
+        records_log_probs = noise_level is not None or self.modality == "text"
+        with self.sampling(self.precision if records_log_probs else None):
+            return self.run_batched(len(prompts), sample_rows)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
-        """Raise ConfigError if the model cannot take one of these prompts, and warn if it does not read all of some."""
+        """Check that the model accepts the prompts, and warn if it truncates some.
+
+        Args:
+            prompts: the prompts to check.
+
+        Raises:
+            ConfigError: the model does not accept one of them.
+        """
         return None
 
     def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
-        """Count the prompts whose end the model does not read. Also returns the number of tokens that it reads."""
+        """Count the prompts that are longer than the model's token limit.
+
+        Args:
+            prompts: the prompts to count.
+
+        Returns:
+            The number of truncated prompts, and the limit in tokens. Both are 0 unless a subclass overrides this.
+        """
         return 0, 0
 
     def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Make passes without gradients faster while the context is open.
+        """Return a context manager that speeds up forward passes without gradients, for example by merging LoRAs.
 
         Args:
-            precision: the arithmetic of training if the samples' log-probabilities are needed, which training must find
-                again. Otherwise None.
+            precision: the compute dtype of training if log-probabilities are recorded, because training must reproduce
+                them. Otherwise None.
         """
-        return merge_temporarily([self.denoiser]) if precision is None else nullcontext()
+        if precision is None:
+            return merge_temporarily([self.denoiser])
+        return nullcontext()
 
     def run_batched(self, rows: int, sample: Callable[[slice], Sequence[Row]]) -> list[Row]:
-        """Call `sample` with slices of `range(rows)` that fit into memory."""
+        """Process rows in batches that fit into memory, and keep the size that fits in `batch_size`.
+
+        Args:
+            rows: the number of rows.
+            sample: returns one result for each row in a slice of `range(rows)`.
+
+        Returns:
+            The results of all rows, in order.
+
+        Raises:
+            ConfigError: the device runs out of memory at batch size 1, or at any size with sharded weights.
+        """
         fixed = is_sharded(self.denoiser)
-        batches = AdaptiveBatcher(self.batch_size, self.batch_setting, self.memory_advice, fixed=fixed)
-        samples = batches.run(rows, sample)
-        self.batch_size = batches.size  # what fits is remembered
-        return samples
+        batcher = AdaptiveBatcher(self.batch_size, self.batch_setting, self.memory_advice, fixed=fixed)
+        results = batcher.run(rows, sample)
+        self.batch_size = batcher.size
+        return results
 
     @abstractmethod
     def _sample_batch(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
     ) -> list[Sample]:
-        """Generate one sample for each prompt and seed at once."""
+        """Generate one sample for each prompt and seed, in a single batch."""
 
     @property
     def device(self) -> torch.device:
@@ -94,9 +127,19 @@ class PipelineSampler(Sampler):
 
 
 def warn_truncated(what: str, count: int, total: int, most: int) -> None:
-    """Say how many prompts are longer than the `most` tokens that a model reads."""
+    """Log a warning if any texts are longer than a model's token limit.
+
+    Args:
+        what: the kind of text, in the plural, such as `prompts`.
+        count: the number of truncated texts.
+        total: the number of all texts.
+        most: the limit, in tokens.
+    """
     if count:
         logger.warning(
             "%d of %d %s are longer than the %d tokens that the model reads: it ignores the rest of them",
-            *(count, total, what, most),
+            count,
+            total,
+            what,
+            most,
         )

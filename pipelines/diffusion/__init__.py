@@ -1,0 +1,1 @@
+"""Sampling from and training any diffusers pipeline through its own `__call__`."""

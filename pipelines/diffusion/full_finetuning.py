@@ -19,7 +19,15 @@ from raftdiff.storage.tensor_files import TensorFile, write_tensors
 
 
 class FullWeights(Adapter):
-    """All weights of a denoiser, trained in fp32, with a copy of the base model's weights beside them."""
+    """An adapter that trains all weights of a denoiser in fp32, and keeps a copy of the base model's weights.
+
+    Args:
+        pipeline: the pipeline that holds the denoiser.
+        name: the attribute name of the denoiser, `unet` or `transformer`.
+
+    Raises:
+        ConfigError: the denoiser is quantized, or has an IP-Adapter.
+    """
 
     def __init__(self, pipeline: DiffusionPipeline, name: str):
         super().__init__(pipeline, name)
@@ -28,67 +36,77 @@ class FullWeights(Adapter):
                 f"adapter.method: full trains the weights of this {type(self.denoiser).__name__}, which are quantized; "
                 "set it to lora"
             )
-        if hasattr(getattr(self.denoiser, "encoder_hid_proj", None), "image_projection_layers"):
+        projection = getattr(self.denoiser, "encoder_hid_proj", None)
+        if hasattr(projection, "image_projection_layers"):  # set by `load_ip_adapter` in SD, SDXL and Flux
             raise ConfigError(
                 f"adapter.method: full would train the IP-Adapter in this {type(self.denoiser).__name__} too, and "
                 "diffusers cannot load that from a folder: set it to lora"
             )
-        self._base = [p.detach().clone() for p in self.denoiser.parameters()]
-        self._kind = type(self.denoiser)  # which FSDP2 replaces by a class of its own
-        self._gathered: dict[str, torch.Tensor] = {}
+        self._base_weights = [parameter.detach().clone() for parameter in self.denoiser.parameters()]
+        self._denoiser_class = type(self.denoiser)  # FSDP2 later replaces it with a subclass
+        self._gathered_state: dict[str, torch.Tensor] = {}
         self.denoiser.float().requires_grad_(True)
 
     @contextmanager
     def disabled(self) -> Iterator[None]:
-        """Put the base model's weights back while the context is open."""
+        """Swap in the base model's weights inside the context. See `Adapter.disabled`."""
         parameters = list(self.denoiser.parameters())
-        if is_sharded(self.denoiser):  # as the copy still is not, the first time
-            for i, parameter in enumerate(parameters):
-                self._base[i] = distribute(self._base[i], parameter)
-        with swap_parameters(parameters, [base.to(p.dtype) for base, p in zip(self._base, parameters, strict=True)]):
+        if is_sharded(self.denoiser):  # the copy was made before sharding, so the first call shards it
+            for index, parameter in enumerate(parameters):
+                self._base_weights[index] = distribute(self._base_weights[index], parameter)
+        weights = [weight.to(parameter.dtype) for weight, parameter in zip(self._base_weights, parameters, strict=True)]
+        with swap_parameters(parameters, weights):
             yield
 
     def state(self) -> dict[str, torch.Tensor]:
+        """Return all parameters of the denoiser by name. See `Adapter.state`."""
         return dict(self.denoiser.named_parameters())
 
     @torch.no_grad()
     def load_state(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Copy the tensors into the denoiser, sharding them if it is sharded. See `Adapter.load_state`."""
         for name, parameter in self.denoiser.named_parameters():
             parameter.copy_(distribute(state[name], parameter))
 
     def gather(self) -> None:
+        """Gather sharded weights on the CPU of the main process. See `Adapter.gather`."""
         if is_sharded(self.denoiser):
-            self._gathered = {name: gather_to_cpu(tensor) for name, tensor in self.denoiser.state_dict().items()}
+            self._gathered_state = {name: gather_to_cpu(tensor) for name, tensor in self.denoiser.state_dict().items()}
 
-    def _whole_state(self) -> dict[str, torch.Tensor]:
-        return self._gathered or torch.nn.Module.state_dict(self.denoiser)
+    def _full_state_dict(self) -> dict[str, torch.Tensor]:
+        return self._gathered_state or torch.nn.Module.state_dict(self.denoiser)
 
     def save(self, path: Path, metadata: Mapping[str, str], *, format: LoraFormat, dtype: torch.dtype) -> list[str]:
-        """Write the denoiser in fp32 to a folder with its name inside `path`. The files take no metadata."""
+        """Write the denoiser in fp32 to the folder `path / name`, without metadata. See `Adapter.save`."""
         if format != "diffusers":
-            raise ConfigError(f"full fine-tuning leaves no LoRA, which the format {format} is for: use diffusers")
-        split, self.denoiser.__class__ = self.denoiser.__class__, self._kind
+            raise ConfigError(f"the format {format} is for LoRAs, and full fine-tuning has none: use diffusers")
+        # The config must name the original class, not FSDP2's subclass.
+        current_class = self.denoiser.__class__
+        self.denoiser.__class__ = self._denoiser_class
         try:
             self.denoiser.save_config(path / self.name)
         finally:
-            self.denoiser.__class__ = split
+            self.denoiser.__class__ = current_class
         # save_pretrained would copy up to 10 GB of weights to host memory at once.
-        write_tensors(path / self.name / SAFETENSORS_WEIGHTS_NAME, self._whole_state(), {"format": "pt"})
+        write_tensors(path / self.name / SAFETENSORS_WEIGHTS_NAME, self._full_state_dict(), {"format": "pt"})
         return []
 
     def check(self, path: Path, draw: Callable[[], torch.Tensor], without: Collection[str] = ()) -> None:
-        """Compare each weight with the one in the file, bit by bit."""
-        folder, weights, seen = path / self.name, self._whole_state(), 0
-        for file in list_weight_files(folder):
+        """Compare each weight with the saved one, bit for bit. See `Adapter.check`."""
+        weights = self._full_state_dict()
+        num_saved = 0
+        for file in list_weight_files(path / self.name):
             for name, tensor in TensorFile(file).items():
-                seen += 1
+                num_saved += 1
                 if not torch.equal(tensor, weights[name].cpu()):
                     raise WeightsError(f"its {name} differs")
-        if seen != len(weights):
-            raise WeightsError(f"it holds {seen} of {len(weights)} weights")
+        if num_saved != len(weights):
+            raise WeightsError(f"it holds {num_saved} of {len(weights)} weights")
 
     def load_snippet(self, path: str) -> str:
-        kind, name = self._kind.__name__, self.name
-        dtype = self._base[0].dtype  # which the other parts of the pipeline have too
-        options = f"{path!r}, subfolder={name!r}" + ("" if dtype == torch.float32 else f", dtype={dtype}")
-        return f"pipe.{name} = {kind}.from_pretrained({options})"
+        """Return the Python code that replaces the denoiser of `pipe`. See `Adapter.load_snippet`."""
+        arguments = f"{path!r}, subfolder={self.name!r}"
+        dtype = self._base_weights[0].dtype  # the other components of the pipeline have it too
+        if dtype != torch.float32:
+            arguments += f", dtype={dtype}"
+        return f"pipe.{self.name} = {self._denoiser_class.__name__}.from_pretrained({arguments})"

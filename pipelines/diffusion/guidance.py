@@ -1,4 +1,4 @@
-"""How a pipeline takes its guidance scale."""
+"""Translation of a guidance scale into the arguments of a pipeline."""
 
 from __future__ import annotations
 
@@ -16,60 +16,101 @@ from .patches import patch_attribute
 
 
 class GuidanceArgument:
-    """The argument that sets a pipeline's guidance g in u + g (c - u), so that 1 always means none.
+    """The way in which a pipeline takes its classifier-free guidance scale.
 
-    * Pipelines with a `true_cfg_scale` guide by it, with a negative prompt. Their `guidance_scale` is an input of a
-      distilled model and keeps its default.
-    * Some pipelines compute c + s (c - u), so that s = 0 means none.
-    * Some have no argument, but a component that guides.
-    * Some models take guidance only as an input, or not at all. Then 1 is the only scale.
+    In raftdiff, the scale g always means u + g (c - u) for the conditional and unconditional predictions c and u, so 1
+    is no guidance. Families differ:
+
+    * Flux and Qwen-Image take `true_cfg_scale` and a negative prompt. Their `guidance_scale` is an input of a
+      guidance-distilled model, and keeps its default.
+    * Z-Image and Krea 2 compute c + s (c - u), so s = 0 is no guidance.
+    * HunyuanImage has no argument, but a guider component.
+    * Flux 2, LCM and others take guidance only as a model input, or not at all. Then 1 is the only valid scale.
+
+    Args:
+        pipeline: the pipeline to inspect.
     """
 
     def __init__(self, pipeline: DiffusionPipeline):
         parameters = inspect.signature(type(pipeline).__call__).parameters
-        scales = [name for name in ("true_cfg_scale", "guidance_scale") if name in parameters]
         self._pipeline = pipeline
-        self._guiders = {name: part for name, part in vars(pipeline).items() if isinstance(part, BaseGuidance)}
-        self._input = next((name for name in parameters if name.endswith("guidance_scale")), None)
-        self.name = scales[0] if scales else None
+        self._guiders = {name: value for name, value in vars(pipeline).items() if isinstance(value, BaseGuidance)}
+        self._model_input_name = next((name for name in parameters if name.endswith("guidance_scale")), None)
+
+        self.name = next((name for name in ("true_cfg_scale", "guidance_scale") if name in parameters), None)
+        """The name of the argument, or None if the pipeline has none."""
         self.exists = bool(self._guiders) or self.name == "true_cfg_scale"
+        """Whether the pipeline supports classifier-free guidance."""
         if self.name == "guidance_scale":
             config = getattr(getattr(pipeline, "transformer", None), "config", {})
-            self.exists = _guides(pipeline, 2.0, otherwise=not config.get("guidance_embeds"))
-        self.none = 0.0 if self.exists and self.name and _guides(pipeline, 1.0, otherwise=False) else 1.0
+            is_guidance_distilled = config.get("guidance_embeds")  # Flux Fill, Flux 2
+            self.exists = _probe_guidance(pipeline, 2.0, default=not is_guidance_distilled)
+
+        self._off_value = 1.0  # the value of the argument that means no guidance
+        if self.exists and self.name and _probe_guidance(pipeline, 1.0, default=False):
+            self._off_value = 0.0
+
         self.is_linear = all(type(guider) is ClassifierFreeGuidance for guider in self._guiders.values())
-        """Whether guidance may be u + g (c - u) in all steps."""
+        """False if a guider component rules out that guidance is u + g (c - u) in all steps."""
         self.default = 1.0
-        """The pipeline's own guidance."""
+        """The pipeline's default scale, as g."""
         if self.exists:
-            own = [guider.guidance_scale for guider in self._guiders.values()]
-            self.default = (parameters[self.name].default if self.name else own[0]) + 1.0 - self.none
+            guider_scales = [guider.guidance_scale for guider in self._guiders.values()]
+            default = parameters[self.name].default if self.name else guider_scales[0]
+            self.default = default + 1.0 - self._off_value
+
+    def check_scale(self, scale: float) -> None:
+        """Check that the model supports a guidance scale.
+
+        Args:
+            scale: the scale g.
+
+        Raises:
+            ConfigError: the scale is not 1, and the model has no classifier-free guidance.
+        """
+        if self.exists or scale == 1:
+            return
+        hint = ""
+        if self._model_input_name:
+            hint = f" (the input is model.call_kwargs: {{{self._model_input_name}: ...}})"
+        raise ConfigError(
+            f"sampling.guidance_scale {scale:g}: the model of this {type(self._pipeline).__name__} takes guidance "
+            f"as an input or not at all; set it to 1{hint}"
+        )
 
     def arguments(self, scale: float) -> Kwargs:
-        """The arguments of a call with guidance `scale`. Raises ConfigError if the model does not know that scale."""
-        if not self.exists and scale != 1:
-            an_input = f" (the input is model.call_kwargs: {{{self._input}: ...}})" if self._input else ""
-            raise ConfigError(
-                f"sampling.guidance_scale {scale:g}: the model of this {type(self._pipeline).__name__} takes guidance "
-                f"as an input or not at all; set it to 1{an_input}"
-            )
+        """Return the keyword arguments that make a pipeline call use a guidance scale.
+
+        Args:
+            scale: the scale g.
+
+        Raises:
+            ConfigError: the model does not support the scale.
+        """
+        self.check_scale(scale)
         if not self.exists:
             return {}
-        arguments: Kwargs = {self.name: scale - 1.0 + self.none} if self.name else {}
+        arguments: Kwargs = {}
+        if self.name:
+            arguments[self.name] = scale - 1.0 + self._off_value
         if self.name != "guidance_scale" and scale > 1:
             arguments["negative_prompt"] = ""
         return arguments
 
     @contextmanager
-    def components(self, scale: float) -> Iterator[None]:
-        """While open, the components that guide have this scale."""
+    def patch_guiders(self, scale: float) -> Iterator[None]:
+        """Set the scale of the pipeline's guider components inside the context.
+
+        Args:
+            scale: the scale g.
+        """
         with ExitStack() as stack:
             for name, guider in self._guiders.items():
                 stack.enter_context(patch_attribute(self._pipeline, name, guider.new(guidance_scale=scale)))
             yield
 
 
-def _guides(pipeline: DiffusionPipeline, scale: float, *, otherwise: bool) -> bool:
-    """Whether the pipeline also predicts without the prompt at this scale; `otherwise` if it does not say."""
-    pipeline._guidance_scale = scale
-    return getattr(pipeline, "do_classifier_free_guidance", otherwise)
+def _probe_guidance(pipeline: DiffusionPipeline, scale: float, *, default: bool) -> bool:
+    """Set the pipeline's scale and return its `do_classifier_free_guidance`, or `default` if it has none."""
+    pipeline._guidance_scale = scale  # private; the property reads it in SD, SDXL, SD 3, Z-Image and most others
+    return getattr(pipeline, "do_classifier_free_guidance", default)

@@ -1,4 +1,4 @@
-"""Any diffusers text-to-image pipeline as a sampler, with no code per model family."""
+"""A sampler for any diffusers text-to-image pipeline, with no code per model family."""
 
 from __future__ import annotations
 
@@ -25,37 +25,37 @@ from raftdiff.pipelines.sampler import PipelineSampler, warn_truncated
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
-from .partial_denoising import DenoisingState, check_previews, denoise_until, select_surviving_rows
-from .patches import TrajectoryRecorder
+from .partial_denoising import check_previews, denoise_until, select_surviving_rows
 from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
 from .prompts.ragged import run_by_shape
 from .replay import PipelineRunner
 from .schedule import NoiseSchedule
+from .scheduler_patches import DenoisingState, TrajectoryRecorder
 
-MAX_LATENT_STD = (
-    2  # of latents whose std should be 1: schedulers that work end at 1.5 or less, and in few steps below 1
-)
-ENOUGH_STEPS = 25  # for every scheduler
+# The limit for `NoiseSchedule.measure_output_std`. Working schedulers give at most 1.5, and below 1 with few steps.
+MAX_LATENT_STD = 2
+SAFE_NUM_STEPS = 25  # enough for every scheduler
 
 
 class DiffusionSampler(PipelineSampler):
-    """Generates images with a diffusers pipeline, which samples with its own code, see `PipelineRunner`.
+    """A sampler that generates images with a diffusers pipeline's own `__call__`, through a `PipelineRunner`.
 
     Args:
         pipeline: any pipeline with `encode_prompt`, a `unet` or a `transformer`, and a `scheduler`, or one that
-            `add_prompt_interface` takes. It may carry LoRAs.
-        trajectory_steps: denoising steps where trajectories are kept or images have gradients, if not
-            `num_inference_steps`.
-        trajectory_sampler: how flow-matching models add noise to those steps.
-        guidance_scale: guidance g means u + g (c - u) for the predictions c and u with and without the prompt, so that
-            1 is none; None is the pipeline's own default.
-        batch_size: images generated at once.
-        call_kwargs: further arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
-        precision: the arithmetic of trajectories and of training.
+            `add_prompt_interface` accepts. It may have LoRAs loaded.
+        num_inference_steps: the number of denoising steps.
+        trajectory_steps: the number of denoising steps when trajectories are recorded or images have gradients.
+            Defaults to `num_inference_steps`.
+        trajectory_sampler: how flow-matching models add noise in the steps of a trajectory.
+        guidance_scale: g in u + g (c - u), for the conditional and unconditional predictions c and u, so 1 is no
+            guidance. Defaults to the pipeline's default.
+        batch_size: the number of images generated at once.
+        call_kwargs: extra arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
+        precision: the compute dtype of trajectories and of training.
 
     Raises:
-        ConfigError: the pipeline is not text-to-image, or a setting does not fit it.
+        ConfigError: the pipeline is not text-to-image, or does not support a setting.
     """
 
     modality: Literal["image"] = "image"
@@ -76,25 +76,31 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs: Kwargs | None = None,
         precision: Literal["fp32", "bf16", "fp16"] = "fp32",
     ):
-        self.precision, pipeline = DTYPES[precision], add_prompt_interface(pipeline)
-        self.runner = PipelineRunner(pipeline, call_kwargs or {}, self.precision)
-        self.pipeline, self.denoiser = pipeline, self.runner.denoiser
+        call_kwargs = call_kwargs or {}
+        self.precision = DTYPES[precision]
+        self.pipeline = add_prompt_interface(pipeline)
+        self.runner = PipelineRunner(self.pipeline, call_kwargs, self.precision)
+        self.denoiser = self.runner.denoiser
         self.num_inference_steps = num_inference_steps
         self.trajectory_steps = trajectory_steps or num_inference_steps
-        named = (call_kwargs or {}).get("timesteps")
-        if named is not None and {self.num_inference_steps, self.trajectory_steps} != {len(named)}:
-            raise ConfigError(
-                f"model.call_kwargs names {len(named)} timesteps, and the pipeline would ignore another number of "
-                f"steps: take {len(named)} steps, or remove the timesteps"
-            )
         self.trajectory_sampler = trajectory_sampler
         self.batch_size = batch_size
+
+        custom_timesteps = call_kwargs.get("timesteps")
+        if custom_timesteps is not None:
+            count = len(custom_timesteps)
+            if self.num_inference_steps != count or self.trajectory_steps != count:
+                raise ConfigError(
+                    f"model.call_kwargs names {count} timesteps, and the pipeline would ignore another number of "
+                    f"steps: take {count} steps, or remove the timesteps"
+                )
         guidance = self.runner.guidance
         self.guidance_scale = float(guidance.default if guidance_scale is None else guidance_scale)
-        guidance.arguments(self.guidance_scale)  # which refuses what the model does not know
-        pipeline.set_progress_bar_config(disable=True)
-        for part in list_modules(pipeline):
-            part.eval()
+        guidance.check_scale(self.guidance_scale)
+
+        self.pipeline.set_progress_bar_config(disable=True)
+        for module in list_modules(self.pipeline):
+            module.eval()
 
     @classmethod
     def from_config(
@@ -104,22 +110,29 @@ class DiffusionSampler(PipelineSampler):
         *,
         device: torch.device | None = None,
         encodings: Callable[[str], Path] | None = None,
-        **others: object,
+        **kwargs: object,
     ) -> Self:
-        """Wrap a loaded pipeline with the settings of a run.
+        """Configure a loaded pipeline with the settings of a run, and wrap it.
 
         Args:
-            device: where the pipeline will compute, if its weights are not there yet.
-            encodings: returns a folder where other processes and runs find encoded prompts, for a hash of what encodes
-                them. If absent, they are kept in memory.
-            others: further arguments of the class.
+            config: the settings of the run.
+            pipeline: the loaded pipeline, which is modified in place.
+            device: the device that the pipeline will compute on, if its weights are not there yet.
+            encodings: maps a hash of the encoders to a folder in which encoded prompts are shared with other processes
+                and runs. If None, they are kept in memory.
+            **kwargs: extra arguments for the constructor.
+
+        Returns:
+            The sampler.
 
         Raises:
-            ConfigError: a setting does not fit the pipeline, or it cannot sample with its scheduler.
+            ConfigError: the pipeline does not support a setting, or cannot sample with its scheduler.
         """
-        sampling, model = config.sampling, config.model
+        sampling = config.sampling
+        model = config.model
         size = sampling.sizes[0] if sampling.sizes else model
-        fixed = {"height": size.height, "width": size.width, "negative_prompt": model.negative_prompt}
+        overrides = {"height": size.height, "width": size.width, "negative_prompt": model.negative_prompt}
+        call_kwargs = model.call_kwargs | {name: value for name, value in overrides.items() if value is not None}
         pipeline = add_prompt_interface(pipeline)
         check_pipeline(pipeline)
         configure_pipeline(pipeline, model, device, sampling.sizes)
@@ -130,107 +143,151 @@ class DiffusionSampler(PipelineSampler):
             trajectory_sampler=sampling.trajectory_sampler,
             guidance_scale=sampling.guidance_scale,
             batch_size=sampling.batch_size,
-            call_kwargs=model.call_kwargs | {name: value for name, value in fixed.items() if value is not None},
+            call_kwargs=call_kwargs,
             precision=resolve_dtype(config.training.precision, device or get_device(pipeline)),
-            **others,
+            **kwargs,
         )
         runner = sampler.runner
         runner.prompts.trains_encoders = config.adapter.text_encoders
-        if encodings is not None and not (config.adapter.text_encoders or isinstance(pipeline, LabelPipeline)):
-            runner.set_prompt_cache(encodings(hash_encoders(pipeline, pictures=runner.input_images.encodes)))
-        if model.scheduler or device in (None, sampler.device):  # on the CPU, a large model would take minutes
+        has_frozen_encoders = not config.adapter.text_encoders and not isinstance(pipeline, LabelPipeline)
+        if encodings is not None and has_frozen_encoders:
+            encoder_hash = hash_encoders(pipeline, pictures=runner.input_images.encodes)
+            runner.set_prompt_cache(encodings(encoder_hash))
+        is_on_device = device in (None, sampler.device)
+        if model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
             sampler._check_scheduler(model.scheduler)
         if sampling.pruning:
             check_previews(pipeline.scheduler)
         optimize_pipeline(pipeline, model)
         return sampler
 
-    def check_prompts(self, prompts: Sequence[Prompt]) -> None:
-        distinct = list({prompt.id: prompt for prompt in prompts}.values())
-        if isinstance(self.pipeline, LabelPipeline):
-            self.pipeline.encode_prompt([prompt.text for prompt in distinct])
-        count, most = self.count_truncated(distinct)
-        warn_truncated("prompts", count, len(distinct), most)
-
-    def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
-        most, tokenizer = get_token_limit(self.pipeline, self.runner.call_kwargs)
-        if not prompts or most >= UNLIMITED:
-            return 0, most
-        return sum(len(ids) > most for ids in tokenizer([p.text for p in prompts], verbose=False).input_ids), most
-
-    def _check_scheduler(self, chosen: str | None) -> None:
-        """Raise ConfigError if the pipeline cannot sample, or not in so many steps with its scheduler. `chosen` is the
-        one of `model.scheduler`, if any."""
-        name, scheduler, spread = type(self.pipeline).__name__, type(self.pipeline.scheduler).__name__, math.nan
-        try:
-            try:
-                plan = self.runner.plan([EMPTY_PROMPT], self.num_inference_steps, 1.0)
-                if plan.timesteps.isfinite().all():
-                    spread = self.schedule.measure_output_std(plan)
-            except (TypeError, ValueError, IndexError):
-                self.runner.plan([EMPTY_PROMPT], ENOUGH_STEPS, 1.0)  # raises as well, unless there were too few steps
-        except (TypeError, ValueError, IndexError) as error:
-            reason = f"({' '.join(str(error).split())[:200]})"
-            told = f"{name} cannot sample {reason}: check model.height, model.width and model.call_kwargs"
-            if chosen:
-                told = f"model.scheduler: {name} cannot sample with {scheduler} {reason}; leave it out"
-            raise ConfigError(told) from error
-        steps = max(self.num_inference_steps, self.trajectory_steps)
-        if steps > self.schedule.steps and not self.schedule.flow:
-            raise ConfigError(f"sampling: {steps} steps are too many; set at most {self.schedule.steps}")
-        if not spread <= MAX_LATENT_STD:
-            found = "no latents" if math.isnan(spread) else f"latents of {spread:.3g} times their spread"
-            able = "FlowMatchEulerDiscreteScheduler" if self.schedule.flow else "DPMSolverMultistepScheduler"
-            raise ConfigError(
-                f"model.scheduler: with sampling.num_inference_steps: {self.num_inference_steps}, {scheduler} gives "
-                f"{found} on this model's noise schedule; set more steps, or model.scheduler: {able}"
-            )
-
     @functools.cached_property
     def schedule(self) -> NoiseSchedule:
         """The noise schedule that the model was trained on."""
         return NoiseSchedule(self.pipeline.scheduler)
 
+    # -- checks ---------------------------------------------------------------------------------------------------
+
+    def check_prompts(self, prompts: Sequence[Prompt]) -> None:
+        """Reject unknown class labels, and warn about truncated prompts. See `PipelineSampler.check_prompts`."""
+        unique_prompts = list({prompt.id: prompt for prompt in prompts}.values())
+        if isinstance(self.pipeline, LabelPipeline):
+            self.pipeline.encode_prompt([prompt.text for prompt in unique_prompts])
+        num_truncated, max_tokens = self.count_truncated(unique_prompts)
+        warn_truncated("prompts", num_truncated, len(unique_prompts), max_tokens)
+
+    def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
+        """Count the prompts that exceed the text encoders' token limit. See `PipelineSampler.count_truncated`."""
+        max_tokens, tokenizer = get_token_limit(self.pipeline, self.runner.call_kwargs)
+        if not prompts or max_tokens >= UNLIMITED:
+            return 0, max_tokens
+        input_ids = tokenizer([prompt.text for prompt in prompts], verbose=False).input_ids
+        return sum(len(ids) > max_tokens for ids in input_ids), max_tokens
+
+    def check_trajectories(self) -> None:
+        """Check that trajectories can be recorded.
+
+        Raises:
+            ConfigError: the steps of the pipeline's scheduler cannot be replaced with Gaussian steps.
+        """
+        self.schedule.check_steps(self.pipeline, self.trajectory_sampler)
+
+    def _check_scheduler(self, scheduler_setting: str | None) -> None:
+        """Raise ConfigError if the pipeline cannot sample, or its scheduler fails with this number of steps."""
+        pipeline_name = type(self.pipeline).__name__
+        scheduler_name = type(self.pipeline.scheduler).__name__
+        try:
+            output_std = self._measure_output_std()
+        except (TypeError, ValueError, IndexError) as error:
+            reason = " ".join(str(error).split())[:200]
+            if scheduler_setting:
+                raise ConfigError(
+                    f"model.scheduler: {pipeline_name} cannot sample with {scheduler_name} ({reason}); leave it out"
+                ) from error
+            raise ConfigError(
+                f"{pipeline_name} cannot sample ({reason}): check model.height, model.width and model.call_kwargs"
+            ) from error
+
+        steps = max(self.num_inference_steps, self.trajectory_steps)
+        if steps > self.schedule.steps and not self.schedule.flow:
+            raise ConfigError(f"sampling: {steps} steps are too many; set at most {self.schedule.steps}")
+        if math.isnan(output_std) or output_std > MAX_LATENT_STD:
+            result = "no latents" if math.isnan(output_std) else f"latents of {output_std:.3g} times the expected std"
+            suggestion = "FlowMatchEulerDiscreteScheduler" if self.schedule.flow else "DPMSolverMultistepScheduler"
+            raise ConfigError(
+                f"model.scheduler: with sampling.num_inference_steps: {self.num_inference_steps}, {scheduler_name} "
+                f"gives {result} on this model's noise schedule; set more steps, or model.scheduler: {suggestion}"
+            )
+
+    def _measure_output_std(self) -> float:
+        """Return `NoiseSchedule.measure_output_std` for `num_inference_steps`, or NaN if that number of steps fails."""
+        try:
+            scheduler = self.runner.prepare_scheduler([EMPTY_PROMPT], self.num_inference_steps, 1.0)
+            if scheduler.timesteps.isfinite().all():
+                return self.schedule.measure_output_std(scheduler)
+        except (TypeError, ValueError, IndexError):
+            # This raises too, unless the number of steps was the problem.
+            self.runner.prepare_scheduler([EMPTY_PROMPT], SAFE_NUM_STEPS, 1.0)
+        return math.nan
+
+    # -- sampling -------------------------------------------------------------------------------------------------
+
     def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
+        """Set the height and width of the images inside the context. See `Sampler.use_size`."""
         return self.runner.use_size(size)
 
     def encode(self, prompts: Sequence[Prompt]) -> None:
-        """Encode new prompts at once on a GPU, which text encoders then leave if they may."""
+        """Encode new prompts together on a GPU, so that text encoders can then be offloaded. See `Sampler.encode`."""
         if self.device.type != "cpu" and not self.runner.prompts.trains_encoders:
             self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
 
     def _sample_batch(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
     ) -> list[Sample]:
-        def sample(rows: list[int]) -> list[Sample]:
-            some, own = [prompts[i] for i in rows], [seeds[i] for i in rows]
-            # Noise comes from CPU generators: the same seed is the same noise on every device.
-            generators = [torch.Generator().manual_seed(seed) for seed in own]
+        def sample_rows(rows: list[int]) -> list[Sample]:
+            row_prompts = [prompts[row] for row in rows]
+            row_seeds = [seeds[row] for row in rows]
+            generators = make_generators(row_seeds)
             if noise_level is None:
-                return self.runner.sample(some, own, generators, self.num_inference_steps, guidance_scale)
+                return self.runner.sample(row_prompts, row_seeds, generators, self.num_inference_steps, guidance_scale)
+
             self.check_trajectories()
             recorder = TrajectoryRecorder(
                 self.schedule, self.pipeline.scheduler, noise_level, self.trajectory_sampler, generators
             )
-            samples = self.runner.sample(some, own, generators, self.trajectory_steps, guidance_scale, recorder)
-            self.runner.check_steps()
-            trajectories = recorder.trajectories(guidance_scale)
-            return [replace(made, trajectory=kept) for made, kept in zip(samples, trajectories, strict=True)]
+            samples = self.runner.sample(
+                row_prompts, row_seeds, generators, self.trajectory_steps, guidance_scale, recorder
+            )
+            self.runner.check_latents_unmodified()
+            trajectories = recorder.get_trajectories(guidance_scale)
+            return [
+                replace(sample, trajectory=trajectory) for sample, trajectory in zip(samples, trajectories, strict=True)
+            ]
 
-        return run_by_shape(self.denoiser, sample, range(len(prompts)))
+        return run_by_shape(self.denoiser, sample_rows, range(len(prompts)))
 
-    def check_trajectories(self) -> None:
-        """Raise ConfigError unless the steps of the pipeline's scheduler can be made Gaussian."""
-        self.schedule.check_steps(self.pipeline, self.trajectory_sampler)
-
-    # -- previews -------------------------------------------------------------------------------------------------
+    # -- previews and pruning -------------------------------------------------------------------------------------
 
     @torch.no_grad()
     def preview(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
-        """What the model expects the samples to be after so many steps."""
+        """Take the first denoising steps, and decode the predicted x_0.
+
+        Args:
+            prompts: the prompt of each sample.
+            seeds: the seed of each sample.
+            steps: the number of steps to take, from 1 to `num_inference_steps`.
+
+        Returns:
+            A preview for each prompt and seed.
+
+        Raises:
+            ConfigError: the pipeline or its scheduler does not support previews.
+        """
         check_previews(self.pipeline.scheduler)
+        states = _make_initial_states(prompts, seeds)
         with self.sampling(None):
-            return [sample for sample, _ in self._advance(list(map(DenoisingState.begin, prompts, seeds)), steps)]
+            previews, _ = self._denoise_until(states, steps)
+        return previews
 
     @torch.no_grad()
     def sample_best(
@@ -243,41 +300,74 @@ class DiffusionSampler(PipelineSampler):
         pairs: bool = False,
         keep_previews: bool = False,
     ) -> list[Sample]:
-        steps, samples = self.num_inference_steps, dict[int, Sample]()
-        left = dict(enumerate(map(DenoisingState.begin, prompts, seeds)))
+        """Denoise in stages, and continue only the candidates with the best previews. See `Sampler.sample_best`."""
+        states = _make_initial_states(prompts, seeds)
+        rows = list(range(len(states)))  # the position in `prompts` of each remaining candidate
+        samples: dict[int, Sample] = {}
         with self.sampling(None):
             for stage in pruning:
-                previews, images = zip(*self._advance([*left.values()], stage.after), strict=True)
-                reward_N, rows = rank(previews), [*left]
-                kept = select_surviving_rows(previews, reward_N, stage.keep, pairs)
-                invalid_reason = f"pruned after step {stage.after} of {steps}"
-                for i in set(range(len(rows))).difference(kept):
-                    pruned = PruningInfo(after=stage.after, reward=reward_N[i])
-                    preview = previews[i] if keep_previews else replace(previews[i], image=None, latents=None)
-                    samples[rows[i]] = replace(preview, invalid_reason=invalid_reason, pruned=pruned)
-                left = {rows[i]: images[i] for i in kept}
-            finished = [sample for sample, _ in self._advance([*left.values()], steps)]
-        samples |= zip(left, finished, strict=True)
-        return [samples[i] for i in range(len(prompts))]
+                previews, states = self._denoise_until(states, stage.after)
+                reward_N = rank(previews)
+                survivors = select_surviving_rows(previews, reward_N, stage.keep, pairs)
+                invalid_reason = f"pruned after step {stage.after} of {self.num_inference_steps}"
+                for index in set(range(len(rows))).difference(survivors):
+                    preview = previews[index]
+                    if not keep_previews:
+                        preview = replace(preview, image=None, latents=None)
+                    pruned = PruningInfo(after=stage.after, reward=reward_N[index])
+                    samples[rows[index]] = replace(preview, invalid_reason=invalid_reason, pruned=pruned)
+                rows = [rows[index] for index in survivors]
+                states = [states[index] for index in survivors]
+            finished, _ = self._denoise_until(states, self.num_inference_steps)
+        samples.update(zip(rows, finished, strict=True))
+        return [samples[row] for row in range(len(prompts))]
 
-    def _advance(self, images: Sequence[DenoisingState], to: int) -> list[tuple[Sample, DenoisingState]]:
-        """Take the steps of some images up to the step `to`, in batches that fit into memory."""
+    def _denoise_until(
+        self, states: Sequence[DenoisingState], end_step: int
+    ) -> tuple[list[Sample], list[DenoisingState]]:
+        """Run `denoise_until` in batches that fit into memory, and return the samples and the new states."""
 
-        def take(rows: list[int]) -> list[tuple[Sample, DenoisingState]]:
-            some, steps = [images[i] for i in rows], self.num_inference_steps
-            return denoise_until(self.runner, self.schedule, some, to, steps=steps, guidance_scale=self.guidance_scale)
+        def denoise_rows(rows: list[int]) -> list[tuple[Sample, DenoisingState]]:
+            return denoise_until(
+                self.runner,
+                self.schedule,
+                [states[row] for row in rows],
+                end_step,
+                num_steps=self.num_inference_steps,
+                guidance_scale=self.guidance_scale,
+            )
 
-        return self.run_batched(len(images), lambda rows: run_by_shape(self.denoiser, take, range(len(images))[rows]))
+        def denoise_batch(batch: slice) -> list[tuple[Sample, DenoisingState]]:
+            return run_by_shape(self.denoiser, denoise_rows, range(len(states))[batch])
+
+        results = self.run_batched(len(states), denoise_batch)
+        return [sample for sample, _ in results], [state for _, state in results]
 
     # -- the model ------------------------------------------------------------------------------------------------
 
     @property
     def passes(self) -> int:  # type: ignore[override]
+        """The number of denoiser passes so far. See `Sampler.passes`."""
         return self.runner.passes
 
     @property
     def decodes(self) -> int:  # type: ignore[override]
+        """The number of images decoded so far."""
         return self.runner.decodes
 
     def other_modules(self) -> list[torch.nn.Module]:
-        return [part for part in list_modules(self.pipeline) if part is not self.denoiser]
+        """Return all modules of the pipeline except the denoiser. See `Sampler.other_modules`."""
+        return [module for module in list_modules(self.pipeline) if module is not self.denoiser]
+
+
+def make_generators(seeds: Sequence[int]) -> list[torch.Generator]:
+    """Return a CPU generator for each seed, so that a seed gives the same noise on every device.
+
+    Args:
+        seeds: the seed of each sample.
+    """
+    return [torch.Generator().manual_seed(seed) for seed in seeds]
+
+
+def _make_initial_states(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[DenoisingState]:
+    return [DenoisingState.from_seed(prompt, seed) for prompt, seed in zip(prompts, seeds, strict=False)]

@@ -1,5 +1,8 @@
-"""The noise schedule that a model was trained on: noised latents, training targets, timesteps, weights, and the
-Gaussian steps by which policy gradients sample."""
+"""The noise schedule that a model was trained on.
+
+It defines noised latents, training targets, timestep distributions and loss weights, and the Gaussian sampling steps of
+policy gradients. Throughout, x_t = alpha_t x_0 + sigma_t eps.
+"""
 
 from __future__ import annotations
 
@@ -21,170 +24,272 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.memory import to_device
 
-MODE_SCALE = 1.29  # that of the SD 3 paper and of diffusers' trainer
+MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
 
 
 def is_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
-    """Whether a model was distilled to a few steps.
+    """Return whether a model was distilled to a few steps, judging by its configuration and its scheduler.
 
-    The pipeline's configuration says so, or its scheduler: only such models are sampled from the very end of a schedule
-    that leaves some signal there.
+    Args:
+        pipeline: the model's pipeline.
+        schedule: its noise schedule.
     """
     scheduler = pipeline.scheduler
-    from_the_end = scheduler.config.get("timestep_spacing") == "trailing" and not schedule.flow
-    return bool(
-        type(scheduler).__name__ in ("LCMScheduler", "TCDScheduler")
-        or pipeline.config.get("is_distilled")
-        or get_denoiser(pipeline).config.get("time_cond_proj_dim")
-        or (from_the_end and schedule.forward.alphas_cumprod[-1] > 1e-3)
-    )
+    if type(scheduler).__name__ in ("LCMScheduler", "TCDScheduler"):
+        return True
+    if pipeline.config.get("is_distilled"):  # Flux 2 Klein, Krea 2
+        return True
+    if get_denoiser(pipeline).config.get("time_cond_proj_dim"):  # the guidance embedding of LCM
+        return True
+    # Only distilled models (SD Turbo, SDXL Turbo) start at the last timestep of a schedule with nonzero terminal SNR.
+    starts_at_last_timestep = scheduler.config.get("timestep_spacing") == "trailing" and not schedule.flow
+    return bool(starts_at_last_timestep and schedule.forward.alphas_cumprod[-1] > 1e-3)
 
 
 class NoiseSchedule:
-    """x_t and the training target from x_0, by the noise schedule that the model was trained on."""
+    """The forward process of a diffusion or flow-matching model, and the Gaussian steps that reverse it.
+
+    Args:
+        scheduler: the pipeline's scheduler, whose configuration describes the schedule.
+
+    Attributes:
+        steps: the number of training timesteps.
+        prediction: the scheduler's `prediction_type`.
+        flow: whether the model is a flow-matching model.
+        shift: the timestep shift of flow matching; 1 for none.
+        forward: a `DDPMScheduler` with the schedule. Not set for flow matching.
+        last_alpha_bar: the cumulative product of alpha at the end of sampling. Not set for flow matching.
+
+    Raises:
+        ConfigError: the schedule or the prediction type is not supported for training.
+    """
 
     def __init__(self, scheduler: SchedulerMixin):
         config = scheduler.config
         self.steps = config.get("num_train_timesteps", 1000)
         self.prediction = config.get("prediction_type", "epsilon")
         self.flow = type(scheduler).__name__.startswith("FlowMatch") or self.prediction == "flow_prediction"
-        if self.flow and (most := config.get("sigma_max") or 1.0) > 1:
+        sigma_max = config.get("sigma_max") or 1.0
+        if self.flow and sigma_max > 1:  # Cosmos 2
             raise ConfigError(
-                f"its scheduler adds up to {most:g} times as much noise as there is image (EDM), and raftdiff trains "
-                "flows that end in noise alone; choose another model"
+                f"its scheduler adds up to {sigma_max:g} times as much noise as there is image (EDM), and raftdiff "
+                "trains flows that end in noise alone; choose another model"
             )
-        # A shift that depends on the image size is for sampling only: diffusers' trainers of such models have none.
-        dynamic = config.get("use_dynamic_shifting", False)
-        self.shift = 1.0 if dynamic else config.get("shift", config.get("flow_shift")) or 1.0
-        if not self.flow:
-            if self.prediction not in ("epsilon", "v_prediction", "sample"):
-                raise ConfigError(f"{type(scheduler).__name__}: prediction type {self.prediction!r} cannot be trained")
-            self.forward = DDPMScheduler.from_config({k: v for k, v in config.items() if k != "snr_shift_scale"})
-            if "snr_shift_scale" in config:  # of CogVideoX; only its own schedulers know it
-                self.forward.alphas_cumprod = scheduler.alphas_cumprod.float()
-            self.last_alpha_bar = 1.0 if config.get("set_alpha_to_one", True) else float(self.forward.alphas_cumprod[0])
+        # A shift that depends on the image size is for sampling only: diffusers' training scripts do not apply it.
+        self.shift = 1.0
+        if not config.get("use_dynamic_shifting", False):
+            self.shift = config.get("shift", config.get("flow_shift")) or 1.0
+        if self.flow:
+            return
+        if self.prediction not in ("epsilon", "v_prediction", "sample"):
+            raise ConfigError(f"{type(scheduler).__name__}: prediction type {self.prediction!r} cannot be trained")
+        ddpm_config = {key: value for key, value in config.items() if key != "snr_shift_scale"}
+        self.forward = DDPMScheduler.from_config(ddpm_config)
+        if "snr_shift_scale" in config:  # CogVideoX; only its own schedulers apply it
+            self.forward.alphas_cumprod = scheduler.alphas_cumprod.float()
+        self.last_alpha_bar = 1.0 if config.get("set_alpha_to_one", True) else float(self.forward.alphas_cumprod[0])
+
+    # -- training -------------------------------------------------------------------------------------------------
 
     def timesteps(self, quantile_B: torch.Tensor, distribution: str) -> torch.Tensor:
-        """Map quantiles in [0, 1), [B], to timesteps: integers for discrete schedules, in (0, steps] for flow matching.
+        """Map quantiles to the training timesteps of a distribution.
 
-        `logit-normal` is eq. 19 of arXiv 2403.03206 with mean 0 and std 1, `mode` its eq. 20 with s = 1.29. In
-        flow matching both are then shifted as the scheduler shifts the steps of sampling, t' = s t / (1 + (s - 1) t),
-        as in diffusers' trainer of SD 3. The density of `high-noise` is proportional to t (arXiv 2605.10759), and
-        that of `highest-noise` to t^3.
+        `logit-normal` is eq. 19 of arXiv 2403.03206 with mean 0 and std 1, and `mode` is its eq. 20 with s = 1.29. In
+        flow matching, both are then shifted like the sampling steps, t' = s t / (1 + (s - 1) t), as in diffusers'
+        training script for SD 3. The density of `high-noise` is proportional to t (arXiv 2605.10759), and that of
+        `highest-noise` to t^3.
+
+        Args:
+            quantile_B: quantiles in [0, 1), [B].
+            distribution: `uniform`, `high-noise`, `highest-noise`, `logit-normal` or `mode`.
+
+        Returns:
+            Timesteps, [B]: integers in [0, steps) for discrete schedules, floats in (0, steps] for flow matching.
         """
+        time_B = quantile_B
         if distribution == "high-noise":
-            quantile_B = quantile_B.sqrt()
+            time_B = quantile_B.sqrt()
         elif distribution == "highest-noise":
-            quantile_B = quantile_B.sqrt().sqrt()
+            time_B = quantile_B.sqrt().sqrt()
         elif distribution == "logit-normal":
-            quantile_B = torch.sigmoid(torch.special.ndtri(quantile_B.double().clamp(1e-6, 1 - 1e-6))).float()
-        elif distribution == "mode":  # rising in the quantile; the distribution is the same seen from either end
-            quantile_B = quantile_B + MODE_SCALE * ((math.pi / 2 * quantile_B).cos().square() - 1 + quantile_B)
-        if self.flow and distribution in ("logit-normal", "mode"):
-            quantile_B = self.shift * quantile_B / (1 + (self.shift - 1) * quantile_B)
-        if self.flow:
-            return quantile_B.clamp(1e-3, 1.0) * self.steps
-        return (quantile_B * self.steps).long().clamp(max=self.steps - 1)
+            normal_B = torch.special.ndtri(quantile_B.double().clamp(1e-6, 1 - 1e-6))
+            time_B = torch.sigmoid(normal_B).float()
+        elif distribution == "mode":  # mirrored, so that it increases with the quantile; the density is symmetric
+            time_B = quantile_B + MODE_SCALE * ((math.pi / 2 * quantile_B).cos().square() - 1 + quantile_B)
+        if not self.flow:
+            return (time_B * self.steps).long().clamp(max=self.steps - 1)
+        if distribution in ("logit-normal", "mode"):
+            time_B = self.shift * time_B / (1 + (self.shift - 1) * time_B)
+        return time_B.clamp(1e-3, 1.0) * self.steps
 
     def sampler_timesteps(self, quantile_B: torch.Tensor, timesteps: torch.Tensor) -> torch.Tensor:
-        """Map quantiles in [0, 1), [B], to the timesteps that a sampler visits, in rising order and equally likely."""
+        """Map quantiles to the timesteps of sampling, in ascending order and with equal probability.
+
+        Args:
+            quantile_B: quantiles in [0, 1), [B].
+            timesteps: the timesteps that sampling visits. Duplicates count once.
+
+        Returns:
+            Timesteps, [B]. For discrete schedules they are rounded to integers.
+        """
         grid = timesteps.unique()
-        t_B = grid[(quantile_B * len(grid)).long().clamp(max=len(grid) - 1)]
+        index_B = (quantile_B * len(grid)).long().clamp(max=len(grid) - 1)
+        t_B = grid[index_B]
         return t_B if self.flow else t_B.round().long()
 
     def diffuse(self, x0, noise, t_B) -> tuple[torch.Tensor, torch.Tensor]:
-        """x_t and the training target, both in the shape of x_0, [B, ...]."""
+        """Add noise to clean latents.
+
+        Args:
+            x0: the clean latents, [B, ...].
+            noise: standard normal noise, [B, ...].
+            t_B: the timesteps, [B].
+
+        Returns:
+            x_t and the training target, both [B, ...].
+        """
         if self.flow:
-            t = _like(t_B / self.steps, x0)
+            t = append_dims(t_B / self.steps, x0)
             return (1 - t) * x0 + t * noise, noise - x0
         x_t = self.forward.add_noise(x0, noise, t_B)
         if self.prediction == "v_prediction":
             return x_t, self.forward.get_velocity(x0, noise, t_B)
-        return x_t, noise if self.prediction == "epsilon" else x0
+        if self.prediction == "epsilon":
+            return x_t, noise
+        return x_t, x0
+
+    def x0(self, prediction: torch.Tensor, x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
+        """Convert a model output to the clean latents that it implies.
+
+        Args:
+            prediction: the model output, [B, ...].
+            x_t: the noised latents, [B, ...].
+            t_B: the timesteps, [B].
+
+        Returns:
+            The predicted x_0, [B, ...].
+        """
+        if self.flow:
+            return x_t - append_dims(t_B / self.steps, x_t) * prediction
+        if self.prediction == "sample":
+            return prediction
+        alpha_bar = append_dims(self._alpha_bar(t_B), x_t)
+        alpha = alpha_bar.sqrt()
+        sigma = (1 - alpha_bar).sqrt()
+        if self.prediction == "v_prediction":
+            return alpha * x_t - sigma * prediction
+        return (x_t - sigma * prediction) / alpha
+
+    def weight(self, t_B, snr_gamma: float | None) -> torch.Tensor | float:
+        """Compute the Min-SNR loss weight (arXiv 2303.09556, eq. 5).
+
+        Args:
+            t_B: the timesteps, [B].
+            snr_gamma: the value at which the SNR is clipped, or None for no weighting. Must be None for flow matching.
+
+        Returns:
+            The weights, float32 [B], or 1.0 if `snr_gamma` is None.
+        """
+        if snr_gamma is None:
+            return 1.0
+        snr_B = compute_snr(self.forward, t_B).float()
+        clipped_snr_B = snr_B.clamp(max=snr_gamma)
+        if self.prediction == "epsilon":
+            return clipped_snr_B / snr_B
+        if self.prediction == "v_prediction":
+            return clipped_snr_B / (snr_B + 1)
+        return clipped_snr_B
+
+    def noise_weight(self, t_B: torch.Tensor) -> torch.Tensor:
+        """Compute the factor that converts a squared error of the prediction to one of the implied noise.
+
+        Args:
+            t_B: the timesteps, [B].
+
+        Returns:
+            The factors, [B]: 1 for eps, alpha_t^2 for v, (alpha_t / sigma_t)^2 for x_0, (1 - t)^2 for flow matching.
+        """
+        if self.flow:
+            return (1 - t_B / self.steps).float().square()
+        alpha_bar_B = self._alpha_bar(t_B)
+        if self.prediction == "epsilon":
+            return torch.ones_like(alpha_bar_B)
+        if self.prediction == "v_prediction":
+            return alpha_bar_B
+        return alpha_bar_B / (1 - alpha_bar_B)
+
+    # -- testing a scheduler --------------------------------------------------------------------------------------
 
     def optimal_prediction(self, x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
-        """What a perfect model predicts from x_t if the data are distributed as N(0, I). All [B, ...].
+        """Compute the output of the optimal denoiser for N(0, I) data.
 
-        The means of x_0 and of the noise, given x_t, are alpha x_t / (alpha^2 + sigma^2) and sigma x_t / (alpha^2 +
+        Given x_t, the means of x_0 and of the noise are alpha x_t / (alpha^2 + sigma^2) and sigma x_t / (alpha^2 +
         sigma^2). The training target is linear in both, so its mean is the target of these means.
+
+        Args:
+            x_t: the noised latents, [B, ...].
+            t_B: the timesteps, [B].
+
+        Returns:
+            The model output, [B, ...].
         """
-        one, zero = torch.ones_like(x_t), torch.zeros_like(x_t)
-        signal, spread = self.diffuse(one, zero, t_B)[0], self.diffuse(zero, one, t_B)[0]
-        share = x_t / (signal.square() + spread.square())
-        return self.diffuse(signal * share, spread * share, t_B)[1]
+        ones = torch.ones_like(x_t)
+        zeros = torch.zeros_like(x_t)
+        alpha, _ = self.diffuse(ones, zeros, t_B)
+        sigma, _ = self.diffuse(zeros, ones, t_B)
+        normalized = x_t / (alpha.square() + sigma.square())
+        _, target = self.diffuse(alpha * normalized, sigma * normalized, t_B)
+        return target
 
     def measure_output_std(self, scheduler: SchedulerMixin) -> float:
         """Run a scheduler with the optimal denoiser for N(0, I) data, and return the std of its output.
 
         Args:
-            scheduler: A scheduler whose timesteps are set, on any device. Its tensors are moved to the CPU.
+            scheduler: a scheduler whose timesteps are set, on any device. Its tensors are moved to the CPU.
 
         Returns:
             The standard deviation, which should be 1.
         """
-        if type(scheduler).__name__ == "CogVideoXDPMScheduler":  # whose steps have other arguments
+        if type(scheduler).__name__ == "CogVideoXDPMScheduler":  # its `step` takes other arguments
             return 1.0
-        rescaled = getattr(scheduler, "scale_model_input", lambda x, t: x)
         for name, value in list(vars(scheduler).items()):  # timesteps, and in some schedulers sigmas or other tables
             if isinstance(value, torch.Tensor):
                 setattr(scheduler, name, value.cpu())
         with torch.random.fork_rng(devices=[]):  # some schedulers add noise
             torch.default_generator.manual_seed(0)  # torch.manual_seed would also seed the GPUs
-            x = torch.randn(1, 3, 64, 64) / rescaled(torch.ones(()), scheduler.timesteps[0])
+            x = torch.randn(1, 3, 64, 64) / scale_model_input(scheduler, torch.ones(()), scheduler.timesteps[0])
             for t in scheduler.timesteps:
-                prediction = self.optimal_prediction(rescaled(x, t), t.view(1) if self.flow else t.view(1).long())
+                t_B = t.view(1) if self.flow else t.view(1).long()
+                prediction = self.optimal_prediction(scale_model_input(scheduler, x, t), t_B)
                 x = scheduler.step(prediction, t, x)[0]
         return float(x.std())
 
-    def weight(self, t_B, snr_gamma: float | None) -> torch.Tensor | float:
-        """Min-SNR weight of the error, [B] (arXiv 2303.09556, eq. 5); 1 without a gamma."""
-        if snr_gamma is None:
-            return 1.0
-        snr_B = compute_snr(self.forward, t_B).float()
-        capped_B = snr_B.clamp(max=snr_gamma)
-        return capped_B / {"epsilon": snr_B, "v_prediction": snr_B + 1, "sample": 1.0}[self.prediction]
-
-    def x0(self, prediction: torch.Tensor, x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
-        """The clean latents that a prediction implies. All [B, ...]."""
-        if self.flow:
-            return x_t - _like(t_B / self.steps, x_t) * prediction
-        if self.prediction == "sample":
-            return prediction
-        signal, spread = self._signal_and_spread(t_B, x_t)
-        if self.prediction == "v_prediction":
-            return signal * x_t - spread * prediction
-        return (x_t - spread * prediction) / signal
-
-    def noise_weight(self, t_B: torch.Tensor) -> torch.Tensor:
-        """The factor that turns a squared error of the prediction into one of the implied noise, [B].
-
-        1 for eps, alpha_t^2 for v, (alpha_t / sigma_t)^2 for x_0, (1 - t)^2 for flow matching.
-        """
-        if self.flow:
-            return (1 - t_B / self.steps).float().square()
-        alpha_bar_B = self._alpha_bar(t_B)
-        return {
-            "epsilon": torch.ones_like(alpha_bar_B),
-            "v_prediction": alpha_bar_B,
-            "sample": alpha_bar_B / (1 - alpha_bar_B),
-        }[self.prediction]
+    # -- Gaussian sampling steps ----------------------------------------------------------------------------------
 
     def check_steps(self, pipeline: DiffusionPipeline, sampler: TrajectorySampler) -> None:
-        """Raise ConfigError unless `step` can replace the steps of the pipeline's scheduler."""
+        """Check that `step` can replace the steps of a pipeline's scheduler.
+
+        Args:
+            pipeline: the pipeline.
+            sampler: the value of `sampling.trajectory_sampler`.
+
+        Raises:
+            ConfigError: the scheduler takes other steps, or `sampler` is `cps` without flow matching.
+        """
         if sampler == "cps" and not self.flow:
             raise ConfigError(
-                f"sampling.trajectory_sampler: cps is for flow matching, and {type(pipeline).__name__} has DDIM's "
-                "steps, which preserve the coefficients already: leave it out"
+                f"sampling.trajectory_sampler: cps is for flow matching, and {type(pipeline).__name__} uses DDIM "
+                "steps, which already preserve the coefficients: leave it out"
             )
-        wanted: tuple[type, ...] = (DDIMScheduler, DDPMScheduler)
+        supported: tuple[type, ...] = (DDIMScheduler, DDPMScheduler)
         if self.flow:
-            wanted = (FlowMatchEulerDiscreteScheduler,)
-        elif "snr_shift_scale" in pipeline.scheduler.config:
-            wanted = (CogVideoXDDIMScheduler,)
-        if not isinstance(pipeline.scheduler, wanted):
+            supported = (FlowMatchEulerDiscreteScheduler,)
+        elif "snr_shift_scale" in pipeline.scheduler.config:  # CogVideoX
+            supported = (CogVideoXDDIMScheduler,)
+        if not isinstance(pipeline.scheduler, supported):
             raise ConfigError(
                 f"{type(pipeline.scheduler).__name__} has no stochastic step with a known density, which policy "
-                f"gradients need: set model.scheduler to {wanted[0].__name__}"
+                f"gradients need: set model.scheduler to {supported[0].__name__}"
             )
 
     def step(
@@ -196,65 +301,124 @@ class NoiseSchedule:
         noise_level: float,
         sampler: TrajectorySampler = "sde",
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Mean [B, ...] and std [B, 1, ...] of the Gaussian step from the timesteps t_B to next_B, in fp32.
+        """Compute the Gaussian distribution of the latents after one sampling step.
 
-        With a noise level of 0 the step is deterministic, and its std is 0.
-
-        eps- and v-prediction: DDIM (arXiv 2010.02502, eq. 12 and 16) with eta = `noise_level`. A negative next
-        timestep is the schedule's own last one. Flow matching: the SDE of Flow-GRPO (arXiv 2505.05470) with a =
-        `noise_level`, from sigma = t / 1000 to sigma' < sigma:
+        Discrete schedules use DDIM (arXiv 2010.02502, eq. 12 and 16) with eta = `noise_level`. Flow matching uses the
+        SDE of Flow-GRPO (arXiv 2505.05470) with a = `noise_level`, from sigma = t / 1000 to sigma' < sigma:
 
             s = a sqrt(sigma / (1 - sigma)), with sigma' for sigma where sigma is 1, in the denominator alone
             mean = x (1 + s^2 / (2 sigma) dt) + v (1 + s^2 (1 - sigma) / (2 sigma)) dt,   dt = sigma' - sigma
             std = s sqrt(-dt)
 
-        or, with the sampler `cps`, coefficients-preserving sampling (arXiv 2509.05952), which splits the noise that x
-        has at sigma' into the predicted and new noise and so leaves no more of it than the schedule has there:
+        The sampler `cps` is coefficients-preserving sampling (arXiv 2509.05952). It splits the noise at sigma' into
+        predicted and new noise, so that the total is no more than the schedule has there:
 
             std = sigma' sin(a pi / 2)
             mean = (1 - sigma') (x - sigma v) + sqrt(sigma'^2 - std^2) (x + (1 - sigma) v)
+
+        Args:
+            prediction: the model output, [B, ...].
+            x_t: the current latents, [B, ...].
+            t_B: the current timesteps, [B].
+            next_B: the next timesteps, [B]. In a discrete schedule, a negative one is the end of sampling.
+            noise_level: eta or a. At 0 the step is deterministic, and its std is 0.
+            sampler: `sde` or `cps`, for flow matching.
+
+        Returns:
+            The mean, float32 [B, ...], and the std, float32 [B, 1, ...].
         """
-        prediction, x_t = prediction.float(), x_t.float()
-        if self.flow:
-            sigma, after = _like(t_B / self.steps, x_t).float(), _like(next_B / self.steps, x_t).float()
-            if sampler == "cps":
-                angle = noise_level * math.pi / 2
-                x0, noise = x_t - sigma * prediction, x_t + (1 - sigma) * prediction
-                return (1 - after) * x0 + after * math.cos(angle) * noise, after * math.sin(angle)
-            dt = after - sigma
-            rate = noise_level * (sigma / (1 - torch.where(sigma >= 1, after, sigma))).sqrt()
-            drift = rate.square() / (2 * sigma) * dt
-            mean = x_t * (1 + drift) + prediction * (dt + drift * (1 - sigma))
-            return mean, rate * (-dt).sqrt()
-        now, after = _like(self._alpha_bar(t_B), x_t), _like(self._alpha_bar(next_B), x_t)
+        prediction = prediction.float()
+        x_t = x_t.float()
+        if not self.flow:
+            return self._ddim_step(prediction, x_t, t_B, next_B, noise_level)
+        sigma = append_dims(t_B / self.steps, x_t).float()
+        sigma_next = append_dims(next_B / self.steps, x_t).float()
+        if sampler == "cps":
+            return _cps_step(prediction, x_t, sigma, sigma_next, noise_level)
+        return _sde_step(prediction, x_t, sigma, sigma_next, noise_level)
+
+    def _ddim_step(
+        self, prediction: torch.Tensor, x_t: torch.Tensor, t_B: torch.Tensor, next_B: torch.Tensor, eta: float
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        alpha_bar = append_dims(self._alpha_bar(t_B), x_t)
+        alpha_bar_next = append_dims(self._alpha_bar(next_B), x_t)
         x0 = self.x0(prediction, x_t, t_B)
-        noise = (x_t - now.sqrt() * x0) / (1 - now).sqrt()
-        if self.forward.config.thresholding:
-            x0 = self.forward._threshold_sample(x0)
-        elif self.forward.config.clip_sample:
-            x0 = x0.clamp(-self.forward.config.clip_sample_range, self.forward.config.clip_sample_range)
-        std = noise_level * ((1 - after) / (1 - now) * (1 - now / after)).clamp(min=0).sqrt()
-        return after.sqrt() * x0 + (1 - after - std.square()).clamp(min=0).sqrt() * noise, std
+        eps = (x_t - alpha_bar.sqrt() * x0) / (1 - alpha_bar).sqrt()
+        config = self.forward.config
+        if config.thresholding:
+            x0 = self.forward._threshold_sample(x0)  # private; dynamic thresholding of pixel-space models (DDPM)
+        elif config.clip_sample:
+            x0 = x0.clamp(-config.clip_sample_range, config.clip_sample_range)
+        variance = (1 - alpha_bar_next) / (1 - alpha_bar) * (1 - alpha_bar / alpha_bar_next)
+        std = eta * variance.clamp(min=0).sqrt()
+        eps_coefficient = (1 - alpha_bar_next - std.square()).clamp(min=0).sqrt()
+        mean = alpha_bar_next.sqrt() * x0 + eps_coefficient * eps
+        return mean, std
 
     def _alpha_bar(self, t_B: torch.Tensor) -> torch.Tensor:
-        """The cumulative product of alpha at timesteps, [B]. A negative timestep is the end of sampling."""
-        table = to_device(self.forward.alphas_cumprod, t_B.device)
-        return torch.where(t_B < 0, self.last_alpha_bar, table[t_B.long().clamp(min=0)])
+        """Look up the cumulative product of alpha, [B]. A negative timestep is the end of sampling."""
+        alphas_cumprod = to_device(self.forward.alphas_cumprod, t_B.device)
+        return torch.where(t_B < 0, self.last_alpha_bar, alphas_cumprod[t_B.long().clamp(min=0)])
 
-    def _signal_and_spread(self, t_B: torch.Tensor, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        alpha_bar = _like(self._alpha_bar(t_B), x)
-        return alpha_bar.sqrt(), (1 - alpha_bar).sqrt()
+
+def _sde_step(
+    velocity: torch.Tensor, x_t: torch.Tensor, sigma: torch.Tensor, sigma_next: torch.Tensor, noise_level: float
+) -> tuple[torch.Tensor, torch.Tensor]:
+    dt = sigma_next - sigma
+    sigma_below_one = torch.where(sigma >= 1, sigma_next, sigma)
+    diffusion = noise_level * (sigma / (1 - sigma_below_one)).sqrt()
+    drift = diffusion.square() / (2 * sigma) * dt
+    mean = x_t * (1 + drift) + velocity * (dt + drift * (1 - sigma))
+    std = diffusion * (-dt).sqrt()
+    return mean, std
+
+
+def _cps_step(
+    velocity: torch.Tensor, x_t: torch.Tensor, sigma: torch.Tensor, sigma_next: torch.Tensor, noise_level: float
+) -> tuple[torch.Tensor, torch.Tensor]:
+    angle = noise_level * math.pi / 2
+    x0 = x_t - sigma * velocity
+    eps = x_t + (1 - sigma) * velocity
+    mean = (1 - sigma_next) * x0 + sigma_next * math.cos(angle) * eps
+    std = sigma_next * math.sin(angle)
+    return mean, std
 
 
 def gaussian_log_prob(x: torch.Tensor, mean: torch.Tensor, std: torch.Tensor) -> torch.Tensor:
-    """Log-density of x, averaged over the latent dimensions, float32 [B]. NaN if the std is 0.
+    """Compute the Gaussian log-density, averaged over the latent dimensions.
 
-    The authors of DDPO and Flow-GRPO average too, and their clip ranges depend on it.
+    DDPO and Flow-GRPO also average, and their clip ranges depend on it.
+
+    Args:
+        x: the points to evaluate, [B, ...].
+        mean: the means, [B, ...].
+        std: the standard deviations, [B, 1, ...].
+
+    Returns:
+        The log-densities, float32 [B]. NaN where the std is 0.
     """
     log_prob = -((x.float() - mean) / std).square() / 2 - std.log() - math.log(2 * math.pi) / 2
     return log_prob.flatten(1).mean(1)
 
 
-def _like(value_B: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
-    """Reshape [B] to [B, 1, ...], to broadcast with x."""
+def scale_model_input(scheduler: SchedulerMixin, sample: torch.Tensor, timestep: object) -> torch.Tensor:
+    """Return the latents as the denoiser receives them.
+
+    Args:
+        scheduler: the scheduler, whose timesteps are set.
+        sample: the latents in the scheduler's scale.
+        timestep: the current timestep.
+    """
+    if hasattr(scheduler, "scale_model_input"):  # the FlowMatch schedulers (SD 3, Flux and others) have none
+        return scheduler.scale_model_input(sample, timestep)
+    return sample
+
+
+def append_dims(value_B: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+    """Return a view of `value_B` in the shape [B, 1, ...], which broadcasts with `x`.
+
+    Args:
+        value_B: one value for each row, [B].
+        x: a batch, [B, ...].
+    """
     return value_B.view(-1, *[1] * (x.dim() - 1))

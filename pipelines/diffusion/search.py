@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Sequence
 from dataclasses import fields
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -24,32 +24,37 @@ from raftdiff.functional.image_statistics import find_invalid_reason
 from raftdiff.pipelines.pipeline_utils import is_video_pipeline
 
 logger = logging.getLogger(__name__)
-Candidate = tuple[BaseOutput, int]
-"""An image: the output of the pipeline, and the number of the image in it."""
+
+
+class Candidate(NamedTuple):
+    """A generated image, as the output of a pipeline call and the image's row in it."""
+
+    output: BaseOutput
+    row: int
 
 
 class BestOfNPipeline:
-    """A diffusers pipeline that generates n candidates for each image and returns the one with the highest reward.
+    """A pipeline wrapper that generates n candidates for each image and returns the one with the highest reward.
 
-    Call it like the pipeline. The output is the pipeline's own, and also has `rewards`, one for each image. Everything
-    else is the pipeline's: `best.scheduler`, `best.load_lora_weights(...)`.
+    Call it like the pipeline. It returns the pipeline's output class, with an extra attribute `rewards` that has one
+    value for each image. Other attributes are forwarded to the pipeline: `best.scheduler`, `best.load_lora_weights`.
 
         best = BestOfNPipeline(pipe, ClipReward(), n=8)
         output = best("a red circle", num_inference_steps=25, generator=torch.Generator().manual_seed(0))
         output.images[0], output.rewards[0]
 
-    `raftdiff.best_of` makes one from the names of rewards and from functions.
+    `raftdiff.best_of` builds one from reward names and functions.
 
     Args:
         pipeline: any text-to-image pipeline.
-        reward: scores the candidates, except black ones, such as a safety checker makes. If no candidate has a finite
-            reward, the first is returned, with the reward NaN and a warning.
-        n: candidates for each image, 2 or more.
-        batch_size: candidates of an image in one call of the pipeline: more are faster and take more memory. Must be 1
-            with a list of generators.
+        reward: scores the candidates, except for invalid ones, such as the black images of a safety checker. If no
+            candidate has a finite reward, the first is returned, with a reward of NaN and a warning.
+        n: the number of candidates for each image, 2 or more.
+        batch_size: the number of an image's candidates in one pipeline call. More are faster and take more memory.
+            Must be 1 with a list of generators.
 
     Raises:
-        ConfigError: n or batch_size is out of range, or `reward` is not a `Reward`.
+        ConfigError: `n` or `batch_size` is out of range, `reward` is not a `Reward`, or the pipeline generates videos.
     """
 
     def __init__(self, pipeline: DiffusionPipeline, reward: Reward, n: int, *, batch_size: int = 1):
@@ -57,60 +62,86 @@ class BestOfNPipeline:
         if batch_size < 1:
             raise ConfigError(f"batch_size of best-of-n is {batch_size}; give 1 or more")
         if not isinstance(reward, Reward):
-            raise ConfigError(f"{reward!r} is no Reward; raftdiff.best_of takes names and functions too")
+            raise ConfigError(f"{reward!r} is not a Reward; raftdiff.best_of also accepts names and functions")
         if is_video_pipeline(pipeline):
             raise ConfigError(
                 f"{type(pipeline).__name__} generates videos, and this returns images: use `raftdiff sample --best-of`"
             )
+        # Bypass `__setattr__`, which forwards new attributes to the pipeline.
         vars(self).update(pipeline=pipeline, reward=reward, n=n, batch_size=batch_size)
 
     def __call__(self, *args: object, **kwargs: object) -> BaseOutput | tuple[object, ...]:
-        """Return the pipeline's output, in which each image is the best of n.
+        """Generate images, each of which is the best of n candidates.
+
+        Args:
+            *args: positional arguments of the pipeline.
+            **kwargs: keyword arguments of the pipeline.
+
+        Returns:
+            The pipeline's output with `rewards`, or with `return_dict=False` a tuple without them.
 
         Raises:
             ConfigError: the arguments give no prompt or no images to score, or would make all candidates equal.
         """
-        call: Kwargs = dict(zip(inspect.signature(self.pipeline.__call__).parameters, args, strict=False)) | kwargs
-        _check_call(call)
-        as_output, each = call.pop("return_dict", True), call.pop("num_images_per_prompt", None) or 1
-        prompts = [call["prompt"]] if isinstance(call["prompt"], str) else call["prompt"]
-        rows = self._draw(call, len(prompts), each)
-        samples = [_sample(prompts[i // each], *candidate) for i, row in enumerate(rows) for candidate in row]
-        judged = [i for i, sample in enumerate(samples) if sample.invalid_reason is None]
-        reward_N = np.full(len(samples), np.nan)
-        if judged:
-            reward_N[judged] = self.reward.score([samples[i] for i in judged]).tolist()
-        reward_BK = np.where(np.isfinite(reward_N), reward_N, np.nan).reshape(-1, self.n)
-        best_B = np.nan_to_num(reward_BK, nan=-np.inf).argmax(1)  # the first among equals
-        output = _joined([row[k] for row, k in zip(rows, best_B, strict=True)])
-        output.rewards = reward_BK[range(len(rows)), best_B].tolist()
-        if missing := sum(map(math.isnan, output.rewards)):
-            logger.warning("%d of %d images have no reward; they are the first candidates", missing, len(rows))
-        return output if as_output else tuple(getattr(output, field.name) for field in fields(output))
+        parameter_names = inspect.signature(self.pipeline.__call__).parameters
+        arguments: Kwargs = dict(zip(parameter_names, args, strict=False)) | kwargs
+        _check_arguments(arguments)
+        return_dict = arguments.pop("return_dict", True)
+        images_per_prompt = arguments.pop("num_images_per_prompt", None) or 1
+        prompts = [arguments["prompt"]] if isinstance(arguments["prompt"], str) else arguments["prompt"]
+
+        groups = self._generate_candidates(arguments, len(prompts), images_per_prompt)
+        samples = []
+        for index, group in enumerate(groups):
+            prompt = prompts[index // images_per_prompt]
+            samples += [_to_sample(prompt, candidate) for candidate in group]
+        reward_BK = self._score(samples).reshape(-1, self.n)
+        best_B = np.nan_to_num(reward_BK, nan=-np.inf).argmax(1)  # ties go to the first candidate
+
+        output = _merge_outputs([group[best] for group, best in zip(groups, best_B, strict=True)])
+        output.rewards = reward_BK[range(len(groups)), best_B].tolist()
+        num_unscored = sum(math.isnan(reward) for reward in output.rewards)
+        if num_unscored:
+            logger.warning("%d of %d images have no reward; they are the first candidates", num_unscored, len(groups))
+        if return_dict:
+            return output
+        return tuple(getattr(output, field.name) for field in fields(output))
 
     def to(self, *args: object, **kwargs: object) -> BestOfNPipeline:
-        """Move the pipeline, as its own `to` does, and return this object."""
+        """Move or cast the pipeline, and return this wrapper. See `DiffusionPipeline.to`."""
         self.pipeline.to(*args, **kwargs)
         return self
 
-    def _draw(self, call: Kwargs, prompts: int, each: int) -> list[list[Candidate]]:
-        """Generate the n candidates for each image of the output, `each` for a prompt."""
-        rows: list[list[Candidate]] = [[] for _ in range(prompts * each)]
-        while len(rows[0]) < self.n:
-            at_once = min(self.batch_size, self.n - len(rows[0]))
-            if each * self.batch_size > 1:  # not every pipeline has this argument
-                call["num_images_per_prompt"] = each * at_once
-            output = self.pipeline(**call)
-            for i, row in enumerate(rows):
-                row += [(output, i * at_once + k) for k in range(at_once)]
-        return rows
+    def _generate_candidates(
+        self, arguments: Kwargs, num_prompts: int, images_per_prompt: int
+    ) -> list[list[Candidate]]:
+        """Generate a group of n candidates for each image of the output."""
+        groups: list[list[Candidate]] = [[] for _ in range(num_prompts * images_per_prompt)]
+        while len(groups[0]) < self.n:
+            count = min(self.batch_size, self.n - len(groups[0]))
+            if images_per_prompt * self.batch_size > 1:  # not every pipeline has this argument
+                arguments = arguments | {"num_images_per_prompt": images_per_prompt * count}
+            output = self.pipeline(**arguments)
+            for index, group in enumerate(groups):
+                group += [Candidate(output, index * count + offset) for offset in range(count)]
+        return groups
+
+    def _score(self, samples: Sequence[Sample]) -> np.ndarray:
+        """Return the rewards, [N], with NaN for invalid samples and for rewards that are not finite."""
+        valid_rows = [row for row, sample in enumerate(samples) if sample.invalid_reason is None]
+        reward_N = np.full(len(samples), np.nan)
+        if valid_rows:
+            reward_N[valid_rows] = self.reward.score([samples[row] for row in valid_rows]).tolist()
+        return np.where(np.isfinite(reward_N), reward_N, np.nan)
 
     def __getattr__(self, name: str) -> Any:
-        if "pipeline" not in vars(self):  # while it is being copied
+        """Read all other attributes from the pipeline."""
+        if "pipeline" not in vars(self):  # while this object is being copied
             raise AttributeError(name)
         return getattr(self.pipeline, name)
 
     def __setattr__(self, name: str, value: object) -> None:
+        """Set an attribute on the pipeline, unless it is one of this wrapper's."""
         if name in vars(self):
             vars(self)[name] = value
         else:
@@ -118,45 +149,59 @@ class BestOfNPipeline:
 
 
 def check_num_candidates(n: int) -> None:
-    """Raise ConfigError if n is less than 2."""
+    """Check that best-of-n has candidates to choose from.
+
+    Args:
+        n: the number of candidates.
+
+    Raises:
+        ConfigError: `n` is less than 2.
+    """
     if n < 2:
         raise ConfigError(f"the best of {n} leaves nothing to choose from; set 2 candidates or more")
 
 
-def _check_call(call: Kwargs) -> None:
-    if call.get("prompt") is None:
+def _check_arguments(arguments: Kwargs) -> None:
+    if arguments.get("prompt") is None:
         raise ConfigError("best-of-n scores images by their prompts: give `prompt`, not its embeddings")
-    if call.get("latents") is not None:
-        raise ConfigError("from the same `latents` all candidates would be alike; give a `generator` instead")
-    if call.get("output_type") == "latent":
+    if arguments.get("latents") is not None:
+        raise ConfigError("with fixed `latents` all candidates would be equal; give a `generator` instead")
+    if arguments.get("output_type") == "latent":
         raise ConfigError("best-of-n scores images, not latents: give output_type 'pil', 'np' or 'pt'")
 
 
-def _sample(prompt: str, output: BaseOutput, i: int) -> Sample:
-    """A candidate as a sample for the reward."""
-    image, unsafe = _pixels(output.images[i]), getattr(output, "nsfw_content_detected", None)
-    invalid_reason = find_invalid_reason(image, unsafe=bool(unsafe and unsafe[i]))
-    return Sample(id=str(i), prompt=Prompt(text=prompt), seed=0, image=image, invalid_reason=invalid_reason)
+def _to_sample(prompt: str, candidate: Candidate) -> Sample:
+    """Convert a candidate to a sample that a reward can score."""
+    output, row = candidate
+    image = _to_uint8(output.images[row])
+    # Only pipelines with a safety checker (SD 1, LCM, HunyuanDiT) report this.
+    unsafe_B = getattr(output, "nsfw_content_detected", None)
+    invalid_reason = find_invalid_reason(image, unsafe=bool(unsafe_B and unsafe_B[row]))
+    return Sample(id=str(row), prompt=Prompt(text=prompt), seed=0, image=image, invalid_reason=invalid_reason)
 
 
-def _pixels(image: Image.Image | np.ndarray | torch.Tensor) -> torch.Tensor:
+def _to_uint8(image: Image.Image | np.ndarray | torch.Tensor) -> torch.Tensor:
     """Convert an image to uint8 [3, H, W]: from PIL, or from an array [H, W, 3] or a tensor [3, H, W] in [0, 1]."""
     if isinstance(image, Image.Image):
         return to_tensor(image)
-    values = image if isinstance(image, torch.Tensor) else torch.from_numpy(image).permute(2, 0, 1)
-    return (values.float().nan_to_num() * 255).round().clamp(0, 255).to("cpu", torch.uint8)
+    pixels = image if isinstance(image, torch.Tensor) else torch.from_numpy(image).permute(2, 0, 1)
+    return (pixels.float().nan_to_num() * 255).round().clamp(0, 255).to("cpu", torch.uint8)
 
 
-def _joined(chosen: Sequence[Candidate]) -> BaseOutput:
-    """Join the chosen candidates in one output. Values that do not belong to a single image are those of the first."""
-    first = chosen[0][0]
+def _merge_outputs(candidates: Sequence[Candidate]) -> BaseOutput:
+    """Merge candidates into one pipeline output. Fields without a value for each image come from the first."""
+    first = candidates[0].output
 
-    def joined(name: str) -> object:
+    def merge_field(name: str) -> object:
         value = getattr(first, name)
-        if not hasattr(value, "__len__") or len(value) != len(first.images):
+        is_per_image = hasattr(value, "__len__") and len(value) == len(first.images)
+        if not is_per_image:
             return value
-        picked = [getattr(output, name)[i] for output, i in chosen]
-        stack = torch.stack if isinstance(value, torch.Tensor) else np.stack if isinstance(value, np.ndarray) else list
-        return stack(picked)
+        values = [getattr(output, name)[row] for output, row in candidates]
+        if isinstance(value, torch.Tensor):
+            return torch.stack(values)
+        if isinstance(value, np.ndarray):
+            return np.stack(values)
+        return values
 
-    return type(first)(**{field.name: joined(field.name) for field in fields(first)})
+    return type(first)(**{field.name: merge_field(field.name) for field in fields(first)})

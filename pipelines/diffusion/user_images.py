@@ -1,4 +1,4 @@
-"""The user's own images as training samples."""
+"""Encoding user-supplied images as training samples."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from diffusers import DiffusionPipeline
+from diffusers import AutoencoderKL
 
 from raftdiff.config.sections import DataConfig
 from raftdiff.core.errors import ConfigError
@@ -21,209 +21,267 @@ from raftdiff.pipelines.pipeline_utils import get_sample_size, is_video_pipeline
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.sharding import is_sharded
 
-from .patches import SingleStepScheduler, StepOutput, StopPipeline, can_overflow, patch_attribute, use_scheduler
+from .patches import StopPipeline, can_overflow, patch_attribute
 from .replay import PipelineRunner
+from .scheduler_patches import ConstantScheduler, use_scheduler
 
 
 class UserImageEncoder:
-    """Reads the user's images in the size that a pipeline makes, and encodes them as the latents that it denoises."""
+    """A reader and encoder that turns the user's images into the latents that a pipeline denoises.
+
+    Args:
+        runner: the runner of the pipeline.
+        sizes: the heights and widths that the pipeline is called with. If empty, it has only its configured size.
+    """
 
     def __init__(self, runner: PipelineRunner, sizes: Sequence[Size] = ()):
-        """`sizes` are those that the pipeline is asked for. If empty, there is only its own."""
-        self._replayed, self._pipeline, self._sizes = runner, runner.pipeline, sizes
-        self._of_pixels = getattr(self._pipeline, "vae", None) is None
+        self._runner = runner
+        self._pipeline = runner.pipeline
+        self._sizes = sizes
+        self._is_pixel_space = getattr(self._pipeline, "vae", None) is None  # DDPM, for example
         self._layouts: dict[Size | None, LatentLayout] = {}
 
-    def read(self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path) -> Iterator[tuple[Any, ...]]:
-        """Read rows as `load_images` does, with images in the sizes that the pipeline makes, or in buckets around the
-        first one."""
+    def read(
+        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, input_image_folder: Path
+    ) -> Iterator[tuple[Any, ...]]:
+        """Read a dataset, with images resized to `sizes` or to aspect ratio buckets around the first size.
+
+        Args:
+            data: the location and settings of the dataset.
+            pairs: whether the rows are preference pairs.
+            wanted: returns whether to read the row with this index, counted from 0.
+            input_image_folder: where to store the input images of the prompts.
+
+        Returns:
+            An iterator of the rows, as from `load_images`.
+
+        Raises:
+            ConfigError: the pipeline generates videos.
+        """
         if is_video_pipeline(self._pipeline):
             raise ConfigError(
                 f"data.path: {type(self._pipeline).__name__} generates videos, and your own data has images"
             )
         sizes = make_aspect_ratio_buckets(self.sizes[0]) if data.aspect_ratio_buckets else self.sizes
-        if is_sharded(self._replayed.denoiser) and not self._of_pixels:
-            # Finding a layout calls the denoiser, in all processes or in none.
+        if is_sharded(self._runner.denoiser) and not self._is_pixel_space:
+            # Probing a layout calls the denoiser, which all processes must do together.
             for size in sizes:
-                self._layout(size)
-        taken = self._replayed.input_images
-        needed = [name for name in taken.needed if name not in self._replayed.call_kwargs]
-        inputs = InputImageColumns(taken.names, needed, pictures)
-        return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=inputs)
+                self._get_layout(size)
+        input_images = self._runner.input_images
+        required = [name for name in input_images.needed if name not in self._runner.call_kwargs]
+        columns = InputImageColumns(input_images.names, required, input_image_folder)
+        return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=columns)
 
     @functools.cached_property
     def sizes(self) -> Sequence[Size]:
-        """The sizes of the images that the pipeline makes."""
+        """The heights and widths of the images that the pipeline generates, in pixels."""
         if self._sizes:
             return self._sizes
-        if self._of_pixels:
-            return [self._replayed.size or get_sample_size(self._replayed.denoiser)]
+        if self._is_pixel_space:
+            return [self._runner.size or get_sample_size(self._runner.denoiser)]
         vae = self._pipeline.vae
-        latents = torch.zeros(1, *self._layout().decoded_shape, device=self._replayed.device, dtype=vae.dtype)
+        latents = torch.zeros(1, *self._get_layout().vae_shape, device=self._runner.device, dtype=vae.dtype)
         with torch.no_grad():
-            height, width = vae.decode(latents, return_dict=False)[0].shape[-2:]
+            images = vae.decode(latents, return_dict=False)[0]
+        height, width = images.shape[-2:]
         return [(height, width)]
 
     def encode(self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor], batch_size: int) -> list[Sample]:
-        """Encode images, each uint8 [3, H, W], as training samples.
+        """Encode images as training samples.
 
-        Their latents are the mean of the VAE's posterior, in the layout that the family denoises. Without a VAE, they
-        are the pixels from -1 to 1.
+        Args:
+            prompts: the prompt of each image.
+            images: the images, each uint8 [3, H, W].
+            batch_size: the number of images to encode at once. It is reduced if the device runs out of memory.
+
+        Returns:
+            One sample for each image. Its latents are the mean of the VAE's posterior, in the layout that the family
+            denoises. Without a VAE, they are the pixels in [-1, 1].
 
         Raises:
-            ConfigError: the pipeline makes images of another size, or does not decode its latents value by value.
+            ConfigError: the pipeline does not support the size of an image, or its latent layout cannot be inverted.
         """
         remedy = "set model.vae_tiling, or model.dtype: bf16"
-        batches = AdaptiveBatcher(batch_size, "images encoded at once (sampling.batch_size)", remedy)
+        batcher = AdaptiveBatcher(batch_size, "images encoded at once (sampling.batch_size)", remedy)
         latents: dict[int, torch.Tensor] = {}
         for rows in group_indices(image.shape for image in images):
-            encode = functools.partial(self._encode, torch.stack([images[i] for i in rows]))
-            latents |= zip(rows, batches.run(len(rows), encode), strict=True)
+            group = torch.stack([images[row] for row in rows])
+            group_latents = batcher.run(len(rows), functools.partial(self._encode_batch, group))
+            latents.update(zip(rows, group_latents, strict=True))
         return [
-            Sample(id=_image_id(prompt, image), prompt=prompt, seed=0, image=image, latents=latents[i])
-            for i, (prompt, image) in enumerate(zip(prompts, images, strict=True))
+            Sample(id=_make_sample_id(prompt, image), prompt=prompt, seed=0, image=image, latents=latents[row])
+            for row, (prompt, image) in enumerate(zip(prompts, images, strict=True))
         ]
 
     @torch.no_grad()
-    def _encode(self, images: torch.Tensor, rows: slice) -> list[torch.Tensor]:
-        """The latents of some rows of `images`, uint8 [B, 3, H, W]."""
-        height, width = images.shape[-2:]
-        if self._of_pixels:
-            if (height, width) not in self.sizes:
-                raise _refusal((height, width), "it has one size")
-            pixels = images[rows].div(127.5).sub(1)
-            return [*(pixels.mean(1, keepdim=True) if self._replayed.denoiser.config.in_channels == 1 else pixels)]
-        vae, layout = self._pipeline.vae, self._layout((height, width))
-        dtype = vae.dtype
-        finest = torch.float32 if can_overflow(vae) else layout.dtype
-        pixels = images[rows].to(self._replayed.device, finest).div(127.5).sub(1)
-        if vae.config.get("in_channels") == 4:  # the last one is opacity
-            pixels = torch.cat([pixels, torch.ones_like(pixels[:, :1])], 1)
-        if len(layout.decoded_shape) == 4:  # a VAE of videos
-            pixels = pixels[:, :, None]
-        if finest != dtype:  # some families decode, and so encode, in a finer precision than they keep
-            vae.to(finest)
-        encoded = vae.encode(pixels)
-        if finest != dtype:
-            vae.to(dtype)
-        means = encoded.latent_dist.mean if hasattr(encoded, "latent_dist") else encoded[0]
-        if means.shape[1:] != layout.decoded_shape:
-            raise _refusal((height, width), "its latents have another size")
-        return [layout.denoised(mean) for mean in means]
+    def _encode_batch(self, images: torch.Tensor, batch: slice) -> list[torch.Tensor]:
+        """Return the latents of a slice of `images`, which are uint8 [N, 3, H, W]."""
+        if self._is_pixel_space:
+            return self._normalize_pixels(images[batch])
+        return self._encode_with_vae(images[batch])
 
-    def _layout(self, size: Size | None = None) -> LatentLayout:
-        """The layout of the latents of images of this size, or of the size that the pipeline makes."""
+    def _normalize_pixels(self, images: torch.Tensor) -> list[torch.Tensor]:
+        height, width = images.shape[-2:]
+        if (height, width) not in self.sizes:
+            raise _make_size_error((height, width), "it has one size")
+        pixels = images.div(127.5).sub(1)
+        if self._runner.denoiser.config.in_channels == 1:  # a grayscale model
+            pixels = pixels.mean(1, keepdim=True)
+        return list(pixels)
+
+    def _encode_with_vae(self, images: torch.Tensor) -> list[torch.Tensor]:
+        height, width = images.shape[-2:]
+        vae = self._pipeline.vae
+        layout = self._get_layout((height, width))
+        # Some families (SDXL) decode in a higher precision than they store the VAE in. Encode in that precision too.
+        storage_dtype = vae.dtype
+        compute_dtype = torch.float32 if can_overflow(vae) else layout.dtype
+        pixels = images.to(self._runner.device, compute_dtype).div(127.5).sub(1)
+        if vae.config.get("in_channels") == 4:  # an alpha channel (Qwen-Image 2.1)
+            pixels = torch.cat([pixels, torch.ones_like(pixels[:, :1])], 1)
+        if len(layout.vae_shape) == 4:  # a video VAE (Qwen-Image) needs a time axis
+            pixels = pixels[:, :, None]
+        if compute_dtype != storage_dtype:
+            vae.to(compute_dtype)
+        output = vae.encode(pixels)
+        if compute_dtype != storage_dtype:
+            vae.to(storage_dtype)
+        # The autoencoders of Sana and Kandinsky 3 return latents instead of a distribution.
+        means = output.latent_dist.mean if hasattr(output, "latent_dist") else output[0]
+        if means.shape[1:] != layout.vae_shape:
+            raise _make_size_error((height, width), "its latents have another size")
+        return [layout.to_denoiser_latents(mean) for mean in means]
+
+    def _get_layout(self, size: Size | None = None) -> LatentLayout:
+        """Return the latent layout for images of this size, or of the configured size. It is probed once."""
         if size not in self._layouts:
             try:
-                shape, decoded = self._probe_layout(size)
+                shape, vae_input = self._probe_layout(size)
             except ValueError as error:
-                raise _refusal(size, " ".join(str(error).split())) from error
-            self._layouts[size] = LatentLayout(shape, decoded)  # its errors have nothing to do with the size
+                raise _make_size_error(size, " ".join(str(error).split())) from error
+            # Outside the `try`, because its errors are not about the size.
+            self._layouts[size] = LatentLayout(shape, vae_input)
         return self._layouts[size]
 
     def _probe_layout(self, size: Size | None) -> tuple[torch.Size, torch.Tensor]:
-        """Return the shape of the denoised latents, and what the VAE receives for numbered ones."""
-        numbering = IndexScheduler(self._pipeline.scheduler, torch.ones(1))
+        """Return the shape of the denoiser's latents, and what the VAE receives for the probe latents."""
+        scheduler = ConstantScheduler(self._pipeline.scheduler, LatentLayout.make_probe_latents)
         with (
             torch.no_grad(),
-            self._replayed.use_size(size or ()),
-            self._replayed.pause_counting(),
-            self._replayed.replay_prompts(),
-            decoding(self._pipeline, numbering) as given,
+            self._runner.use_size(size or ()),
+            self._runner.pause_counting(),
+            self._runner.patch_pipeline(),
+            use_scheduler(self._pipeline, scheduler),
+            _capture_decoder_input(self._pipeline.vae) as vae_inputs,
         ):
+            prompts = self._runner.make_empty_prompts(LatentLayout.NUM_PROBES)
             self._pipeline(
                 num_inference_steps=1,
-                generator=torch.Generator(),  # torch's own is left as it is
-                **self._replayed.arguments(self._replayed.make_empty_prompts(LatentLayout.ROWS), 1.0),
+                generator=torch.Generator(),  # leaves the global generator untouched
+                **self._runner.arguments(prompts, 1.0),
             )
-        return numbering.shape, given[0]
+        return scheduler.latent_shape, vae_inputs[0]
 
 
-def _image_id(prompt: Prompt, image: torch.Tensor) -> str:
-    return f"data-{hashlib.sha256(image.numpy().tobytes() + prompt.id.encode()).hexdigest()[:16]}"
+def _make_sample_id(prompt: Prompt, image: torch.Tensor) -> str:
+    digest = hashlib.sha256(image.numpy().tobytes() + prompt.id.encode()).hexdigest()
+    return f"data-{digest[:16]}"
 
 
-def _refusal(size: Size | None, reason: str) -> ConfigError:
-    what = "images" if size is None else f"images of {size[1]}x{size[0]} pixels"
+def _make_size_error(size: Size | None, reason: str) -> ConfigError:
+    images = "images" if size is None else f"images of {size[1]}x{size[0]} pixels"
     return ConfigError(
-        f"the pipeline cannot generate {what} ({reason}): change model.width and model.height, or sampling.sizes, or "
+        f"the pipeline cannot generate {images} ({reason}): change model.width and model.height, or sampling.sizes, or "
         "remove data.aspect_ratio_buckets"
     )
 
 
-# -- how a pipeline lays out its latents -------------------------------------------------------------------------------
+@contextmanager
+def _capture_decoder_input(vae: AutoencoderKL) -> Iterator[list[torch.Tensor]]:
+    """End a pipeline call inside the context at `vae.decode`. Yields a list that then holds the latents."""
+    inputs: list[torch.Tensor] = []
+    dtype = vae.dtype
+
+    def decode(latents: torch.Tensor, *_, **__) -> None:
+        inputs.append(latents)
+        raise StopPipeline
+
+    try:
+        with patch_attribute(vae, "decode", decode):
+            yield inputs
+    except StopPipeline:
+        pass
+    finally:
+        vae.to(dtype)  # undo an upcast, as the pipeline would have done after decoding
 
 
 class LatentLayout:
-    """Where each denoised value goes in the latents that the VAE decodes, and how it is scaled and shifted.
+    """The mapping between the latents that a family denoises and those that its VAE decodes.
 
-    Families pack their latents, standardize them by channel, or add a time axis. The pipeline reveals its layout by
-    decoding numbered latents: zeros, a constant, and the digits of each value's position.
+    Families pack their latents, standardize them by channel, or add a time axis. Each of these permutes, scales or
+    shifts the values. The mapping is measured by letting the pipeline decode the latents of `make_probe_latents`.
+
+    Args:
+        shape: the shape of the denoiser's latents, without the batch axis.
+        vae_input: what the VAE receives for the probe latents, [NUM_PROBES, ...].
+
+    Raises:
+        ConfigError: the mapping is not a permutation with a scale and a shift for each value.
     """
 
     # Scaling and shifting in bf16 round twice, by up to 1/256 each, and so does the measurement of the scale. A digit
-    # below 16 is then off by at most 1/4. Six digits number 16 million positions.
+    # below 16 is then off by at most 1/4. Six digits can index 16 million positions.
     BASE = 16
     DIGITS = 6
-    ROWS = 2 + DIGITS
+    NUM_PROBES = 2 + DIGITS
 
     @classmethod
-    def numbered(cls, shape: torch.Size) -> torch.Tensor:
-        """Zeros, `BASE` and the digits of each position, [ROWS, *shape]."""
+    def make_probe_latents(cls, shape: torch.Size) -> torch.Tensor:
+        """Create the latents that reveal a layout.
+
+        Args:
+            shape: the shape of the denoiser's latents, without the batch axis.
+
+        Returns:
+            Float32 [NUM_PROBES, *shape]: zeros for the shift, a constant for the scale, and then each digit of the
+            position of every value.
+        """
         positions = torch.arange(shape.numel())
-        digits = [positions // cls.BASE**i % cls.BASE for i in range(cls.DIGITS)]
+        zeros = torch.zeros_like(positions)
         # With ones, the rounding of the shift would be a large part of the measured scale.
         constant = torch.full_like(positions, cls.BASE)
-        return torch.stack([torch.zeros_like(positions), constant, *digits]).float().view(-1, *shape)
+        digits = [positions // cls.BASE**power % cls.BASE for power in range(cls.DIGITS)]
+        return torch.stack([zeros, constant, *digits]).float().view(-1, *shape)
 
-    def __init__(self, shape: torch.Size, decoded: torch.Tensor):
-        """`decoded` are the latents that reach the VAE, [ROWS, ...], for numbered latents of `shape`."""
-        zeros, constant, *digits = decoded.float().cpu()
-        self.shape, self.decoded_shape = shape, zeros.shape
-        self.dtype = decoded.dtype
+    def __init__(self, shape: torch.Size, vae_input: torch.Tensor):
+        zeros, constant, *digits = vae_input.float().cpu()
+        self.shape = shape
+        self.vae_shape = zeros.shape
+        """The shape of the VAE's latents, without the batch axis."""
+        self.dtype = vae_input.dtype
         """The dtype that the pipeline decodes in. Some VAEs overflow in fp16."""
         self._shift = zeros
         self._scale = (constant - zeros) / self.BASE
-        self._positions = sum(
-            (((row - self._shift) / self._scale).round().long() * self.BASE**i for i, row in enumerate(digits)),
-            start=torch.zeros(zeros.shape, dtype=torch.long),
-        ).flatten()
+        positions = torch.zeros(zeros.shape, dtype=torch.long)
+        for power, scaled_digit in enumerate(digits):
+            digit = ((scaled_digit - self._shift) / self._scale).round().long()
+            positions += digit * self.BASE**power
+        self._positions = positions.flatten()
         if not torch.equal(self._positions.sort().values, torch.arange(shape.numel())):
             raise ConfigError(
                 "your own images cannot be used: this pipeline does not decode its latents value by value"
             )
 
-    def denoised(self, encoded: torch.Tensor) -> torch.Tensor:
-        """Turn the VAE's encoding of an image into the latents that the family denoises, float32 on the CPU."""
+    def to_denoiser_latents(self, vae_latents: torch.Tensor) -> torch.Tensor:
+        """Convert the VAE's encoding of one image to the latents that the family denoises.
+
+        Args:
+            vae_latents: the encoding, in the shape `vae_shape`.
+
+        Returns:
+            The latents in the shape `shape`, float32, on the CPU.
+        """
+        values = (vae_latents.float().cpu() - self._shift) / self._scale
         latents = torch.empty(self.shape.numel())
-        latents[self._positions] = ((encoded.float().cpu() - self._shift) / self._scale).flatten()
+        latents[self._positions] = values.flatten()
         return latents.view(self.shape)
-
-
-class IndexScheduler(SingleStepScheduler):
-    """A scheduler whose one step returns numbered latents, whatever the model predicts."""
-
-    def step(self, model_output, timestep, sample, **_):
-        self.shape = sample.shape[1:]
-        numbered = LatentLayout.numbered(self.shape).to(sample)
-        return StepOutput(numbered, numbered)
-
-
-@contextmanager
-def decoding(pipeline: DiffusionPipeline, scheduler: SingleStepScheduler) -> Iterator[list[torch.Tensor]]:
-    """While open, a call of the pipeline denoises with `scheduler` and ends at the VAE. The latents to decode are then
-    in the list that this yields."""
-    given: list[torch.Tensor] = []
-    dtype = pipeline.vae.dtype
-
-    def decode(latents: torch.Tensor, *_, **__) -> None:
-        given.append(latents)
-        raise StopPipeline
-
-    try:
-        with use_scheduler(pipeline, scheduler), patch_attribute(pipeline.vae, "decode", decode):
-            yield given
-    except StopPipeline:
-        pass
-    finally:
-        pipeline.vae.to(dtype)  # as the pipeline does after decoding

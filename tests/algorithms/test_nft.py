@@ -178,7 +178,7 @@ def test_of_real_pipelines_the_loss_at_the_start_is_the_error_of_the_clean_laten
     examples = [Example(sample=s, weight=w) for s, w in zip(samples, (5.0, 0.0), strict=True)]
     batch = Batch(examples=examples, weight_B=torch.tensor([5.0, 0.0]), noise=noise)
     loss_B, metrics = Nft().loss(policy, batch)
-    x0, x_t, t_B, _ = policy._noised(samples, noise)
+    x0, x_t, t_B, _ = policy._add_noise(samples, noise)
     with torch.no_grad():
         off = policy.schedule.x0(policy.runner.predict(x_t, t_B, [s.prompt for s in samples]), x_t, t_B) - x0
     expected_B = 5 * off.square().flatten(1).mean(1) / off.abs().flatten(1).mean(1)

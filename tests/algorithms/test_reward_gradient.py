@@ -41,7 +41,7 @@ def policy_of(
         trajectory_steps=trajectory_steps,
         guidance_scale=guidance,
     )
-    policy.check_rollout()
+    policy.prepare_rollout()
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
         for parameter in policy.parameters():

@@ -299,7 +299,7 @@ def test_rewards_may_be_names_with_weights(pipe):
         (lambda pipe: raftdiff.best_of(pipe, "clp"), "unknown reward 'clp'; did you mean 'clip'?"),
         (lambda pipe: raftdiff.best_of(pipe, {}), "no reward has a weight other than 0"),
         (lambda pipe: raftdiff.best_of(pipe, 3), "3 is neither a registered name, nor a callable, nor a Reward"),
-        (lambda pipe: BestOfNPipeline(pipe, "clip", 8), "'clip' is no Reward; raftdiff.best_of takes names"),
+        (lambda pipe: BestOfNPipeline(pipe, "clip", 8), "raftdiff.best_of"),
         (lambda pipe: raftdiff.best_of(pipe, redness)(), "give `prompt`, not its embeddings"),
         (lambda pipe: raftdiff.best_of(pipe, redness)("a", latents=torch.zeros(1)), "give a `generator` instead"),
         (lambda pipe: raftdiff.best_of(pipe, redness)("a", output_type="latent"), "output_type 'pil', 'np' or 'pt'"),

@@ -36,13 +36,13 @@ import raftdiff
 from raftdiff.config.sections import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Sample, TrainingNoise
-from raftdiff.pipelines.diffusion.patches import SingleStepScheduler
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.prompts.arguments import EMPTY_PROMPT, UnconditionalPrompt
 from raftdiff.pipelines.diffusion.prompts.ragged import RaggedBatchError, run_by_shape
 from raftdiff.pipelines.diffusion.prompts.record import PromptCache
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
+from raftdiff.pipelines.diffusion.scheduler_patches import SingleStepScheduler
 from raftdiff.pipelines.diffusion.user_images import LatentLayout
 from raftdiff.pipelines.lora.apply import attach_lora, remove_policy_lora
 from raftdiff.pipelines.lora.lora import list_adapters
@@ -700,11 +700,11 @@ def test_pictures_encoded_at_once_are_as_those_encoded_alone_and_go_by_the_batch
 
 
 def test_numbered_latents_show_how_they_are_laid_out():
-    numbered = LatentLayout.numbered(torch.Size([2, 3]))
+    numbered = LatentLayout.make_probe_latents(torch.Size([2, 3]))
     decoded = 2.0 * numbered.flip(-1).transpose(1, 2) + 5.0  # turned, transposed, scaled and shifted
     layout = LatentLayout(torch.Size([2, 3]), decoded)
     latents = torch.tensor([[1.0, 2.0, 3.0], [4.0, 5.0, 6.0]])
-    assert torch.equal(layout.denoised(2.0 * latents.flip(-1).T + 5.0), latents)
+    assert torch.equal(layout.to_denoiser_latents(2.0 * latents.flip(-1).T + 5.0), latents)
     with pytest.raises(ConfigError, match="value by value"):
         LatentLayout(torch.Size([2, 3]), decoded.roll(1, 2) + decoded)
 
@@ -796,7 +796,7 @@ def timesteps_of(policy: DiffusionPolicy) -> list[float]:
     """All timesteps that training takes, in rising order."""
     torch.manual_seed(0)
     before, scheduler = torch.get_rng_state(), policy.pipeline.scheduler
-    t_N = policy._timesteps(torch.linspace(0, 0.999, 50), ())
+    t_N = policy._get_timesteps(torch.linspace(0, 0.999, 50), ())
     assert torch.equal(torch.get_rng_state(), before) and policy.pipeline.scheduler is scheduler
     assert policy.passes == 0
     return t_N.unique().tolist()

@@ -26,9 +26,9 @@ from raftdiff.data.prompts import save_prompts
 from raftdiff.functional.losses import dpo_loss
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
-from raftdiff.pipelines.diffusion.patches import StepOutput
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.prompts.arguments import UnconditionalPrompt
+from raftdiff.pipelines.diffusion.scheduler_patches import StepOutput
 from raftdiff.reward_models.function import FunctionReward
 from support import tiny_models
 from support.families import (
@@ -295,7 +295,7 @@ def test_models_that_say_that_they_are_distilled_train_at_the_timesteps_of_sampl
         visited = sorted({round(t.item()) for _, t, _ in scheduler_inputs(stock, family, 1.0)})
         samples, noise = make_batch(policy, family)
         noise = TrainingNoise(eps=noise.eps, quantile_B=torch.tensor([0.0, 0.49, 0.51]), dropped_B=noise.dropped_B)
-        _, _, t_B, _ = policy._noised(samples, noise)
+        _, _, t_B, _ = policy._add_noise(samples, noise)
         assert t_B.tolist() == pytest.approx([visited[0], visited[0], visited[1]], abs=0.5)
 
 

@@ -68,9 +68,9 @@ def test_a_plain_model_that_inpaints_keeps_the_picture_and_has_no_steps_of_its_o
     samples = policy.sample(prompts, SEEDS)
     [own] = policy.encode_outputs(prompts[:1], [read_input_image(prompts[0].input_images["image"][0])])
     torch.testing.assert_close(samples[0].latents[..., :4], own.latents[..., :4], atol=1e-4, rtol=0)
-    with pytest.raises(ConfigError, match="puts the picture back after each step where the mask is black"):
+    with pytest.raises(ConfigError, match="policy gradients"):
         policy.sample(prompts, SEEDS, noise_level=0.7)
-    with pytest.raises(ConfigError, match=r"none can be taken later \(sampling.pruning\)"):
+    with pytest.raises(ConfigError, match=r"sampling\.pruning"):
         policy.sample_best(prompts, SEEDS, pruning=[PruningStage(after=1, keep=1)], rank=lambda previews: [0.0] * 3)
 
 

@@ -45,10 +45,10 @@ def test_qwen_image_encodes_user_images_in_bf16(first_channel):
 def test_layout_of_full_size_latents_is_found_in_16_bits(vae_class, dtype):
     mean, std = (torch.tensor(values).view(16, 1, 1).to(dtype) for values in get_published_statistics(vae_class))
     shape = torch.Size([16, 128, 128])
-    decoded = LatentLayout.numbered(shape).to(dtype) / (1 / std) + mean
+    decoded = LatentLayout.make_probe_latents(shape).to(dtype) / (1 / std) + mean
     latents = torch.randn(shape, generator=torch.Generator().manual_seed(0))
 
-    found = LatentLayout(shape, decoded).denoised(latents * std + mean)
+    found = LatentLayout(shape, decoded).to_denoiser_latents(latents * std + mean)
 
     torch.testing.assert_close(found, latents, atol=1e-5, rtol=2 * torch.finfo(dtype).eps)
 

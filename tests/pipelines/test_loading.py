@@ -605,7 +605,7 @@ def test_a_scheduler_whose_package_is_absent_is_named_with_it():
 @pytest.mark.parametrize(
     ("name", "steps", "found"),
     [
-        ("HeunDiscreteScheduler", 10, r"latents of \d+\.\d times their spread"),
+        ("HeunDiscreteScheduler", 10, r"latents of \d+\.\d times the expected std"),
         ("KDPM2AncestralDiscreteScheduler", 2, ".*"),  # it depends on rounding whether they are numbers
         ("PNDMScheduler", 2, "no latents"),
     ],

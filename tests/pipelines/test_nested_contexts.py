@@ -7,7 +7,7 @@ import torch
 
 from raftdiff.config.sections import AdapterConfig
 from raftdiff.loop.rounds import evaluate_run, run_rounds
-from raftdiff.pipelines.diffusion.patches import record_steps
+from raftdiff.pipelines.diffusion.scheduler_patches import record_steps
 from support.families import make_batch, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import tiny_pipeline

@@ -119,7 +119,7 @@ def test_min_snr_and_the_exact_weights_exclude_each_other():
 
 
 def test_min_snr_is_refused_for_flow_matching():
-    with pytest.raises(ConfigError, match="snr_gamma .* matches flows: leave it out"):
+    with pytest.raises(ConfigError, match=r"training\.snr_gamma"):
         DiffusionPolicy(tiny_models.FAMILIES["sd3"](), AdapterConfig(rank=2), snr_gamma=5.0)
 
 

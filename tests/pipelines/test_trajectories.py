@@ -230,9 +230,9 @@ def test_the_divergence_of_a_step_is_that_of_its_two_gaussians(family: str):
     samples = sampled(policy, family)
     log_prob_B1, kl_B1 = policy.log_prob_and_kl(samples, [1] * 3)
     torch.testing.assert_close(log_prob_B1, policy.log_prob(samples, [1] * 3))
-    _, mean, deviation = policy._gaussian(samples, [1] * 3)
+    _, mean, deviation = policy._step_distribution(samples, [1] * 3)
     with policy.reference():
-        _, base, _ = policy._gaussian(samples, [1] * 3)
+        _, base, _ = policy._step_distribution(samples, [1] * 3)
     expected = ((mean - base).square() / (2 * deviation.square())).flatten(1).mean(1)
     torch.testing.assert_close(kl_B1.squeeze(1), expected, atol=1e-7, rtol=1e-4)
     assert (kl_B1 > 0).all() and kl_B1.requires_grad
@@ -451,11 +451,11 @@ def test_the_drift_of_a_step_is_its_divergence_from_the_step_that_was_sampled(fa
     samples = sampled(policy, family)
     log_prob_B1, drift_B1, std_B1 = policy.log_prob_and_drift(samples, [0, 1, 2])
     assert drift_B1.max() < 1e-6 and drift_B1.shape == log_prob_B1.shape == std_B1.shape == (3, 1)
-    _, old_mean, std = policy._gaussian(samples, [0, 1, 2])
+    _, old_mean, std = policy._step_distribution(samples, [0, 1, 2])
     for p in policy.parameters():
         p.data *= 1.5
     log_prob_B1, drift_B1, _ = policy.log_prob_and_drift(samples, [0, 1, 2])
-    _, mean, _ = policy._gaussian(samples, [0, 1, 2])
+    _, mean, _ = policy._step_distribution(samples, [0, 1, 2])
     torch.testing.assert_close(drift_B1[:, 0], gaussian_kl(mean, old_mean, std), rtol=1e-2, atol=1e-7)
     assert drift_B1.min() > 1e-6
     torch.testing.assert_close(log_prob_B1, policy.log_prob(samples, [0, 1, 2]))

@@ -169,7 +169,7 @@ def test_what_videos_cannot_do_is_refused_in_one_line(tmp_path):
             build(tiny_config(tmp_path, model=model, data={"path": str(tmp_path)}), pipeline=pipeline, rewards=rewards)
         )
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and rewards have gradients of images only"):
-        policy_of("ltx").check_rollout()
+        policy_of("ltx").prepare_rollout()
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and this returns images"):
         BestOfNPipeline(pipeline, rewards["redness"], n=2, batch_size=1)
     two = video_pipeline("wan")

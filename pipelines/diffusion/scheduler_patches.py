@@ -1,0 +1,651 @@
+"""Everything that intercepts or replaces the scheduler of a pipeline.
+
+A pipeline's denoising loop calls `scheduler.set_timesteps` once and `scheduler.step` after each prediction. These two
+methods are therefore enough to control the loop of any family.
+
+Three interceptors wrap the real scheduler:
+
+* `record_steps` records predictions and final latents in sampling. With a `TrajectoryRecorder`, it takes Gaussian steps
+  for policy gradients.
+* `TruncatedBackprop` enables gradients in the last steps, for reward backpropagation.
+* `PartialDenoiser` runs a range of the steps, for previews and pruning.
+
+`SingleStepScheduler` replaces the scheduler, for one training prediction. `ConstantScheduler` is a variant for probing
+the latent layout. `capture_timesteps` ends a call before its first step.
+
+Image-to-image and inpainting pipelines (SD, SDXL, SD 3, Flux, Qwen-Image and others) skip the first timesteps in their
+`get_timesteps` method, so that is patched too wherever a pipeline has it.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from diffusers import DiffusionPipeline, SchedulerMixin
+
+from raftdiff.config.sections import TrajectorySampler
+from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.types import NoiseLevel, Prompt, Sample, Trajectory
+from raftdiff.functional.losses import mean_square
+
+from .patches import StopPipeline, patch_attribute
+from .schedule import NoiseSchedule, append_dims, gaussian_log_prob, scale_model_input
+
+
+class StepOutput(NamedTuple):
+    """The result of a scheduler's `step`. Pipelines read it as a tuple or by attribute."""
+
+    prev_sample: torch.Tensor
+    denoised: torch.Tensor
+
+
+def _get_prev_sample(output: Any) -> torch.Tensor:
+    """Return the latents in the result of a scheduler's `step`, with or without `return_dict`."""
+    return output[0] if isinstance(output, tuple) else output.prev_sample
+
+
+def _with_signature(original: Callable[..., Any], replacement: Callable[..., Any]) -> Callable[..., Any]:
+    """Give `replacement` the signature of `original`, because pipelines inspect it to choose their arguments."""
+    # `wraps` sets attributes, which a `partial` accepts and a bound method does not.
+    return functools.wraps(original)(functools.partial(replacement))
+
+
+def _patch_get_timesteps(pipeline: DiffusionPipeline, replacement: Callable[..., Any]) -> AbstractContextManager[None]:
+    """Return a context manager that replaces `get_timesteps`, if the pipeline has it (image-to-image, inpainting)."""
+    if getattr(pipeline, "get_timesteps", None) is None:
+        return nullcontext()
+    return patch_attribute(pipeline, "get_timesteps", replacement)
+
+
+# -- replacing the scheduler -------------------------------------------------------------------------------------------
+
+
+class SingleStepScheduler:
+    """A scheduler proxy that runs the pipeline's loop once, with a timestep for each row, and keeps the model output.
+
+    Attributes that are not defined here are those of the real scheduler.
+
+    Args:
+        scheduler: the pipeline's scheduler.
+        t_B: the timestep of each row, [B]; or one for all rows, [1]. If empty, the loop does not run.
+    """
+
+    order = 1
+    init_noise_sigma = 1.0
+    num_inference_steps = 1
+
+    def __init__(self, scheduler, t_B: torch.Tensor):
+        self._scheduler = scheduler
+        self._t_B = t_B
+        self.config = scheduler.config
+        self.model_output: torch.Tensor | None = None
+        """What the pipeline passed to `step`, [B, ...], with its autograd graph."""
+
+    def set_timesteps(self, num_inference_steps=None, device=None, timesteps=None, sigmas=None, mu=None, **_):
+        """Set the only timestep on `device`, and ignore all other arguments. See `DDIMScheduler.set_timesteps`."""
+        t_B = self._t_B.to(device)
+        # The loop gets either a whole batch of timesteps, or a scalar as from any other scheduler.
+        self.timesteps = t_B[None] if len(t_B) > 1 else t_B
+        self.sigmas = torch.ones(2)
+
+    def get_timesteps(self, *_, **__):
+        """Replace the pipeline's `get_timesteps`, which would skip the only step if `strength` is below 1.
+
+        Args:
+            *_: ignored.
+            **__: ignored.
+
+        Returns:
+            The timesteps, and the number of steps, which is 1.
+        """
+        if self.timesteps.dim() > 1:
+            return _BatchedTimesteps(self.timesteps), 1
+        return self.timesteps, 1
+
+    def set_begin_index(self, *_):
+        """Do nothing, because there is only one step. See `EulerDiscreteScheduler.set_begin_index`."""
+
+    def add_noise(self, sample, noise=None, timestep=None):
+        """Return `sample` unchanged: `override_latents` replaces the result. See `DDIMScheduler.add_noise`."""
+        return sample
+
+    scale_noise = add_noise  # its name in flow-matching schedulers
+
+    def scale_model_input(self, sample, timestep=None):
+        """Return `sample` unchanged: it is already scaled as in training. See `DDIMScheduler.scale_model_input`."""
+        return sample
+
+    def step(self, model_output, timestep, sample, **_):
+        """Keep the model output, and return the latents unchanged. See `DDIMScheduler.step`."""
+        self.model_output = model_output
+        return StepOutput(sample, sample)
+
+    def __getattr__(self, name):
+        """Forward all other attributes to the real scheduler."""
+        return getattr(self._scheduler, name)
+
+
+class _BatchedTimesteps(list):
+    """The timesteps of a loop with one iteration, whose timestep has a value for each row.
+
+    Any slice returns only the value of the first row, because pipelines repeat `timesteps[:1]` for all rows when they
+    add noise to an input image.
+    """
+
+    def __getitem__(self, index):
+        if isinstance(index, slice):
+            return super().__getitem__(0)[:1]
+        return super().__getitem__(index)
+
+
+class ConstantScheduler(SingleStepScheduler):
+    """A single-step scheduler whose step returns given latents, whatever the model predicts.
+
+    Args:
+        scheduler: the pipeline's scheduler.
+        make_latents: returns the latents, [B, *shape], for the shape of one row.
+    """
+
+    def __init__(self, scheduler, make_latents: Callable[[torch.Size], torch.Tensor]):
+        super().__init__(scheduler, torch.ones(1))
+        self._make_latents = make_latents
+
+    def step(self, model_output, timestep, sample, **_):
+        """Return the given latents, and keep the shape of one row in `latent_shape`. See `DDIMScheduler.step`."""
+        self.latent_shape = sample.shape[1:]
+        latents = self._make_latents(self.latent_shape).to(sample)
+        return StepOutput(latents, latents)
+
+
+@contextmanager
+def use_scheduler(pipeline: DiffusionPipeline, scheduler: SchedulerMixin) -> Iterator[None]:
+    """Replace the scheduler of a pipeline inside the context.
+
+    Args:
+        pipeline: the pipeline to patch.
+        scheduler: the replacement. A `SingleStepScheduler` also replaces the pipeline's `get_timesteps`.
+    """
+    original = pipeline.scheduler
+    pipeline.scheduler = scheduler
+    timesteps_patch: AbstractContextManager[None] = nullcontext()
+    if isinstance(scheduler, SingleStepScheduler):
+        timesteps_patch = _patch_get_timesteps(pipeline, scheduler.get_timesteps)
+    try:
+        with timesteps_patch:
+            yield
+    finally:
+        pipeline.scheduler = original
+
+
+@contextmanager
+def capture_timesteps(pipeline: DiffusionPipeline) -> Iterator[SchedulerMixin]:
+    """End a pipeline call inside the context as soon as it has set its timesteps.
+
+    Args:
+        pipeline: the pipeline to patch. Its scheduler is not modified.
+
+    Yields:
+        A copy of the scheduler, on which the call sets the timesteps.
+    """
+    scheduler = copy.deepcopy(pipeline.scheduler)
+    original_get_timesteps: Any = getattr(pipeline, "get_timesteps", None)  # image-to-image, inpainting
+
+    @functools.wraps(scheduler.set_timesteps)  # pipelines inspect its signature
+    def set_timesteps(*args, **kwargs):
+        type(scheduler).set_timesteps(scheduler, *args, **kwargs)
+        if original_get_timesteps is None:
+            raise StopPipeline
+
+    def get_timesteps(*args, **kwargs):
+        scheduler.timesteps, _ = original_get_timesteps(*args, **kwargs)
+        raise StopPipeline
+
+    scheduler.set_timesteps = set_timesteps
+    try:
+        with use_scheduler(pipeline, scheduler), _patch_get_timesteps(pipeline, get_timesteps):
+            yield scheduler
+    except StopPipeline:
+        pass
+
+
+# -- recording the steps of sampling -----------------------------------------------------------------------------------
+
+
+class StepLog:
+    """The steps that a scheduler has taken inside `record_steps`."""
+
+    latents: torch.Tensor
+    """The result of the latest step, [B, ...]."""
+
+    def __init__(self) -> None:
+        self.mean_squares: list[torch.Tensor] = []
+        """The mean square of the prediction in each step, float32 [B]."""
+
+    def prediction_norms(self) -> list[float]:
+        """Return the root mean square of each row's predictions over all steps."""
+        return torch.stack(self.mean_squares).mean(0).sqrt().tolist()
+
+
+@contextmanager
+def record_steps(scheduler: SchedulerMixin, recorder: TrajectoryRecorder | None) -> Iterator[StepLog]:
+    """Record the calls of `scheduler.step` inside the context.
+
+    Args:
+        scheduler: the scheduler to patch.
+        recorder: takes the steps instead of the scheduler, if given.
+
+    Yields:
+        The log, which is updated in each step.
+    """
+    log = StepLog()
+    original_step = scheduler.step
+    take_step = original_step if recorder is None else recorder.step
+
+    @functools.wraps(original_step)  # pipelines inspect its signature to see whether it takes a generator
+    def step(model_output, *args, **kwargs):
+        log.mean_squares.append(mean_square(model_output.float()))
+        output = take_step(model_output, *args, **kwargs)
+        log.latents = _get_prev_sample(output)
+        return output
+
+    with patch_attribute(scheduler, "step", step):
+        yield log
+
+
+class TrajectoryRecorder:
+    """A replacement for `scheduler.step` that takes the Gaussian steps of `NoiseSchedule.step` and records them.
+
+    Args:
+        schedule: the model's noise schedule.
+        scheduler: the pipeline's scheduler, which provides the timesteps.
+        noise_level: one level for all steps, or one for each step.
+        sampler: how flow-matching models add noise.
+        generators: a CPU generator for each row, from which the noise of its steps is drawn.
+    """
+
+    def __init__(
+        self,
+        schedule: NoiseSchedule,
+        scheduler: SchedulerMixin,
+        noise_level: NoiseLevel,
+        sampler: TrajectorySampler,
+        generators: Sequence[torch.Generator],
+    ):
+        self._schedule = schedule
+        self._scheduler = scheduler
+        self._noise_level = noise_level
+        self._sampler = sampler
+        self._generators = generators
+        self._states: list[torch.Tensor] = []
+        self._log_probs: list[torch.Tensor] = []
+        self._times: list[float] = []
+
+    def step(self, model_output: torch.Tensor, timestep: torch.Tensor, sample: torch.Tensor, *_, **__) -> StepOutput:
+        """Sample the next latents in fp32, and record them with their log-density. See `DDIMScheduler.step`."""
+        if not self._times:
+            times = self._scheduler.timesteps.tolist()
+            first = times.index(float(timestep))  # image-to-image pipelines skip the first timesteps
+            final_time = 0.0 if self._schedule.flow else -1.0
+            self._times = [*times[first:], final_time]
+            self._states.append(sample.float())
+        index = len(self._log_probs)
+        time, next_time = self._times[index : index + 2]
+        dtype = self._scheduler.timesteps.dtype
+        t_B = torch.full((len(sample),), time, device=sample.device).to(dtype)
+        next_B = torch.full((len(sample),), next_time, device=sample.device).to(dtype)
+        level = self._noise_level if isinstance(self._noise_level, float | int) else self._noise_level[index]
+
+        mean, std = self._schedule.step(model_output, self._states[index], t_B, next_B, level, self._sampler)
+        noise = torch.stack([torch.randn(mean.shape[1:], generator=generator) for generator in self._generators])
+        x_next = mean + std * noise.to(mean.device)
+        self._states.append(x_next)
+        self._log_probs.append(gaussian_log_prob(x_next, mean, std))
+        return StepOutput(x_next.to(sample.dtype), x_next.to(sample.dtype))
+
+    def get_trajectories(self, guidance_scale: float) -> list[Trajectory]:
+        """Return the trajectory of each row, on the CPU.
+
+        Args:
+            guidance_scale: the scale that the pipeline sampled with, which is stored in the trajectories.
+        """
+        level = self._noise_level if isinstance(self._noise_level, float | int) else max(self._noise_level)
+        states_BT = torch.stack(self._states, 1).cpu()
+        log_prob_BT = torch.stack(self._log_probs, 1).cpu()
+        return [
+            Trajectory(
+                states=states_T,
+                times=torch.tensor(self._times),
+                log_prob_T=log_prob_T,
+                noise_level=level,
+                guidance_scale=guidance_scale,
+            )
+            for states_T, log_prob_T in zip(states_BT, log_prob_BT, strict=True)
+        ]
+
+
+def get_trajectory(sample: Sample) -> Trajectory:
+    """Return the trajectory of a sample.
+
+    Args:
+        sample: a sample that was generated with a noise level.
+
+    Raises:
+        DataError: it has no trajectory.
+    """
+    if sample.trajectory is None:
+        raise DataError(f"sample {sample.id} has no trajectory; it was generated without a noise level")
+    return sample.trajectory
+
+
+def redraw_step_noise(sample: Sample, step: int) -> torch.Tensor:
+    """Draw the noise that `TrajectoryRecorder` added in a step again, from the sample's seed.
+
+    Args:
+        sample: a sample with a trajectory.
+        step: the index of the step, from 0.
+
+    Returns:
+        Standard normal noise in the shape of the sample's latents, float32, on the CPU.
+    """
+    generator = torch.Generator().manual_seed(sample.seed)
+    shape = get_trajectory(sample).states.shape[1:]
+    for _ in range(1 + step):  # skip the initial latents and the earlier steps
+        torch.randn(shape, generator=generator)
+    return torch.randn(shape, generator=generator)
+
+
+# -- backpropagation through the last steps ----------------------------------------------------------------------------
+
+
+class DenoiserCall(NamedTuple):
+    """The inputs and the output of one denoiser call, for one row or for a batch."""
+
+    x_t: torch.Tensor
+    """The latents, scaled as the denoiser receives them."""
+    t: torch.Tensor
+    """The timestep."""
+    prediction: torch.Tensor
+    """The model output that the pipeline passes to its scheduler."""
+
+
+class TruncatedBackprop:
+    """An interceptor that enables gradients in the last steps of sampling, and records the first of these in each row.
+
+    It switches PyTorch's grad mode between steps, so call the pipeline inside `torch.no_grad()`, which restores it.
+
+    Args:
+        scheduler: the pipeline's scheduler. The attribute `scheduler` is a patched copy.
+        steps: the number of sampling steps. For schedulers that call the model twice in a step, the same fraction of
+            the calls has gradients.
+        last_B: the number of steps with gradients for each row, from 1 to `steps`, [B].
+        record_only: record the calls at which gradients would start, but never enable them.
+        stop_early: raise `StopPipeline` once that call is recorded for every row.
+    """
+
+    def __init__(
+        self,
+        scheduler: SchedulerMixin,
+        steps: int,
+        last_B: torch.Tensor,
+        *,
+        record_only: bool = False,
+        stop_early: bool = False,
+    ):
+        self.scheduler = copy.deepcopy(scheduler)
+        self.latents = torch.empty(0)
+        """The result of the latest step, [B, ...]."""
+        self.is_multistep = not stop_early and int(last_B.max()) > 1
+        """Whether the gradient of a row may pass through more than one step."""
+        self._grad_fraction_B = last_B / steps
+        self._record_only = record_only
+        self._stop_early = stop_early
+        self._first_calls: dict[int, DenoiserCall] = {}  # by row
+        self._original_set_timesteps = self.scheduler.set_timesteps
+        self._original_step = self.scheduler.step
+        self.scheduler.set_timesteps = _with_signature(self._original_set_timesteps, self._set_timesteps)
+        self.scheduler.step = _with_signature(self._original_step, self._step)
+
+    @property
+    def first_call(self) -> DenoiserCall:
+        """The denoiser call at which the gradients of each row start, stacked to [B, ...]."""
+        calls = [self._first_calls[row] for row in range(len(self._grad_fraction_B))]
+        return DenoiserCall(
+            x_t=torch.stack([call.x_t for call in calls]),
+            t=torch.stack([call.t for call in calls]),
+            prediction=torch.stack([call.prediction for call in calls]),
+        )
+
+    @contextmanager
+    def patch_pipeline(self, pipeline: DiffusionPipeline) -> Iterator[None]:
+        """Make a pipeline sample with the patched scheduler inside the context.
+
+        Args:
+            pipeline: the pipeline to patch. If it skips the first steps, gradients start no earlier than it does.
+        """
+        original_get_timesteps: Any = getattr(pipeline, "get_timesteps", None)  # image-to-image, inpainting
+
+        def get_timesteps(*args: object, **kwargs: object) -> object:
+            output = original_get_timesteps(*args, **kwargs)
+            self._step_index = len(self.scheduler.timesteps) - len(output[0])
+            self._first_index_B.clamp_(min=self._step_index)
+            self._update_grad_mode()
+            return output
+
+        with use_scheduler(pipeline, self.scheduler), _patch_get_timesteps(pipeline, get_timesteps):
+            yield
+
+    def _set_timesteps(self, *args: object, **kwargs: object) -> None:
+        self._original_set_timesteps(*args, **kwargs)
+        num_calls = len(self.scheduler.timesteps)
+        num_grad_calls_B = (self._grad_fraction_B * num_calls).round().clamp(min=1).long()
+        self._first_index_B = num_calls - num_grad_calls_B
+        self._step_index = 0
+        self._update_grad_mode()
+
+    def _update_grad_mode(self) -> None:
+        """Enable gradients if any row needs them in the next step."""
+        torch.set_grad_enabled(not self._record_only and self._step_index >= int(self._first_index_B.min()))
+
+    def _step(
+        self, prediction: torch.Tensor, timestep: object, sample: torch.Tensor, *args: object, **kwargs: object
+    ) -> object:
+        model_input = scale_model_input(self.scheduler, sample, timestep)
+        starting_rows = (self._first_index_B == self._step_index).nonzero().flatten().tolist()
+        for row in starting_rows:
+            t = torch.as_tensor(timestep, device=sample.device)
+            self._first_calls[row] = DenoiserCall(model_input[row].detach(), t, prediction[row])
+        if self._stop_early and len(self._first_calls) == len(self._first_index_B):
+            raise StopPipeline
+
+        # Detach the prediction rather than the result, because multistep schedulers keep predictions for later steps.
+        started_B = self._first_index_B <= self._step_index
+        if torch.is_grad_enabled() and not started_B.all():
+            started = append_dims(started_B.to(sample.device), prediction)
+            prediction = torch.where(started, prediction, prediction.detach())
+        output = self._original_step(prediction, timestep, sample, *args, **kwargs)
+        self.latents = _get_prev_sample(output)
+        self._step_index += 1
+        self._update_grad_mode()
+        return output
+
+
+# -- running a range of the steps --------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, kw_only=True)
+class DenoisingState:
+    """Everything that is needed to resume the denoising of one image."""
+
+    prompt: Prompt
+    seed: int
+    generator_state: torch.Tensor
+    """The state of the image's generator after `steps` steps."""
+    steps: int = 0
+    """The number of steps taken."""
+    latents: torch.Tensor | None = None
+    """The latents as the scheduler returned them, [1, ...]. None before the first step."""
+    scheduler_state: Mapping[str, object] = field(default_factory=dict)
+    """The attributes of the scheduler. Tensors in the shape of the latents hold only the row of this image."""
+
+    @classmethod
+    def from_seed(cls, prompt: Prompt, seed: int) -> DenoisingState:
+        """Return the state of an image before its first step.
+
+        Args:
+            prompt: the prompt of the image.
+            seed: the seed of its noise.
+        """
+        generator = torch.Generator().manual_seed(seed)
+        return cls(prompt=prompt, seed=seed, generator_state=generator.get_state())
+
+
+class PartialDenoiser:
+    """An interceptor that resumes denoising from saved states and stops at a given step.
+
+    Unless that is the final step, it returns the predicted x_0 there, so that the pipeline decodes a preview.
+
+    Args:
+        pipeline: the pipeline to patch.
+        schedule: the model's noise schedule.
+        states: the state of each row. All have taken the same number of steps.
+        end_step: the number of steps that they will have taken afterwards.
+        num_steps: the total number of sampling steps.
+    """
+
+    def __init__(
+        self,
+        pipeline: DiffusionPipeline,
+        schedule: NoiseSchedule,
+        states: Sequence[DenoisingState],
+        end_step: int,
+        num_steps: int,
+    ):
+        self._pipeline = pipeline
+        self._scheduler = pipeline.scheduler
+        self._schedule = schedule
+        self._states = states
+        self._end_step = end_step
+        self._finishes = end_step == num_steps
+        # Fractions rather than indices, because some schedulers have several timesteps for each step.
+        self._start_fraction = states[0].steps / num_steps
+        self._end_fraction = end_step / num_steps
+        self._original_get_timesteps: Any = getattr(pipeline, "get_timesteps", None)  # image-to-image, inpainting
+        self._original_set_timesteps = self._scheduler.set_timesteps
+        self._original_step = self._scheduler.step
+        self._latents: torch.Tensor | None = None  # the result of the latest step
+
+        self.generators = [torch.Generator() for _ in states]
+        """The generators to call the pipeline with."""
+        self._restore_generators()
+        saved_latents = [state.latents for state in states if state.latents is not None]
+        self.start_latents = torch.cat(saved_latents) if saved_latents else None
+        """The latents to resume from, [B, ...], or None before the first step."""
+
+    @contextmanager
+    def patch_pipeline(self) -> Iterator[None]:
+        """Make the pipeline run only the range of steps inside the context."""
+        set_timesteps = _with_signature(self._original_set_timesteps, self._set_timesteps)
+        step = _with_signature(self._original_step, self._step)
+        with (
+            patch_attribute(self._scheduler, "set_timesteps", set_timesteps),
+            _patch_get_timesteps(self._pipeline, self._get_timesteps),
+            patch_attribute(self._scheduler, "step", step),
+        ):
+            yield
+
+    def get_states(self) -> list[DenoisingState]:
+        """Return the state of each row after the pipeline call. Call this after leaving `patch_pipeline`."""
+        latents = self._latents
+        assert latents is not None
+        attributes = vars(self._scheduler)
+        states = []
+        for row, previous in enumerate(self._states):
+            scheduler_state = {name: _select_row(value, row, latents.shape) for name, value in attributes.items()}
+            states.append(
+                DenoisingState(
+                    prompt=previous.prompt,
+                    seed=previous.seed,
+                    generator_state=self.generators[row].get_state(),
+                    steps=self._end_step,
+                    latents=latents[[row]],
+                    scheduler_state=scheduler_state,
+                )
+            )
+        return states
+
+    def _restore_generators(self) -> None:
+        for generator, state in zip(self.generators, self._states, strict=True):
+            generator.set_state(state.generator_state)
+
+    def _restore_scheduler(self, row_shape: torch.Size) -> None:
+        for name in self._states[0].scheduler_state:
+            values = [state.scheduler_state[name] for state in self._states]
+            vars(self._scheduler)[name] = _concat_rows(values, row_shape)
+
+    def _set_timesteps(self, *args: object, **kwargs: object) -> None:
+        self._original_set_timesteps(*args, **kwargs)
+        if self.start_latents is not None:
+            self._restore_scheduler(self.start_latents[:1].shape)
+        self._all_timesteps = self._scheduler.timesteps
+        if self._original_get_timesteps is None:
+            self._scheduler.timesteps = self._slice_timesteps(self._all_timesteps)
+            self._remaining_calls = len(self._scheduler.timesteps)
+
+    def _get_timesteps(self, *args: object, **kwargs: object) -> tuple[torch.Tensor, int]:
+        timesteps, num_steps = self._original_get_timesteps(*args, **kwargs)
+        timesteps = self._slice_timesteps(timesteps)
+        self._remaining_calls = len(timesteps)
+        return timesteps, num_steps
+
+    def _slice_timesteps(self, timesteps: torch.Tensor) -> torch.Tensor:
+        start = round(self._start_fraction * len(timesteps))
+        end = round(self._end_fraction * len(timesteps))
+        if start == end:
+            raise ConfigError(
+                f"sampling.pruning: this pipeline takes only {len(timesteps)} steps from its input image, which leaves "
+                "none for one of the stages: raise sampling.num_inference_steps, or move the stages further apart"
+            )
+        return timesteps[start:end]
+
+    def _step(
+        self, model_output: torch.Tensor, timestep: object, sample: torch.Tensor, *args: object, **kwargs: object
+    ) -> object:
+        if self._latents is None:  # the first step of this call
+            # The loop already has its slice. Some schedulers need all timesteps to recognize the final step.
+            self._scheduler.timesteps = self._all_timesteps
+            if self.start_latents is not None:  # undo the draw of the initial noise, which was replaced
+                self._restore_generators()
+        model_input = scale_model_input(self._scheduler, sample, timestep)
+        output = self._original_step(model_output, timestep, sample, *args, **kwargs)
+        self._latents = _get_prev_sample(output)
+        self._remaining_calls -= 1
+        if self._remaining_calls or self._finishes:
+            return output
+        t_B = torch.as_tensor(timestep, device=sample.device).expand(len(sample))
+        x0 = self._schedule.x0(model_output.float(), model_input.float(), t_B).to(sample.dtype)
+        return StepOutput(x0, x0)
+
+
+def _select_row(value: object, row: int, batch_shape: torch.Size) -> object:
+    """Reduce a scheduler attribute to one row. Only tensors in the shape of the latents differ between rows."""
+    if isinstance(value, (list, tuple)):
+        return type(value)(_select_row(item, row, batch_shape) for item in value)
+    if isinstance(value, torch.Tensor) and value.shape == batch_shape:
+        return value[[row]]
+    return value
+
+
+def _concat_rows(values: Sequence[object], row_shape: torch.Size) -> object:
+    """Join the results of `_select_row` into the scheduler attribute of a batch."""
+    first = values[0]
+    if isinstance(first, (list, tuple)):
+        sequences = [value for value in values if isinstance(value, (list, tuple))]
+        return type(first)(_concat_rows(items, row_shape) for items in zip(*sequences, strict=True))
+    tensors = [value for value in values if isinstance(value, torch.Tensor) and value.shape == row_shape]
+    return torch.cat(tensors) if tensors else first

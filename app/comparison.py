@@ -16,7 +16,7 @@ from urllib.parse import parse_qs, urlencode
 from pydantic import Field, field_validator, model_validator
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.sections import BaseConfig
+from raftdiff.config.schema import BaseConfig
 from raftdiff.core.errors import ConfigError
 
 from .device import StatusFn, ignore_status

@@ -17,7 +17,7 @@ import torch
 from diffusers.utils import set_adapter_layers, set_weights_and_activate_adapters
 from PIL import Image
 
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample

@@ -10,8 +10,7 @@ from pathlib import Path
 from raftdiff.assembly.prompts import load_model_prompts
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import list_presets, load_preset
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig, RewardConfig, SamplingConfig
+from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig, SamplingConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt

@@ -14,7 +14,7 @@ import numpy as np
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import load_preset
-from raftdiff.config.sections import PruningStage, RewardConfig
+from raftdiff.config.schema import PruningStage, RewardConfig
 from raftdiff.core.policy import Policy
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Prompt, Sample

@@ -27,7 +27,7 @@ import torch
 
 from raftdiff.assembly.build import build_algorithm, build_policy
 from raftdiff.assembly.devices import get_default_device
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import truncate
 from raftdiff.planning.estimate import estimate_resources
 from raftdiff.reporting.tables import format_bytes

@@ -20,7 +20,7 @@ import torch
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import load_preset
-from raftdiff.config.sections import PruningStage
+from raftdiff.config.schema import PruningStage
 from raftdiff.core.types import Sample
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.pruning import PreviewRewards

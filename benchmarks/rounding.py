@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from raftdiff.algorithms.policy_gradient import STEP_CLIP, PolicyGradient
 from raftdiff.cli.main import configure_logging
-from raftdiff.config.sections import AdapterConfig, Dtype, ModelConfig
+from raftdiff.config.schema import AdapterConfig, Dtype, ModelConfig
 from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy

@@ -27,8 +27,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from raftdiff.assembly.build import build_policy
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import parse_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.diffusion.loading import load_pipeline

@@ -26,7 +26,7 @@ from transformers import AutoTokenizer, GenerationConfig, LlamaConfig, LlamaForC
 from raftdiff.assembly.build import build_policy
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import parse_config
-from raftdiff.config.sections import Dtype
+from raftdiff.config.schema import Dtype
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import torch
 from diffusers import DiffusionPipeline
 
-from raftdiff.config.sections import DataConfig, Dtype
+from raftdiff.config.schema import DataConfig, Dtype
 from raftdiff.core.errors import truncate
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample

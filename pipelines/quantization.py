@@ -15,7 +15,7 @@ import diffusers
 import torch
 import transformers
 
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 

@@ -4,8 +4,8 @@ from .api import align as align
 from .assembly.best_of_n import best_of as best_of
 from .assembly.build import build as build
 from .config.loading import load_config as load_config
+from .config.schema import RewardConfig as RewardConfig
 from .config.schema import RunConfig as RunConfig
-from .config.sections import RewardConfig as RewardConfig
 from .core.algorithm import Algorithm as Algorithm
 from .core.errors import ConfigError as ConfigError
 from .core.errors import DataError as DataError

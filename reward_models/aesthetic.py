@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import DifferentiableReward

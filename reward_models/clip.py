@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 import torch.nn.functional as F
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Reward, SampleReward
 from raftdiff.core.types import Modality, Sample

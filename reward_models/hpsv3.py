@@ -17,7 +17,7 @@ from accelerate import init_empty_weights
 from torch import nn
 from transformers import AutoConfig, AutoProcessor, Qwen2VLImageProcessorPil, Qwen2VLModel
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import MissingExtraError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Modality, Sample

@@ -17,7 +17,7 @@ from torch import nn
 from transformers import BlipTextConfig, BlipTextModel, BlipVisionConfig, BlipVisionModel
 from transformers.image_utils import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample

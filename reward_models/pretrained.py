@@ -12,7 +12,7 @@ from huggingface_hub import hf_hub_download, try_to_load_from_cache
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoTokenizer
 
-from raftdiff.config.sections import Dtype
+from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import WeightsError, truncate
 from raftdiff.core.registry import check_choice
 from raftdiff.runtime.architectures import check_architecture

@@ -13,8 +13,7 @@ from raftdiff.app.runs import RunIndex, get_by_name
 from raftdiff.assembly.build import check_run
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig, RewardConfig
+from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import mask_passwords
 from raftdiff.core.registry import REWARDS
 

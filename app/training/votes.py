@@ -10,8 +10,7 @@ from raftdiff.app.arena.arena import HELD_OUT_FRACTION, Arena
 from raftdiff.app.arena.votes import Vote
 from raftdiff.app.state import add_new_loras
 from raftdiff.config.loading import load_preset
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import TrainingConfig
+from raftdiff.config.schema import RunConfig, TrainingConfig
 from raftdiff.core.errors import DataError
 
 from .form import ConfigTemplates, apply_overrides

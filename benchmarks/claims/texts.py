@@ -15,8 +15,7 @@ import torch
 from raftdiff.assembly.build import build_algorithm, build_policy, load_model
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import load_config, load_preset
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.types import Interval, Sample
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.intervals import paired_interval

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from PIL import Image
 
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.data.user_data import count_images, load_images, load_texts, read_folder
 
 from .harness import Attempt, WrongResultError, mutate_bytes, mutate_tree

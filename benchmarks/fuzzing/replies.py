@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from raftdiff.config.sections import ServerConfig
+from raftdiff.config.schema import ServerConfig
 from raftdiff.core.errors import RaftdiffError, escape_control_characters
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.served import parse_completion

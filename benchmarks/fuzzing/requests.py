@@ -16,7 +16,7 @@ from urllib.parse import quote, urlsplit
 from benchmarks.fuzzing.harness import HOSTILE_TEXTS, HOSTILE_VALUES, WrongResultError, mutate_bytes, mutate_tree
 from raftdiff.app.security import API
 from raftdiff.app.server import AppConfig, start
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 
 SECRET = b"what stands beside the runs"
 ELSEWHERE = "evil.example"

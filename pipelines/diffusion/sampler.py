@@ -13,8 +13,7 @@ from typing import Literal, Self
 import torch
 from diffusers import DiffusionPipeline
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import PruningStage, TrajectorySampler
+from raftdiff.config.schema import PruningStage, RunConfig, TrajectorySampler
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs, RankFn
 from raftdiff.core.types import NoiseLevel, Prompt, PruningInfo, Sample

@@ -19,7 +19,7 @@ from diffusers import (
 )
 from diffusers.training_utils import compute_snr
 
-from raftdiff.config.sections import TrajectorySampler
+from raftdiff.config.schema import TrajectorySampler
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.memory import to_device

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 import torch
 from diffusers import DiffusionPipeline, SchedulerMixin
 
-from raftdiff.config.sections import TrajectorySampler
+from raftdiff.config.schema import TrajectorySampler
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import NoiseLevel, Prompt, Sample, Trajectory
 from raftdiff.functional.losses import mean_square

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from diffusers import AutoencoderKL
 
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.images import Size, make_aspect_ratio_buckets

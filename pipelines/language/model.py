@@ -21,8 +21,7 @@ from transformers import (
     PreTrainedTokenizerBase,
 )
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig, ModelConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
 from raftdiff.core.registry import model_path
 from raftdiff.core.types import Prompt

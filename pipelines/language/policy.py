@@ -21,8 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig, DataConfig
+from raftdiff.config.schema import AdapterConfig, DataConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Kwargs, Sampler, TextPolicy
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, TrainingNoise, pad_rows

@@ -26,8 +26,7 @@ from transformers import (
     StoppingCriteriaList,
 )
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import Dtype
+from raftdiff.config.schema import Dtype, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Prompt, Sample, pad_rows

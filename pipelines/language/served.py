@@ -9,8 +9,7 @@ from typing import Any, Literal
 
 import torch
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ServerConfig
+from raftdiff.config.schema import RunConfig, ServerConfig
 from raftdiff.core.errors import ConfigError, DataError, EndpointError, escape_control_characters, truncate
 from raftdiff.core.policy import Sampler
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample

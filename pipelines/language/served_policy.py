@@ -15,8 +15,7 @@ from typing import Any, Self
 
 import torch
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import VllmConfig
+from raftdiff.config.schema import RunConfig, VllmConfig
 from raftdiff.core.errors import ConfigError, EndpointError
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, pad_rows
 from raftdiff.pipelines.lora.files import hash_lora_weights

@@ -15,7 +15,7 @@ from peft.tuners.lora import LoraLayer
 from peft.utils import set_peft_model_state_dict
 from transformers.pytorch_utils import Conv1D
 
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.memory import list_modules

@@ -21,7 +21,7 @@ from peft.utils import SAFETENSORS_WEIGHTS_NAME, get_peft_model_state_dict, load
 from safetensors.torch import load_file
 from transformers.pytorch_utils import Conv1D
 
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
 from raftdiff.runtime.sharding import is_sharded, swap_parameters

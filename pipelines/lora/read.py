@@ -18,7 +18,7 @@ from peft.utils import SAFETENSORS_WEIGHTS_NAME as PEFT_FILE
 from peft.utils.other import get_pattern_key
 from safetensors.torch import load_file
 
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
 from raftdiff.core.policy import Kwargs
 

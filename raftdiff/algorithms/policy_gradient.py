@@ -52,8 +52,7 @@ import numpy as np
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import NonNegativeFloat, PositiveFloat, PositiveInt
+from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy

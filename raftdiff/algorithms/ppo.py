@@ -35,8 +35,7 @@ import numpy as np
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import NonNegativeFloat, PositiveFloat, UnitInterval
+from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, RunConfig, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import TextPolicy

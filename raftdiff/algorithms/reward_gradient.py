@@ -25,8 +25,7 @@ from typing import Literal
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import NonNegativeFloat, PositiveInt
+from raftdiff.config.schema import NonNegativeFloat, PositiveInt, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy

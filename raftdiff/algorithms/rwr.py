@@ -20,7 +20,7 @@ from collections.abc import Sequence
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.sections import PositiveFloat, UnitInterval
+from raftdiff.config.schema import PositiveFloat, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Batch, Example, Group, Phase

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.sections import CombineMethod, PruningStage, RewardConfig
+from raftdiff.config.schema import CombineMethod, PruningStage, RewardConfig
 from raftdiff.core.errors import ScoringError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward, WeightedReward

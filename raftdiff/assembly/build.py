@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from raftdiff.config.loading import find_url_with_password
-from raftdiff.config.schema import NO_REWARD_MESSAGE, RunConfig
-from raftdiff.config.sections import WEIGHT_SETTINGS, ModelConfig
+from raftdiff.config.schema import NO_REWARD_MESSAGE, WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy, Sampler

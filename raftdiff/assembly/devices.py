@@ -13,8 +13,7 @@ from accelerate import Accelerator
 from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_flag_from_env
 
 from raftdiff.config.loading import load_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig, RewardConfig
+from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.policy import Sampler

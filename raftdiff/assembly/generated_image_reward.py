@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from raftdiff.config.loading import parse_config
-from raftdiff.config.sections import Dtype
+from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Modality, Prompt, Sample

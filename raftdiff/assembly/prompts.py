@@ -6,8 +6,7 @@ import heapq
 import logging
 from collections.abc import Sequence
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, truncate
 from raftdiff.core.types import Prompt
 from raftdiff.data.input_images import check_mask

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.registry import REWARDS, validate_options
 from raftdiff.core.reward import Reward, WeightedReward

@@ -15,7 +15,7 @@ from PIL import Image
 
 from raftdiff.assembly.prompts import describe_unused_settings
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import DataError, truncate
 from raftdiff.data.image_folders import count_unlisted_images

@@ -170,7 +170,7 @@ def compare_options(parser: ArgumentParser) -> None:
 
 
 def rescore_options(parser: ArgumentParser) -> None:
-    from raftdiff.config.sections import CombineMethod
+    from raftdiff.config.schema import CombineMethod
 
     add_run_folder(parser)
     add = parser.add_argument

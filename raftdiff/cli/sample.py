@@ -20,8 +20,7 @@ from raftdiff.assembly.rewards import build_reward
 from raftdiff.cli.options import resolve_run_folder
 from raftdiff.config.loading import parse_config
 from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards, read_run_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import WEIGHT_SETTINGS, ModelConfig
+from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, SamplingError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import is_registered_source

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.overrides import read_rewards
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.core.types import Sample
 from raftdiff.data.user_data import load_texts, read_folder
 from raftdiff.functional.intervals import paired_interval

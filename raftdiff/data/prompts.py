@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from raftdiff.config.loading import PRESETS_DIR
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import ConfigError, DataError, short_repr, truncate
 from raftdiff.core.registry import PROMPTS, check_choice
 from raftdiff.core.types import Prompt

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import DataError, MissingExtraError, truncate
 
 from . import image_folders

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from raftdiff.config.sections import CombineMethod
+from raftdiff.config.schema import CombineMethod
 from raftdiff.core.types import Evaluation, Group, Moments, Sample, ScoredSample
 
 STD_FLOOR = 1e-4  # keeps a reward that hardly varies from counting as much as the others

@@ -9,7 +9,7 @@ from statistics import fmean
 
 from scipy.stats import spearmanr
 
-from raftdiff.config.sections import PruningStage
+from raftdiff.config.schema import PruningStage
 
 MIN_RETAINED_GAIN = 0.95  # fraction of the gain of selection that a proposed schedule must retain
 MAX_PREVIEWS = 8  # number of steps at which a probe makes previews

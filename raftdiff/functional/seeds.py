@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from raftdiff.config.sections import ImageSize
+from raftdiff.config.schema import ImageSize
 from raftdiff.core.types import Prompt
 
 

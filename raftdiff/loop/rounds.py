@@ -13,8 +13,7 @@ import numpy as np
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import CombineMethod
+from raftdiff.config.schema import CombineMethod, RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, SamplingError, StorageError
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Evaluation, Example, Group, Phase, Prompt, RoundReport, Sample

@@ -28,8 +28,7 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.config.loading import parse_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ImageSize, PruningStage, SamplingConfig
+from raftdiff.config.schema import ImageSize, PruningStage, RunConfig, SamplingConfig
 from raftdiff.config.yaml_io import read_yaml
 from raftdiff.core.errors import DataError
 from raftdiff.core.policy import RankFn, Sampler

@@ -18,7 +18,7 @@ from accelerate import Accelerator
 from accelerate.utils import gather_object
 from torch.distributed.tensor import DTensor
 
-from raftdiff.config.sections import TrainingConfig
+from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import TrainingError, WeightsError
 from raftdiff.core.policy import Policy

@@ -12,7 +12,7 @@ import transformers
 import yaml
 from huggingface_hub import try_to_load_from_cache
 
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.pipelines.diffusion.loading import build_empty_components, resolve_config_path
 

@@ -7,8 +7,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import BaseConfig
+from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.config.yaml_io import dump_yaml
 from raftdiff.core.errors import mask_passwords
 from raftdiff.core.types import Group, Json, RoundReport, Sample, StageCost

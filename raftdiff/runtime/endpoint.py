@@ -24,7 +24,7 @@ import httpx2
 from raftdiff.core.errors import ConfigError, EndpointError, escape_control_characters, truncate
 
 if TYPE_CHECKING:
-    from raftdiff.config.sections import ServerConfig
+    from raftdiff.config.schema import ServerConfig
     from raftdiff.core.types import Json
 
 logger = logging.getLogger(__name__)

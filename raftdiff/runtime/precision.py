@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from raftdiff.config.sections import AutoDtype, Dtype
+from raftdiff.config.schema import AutoDtype, Dtype
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 

@@ -27,8 +27,7 @@ from raftdiff.config.loading import (
     parse_config,
     validate_settings,
 )
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import BaseConfig, PositiveInt, ShorthandConfig
+from raftdiff.config.schema import BaseConfig, PositiveInt, RunConfig, ShorthandConfig
 from raftdiff.config.yaml_io import read_yaml
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.reward import Reward

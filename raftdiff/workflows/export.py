@@ -15,8 +15,7 @@ from huggingface_hub import HfApi
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.overrides import read_run_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import Dtype, ModelConfig
+from raftdiff.config.schema import Dtype, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, StorageError, WeightsError
 from raftdiff.core.policy import LoraFormat
 from raftdiff.reporting.model_card import (

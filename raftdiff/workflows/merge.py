@@ -20,8 +20,7 @@ from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import build_prompts, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.overrides import read_run_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig, RewardConfig
+from raftdiff.config.schema import AdapterConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward

@@ -16,8 +16,7 @@ from pathlib import Path
 from raftdiff.assembly.build import build_algorithm
 from raftdiff.config.loading import parse_config, validate_settings
 from raftdiff.config.overrides import read_run_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.config.yaml_io import read_yaml
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, DataError

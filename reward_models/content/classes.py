@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 from transformers import AutoImageProcessor, AutoModelForImageClassification
 
-from raftdiff.config.sections import Dtype, OneOrMany, PositiveInt
+from raftdiff.config.schema import Dtype, OneOrMany, PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import Reward

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from transformers import AutoConfig
 
-from raftdiff.config.sections import Dtype
+from raftdiff.config.schema import Dtype
 from raftdiff.core.registry import model_path
 from raftdiff.reward_models.pretrained import is_hub_id, load_pretrained, parse_dtype
 

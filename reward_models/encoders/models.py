@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torchvision.transforms.v2 import InterpolationMode
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
-from raftdiff.config.sections import Dtype
+from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import Features

@@ -15,7 +15,7 @@ from pathlib import Path
 from PIL import Image
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.sections import ServerConfig
+from raftdiff.config.schema import ServerConfig
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.core.types import Json
 from raftdiff.data.images import to_png, to_tensor

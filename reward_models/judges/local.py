@@ -12,7 +12,7 @@ import torch
 from PIL import Image
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.registry import suggest_name
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained

@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 from scipy.special import expit
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Json, Sample
 from raftdiff.principles import Principle

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 
-from raftdiff.config.sections import PositiveInt
+from raftdiff.config.schema import PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json, Modality, Sample

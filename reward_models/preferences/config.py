@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdiff.config.sections import BaseConfig
+from raftdiff.config.schema import BaseConfig
 from raftdiff.core.errors import ConfigError
 
 _IMAGE_DEFAULTS = {"epochs": 30, "learning_rate": 1e-3, "batch_size": 64}

@@ -13,7 +13,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Json, Modality, Sample

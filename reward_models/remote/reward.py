@@ -21,7 +21,7 @@ import torch
 from pydantic import Base64Bytes, BaseModel
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.sections import PositiveInt, ServerConfig
+from raftdiff.config.schema import PositiveInt, ServerConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json, Prompt, Sample

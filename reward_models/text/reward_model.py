@@ -15,7 +15,7 @@ from typing import Any, Literal
 import torch
 from transformers import AutoModelForSequenceClassification
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import check_choice, suggest_name
 from raftdiff.core.reward import Reward

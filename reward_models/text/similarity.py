@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from transformers import AutoModel
 
-from raftdiff.config.sections import Dtype, PositiveInt
+from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import get_references, get_text

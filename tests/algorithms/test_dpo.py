@@ -19,8 +19,7 @@ import torch
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Batch, Completion, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise

@@ -13,8 +13,7 @@ from diffusers import FlowMatchEulerDiscreteScheduler
 
 from raftdiff.algorithms.forward_process.nft import Nft
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import diffusion_nft_loss

@@ -14,8 +14,7 @@ from raftdiff.algorithms.forward_process.nft import Nft
 from raftdiff.algorithms.forward_process.ram import Ram
 from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build_algorithm, check_run
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, PruningInfo, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import adjoint_matching_loss, norm_guard_penalty

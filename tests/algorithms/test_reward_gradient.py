@@ -10,8 +10,7 @@ import pytest
 import torch
 
 from raftdiff.assembly.build import build, build_algorithm
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample

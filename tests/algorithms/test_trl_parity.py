@@ -14,7 +14,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.algorithms.policy_gradient import PolicyGradient
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Batch, Example, Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel

@@ -10,7 +10,7 @@ from raftdiff.app.comparison import ComparisonSettings, generate_comparison
 from raftdiff.app.models import ModelManager
 from raftdiff.app.tabs import pages
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from support.families import CALLS, make_pipeline, make_policy, make_prompts
 
 

@@ -24,7 +24,7 @@ from raftdiff.app.comparison import (
 )
 from raftdiff.app.device import Cancelled, DeviceQueue, QueueFullError, SessionRequests
 from raftdiff.app.models import BASE, ImageSettings, LoraFile, ModelManager, ModelVariant
-from raftdiff.config.sections import AdapterConfig, ModelConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward

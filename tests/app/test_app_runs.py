@@ -18,7 +18,7 @@ from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.runs import RunsTab
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import dump_config
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.lock import RunLock

@@ -21,8 +21,7 @@ from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form,
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
 from raftdiff.config.loading import load_config, load_preset
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
 from raftdiff.loop.training import count_steps_and_rows

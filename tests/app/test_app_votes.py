@@ -29,7 +29,7 @@ from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
 from raftdiff.app.training.votes import check_votes
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import DataError, StorageError
 from raftdiff.core.types import Prompt
 from raftdiff.data.user_data import load_images

@@ -16,8 +16,7 @@ from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config import loading
 from raftdiff.config.loading import dump_config, load_config, load_preset
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample

@@ -9,7 +9,7 @@ from diffusers import QwenImageEditPipeline, StableDiffusionInpaintPipeline, Sta
 from PIL import Image
 
 from raftdiff.assembly import prompts
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import DataError
 from raftdiff.pipelines.diffusion import loading
 

@@ -17,8 +17,7 @@ from raftdiff.assembly.build import build, build_algorithm
 from raftdiff.assembly.prompt_writer import MAX_ATTEMPTS, PromptWriter, generate_prompts
 from raftdiff.cli.plan import format_plan_details
 from raftdiff.config.loading import load_config
-from raftdiff.config.schema import RunConfig, WriterConfig
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig, RunConfig, WriterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Prompt
 from raftdiff.data.prompts import load_prompts, save_prompts

@@ -6,7 +6,7 @@ import pytest
 
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import load_config, parse_config
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError
 from support.cli import run_cli, run_cli_failing
 

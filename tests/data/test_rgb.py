@@ -10,7 +10,7 @@ import pytest
 from PIL import Image, ImageCms
 from pydantic import ValidationError
 
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import DataError
 from raftdiff.data.images import decode_image, to_rgb, to_tensor
 from raftdiff.data.user_data import load_images

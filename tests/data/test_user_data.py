@@ -15,7 +15,7 @@ import pytest
 import torch
 from PIL import Image
 
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import DataError
 from raftdiff.data import images as rgb
 from raftdiff.data.user_data import count_images, load_images, read_folder

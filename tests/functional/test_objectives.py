@@ -8,7 +8,7 @@ from typing import get_args
 import pytest
 import torch
 
-from raftdiff.config.sections import CombineMethod
+from raftdiff.config.schema import CombineMethod
 from raftdiff.core.types import Group, Moments, Prompt, Sample, ScoredSample
 from raftdiff.functional.objectives import (
     SCALARIZERS,

@@ -15,7 +15,7 @@ from scipy.special import expit
 from scipy.stats import binomtest
 
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import DataError, TrainingError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdiff.config.sections import PruningStage
+from raftdiff.config.schema import PruningStage
 from raftdiff.functional.pruning import PreviewRewards, choose_preview_steps, compute_pass_fraction, select_survivors
 
 

@@ -7,7 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raftdiff import align
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy

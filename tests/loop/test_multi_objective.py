@@ -17,7 +17,7 @@ from rich.console import Console
 
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.cli.main import main
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import WeightedReward
 from raftdiff.functional import objectives

@@ -25,7 +25,7 @@ from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build
 from raftdiff.cli.runs import download_run
 from raftdiff.config.overrides import read_run_config
-from raftdiff.config.sections import AdapterConfig, TrainingConfig
+from raftdiff.config.schema import AdapterConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, ResumeError
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds

@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 from pydantic import ValidationError
 
-from raftdiff.config.sections import ImageSize
+from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ConfigError
 from raftdiff.functional.seeds import choose_image_sizes
 from raftdiff.loop.rounds import run_rounds

@@ -13,7 +13,7 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.raft import Raft
-from raftdiff.config.sections import TrainingConfig
+from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise

@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from test_read_lora import write_lora
 
 from raftdiff.assembly.build import build
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.loading import (

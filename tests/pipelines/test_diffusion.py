@@ -33,7 +33,7 @@ from peft import LoraConfig
 from transformers import CLIPConfig, CLIPImageProcessor, CLIPVisionConfig
 
 import raftdiff
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from raftdiff.assembly.build import build
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds

@@ -18,7 +18,7 @@ import torch
 from diffusers import DiffusionPipeline, ModelMixin
 
 from raftdiff.assembly.build import build
-from raftdiff.config.sections import PruningStage
+from raftdiff.config.schema import PruningStage
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Prompt, TrainingNoise

@@ -9,7 +9,7 @@ import pytest
 import torch
 from diffusers import StableDiffusionInpaintPipeline
 
-from raftdiff.config.sections import PruningStage
+from raftdiff.config.schema import PruningStage
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import InputImage, Prompt
 from raftdiff.data.input_images import read_input_image, store_input_image

@@ -21,7 +21,7 @@ from PIL import Image
 
 from raftdiff.app.comparison import ComparisonSettings
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVariant
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds

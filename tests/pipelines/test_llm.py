@@ -27,8 +27,7 @@ from transformers import (
 )
 
 from raftdiff.algorithms.dpo import Dpo
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig, ModelConfig, TrainingConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Example, Prompt, Sample, pad_rows
 from raftdiff.loop.training import Trainer

@@ -28,8 +28,7 @@ from raftdiff.api import align
 from raftdiff.assembly.build import build_policy
 from raftdiff.assembly.devices import build_accelerator, build_offloading, resolve_device
 from raftdiff.config.loading import is_immutable, parse_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig, ModelConfig, TrainingConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, WeightsError
 from raftdiff.core.types import Example
 from raftdiff.loop.rounds import run_rounds

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.loop.rounds import evaluate_run, run_rounds
 from raftdiff.pipelines.diffusion.scheduler_patches import record_steps
 from support.families import make_batch, make_policy, perturb_adapter

@@ -13,8 +13,7 @@ from safetensors import safe_open
 from torch._dynamo.utils import counters
 
 from raftdiff.assembly.build import build_policy
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines import optimization

@@ -6,7 +6,7 @@ import diffusers
 import pytest
 import torch
 
-from raftdiff.config.sections import PruningStage
+from raftdiff.config.schema import PruningStage
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.partial_denoising import check_previews

@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from raftdiff import align
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import parse_config
-from raftdiff.config.sections import AdapterConfig, ModelConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.loading import load_pipeline

@@ -14,7 +14,7 @@ from peft import LoraConfig, get_peft_model
 from peft.tuners.lora import LoraLayer
 from safetensors.torch import load_file, save_file
 
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import WeightsError
 from raftdiff.pipelines.lora.apply import attach_lora, load_lora
 from raftdiff.pipelines.lora.read import read_lora

@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import RaftdiffError, ResumeError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.policy import LanguagePolicy

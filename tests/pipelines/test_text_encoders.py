@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.lora.apply import remove_policy_lora

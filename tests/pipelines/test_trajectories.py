@@ -12,7 +12,7 @@ import torch
 from diffusers import DDIMScheduler, DDPMScheduler, DPMSolverMultistepScheduler, FlowMatchEulerDiscreteScheduler
 from torch.distributions import Normal
 
-from raftdiff.config.sections import AdapterConfig, ModelConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.losses import gaussian_kl

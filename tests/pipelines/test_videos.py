@@ -11,7 +11,7 @@ from PIL import Image
 
 from raftdiff.assembly.build import build
 from raftdiff.cli.sample import write_images
-from raftdiff.config.sections import AdapterConfig, PruningStage
+from raftdiff.config.schema import AdapterConfig, PruningStage
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import split_frames
 from raftdiff.core.types import Prompt, Sample

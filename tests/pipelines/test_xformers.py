@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 
 from raftdiff.api import align
 from raftdiff.assembly.build import load_model
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.pipelines.pipeline_utils import configure_pipeline
 from raftdiff.runtime.precision import DTYPES

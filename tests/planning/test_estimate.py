@@ -12,7 +12,7 @@ from diffusers import AutoencoderKL
 
 from raftdiff.assembly.build import build_algorithm
 from raftdiff.config.loading import load_preset, parse_config
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig
 from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
 from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, measure_blocks
 from raftdiff.planning.estimate import GPU_EFFICIENCY, SCORING_S, ResourceEstimate, estimate_resources

@@ -18,8 +18,7 @@ from PIL import Image
 from raftdiff.assembly.build import build, build_algorithm
 from raftdiff.cli.plan import Cluster, estimate_all_reduce_seconds, estimate_stage_seconds, format_plan_details
 from raftdiff.config.loading import load_preset
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample

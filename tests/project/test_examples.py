@@ -11,7 +11,7 @@ import torch
 
 from raftdiff.assembly.build import build, build_algorithm
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward

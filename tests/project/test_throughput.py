@@ -9,7 +9,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from benchmarks import throughput_text
 from benchmarks.measure import time_interleaved
 from benchmarks.throughput import BareDenoiser, count_flops, fresh_prompts
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support.rounding import assert_all_same, assert_same
 from support.tiny_models import FAMILIES

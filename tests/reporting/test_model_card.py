@@ -12,8 +12,7 @@ import yaml
 from huggingface_hub import ModelCard
 from PIL import Image
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample
 from raftdiff.functional.verdict import Verdict, get_export_evaluations
 from raftdiff.loop.rounds import run_rounds

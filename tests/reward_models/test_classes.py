@@ -12,7 +12,7 @@ import torch
 from transformers import AutoImageProcessor, ViTConfig, ViTForImageClassification, ViTImageProcessor
 
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.content.classes import BalanceReward, ClassifierReward

@@ -36,7 +36,7 @@ from transformers import (
 )
 
 from raftdiff.assembly.rewards import build_reward, resolve_reward_class
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, EndpointError, StorageError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample

@@ -22,7 +22,7 @@ from torchvision.transforms import InterpolationMode
 from transformers import BertTokenizer, CLIPConfig, CLIPImageProcessor, CLIPImageProcessorPil, CLIPTokenizer
 
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample

@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 from transformers import CLIPTokenizer
 
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample

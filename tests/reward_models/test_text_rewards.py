@@ -27,7 +27,7 @@ from transformers import (
 )
 
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.sections import RewardConfig
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, DataError, MissingExtraError, WeightsError
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Reward

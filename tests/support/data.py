@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from PIL import Image
 
-from raftdiff.config.sections import DataConfig
+from raftdiff.config.schema import DataConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample, StageCost
 from raftdiff.data.user_data import read_folder
 from raftdiff.storage.files import get_cache_path

@@ -19,8 +19,7 @@ from PIL import Image
 
 from raftdiff.app.arena.votes import PairSide, Vote, VoteStore
 from raftdiff.assembly.build import build
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support.tiny_runs import tiny_config, tiny_pipeline

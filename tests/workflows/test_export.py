@@ -17,8 +17,7 @@ from safetensors.torch import load_file, save_file
 
 import raftdiff
 from raftdiff.cli.main import main
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError, StorageError, WeightsError
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds

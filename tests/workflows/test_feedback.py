@@ -17,8 +17,7 @@ import yaml
 from PIL import Image
 
 from raftdiff.config.loading import dump_config, parse_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import ModelConfig
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, ScoringError, StorageError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.principles import Principle, load_principles

@@ -13,8 +13,7 @@ from functools import cache
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import RunConfig
-from raftdiff.config.sections import NonNegativeFloat, PositiveFloat
+from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import DenoiserOutput, ImagePolicy

@@ -32,7 +32,7 @@ from collections.abc import Callable
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.sections import NonNegativeFloat, PositiveFloat
+from raftdiff.config.schema import NonNegativeFloat, PositiveFloat
 from raftdiff.core.policy import DenoiserOutput
 from raftdiff.functional.losses import Metrics, diffusion_nft_loss, mean_square
 

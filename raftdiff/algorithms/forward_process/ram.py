@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.sections import PositiveFloat
+from raftdiff.config.schema import PositiveFloat
 from raftdiff.core.policy import DenoiserOutput
 from raftdiff.core.types import Group
 from raftdiff.functional.losses import Metrics, adjoint_matching_loss

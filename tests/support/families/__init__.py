@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from raftdiff.config.sections import AdapterConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.types import Prompt, Sample, TrainingNoise
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support import tiny_models

@@ -23,14 +23,16 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.run import load_export_adapter
 from raftdiff.loop.scoring import score_in_batches
+from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
+from raftdiff.pipelines.diffusion.introspection import check_pipeline, get_size_multiple
 from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface, is_unconditional
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.pipelines.lora.files import base_differs, hash_base_weights, list_weight_files
 from raftdiff.pipelines.lora.lora import list_adapters
-from raftdiff.pipelines.pipeline_utils import check_pipeline, configure_pipeline, get_denoiser, get_size_multiple
+from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.reporting.images import make_frame_strip
 from raftdiff.runtime.memory import list_modules
 from raftdiff.storage.checkpoints import Checkpoint, CheckpointManager
@@ -292,7 +294,9 @@ class ModelManager:
             batch_size=self._batch_size,
             call_kwargs=call,
         )
-        sampler.runner.watching = partial(_Steps(progress, self.device, images=images).watching, self.pipeline)
+        sampler.runner.progress_context = partial(
+            _Steps(progress, self.device, images=images).progress_context, self.pipeline
+        )
         return sampler
 
     def _score(self, images: Iterable[GeneratedImage]) -> list[GeneratedImage]:
@@ -339,7 +343,7 @@ class ModelManager:
 
 
 class _Sampler(DiffusionSampler):
-    batch_setting = "images at once"
+    batch_size_label = "images at once"
     memory_advice = "generate smaller images, or restart the app with a 16-bit --base"
 
 
@@ -351,7 +355,7 @@ class _Steps:
         self._before, self._rows, self._done, self._total = 0, 0, 0, 1
 
     @contextmanager
-    def watching(self, pipeline: Any, rows: int) -> Iterator[None]:
+    def progress_context(self, pipeline: Any, rows: int) -> Iterator[None]:
         """Watch the pipeline while the context is open. It generates `rows` images at once."""
         self._rows = rows
         pipeline.progress_bar = self._begin

@@ -19,9 +19,9 @@ from raftdiff.algorithms.policy_gradient import STEP_CLIP, PolicyGradient
 from raftdiff.cli.main import configure_logging
 from raftdiff.config.schema import AdapterConfig, Dtype, ModelConfig
 from raftdiff.core.types import Example, Prompt, Sample
+from raftdiff.pipelines.diffusion.configuration import build_scheduler
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.pipeline_utils import build_scheduler
 from raftdiff.reward_models.clip import ClipReward
 
 PROMPTS = [

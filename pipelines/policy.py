@@ -57,7 +57,7 @@ class PipelinePolicy(PipelineSampler, Policy):
 
     @abstractmethod
     def read_user_data(
-        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path
+        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, input_image_folder: Path
     ) -> Iterator[tuple[Any, ...]]:
         """Read the user's dataset row by row.
 
@@ -65,7 +65,7 @@ class PipelinePolicy(PipelineSampler, Policy):
             data: the location and settings of the dataset.
             pairs: whether the rows are preference pairs.
             wanted: returns whether to read the row with this index, counted from 0.
-            pictures: the folder in which to store the input images of the prompts.
+            input_image_folder: the folder in which to store the input images of the prompts.
 
         Returns:
             An iterator of `(prompt, output)`, or of `(prompt, chosen, rejected)` with `pairs`.
@@ -170,7 +170,7 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Hash all components except the trained one. See `Policy.component_fingerprints`."""
         return _hash_components(self.adapter.pipeline, self.adapter.denoiser)
 
-    def _rounding(self) -> float:
+    def _get_machine_epsilon(self) -> float:
         """Return the machine epsilon of the coarsest dtype that a forward pass may compute in."""
         dtypes = {self.adapter.denoiser.dtype, self.precision}
         if self.device.type == "cuda":

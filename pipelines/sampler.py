@@ -38,7 +38,7 @@ class PipelineSampler(Sampler):
     """The compute dtype of texts, trajectories and training. Other images are computed in the dtype of the weights."""
     batch_size: int
     """The number of samples generated at once. It is reduced when the device runs out of memory."""
-    batch_setting: ClassVar[str]
+    batch_size_label: ClassVar[str]
     """What `batch_size` counts and its setting, for error messages: `images at once (sampling.batch_size)`."""
     memory_advice: ClassVar[str]
     """The settings that let a single sample fit into memory, for error messages."""
@@ -109,7 +109,7 @@ class PipelineSampler(Sampler):
             ConfigError: the device runs out of memory at batch size 1, or at any size with sharded weights.
         """
         fixed = is_sharded(self.denoiser)
-        batcher = AdaptiveBatcher(self.batch_size, self.batch_setting, self.memory_advice, fixed=fixed)
+        batcher = AdaptiveBatcher(self.batch_size, self.batch_size_label, self.memory_advice, fixed=fixed)
         results = batcher.run(rows, sample)
         self.batch_size = batcher.size
         return results
@@ -126,20 +126,20 @@ class PipelineSampler(Sampler):
         return get_device(self.pipeline)
 
 
-def warn_truncated(what: str, count: int, total: int, most: int) -> None:
+def warn_truncated(description: str, count: int, total: int, max_tokens: int) -> None:
     """Log a warning if any texts are longer than a model's token limit.
 
     Args:
-        what: the kind of text, in the plural, such as `prompts`.
+        description: the kind of text, in the plural, such as `prompts`.
         count: the number of truncated texts.
         total: the number of all texts.
-        most: the limit, in tokens.
+        max_tokens: the limit, in tokens.
     """
     if count:
         logger.warning(
             "%d of %d %s are longer than the %d tokens that the model reads: it ignores the rest of them",
             count,
             total,
-            what,
-            most,
+            description,
+            max_tokens,
         )

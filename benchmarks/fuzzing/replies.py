@@ -74,7 +74,7 @@ def prepare_teacher(folder: Path) -> Attempt:
         (response, whole), endless = _response(rng, json.dumps(body).encode()), rng.random() < 0.02
         with _watched(), _served(response, endless=endless) as address:
             settings = ServerConfig(model="m", concurrency=1, backoff_s=1e-6, **PATIENCE)
-            server = Endpoint(address, "completions", settings, what="teacher", setting="algorithm.teacher")
+            server = Endpoint(address, "completions", settings, server_name="teacher", setting="algorithm.teacher")
             (found,) = server.ask([{"model": "m"}], lambda _, choice: parse_completion(choice))
         if isinstance(found, RequestError):
             if whole and not endless:

@@ -17,13 +17,15 @@ from raftdiff.config.schema import PruningStage, RunConfig, TrajectorySampler
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs, RankFn
 from raftdiff.core.types import NoiseLevel, Prompt, PruningInfo, Sample
-from raftdiff.pipelines.diffusion.label_pipelines import LabelPipeline, add_prompt_interface
-from raftdiff.pipelines.optimization import optimize_pipeline
-from raftdiff.pipelines.pipeline_utils import check_pipeline, configure_pipeline, get_device
+from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, warn_truncated
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
+from .configuration import configure_pipeline
+from .introspection import check_pipeline
+from .label_pipelines import LabelPipeline, add_prompt_interface
+from .optimization import optimize_pipeline
 from .partial_denoising import check_previews, denoise_until, select_surviving_rows
 from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
@@ -58,7 +60,7 @@ class DiffusionSampler(PipelineSampler):
     """
 
     modality: Literal["image"] = "image"
-    batch_setting = "images at once (sampling.batch_size)"
+    batch_size_label = "images at once (sampling.batch_size)"
     memory_advice = (
         "set model.dtype: bf16, model.offload: components, model.vae_tiling or a smaller model.height and width"
     )
@@ -150,7 +152,7 @@ class DiffusionSampler(PipelineSampler):
         runner.prompts.trains_encoders = config.adapter.text_encoders
         has_frozen_encoders = not config.adapter.text_encoders and not isinstance(pipeline, LabelPipeline)
         if encodings is not None and has_frozen_encoders:
-            encoder_hash = hash_encoders(pipeline, pictures=runner.input_images.encodes)
+            encoder_hash = hash_encoders(pipeline, input_images=runner.input_images.encodes)
             runner.set_prompt_cache(encodings(encoder_hash))
         is_on_device = device in (None, sampler.device)
         if model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
@@ -208,11 +210,13 @@ class DiffusionSampler(PipelineSampler):
             ) from error
 
         steps = max(self.num_inference_steps, self.trajectory_steps)
-        if steps > self.schedule.steps and not self.schedule.flow:
+        if steps > self.schedule.steps and not self.schedule.is_flow_matching:
             raise ConfigError(f"sampling: {steps} steps are too many; set at most {self.schedule.steps}")
         if math.isnan(output_std) or output_std > MAX_LATENT_STD:
             result = "no latents" if math.isnan(output_std) else f"latents of {output_std:.3g} times the expected std"
-            suggestion = "FlowMatchEulerDiscreteScheduler" if self.schedule.flow else "DPMSolverMultistepScheduler"
+            suggestion = (
+                "FlowMatchEulerDiscreteScheduler" if self.schedule.is_flow_matching else "DPMSolverMultistepScheduler"
+            )
             raise ConfigError(
                 f"model.scheduler: with sampling.num_inference_steps: {self.num_inference_steps}, {scheduler_name} "
                 f"gives {result} on this model's noise schedule; set more steps, or model.scheduler: {suggestion}"

@@ -42,7 +42,7 @@ def is_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
     if get_denoiser(pipeline).config.get("time_cond_proj_dim"):  # the guidance embedding of LCM
         return True
     # Only distilled models (SD Turbo, SDXL Turbo) start at the last timestep of a schedule with nonzero terminal SNR.
-    starts_at_last_timestep = scheduler.config.get("timestep_spacing") == "trailing" and not schedule.flow
+    starts_at_last_timestep = scheduler.config.get("timestep_spacing") == "trailing" and not schedule.is_flow_matching
     return bool(starts_at_last_timestep and schedule.forward.alphas_cumprod[-1] > 1e-3)
 
 
@@ -68,9 +68,9 @@ class NoiseSchedule:
         config = scheduler.config
         self.steps = config.get("num_train_timesteps", 1000)
         self.prediction = config.get("prediction_type", "epsilon")
-        self.flow = type(scheduler).__name__.startswith("FlowMatch") or self.prediction == "flow_prediction"
+        self.is_flow_matching = type(scheduler).__name__.startswith("FlowMatch") or self.prediction == "flow_prediction"
         sigma_max = config.get("sigma_max") or 1.0
-        if self.flow and sigma_max > 1:  # Cosmos 2
+        if self.is_flow_matching and sigma_max > 1:  # Cosmos 2
             raise ConfigError(
                 f"its scheduler adds up to {sigma_max:g} times as much noise as there is image (EDM), and raftdiff "
                 "trains flows that end in noise alone; choose another model"
@@ -79,7 +79,7 @@ class NoiseSchedule:
         self.shift = 1.0
         if not config.get("use_dynamic_shifting", False):
             self.shift = config.get("shift", config.get("flow_shift")) or 1.0
-        if self.flow:
+        if self.is_flow_matching:
             return
         if self.prediction not in ("epsilon", "v_prediction", "sample"):
             raise ConfigError(f"{type(scheduler).__name__}: prediction type {self.prediction!r} cannot be trained")
@@ -116,7 +116,7 @@ class NoiseSchedule:
             time_B = torch.sigmoid(normal_B).float()
         elif distribution == "mode":  # mirrored, so that it increases with the quantile; the density is symmetric
             time_B = quantile_B + MODE_SCALE * ((math.pi / 2 * quantile_B).cos().square() - 1 + quantile_B)
-        if not self.flow:
+        if not self.is_flow_matching:
             return (time_B * self.steps).long().clamp(max=self.steps - 1)
         if distribution in ("logit-normal", "mode"):
             time_B = self.shift * time_B / (1 + (self.shift - 1) * time_B)
@@ -135,7 +135,7 @@ class NoiseSchedule:
         grid = timesteps.unique()
         index_B = (quantile_B * len(grid)).long().clamp(max=len(grid) - 1)
         t_B = grid[index_B]
-        return t_B if self.flow else t_B.round().long()
+        return t_B if self.is_flow_matching else t_B.round().long()
 
     def diffuse(self, x0, noise, t_B) -> tuple[torch.Tensor, torch.Tensor]:
         """Add noise to clean latents.
@@ -148,7 +148,7 @@ class NoiseSchedule:
         Returns:
             x_t and the training target, both [B, ...].
         """
-        if self.flow:
+        if self.is_flow_matching:
             t = append_dims(t_B / self.steps, x0)
             return (1 - t) * x0 + t * noise, noise - x0
         x_t = self.forward.add_noise(x0, noise, t_B)
@@ -169,7 +169,7 @@ class NoiseSchedule:
         Returns:
             The predicted x_0, [B, ...].
         """
-        if self.flow:
+        if self.is_flow_matching:
             return x_t - append_dims(t_B / self.steps, x_t) * prediction
         if self.prediction == "sample":
             return prediction
@@ -209,7 +209,7 @@ class NoiseSchedule:
         Returns:
             The factors, [B]: 1 for eps, alpha_t^2 for v, (alpha_t / sigma_t)^2 for x_0, (1 - t)^2 for flow matching.
         """
-        if self.flow:
+        if self.is_flow_matching:
             return (1 - t_B / self.steps).float().square()
         alpha_bar_B = self._alpha_bar(t_B)
         if self.prediction == "epsilon":
@@ -259,7 +259,7 @@ class NoiseSchedule:
             torch.default_generator.manual_seed(0)  # torch.manual_seed would also seed the GPUs
             x = torch.randn(1, 3, 64, 64) / scale_model_input(scheduler, torch.ones(()), scheduler.timesteps[0])
             for t in scheduler.timesteps:
-                t_B = t.view(1) if self.flow else t.view(1).long()
+                t_B = t.view(1) if self.is_flow_matching else t.view(1).long()
                 prediction = self.optimal_prediction(scale_model_input(scheduler, x, t), t_B)
                 x = scheduler.step(prediction, t, x)[0]
         return float(x.std())
@@ -276,13 +276,13 @@ class NoiseSchedule:
         Raises:
             ConfigError: the scheduler takes other steps, or `sampler` is `cps` without flow matching.
         """
-        if sampler == "cps" and not self.flow:
+        if sampler == "cps" and not self.is_flow_matching:
             raise ConfigError(
                 f"sampling.trajectory_sampler: cps is for flow matching, and {type(pipeline).__name__} uses DDIM "
                 "steps, which already preserve the coefficients: leave it out"
             )
         supported: tuple[type, ...] = (DDIMScheduler, DDPMScheduler)
-        if self.flow:
+        if self.is_flow_matching:
             supported = (FlowMatchEulerDiscreteScheduler,)
         elif "snr_shift_scale" in pipeline.scheduler.config:  # CogVideoX
             supported = (CogVideoXDDIMScheduler,)
@@ -329,7 +329,7 @@ class NoiseSchedule:
         """
         prediction = prediction.float()
         x_t = x_t.float()
-        if not self.flow:
+        if not self.is_flow_matching:
             return self._ddim_step(prediction, x_t, t_B, next_B, noise_level)
         sigma = append_dims(t_B / self.steps, x_t).float()
         sigma_next = append_dims(next_B / self.steps, x_t).float()

@@ -291,7 +291,7 @@ class TrajectoryRecorder:
         if not self._times:
             times = self._scheduler.timesteps.tolist()
             first = times.index(float(timestep))  # image-to-image pipelines skip the first timesteps
-            final_time = 0.0 if self._schedule.flow else -1.0
+            final_time = 0.0 if self._schedule.is_flow_matching else -1.0
             self._times = [*times[first:], final_time]
             self._states.append(sample.float())
         index = len(self._log_probs)
@@ -383,7 +383,7 @@ class TruncatedBackprop:
         scheduler: the pipeline's scheduler. The attribute `scheduler` is a patched copy.
         steps: the number of sampling steps. For schedulers that call the model twice in a step, the same fraction of
             the calls has gradients.
-        last_B: the number of steps with gradients for each row, from 1 to `steps`, [B].
+        num_grad_steps_B: the number of steps with gradients for each row, from 1 to `steps`, [B].
         record_only: record the calls at which gradients would start, but never enable them.
         stop_early: raise `StopPipeline` once that call is recorded for every row.
     """
@@ -392,7 +392,7 @@ class TruncatedBackprop:
         self,
         scheduler: SchedulerMixin,
         steps: int,
-        last_B: torch.Tensor,
+        num_grad_steps_B: torch.Tensor,
         *,
         record_only: bool = False,
         stop_early: bool = False,
@@ -400,9 +400,9 @@ class TruncatedBackprop:
         self.scheduler = copy.deepcopy(scheduler)
         self.latents = torch.empty(0)
         """The result of the latest step, [B, ...]."""
-        self.is_multistep = not stop_early and int(last_B.max()) > 1
+        self.is_multistep = not stop_early and int(num_grad_steps_B.max()) > 1
         """Whether the gradient of a row may pass through more than one step."""
-        self._grad_fraction_B = last_B / steps
+        self._grad_fraction_B = num_grad_steps_B / steps
         self._record_only = record_only
         self._stop_early = stop_early
         self._first_calls: dict[int, DenoiserCall] = {}  # by row

@@ -21,7 +21,8 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.images import to_tensor
 from raftdiff.functional.image_statistics import find_invalid_reason
-from raftdiff.pipelines.pipeline_utils import is_video_pipeline
+
+from .introspection import is_video_pipeline
 
 logger = logging.getLogger(__name__)
 

@@ -17,10 +17,10 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.images import Size, make_aspect_ratio_buckets
 from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
-from raftdiff.pipelines.pipeline_utils import get_sample_size, is_video_pipeline
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.sharding import is_sharded
 
+from .introspection import get_sample_size, is_video_pipeline
 from .patches import StopPipeline, can_overflow, patch_attribute
 from .replay import PipelineRunner
 from .scheduler_patches import ConstantScheduler, use_scheduler

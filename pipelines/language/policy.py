@@ -200,7 +200,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
     def log_prob_rounding(self) -> float:
         """The rounding error between sampling and training. See `TextPolicy.log_prob_rounding`."""
         # Sampling computes token by token, and training all tokens at once.
-        return max(1e-4, LARGE_LOGIT * self._rounding())
+        return max(1e-4, LARGE_LOGIT * self._get_machine_epsilon())
 
     def log_prob_and_value(self, samples: Sequence[Sample]) -> tuple[torch.Tensor, torch.Tensor]:
         """Compute `log_prob` and the value before each token in one pass. See `TextPolicy.log_prob_and_value`."""
@@ -351,7 +351,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             packed = compute_second_logits(PackingLimits(max_length=16, token_cost=16))
         except Exception:  # models that reject the mask raise different types
             return True
-        tolerance = self._rounding() ** 0.5 * (unpacked - unpacked.mean()).norm()
+        tolerance = self._get_machine_epsilon() ** 0.5 * (unpacked - unpacked.mean()).norm()
         return not (packed - unpacked).norm() <= tolerance  # True for NaN
 
     def _update_training_mode(self) -> None:
@@ -370,7 +370,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             )
 
     def read_user_data(
-        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, pictures: Path
+        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, input_image_folder: Path
     ) -> Iterator[tuple[Any, ...]]:
         """Read prompts and completions with `load_texts`. See `PipelinePolicy.read_user_data`."""
         return load_texts(data, pairs=pairs, wanted=wanted)

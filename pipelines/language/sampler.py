@@ -30,7 +30,7 @@ from raftdiff.config.schema import Dtype, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Prompt, Sample, pad_rows
-from raftdiff.pipelines.optimization import raise_recompile_limit
+from raftdiff.pipelines.pipeline_utils import raise_recompile_limit
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
 from raftdiff.pipelines.sampler import PipelineSampler
 from raftdiff.runtime.memory import to_device
@@ -65,7 +65,7 @@ class LanguageSampler(PipelineSampler):
 
     modality: Literal["text"] = "text"
     guidance_scale = 1.0
-    batch_setting = "texts at once (sampling.batch_size)"
+    batch_size_label = "texts at once (sampling.batch_size)"
     memory_advice = "set model.dtype: bf16 or a smaller sampling.max_new_tokens"
 
     def __init__(

@@ -31,17 +31,19 @@ class CompletionClient:
         config: the run's configuration.
         server: the model's name on the server, extra request fields, and the connection settings.
         base_url: the URL up to and including `/v1`.
-        what: the name of the server in messages.
+        server_name: the name of the server in messages.
         setting: the setting that holds the URL, for messages.
 
     Raises:
         ConfigError: the API key would be sent unencrypted.
     """
 
-    def __init__(self, config: RunConfig, server: ServerConfig, base_url: str, *, what: str, setting: str) -> None:
+    def __init__(
+        self, config: RunConfig, server: ServerConfig, base_url: str, *, server_name: str, setting: str
+    ) -> None:
         sampling = config.sampling
         self._max_failed = config.max_failed
-        self._endpoint = Endpoint(base_url, "completions", server, what=what, setting=setting)
+        self._endpoint = Endpoint(base_url, "completions", server, server_name=server_name, setting=setting)
         self._default_fields: dict[str, Any] = {
             "model": server.model,
             "max_tokens": sampling.max_new_tokens,
@@ -170,7 +172,7 @@ class ServedModel(Sampler):
         self.tokenizer = student.tokenizer
         self._student = student
         self._client = CompletionClient(
-            config, algorithm.server, algorithm.teacher, what="teacher", setting="algorithm.teacher"
+            config, algorithm.server, algorithm.teacher, server_name="teacher", setting="algorithm.teacher"
         )
 
     def sample(

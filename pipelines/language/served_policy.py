@@ -63,7 +63,7 @@ class ServedPolicy(LanguagePolicy):
         token_fields = {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy._eos_token_ids}
         client_config = server.model_copy(update={"extra": NEUTRAL_SAMPLING_PARAMS | token_fields | server.extra})
         policy._client = CompletionClient(
-            config, client_config, server.base_url, what="sampling server", setting=URL_SETTING
+            config, client_config, server.base_url, server_name="sampling server", setting=URL_SETTING
         )
         policy._adapters = ServedAdapters(server, Path(server.adapter_folder).resolve() / config.name)
         policy._base_model_name = server.model
@@ -150,7 +150,9 @@ class ServedAdapters:
         advice = SETUP_ADVICE.format(folder=folder)
 
         def build_endpoint(path: str) -> Endpoint:
-            return Endpoint(server.base_url, path, server, what="sampling server", setting=URL_SETTING, advice=advice)
+            return Endpoint(
+                server.base_url, path, server, server_name="sampling server", setting=URL_SETTING, advice=advice
+            )
 
         self._load_endpoint = build_endpoint("load_lora_adapter")
         self._unload_endpoint = build_endpoint("unload_lora_adapter")

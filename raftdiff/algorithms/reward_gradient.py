@@ -95,7 +95,7 @@ class RewardGradient(Algorithm):
             images, kl_N = policy.rollout(batch.samples, last_steps_B, with_kl=with_kl)
         else:
             noisings = self.noisings if self.variant == "draft-lv" else 0
-            images, kl_N = policy.leap(batch.samples, last_steps_B, noisings=noisings, with_kl=with_kl)
+            images, kl_N = policy.one_step_rollout(batch.samples, last_steps_B, noisings=noisings, with_kl=with_kl)
 
         # Each sample has `predictions` consecutive images.
         prompts = []

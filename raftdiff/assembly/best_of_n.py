@@ -61,7 +61,7 @@ def best_of(
     configs = []
     for name, weight in zip(names, weights, strict=True):
         configs.append(validate_settings(RewardConfig, {"name": name, "weight": weight}, where="best_of()"))
-    rewards = [build_reward(config, device=get_default_device(), live=reward_objects) for config in configs]
+    rewards = [build_reward(config, device=get_default_device(), reward_objects=reward_objects) for config in configs]
     return BestOfNPipeline(pipeline, CombinedReward(rewards), n, batch_size=batch_size)
 
 

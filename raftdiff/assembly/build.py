@@ -102,14 +102,16 @@ def build(
     # Checks and inputs that need no weights.
     accelerator = build_accelerator(config)
     sharded = should_shard(accelerator)
-    algorithm = check_run(config, pipeline=pipeline, live=reward_objects, split=sharded, allow_code=allow_code)
+    algorithm = check_run(
+        config, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code
+    )
     trains_on_prompts = algorithm.trains_on != "data"
     prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=trains_on_prompts)
     if not config.evaluation.prompts and held_out != prompts:
         total = len(prompts) + len(held_out)
         display.log(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
     device = resolve_device(config, accelerator, None if sharded else pipeline)
-    config = resolve_dtypes(config, device, live=reward_objects, allow_code=allow_code)
+    config = resolve_dtypes(config, device, reward_objects=reward_objects, allow_code=allow_code)
     if not is_user_pipeline:
         _configure_backends(config, device, display)
     data_summary = find_user_data(config, algorithm, accelerator)
@@ -148,7 +150,7 @@ def build(
     # The rewards and the diversity metric.
     if offloading is not None:
         offloading.offload()  # the text encoders have been used, and reward models load onto the GPU
-    make_reward = partial(build_reward, device=str(device), live=reward_objects, allow_code=allow_code)
+    make_reward = partial(build_reward, device=str(device), reward_objects=reward_objects, allow_code=allow_code)
     trained_rewards = [make_reward(reward) for reward in config.rewards]
     held_out_rewards = [make_reward(reward) for reward in config.evaluation.held_out_rewards]
     features = None
@@ -189,7 +191,7 @@ def build(
 def _configure_backends(config: RunConfig, device: torch.device, display: Display) -> None:
     """Prepare the attention backend and set torch's global CUDA flags, for a model that raftdiff loads."""
     if config.model.modality == "image":
-        from raftdiff.pipelines.pipeline_utils import prepare_attention
+        from raftdiff.pipelines.diffusion.attention import prepare_attention
 
         prepare_attention(config.model.attention, device, DTYPES[config.model.dtype])
     if device.type == "cuda":
@@ -250,8 +252,8 @@ def check_run(
     config: RunConfig,
     *,
     pipeline: object = None,
-    live: Mapping[str, Reward] | None = None,
-    split: bool = False,
+    reward_objects: Mapping[str, Reward] | None = None,
+    sharded: bool = False,
     allow_code: bool = False,
 ) -> Algorithm:
     """Build the algorithm, and run all checks that need neither weights nor the device of the run.
@@ -259,8 +261,8 @@ def check_run(
     Args:
         config: the settings of the run.
         pipeline: a loaded pipeline to align instead of `config.model.path`.
-        live: Reward objects by name, used instead of registered ones.
-        split: whether the weights are sharded across processes (FSDP).
+        reward_objects: Reward objects by name, used instead of registered ones.
+        sharded: whether the weights are sharded across processes (FSDP).
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
@@ -277,21 +279,21 @@ def check_run(
     algorithm = build_algorithm(config, allow_code=allow_code)
     name = config.algorithm.name
     uses_reward_gradients = algorithm.trains_on == "rollouts"
-    _check_rewards(config, live or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
+    _check_rewards(config, reward_objects or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
     check_policy_supported(algorithm, name, POLICIES.load(config.model.modality))
-    if split and config.sampling.vllm:
+    if sharded and config.sampling.vllm:
         raise ConfigError("sampling.vllm does not support sharded weights (FSDP); remove it")
     if pipeline is not None:
         _check_user_pipeline(config, pipeline)
-    _check_quantization(config, pipeline, sharded=split)
+    _check_quantization(config, pipeline, sharded=sharded)
     if config.adapter.init_from:
         from raftdiff.pipelines.lora.read import find_initial_lora
 
         find_initial_lora(config.adapter)
-    if config.adapter.text_encoders and (split or uses_reward_gradients):
-        reason = "weights are sharded (FSDP)" if split else f"algorithm is {name}"
+    if config.adapter.text_encoders and (sharded or uses_reward_gradients):
+        reason = "weights are sharded (FSDP)" if sharded else f"algorithm is {name}"
         raise ConfigError(f"adapter.text_encoders: text encoders cannot be trained if the {reason}; remove it")
-    if split and uses_reward_gradients:
+    if sharded and uses_reward_gradients:
         raise ConfigError(f"algorithm {name} needs the whole model in each process: launch it without FSDP")
     return algorithm
 

@@ -149,7 +149,7 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
 
 
 def resolve_dtypes(
-    config: RunConfig, device: torch.device, *, live: Collection[str] = (), allow_code: bool = False
+    config: RunConfig, device: torch.device, *, reward_objects: Collection[str] = (), allow_code: bool = False
 ) -> RunConfig:
     """Replace `auto` dtypes with those that are fast on the device, and choose the dtypes of reward models.
 
@@ -158,7 +158,7 @@ def resolve_dtypes(
     Args:
         config: the settings of the run.
         device: the device of the run.
-        live: the names of rewards that are passed as objects. Their dtypes are left alone.
+        reward_objects: the names of rewards that are passed as objects. Their dtypes are left alone.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
@@ -169,7 +169,7 @@ def resolve_dtypes(
     saved = _load_existing_config(config)
 
     def with_dtype(reward: RewardConfig) -> RewardConfig:
-        if reward.name in live or "dtype" in reward.options:
+        if reward.name in reward_objects or "dtype" in reward.options:
             return reward
         if saved is not None:
             dtype = _get_saved_reward_dtype(reward, saved)

@@ -88,14 +88,18 @@ def as_reward(value: object) -> Reward:
 
 
 def build_reward(
-    reward: RewardConfig, *, device: str = "cpu", live: Mapping[str, Reward] | None = None, allow_code: bool = False
+    reward: RewardConfig,
+    *,
+    device: str = "cpu",
+    reward_objects: Mapping[str, Reward] | None = None,
+    allow_code: bool = False,
 ) -> WeightedReward:
     """Build a reward from its configuration.
 
     Args:
         reward: the name, weight and options of the reward.
         device: the device for its models, unless its options name another.
-        live: existing Reward objects by name, used instead of registered ones. They are not modified.
+        reward_objects: existing Reward objects by name, used instead of registered ones. They are not modified.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
@@ -104,7 +108,7 @@ def build_reward(
     Raises:
         ConfigError: the name or an option is unknown, the device is unavailable, or the class is not a Reward.
     """
-    instance = (live or {}).get(reward.name)
+    instance = (reward_objects or {}).get(reward.name)
     if instance is None:
         reward_class, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
         reward_device = get_reward_device(reward)

@@ -120,7 +120,7 @@ def _format_error(details: ErrorDetails, root_schema: type[BaseConfig], parent_k
         return truncate(f"unknown key {key!r}{suggestion}")
     message = details["msg"].removeprefix("Value error, ")
     if not key:  # one error holds all conflicts between settings
-        return truncate(message, most=2000)
+        return truncate(message, max_length=2000)
     return truncate(f"{key}: {message}, found {short_repr(details['input'])}")
 
 

@@ -64,16 +64,16 @@ def read_yaml(
         text = content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         raise ConfigError(f"{where}: not a YAML file: {error}; save it as UTF-8") from None
-    return parse_yaml(text, where=where, what="a YAML file")
+    return parse_yaml(text, where=where, expected="a YAML file")
 
 
-def parse_yaml(text: str, *, where: str, what: str = "YAML") -> object:
+def parse_yaml(text: str, *, where: str, expected: str = "YAML") -> object:
     """Parse a YAML document.
 
     Args:
         text: the document.
         where: its source, for error messages.
-        what: what it should have been, for error messages: "{where}: not {what}".
+        expected: what it should have been, for error messages: "{where}: not {what}".
 
     Returns:
         None, a boolean, a number, a string, or nested lists and dicts of these.
@@ -91,7 +91,7 @@ def parse_yaml(text: str, *, where: str, what: str = "YAML") -> object:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         reason = f"the character U+{error.character:04X} is not allowed"
-    raise ConfigError(f"{where}: not {what}: line {line}: {truncate(reason)}")
+    raise ConfigError(f"{where}: not {expected}: line {line}: {truncate(reason)}")
 
 
 class _Loader(yaml.SafeLoader):

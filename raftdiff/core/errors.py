@@ -36,18 +36,18 @@ def short_repr(value: object) -> str:
         return "an integer with thousands of digits"
 
 
-def truncate(text: str, most: int = 400) -> str:
+def truncate(text: str, max_length: int = 400) -> str:
     """Shorten a text to one line for an error message.
 
     Args:
         text: any text.
-        most: the maximum number of characters to keep.
+        max_length: the maximum number of characters to keep.
 
     Returns:
         The text with its whitespace collapsed, followed by "..." if it was truncated.
     """
     line = " ".join(text.split())
-    return line if len(line) <= most else f"{line[:most]}..."
+    return line if len(line) <= max_length else f"{line[:max_length]}..."
 
 
 def escape_control_characters(text: str) -> str:

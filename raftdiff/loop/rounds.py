@@ -400,7 +400,7 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
 
 
 @detect_lost_peers()
-def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
+def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
     """Evaluate the reference and the current policy on `run.held_out`, without a run folder.
 
     With `adapter.init_from` and `adapter.reference: base`, this evaluates a LoRA from any trainer in the same way as
@@ -408,7 +408,7 @@ def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], 
 
     Args:
         run: the run.
-        number: the round number to display.
+        round: the round number to display.
 
     Returns:
         The evaluations of the reference and those of the policy, one for each guidance scale.
@@ -419,7 +419,7 @@ def evaluate_policy(run: Run, number: int = 1) -> tuple[tuple[Evaluation, ...], 
         config = run.config.model_copy(update={"output": scratch})
         session = Session(replace(run, config=config), stop)
         base = evaluate_base(session)
-        return base, _evaluate_all_scales(session, number, base)
+        return base, _evaluate_all_scales(session, round, base)
 
 
 def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:

@@ -242,7 +242,7 @@ class Session:
                 decodes=int(all_reduce(cost.decodes)),
                 scorings=int(all_reduce(cost.scorings)),
             )
-            for cost in self.cost_tracker.take()
+            for cost in self.cost_tracker.pop_costs()
         )
 
     def _count_work(self) -> dict[str, int]:

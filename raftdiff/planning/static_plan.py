@@ -106,9 +106,9 @@ def make_dummy_trajectory(config: RunConfig, algorithm: Algorithm, scheduler: Sc
         return None
     schedule = NoiseSchedule(scheduler)
     log_prob_T = torch.where(torch.tensor(np.broadcast_to(noise, steps)) > 0, 0.0, torch.nan)
-    if not schedule.flow and schedule.last_alpha_bar == 1:
+    if not schedule.is_flow_matching and schedule.last_alpha_bar == 1:
         log_prob_T[-1] = torch.nan
-    end = torch.tensor([0.0 if schedule.flow else -1.0])
+    end = torch.tensor([0.0 if schedule.is_flow_matching else -1.0])
     return Trajectory(states=torch.empty(0), times=end, log_prob_T=log_prob_T, noise_level=1.0)
 
 

@@ -40,10 +40,10 @@ class CostTracker:
 
     @property
     def passes(self) -> int:
-        """The denoiser passes of all stages since the last `take`."""
+        """The denoiser passes of all stages since the last `pop_costs`."""
         return sum(work["passes"] for work in self._totals.values())
 
-    def take(self) -> tuple[StageCost, ...]:
+    def pop_costs(self) -> tuple[StageCost, ...]:
         """Return the costs of the stages since the last call, in the order in which they started, and reset them."""
         costs = []
         for name, seconds in self._seconds.items():
@@ -57,11 +57,11 @@ class TimeBudget:
     """A rate limiter for repeated work that takes longer each time.
 
     Args:
-        share: the maximum fraction of wall-clock time to spend on the work, in (0, 1].
+        fraction: the maximum fraction of wall-clock time to spend on the work, in (0, 1].
     """
 
-    def __init__(self, share: float):
-        self._fraction = share
+    def __init__(self, fraction: float):
+        self._fraction = fraction
         self._available_at = -math.inf
 
     @property

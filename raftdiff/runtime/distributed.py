@@ -63,17 +63,17 @@ def rank_block(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
     return work[start:stop]
 
 
-def all_gather(mine: Mapping[Key, Value]) -> dict[Key, Value]:
+def all_gather(local: Mapping[Key, Value]) -> dict[Key, Value]:
     """Merge the dictionaries of all processes. All processes must call this, and it waits for each of them.
 
     Args:
-        mine: the results of this process. They are pickled and sent to all others, so they should be small.
+        local: the results of this process. They are pickled and sent to all others, so they should be small.
 
     Returns:
         The entries of all processes, in no particular order.
     """
     merged: dict[Key, Value] = {}
-    for results in gather_object([dict(mine)]):
+    for results in gather_object([dict(local)]):
         merged.update(results)
     return merged
 
@@ -126,7 +126,7 @@ def detect_lost_peers() -> Iterator[None]:
     except RuntimeError as error:
         if not _is_communication_error(error):
             raise
-        reason = truncate(str(error), most=400)
+        reason = truncate(str(error), max_length=400)
         raise PeerError(f"lost the connection to another process ({reason})") from error
 
 

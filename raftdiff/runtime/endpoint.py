@@ -65,15 +65,15 @@ class Endpoint:
     """A client for one path of an OpenAI-compatible server.
 
     The API key comes only from the environment, so it is never in a configuration or a run folder. The key and a
-    password in the URL never appear in `address`, `url`, errors or responses: they are removed from the URLs, and
+    password in the URL never appear in `base_url`, `url`, errors or responses: they are removed from the URLs, and
     replaced with `[hidden]` elsewhere.
 
     Args:
-        address: the base URL, up to and including `/v1`. A user name and password in it are sent as basic
+        base_url: the base URL, up to and including `/v1`. A user name and password in it are sent as basic
             authentication. With a user name alone, the API key is the password.
         path: the path below the base URL, such as `chat/completions`.
         server: the variable that holds the API key, the concurrency, the timeouts and the retries.
-        what: what to call the server in error messages.
+        server_name: what to call the server in error messages.
         setting: the setting that holds the base URL, for error messages.
         advice: appended to the error message for HTTP 404.
 
@@ -88,11 +88,11 @@ class Endpoint:
     """
 
     def __init__(
-        self, address: str, path: str, server: ServerConfig, *, what: str, setting: str, advice: str = ""
+        self, base_url: str, path: str, server: ServerConfig, *, server_name: str, setting: str, advice: str = ""
     ) -> None:
-        url = _parse_url(address, f"the {what}: {setting}")
-        self.address = strip_credentials(address)
-        self.url = f"{self.address.rstrip('/')}/{path}"
+        url = _parse_url(base_url, f"the {server_name}: {setting}")
+        self.base_url = strip_credentials(base_url)
+        self.url = f"{self.base_url.rstrip('/')}/{path}"
         self._headers = {"Accept-Encoding": "identity"}  # so that a small response cannot decompress to a huge one
         key = os.environ.get(server.api_key_env, "").strip()
         if not (key.isascii() and key.isprintable()):
@@ -101,7 +101,7 @@ class Endpoint:
             )
         if key and url.scheme != "https" and url.host not in LOOPBACK:
             raise ConfigError(
-                f"the key in {server.api_key_env} would be sent unencrypted to {self.address}: use an https URL"
+                f"the key in {server.api_key_env} would be sent unencrypted to {self.base_url}: use an https URL"
             )
         if key:
             self._headers["Authorization"] = f"Bearer {key}"
@@ -112,7 +112,7 @@ class Endpoint:
         percent_encoded_password = url.userinfo.decode().partition(":")[2]
         self._secret_pattern = _compile_secret_pattern({key, basic_credentials, url.password, percent_encoded_password})
         self._server = server
-        self._what = what
+        self._what = server_name
         self._setting = setting
         self._advice = advice
         self._has_responded = False

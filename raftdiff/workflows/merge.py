@@ -143,7 +143,7 @@ def evaluate_mixtures(
 
     check(configs, baselines, parts)
     first = configs[0]
-    make = partial(build_reward, device=get_default_device(), live=rewards, allow_code=allow_code)
+    make = partial(build_reward, device=get_default_device(), reward_objects=rewards, allow_code=allow_code)
     wanted = _rewards([*configs, *baselines])
     tell(f"loading {first.model.path} and its rewards")
     scorers = [make(reward).reward for reward in wanted]

@@ -67,7 +67,9 @@ class EndpointJudge(ModelJudge):
                 "the judge `endpoint` needs a URL such as http://127.0.0.1:8000/v1: set its option base_url, or"
                 " OPENAI_BASE_URL in the environment"
             )
-        self._endpoint = Endpoint(base_url, "chat/completions", self._options, what="judge", setting="its base_url")
+        self._endpoint = Endpoint(
+            base_url, "chat/completions", self._options, server_name="judge", setting="its base_url"
+        )
         self._request_options: dict[str, Json] = {"model": model, "temperature": 0} | self._options.extra
         if self._options.max_tokens is not None:
             self._request_options["max_tokens"] = self._options.max_tokens
@@ -75,7 +77,7 @@ class EndpointJudge(ModelJudge):
             self._request_options |= {"logprobs": True, "top_logprobs": 20}
         cache = self._options.cache
         self._cache = AnswerCache(cache.expanduser() if cache else get_cache_path("judge.sqlite"))
-        self.weights_from = f"{model} at {self._endpoint.address}"
+        self.weights_from = f"{model} at {self._endpoint.base_url}"
         self._counts: Counter[str] = Counter(asked=0, cached=0, missing=0)
 
     def ask(self, questions: Sequence[Question]) -> list[Answer | None]:

@@ -138,7 +138,7 @@ class RemoteReward(Reward):
         server_settings = SERVER_DEFAULTS | server | {"model": reward}
         config = validate_settings(ServerConfig, server_settings, where="rewards: remote")
         self._endpoint = Endpoint(
-            base_url, SCORE_PATH, config, what="reward server", setting="rewards: remote: base_url"
+            base_url, SCORE_PATH, config, server_name="reward server", setting="rewards: remote: base_url"
         )
         [metadata] = self._endpoint.ask([self._build_request([])], lambda index, reply: reply)
         if isinstance(metadata, RequestError):
@@ -150,7 +150,7 @@ class RemoteReward(Reward):
             )
         self.modality = metadata.get("modality")
         self.is_statistic = metadata.get("is_statistic") is True
-        self.weights_from = f"{metadata.get('weights_from')} at {self._endpoint.address}"
+        self.weights_from = f"{metadata.get('weights_from')} at {self._endpoint.base_url}"
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Request the scores from the server, with NaN for each sample that fails. See `Reward.score`.

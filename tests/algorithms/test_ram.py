@@ -98,13 +98,13 @@ def test_only_predictions_that_are_larger_than_the_bases_pay():
 @pytest.mark.parametrize("kind", [Ram, Nft, Raft])
 def test_the_penalty_is_added_to_the_loss_and_takes_the_passes_that_are_planned(kind: Any):
     policy, batch = pipeline_batch("sd-v")
-    denoised = policy.denoised
+    denoised = policy.denoise
 
     def enlarged(samples: Any, noise: TrainingNoise) -> Any:
         found = denoised(samples, noise)
         return replace(found, prediction=found.prediction * (2 if torch.is_grad_enabled() else 1))
 
-    policy.denoised = enlarged  # type: ignore[method-assign]
+    policy.denoise = enlarged  # type: ignore[method-assign]
     plain_B, before = kind().loss(policy, batch)[0], policy.passes
     loss_B, metrics = kind(norm_weight=0.5).loss(policy, batch)
     assert (loss_B - plain_B).tolist() == pytest.approx([0.5 * (4 - 1)] * 2, rel=1e-3)
@@ -116,13 +116,13 @@ def test_the_penalty_is_added_to_the_loss_and_takes_the_passes_that_are_planned(
 def test_below_the_anchor_raft_learns_the_base_models_prediction(family: str):
     policy, batch = pipeline_batch(family)
     batch = replace(batch, noise=replace(batch.noise, quantile_B=torch.tensor([0.29, 0.31])))
-    denoised = policy.denoised
+    denoised = policy.denoise
 
     def shifted(samples: Any, noise: TrainingNoise) -> Any:
         found = denoised(samples, noise)
         return replace(found, prediction=found.prediction + (0.5 if torch.is_grad_enabled() else 0))
 
-    policy.denoised = shifted  # type: ignore[method-assign]
+    policy.denoise = shifted  # type: ignore[method-assign]
     plain_B, before = Raft().loss(policy, batch)[0], policy.passes
     loss_B, _ = Raft(anchor_below=0.3).loss(policy, batch)
     assert loss_B.tolist() == pytest.approx([batch.weight_B[0].item() * 0.5**2, plain_B[1].item()], rel=1e-3)

@@ -67,7 +67,7 @@ def slopes(policy: DiffusionPolicy, images: Callable[[], torch.Tensor], size: fl
 
 
 @pytest.mark.parametrize("family", ["sd-eps", "sd-v", "sd3"])
-@pytest.mark.parametrize(("way", "guidance"), [("rollout", 2.0), ("leap", 1.0)])
+@pytest.mark.parametrize(("way", "guidance"), [("rollout", 2.0), ("one_step_rollout", 1.0)])
 def test_the_gradient_is_that_of_the_whole_rollout(family: str, way: str, guidance: float):
     policy = policy_of(family, guidance=guidance)
     for module in list_modules(policy.pipeline):
@@ -96,12 +96,12 @@ def test_a_rollout_has_the_images_of_sampling_and_gradients_of_the_last_steps_of
     assert (one - three).norm() > 0.01 * three.norm()
 
 
-@pytest.mark.parametrize("way", ["rollout", "leap"])
+@pytest.mark.parametrize("way", ["rollout", "one_step_rollout"])
 def test_images_with_gradients_take_the_trajectory_steps(way: str):
-    last_B = torch.tensor([1, 1])
-    fewer, _ = getattr(policy_of("sd-eps", trajectory_steps=2), way)(SAMPLES, last_B)
-    as_many, _ = getattr(policy_of("sd-eps", steps=2), way)(SAMPLES, last_B)
-    default, _ = getattr(policy_of("sd-eps"), way)(SAMPLES, last_B)
+    num_grad_steps_B = torch.tensor([1, 1])
+    fewer, _ = getattr(policy_of("sd-eps", trajectory_steps=2), way)(SAMPLES, num_grad_steps_B)
+    as_many, _ = getattr(policy_of("sd-eps", steps=2), way)(SAMPLES, num_grad_steps_B)
+    default, _ = getattr(policy_of("sd-eps"), way)(SAMPLES, num_grad_steps_B)
     torch.testing.assert_close(fewer, as_many, atol=1e-4, rtol=0)
     assert (fewer - default).abs().mean() > 1e-3
 
@@ -110,13 +110,13 @@ def test_images_with_gradients_take_the_trajectory_steps(way: str):
 def test_a_leap_predicts_the_image_from_where_it_is_or_from_new_noise(family: str):
     policy = policy_of(family)
     whole, _ = policy.rollout(SAMPLES, torch.tensor([1, 1]))
-    last, _ = policy.leap(SAMPLES, torch.tensor([1, 1]))
-    again, kl_N = policy.leap(SAMPLES, torch.tensor([1, 1]), noisings=3, with_kl=True)
+    last, _ = policy.one_step_rollout(SAMPLES, torch.tensor([1, 1]))
+    again, kl_N = policy.one_step_rollout(SAMPLES, torch.tensor([1, 1]), noisings=3, with_kl=True)
     assert again.shape == (6, *whole.shape[1:]) and kl_N.shape == (6,)
     assert not torch.equal(again[0], again[1])
     # the noise of the last step is low in the schedules of these models, except for flow matching in 3 steps
     assert (last - whole).abs().mean() < 0.01
-    if not policy.schedule.flow:
+    if not policy.schedule.is_flow_matching:
         assert (again - whole.repeat_interleave(3, 0)).abs().mean() < 0.1
 
 
@@ -127,7 +127,7 @@ def test_a_leap_of_rows_at_one_step_computes_that_step_once(family: str, guidanc
 
     def first_row(last: list[int]) -> tuple[torch.Tensor, torch.Tensor, int]:
         before = policy.passes
-        images, _ = policy.leap(SAMPLES, torch.tensor(last))
+        images, _ = policy.one_step_rollout(SAMPLES, torch.tensor(last))
         parts = torch.autograd.grad(images[0].sum(), policy.parameters(), materialize_grads=True)
         return images[0], torch.cat([part.flatten() for part in parts]), policy.passes - before
 
@@ -140,7 +140,12 @@ def test_a_leap_of_rows_at_one_step_computes_that_step_once(family: str, guidanc
 
 @pytest.mark.parametrize(
     ("way", "last", "calls"),
-    [("rollout", [1, 1], 3), ("rollout", [1, 2], 3 + 2), ("leap", [2, 2], 2), ("leap", [2, 3], 2 + 1)],
+    [
+        ("rollout", [1, 1], 3),
+        ("rollout", [1, 2], 3 + 2),
+        ("one_step_rollout", [2, 2], 2),
+        ("one_step_rollout", [2, 3], 2 + 1),
+    ],
 )
 def test_the_backward_pass_repeats_the_denoiser_only_if_several_steps_have_gradients(way, last, calls):
     policy, seen = policy_of("sd-eps", guidance=1.0), []
@@ -159,14 +164,14 @@ def test_the_last_step_has_its_whole_gradient_if_a_pipeline_skips_steps_or_keeps
         parts = torch.autograd.grad(images[0].sum(), policy.parameters(), materialize_grads=True)
         return torch.cat([part.flatten() for part in parts])
 
-    on_its_own = gradient("leap", [1, 5])  # a step that is computed again, outside of the pipeline's loop
-    assert_same(gradient("leap", [1, 1]), on_its_own, 5e-3)
+    on_its_own = gradient("one_step_rollout", [1, 5])  # a step that is computed again, outside of the pipeline's loop
+    assert_same(gradient("one_step_rollout", [1, 1]), on_its_own, 5e-3)
     assert torch.cosine_similarity(gradient("rollout", [1, 5]), on_its_own, 0) > 0.99
 
 
 def test_a_leap_of_a_pipeline_that_decodes_only_its_own_last_step_is_refused():
     with pytest.raises(ConfigError, match="LatentConsistencyModelPipeline decodes only finished images"):
-        families.make_policy("lcm").leap(SAMPLES, torch.tensor([1, 1]))
+        families.make_policy("lcm").one_step_rollout(SAMPLES, torch.tensor([1, 1]))
 
 
 # -- runs --------------------------------------------------------------------------------------------------------------

@@ -32,8 +32,8 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Session
 from raftdiff.loop.scoring import compute_reward_values
 from raftdiff.loop.training import Trainer
+from raftdiff.pipelines.diffusion.configuration import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.pipeline_utils import offload_components
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted, StopRequest
 from raftdiff.runtime.sharding import shard_model

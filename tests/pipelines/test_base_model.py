@@ -18,6 +18,7 @@ from raftdiff.assembly.build import build
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.loading import (
     build_empty_components,
     infer_config_repo,
@@ -27,7 +28,6 @@ from raftdiff.pipelines.diffusion.loading import (
 from raftdiff.pipelines.diffusion.prompts.encodings import hash_encoders
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import get_quantized_format
-from raftdiff.pipelines.pipeline_utils import configure_pipeline
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.workflows.export import export_merged
 from support import tiny_models
@@ -232,7 +232,7 @@ def test_a_textual_inversion_gives_a_word_to_prompts(files: Path, tmp_path: Path
     for value in (1.0, 2.0):
         save_file({"emb_params": torch.full((2, tiny_models.WIDTH), value)}, file)
         loaded = load_pipeline(ModelConfig(path=str(files / "model"), embeddings=[{"path": str(file)}]))
-        keys.append(hash_encoders(loaded, pictures=False))
+        keys.append(hash_encoders(loaded, input_images=False))
     assert keys[0] != keys[1]  # encodings in the cache are not those of other vectors
     ids = loaded.tokenizer(loaded.maybe_convert_prompt("a dotted circle", loaded.tokenizer)).input_ids
     vectors = loaded.text_encoder.get_input_embeddings().weight[ids]

@@ -33,20 +33,16 @@ from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, 
 from raftdiff.core.types import Example
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.training import Trainer
+from raftdiff.pipelines.diffusion.attention import get_attention_api, set_attention_backend
+from raftdiff.pipelines.diffusion.configuration import configure_pipeline, offload_components
+from raftdiff.pipelines.diffusion.introspection import get_size_multiple
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.lora import list_adapters
-from raftdiff.pipelines.pipeline_utils import (
-    check_weights_for_training,
-    configure_pipeline,
-    get_attention_api,
-    get_size_multiple,
-    offload_components,
-    set_attention_backend,
-)
+from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.storage.files import publish_folder
 from support import tiny_models
 from support.families import CALLS, FAMILIES, make_pipeline

@@ -20,12 +20,12 @@ from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.language.model import LanguageModel, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import base_differs, get_quantized_format, hash_base_weights
-from raftdiff.pipelines.pipeline_utils import configure_pipeline
 from raftdiff.pipelines.quantization import build_pipeline_quantization, build_quantization_config, check_quantization
 from raftdiff.planning.estimate import count_quantized_weights
 from raftdiff.reward_models.function import FunctionReward

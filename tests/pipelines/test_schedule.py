@@ -97,7 +97,7 @@ def test_in_noise_space_the_error_of_a_policy_is_that_of_the_noise_it_predicts(f
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")], [1, 2])
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
     with torch.no_grad():
-        error_B, denoised = policy.per_sample_loss(samples, noise), policy.denoised(samples, noise)
+        error_B, denoised = policy.per_sample_loss(samples, noise), policy.denoise(samples, noise)
         policy.error_space = "prediction"
         plain_B = policy.per_sample_loss(samples, noise)
     schedule = policy.schedule

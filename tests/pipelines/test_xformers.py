@@ -18,7 +18,7 @@ from raftdiff.api import align
 from raftdiff.assembly.build import load_model
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
-from raftdiff.pipelines.pipeline_utils import configure_pipeline
+from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.runtime.precision import DTYPES
 from support import tiny_models
 from support.cli import run_cli, run_cli_failing
@@ -153,7 +153,7 @@ def test_attention_masks_match_sdpa(family):
     with_xformers = make_policy(family, pipeline)
     samples, noise = make_batch(with_sdpa, family)
     with torch.no_grad():
-        assert_same(with_xformers.denoised(samples, noise).prediction, with_sdpa.denoised(samples, noise).prediction)
+        assert_same(with_xformers.denoise(samples, noise).prediction, with_sdpa.denoise(samples, noise).prediction)
 
 
 @needs_gpu

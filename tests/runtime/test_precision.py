@@ -36,7 +36,7 @@ def test_the_settings_of_a_run_on_a_gpu_name_all_data_types(computes_in_bf16):
         {"name": "jpeg"},  # which has no model
         {"name": "redness"},  # given as an object
     ]
-    config = resolve_dtypes(RunConfig(rewards=rewards), torch.device("cuda"), live={"redness"})
+    config = resolve_dtypes(RunConfig(rewards=rewards), torch.device("cuda"), reward_objects={"redness"})
     assert (config.model.dtype, config.training.precision) == (chosen, chosen)
     assert [reward.options.get("dtype") for reward in config.rewards] == [chosen, "fp32", None, None]
 

@@ -140,7 +140,7 @@ class ThreeWeights(Policy):
 class Denoiser(ThreeWeights):
     """A policy of three weights that takes any noised latents for its color."""
 
-    def denoised(self, samples: Sequence[Sample], noise: TrainingNoise) -> DenoiserOutput:
+    def denoise(self, samples: Sequence[Sample], noise: TrainingNoise) -> DenoiserOutput:
         x0 = torch.stack([s.latents for s in samples if s.latents is not None])
         color = self.color[:, None, None].expand_as(x0)
         error_B = (color - x0).square().mean((1, 2, 3))

@@ -19,8 +19,9 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import InputImage, Prompt
 from raftdiff.data.images import Size
 from raftdiff.data.input_images import EDIT_IMAGE_ARGUMENTS, open_input_image
+from raftdiff.pipelines.diffusion.introspection import get_encode_method_name, get_size_multiple
 from raftdiff.pipelines.diffusion.patches import StopPipeline, patch_attribute
-from raftdiff.pipelines.pipeline_utils import get_denoiser, get_encode_method_name, get_size_multiple
+from raftdiff.pipelines.pipeline_utils import get_denoiser
 
 from .encodings import LruCache
 from .ragged import check_shapes

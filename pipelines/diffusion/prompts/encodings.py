@@ -135,18 +135,18 @@ class EncodingCache:
             self._folder = None
 
 
-def hash_encoders(pipeline: DiffusionPipeline, *, pictures: bool) -> str:
+def hash_encoders(pipeline: DiffusionPipeline, *, input_images: bool) -> str:
     """Hash the pipeline class and the components that the encodings of prompts depend on.
 
     Args:
         pipeline: the pipeline.
-        pictures: whether to include the components that encode input images.
+        input_images: whether to include the components that encode input images.
 
     Returns:
         16 hexadecimal digits.
     """
     prefixes: tuple[str, ...] = ("text_enc", "tokenizer")
-    if pictures:
+    if input_images:
         prefixes += ("vae", "image_enc", "feature_ex", "processor")
     components = {name: component for name, component in pipeline.components.items() if name.startswith(prefixes)}
     digest = hashlib.sha256(type(pipeline).__name__.encode())

@@ -76,11 +76,11 @@ class ForwardProcessAlgorithm(Algorithm):
         @cache
         def predict_base() -> torch.Tensor:
             with torch.no_grad(), policy.reference():
-                return policy.denoised(batch.samples, batch.noise).prediction
+                return policy.denoise(batch.samples, batch.noise).prediction
 
         with torch.no_grad(), batch.use_ema():
-            old_output = policy.denoised(batch.samples, batch.noise)
-        output = policy.denoised(batch.samples, batch.noise)
+            old_output = policy.denoise(batch.samples, batch.noise)
+        output = policy.denoise(batch.samples, batch.noise)
         loss_B, metrics = self.compute_objective(output, old_output, predict_base, batch.weight_B)
         if not self.norm_weight:
             return loss_B, metrics

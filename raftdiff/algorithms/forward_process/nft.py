@@ -13,7 +13,7 @@ So bad samples train the implicit negative policy x_minus, the reflection of x_p
 advantage (rho = 1/2) neither attracts nor repels the policy, and only holds it at x_old.
 
 The paper mixes flow velocities. At a given x_t, x_0 is linear in the prediction, for velocities as for eps and v, so
-mixing clean latents gives the same result. `ImagePolicy.denoised` converts predictions to clean latents.
+mixing clean latents gives the same result. `ImagePolicy.denoise` converts predictions to clean latents.
 
 Departures from the paper:
 - the EMA is updated after every optimizer step (`training.ema_decay`), not once a round;

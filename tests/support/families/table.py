@@ -17,9 +17,9 @@ import diffusers
 from diffusers import FlowMatchEulerDiscreteScheduler, SCMScheduler
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.diffusion.introspection import check_pipeline
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
 from raftdiff.pipelines.lora.lora import supports_diffusers_lora
-from raftdiff.pipelines.pipeline_utils import check_pipeline
 
 from . import (
     FAMILIES,

@@ -36,7 +36,7 @@ def flux_schnell() -> FluxPipeline:
 @register_family("lcm")
 def lcm() -> LatentConsistencyModelPipeline:
     """The guidance scale is an input of the UNet. Each step predicts x_0 and adds new noise to it. The last one
-    returns x_0 as `denoised`, which is decoded."""
+    returns x_0 as `denoise`, which is decoded."""
     return stable_diffusion(LCMScheduler(steps_offset=1), LatentConsistencyModelPipeline, time_cond_proj_dim=8)
 
 

@@ -35,7 +35,7 @@ WEIGHT_FUNCTIONS = [
     "transformers:PreTrainedModel.from_pretrained",
     "open_clip:create_model",
     "torch.nn:Module._apply",
-    "raftdiff.pipelines.optimization:to_channels_last",
+    "raftdiff.pipelines.diffusion.optimization:to_channels_last",
     "raftdiff.runtime.memory:OffloadManager._copy_to_host",
 ]
 

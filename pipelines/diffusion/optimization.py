@@ -9,10 +9,7 @@ from diffusers import DiffusionPipeline, ModelMixin
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
-
-from .pipeline_utils import get_denoiser
-
-RECOMPILE_LIMIT = 64  # how often torch.compile may compile one function
+from raftdiff.pipelines.pipeline_utils import get_denoiser, raise_recompile_limit
 
 
 def optimize_pipeline(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
@@ -87,9 +84,3 @@ def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
         denoiser.compile_repeated_blocks(**options)
     else:
         denoiser.compile(**options)
-
-
-def raise_recompile_limit() -> None:
-    """Let torch.compile compile a function for more than 8 shapes and settings. Beyond the limit, it runs eagerly."""
-    # `_dynamo` is private in torch. The limit applies to all families, and to language models.
-    torch._dynamo.config.recompile_limit = max(RECOMPILE_LIMIT, torch._dynamo.config.recompile_limit)

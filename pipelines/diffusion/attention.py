@@ -1,0 +1,103 @@
+"""Apply `model.attention`: choose the attention backend of a denoiser."""
+
+from __future__ import annotations
+
+import torch
+from diffusers import ModelMixin, attention_backend
+from diffusers.models import attention_processor as processors
+
+from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
+from raftdiff.runtime.xformers_setup import prepare_xformers
+
+from .xformers_compat import patch_xformers
+
+# The attention processors that diffusers has an xformers version of. It would replace any other with a plain one, which
+# ignores rotary embeddings and the like.
+XFORMERS_COMPATIBLE_PROCESSORS = (
+    processors.AttnProcessor,  # SD, SDXL, PixArt
+    processors.AttnProcessor2_0,
+    processors.AttnAddedKVProcessor,  # the UNets of Kandinsky 2 and DeepFloyd IF
+    processors.AttnAddedKVProcessor2_0,
+    processors.JointAttnProcessor2_0,  # SD3
+)
+
+
+def prepare_attention(backend: str, device: torch.device, dtype: torch.dtype) -> None:
+    """Set up the kernels of `model.attention` and check that they run here, which needs no weights.
+
+    Args:
+        backend: the value of `model.attention`.
+        device: the device that the denoiser computes on.
+        dtype: the dtype of its weights.
+
+    Raises:
+        ConfigError: the kernels do not run on this device.
+        MissingExtraError: xformers is missing or broken.
+    """
+    if backend != "sdpa" and device.type != "cuda":
+        raise ConfigError(
+            f"model.attention: {backend} needs an NVIDIA GPU, and this model is on {device.type}; set it to sdpa"
+        )
+    if backend == "xformers":
+        prepare_xformers(device, dtype)
+
+
+def set_attention(denoiser: ModelMixin, backend: str, device: torch.device) -> None:
+    """Switch a denoiser to the backend `xformers` or `flash`."""
+    api = get_attention_api(denoiser)
+    setting = f"model.attention: {backend}"
+    if api is None or (backend == "flash" and api == "xformers"):
+        raise ConfigError(f"{setting} is not supported by {type(denoiser).__name__}; set it to sdpa")
+    prepare_attention(backend, device, denoiser.dtype)
+    if backend == "flash" and denoiser.dtype == torch.float32:
+        raise ConfigError(f"{setting} computes in 16 bits; set model.dtype to bf16 or fp16, or this to sdpa")
+    if backend == "xformers":
+        patch_xformers()
+    try:
+        if api == "dispatch":
+            set_attention_backend(denoiser, backend)
+        else:
+            denoiser.enable_xformers_memory_efficient_attention()
+    except Exception as error:  # import errors, missing kernels, incompatible versions
+        package = {"xformers": "'raftdiff[xformers]'", "flash": "flash-attn"}[backend]
+        raise MissingExtraError(
+            f"{setting} cannot be used here ({truncate(str(error), 200)}); pip install {package}, or set it to sdpa"
+        ) from error
+
+
+def get_attention_api(denoiser: ModelMixin) -> str | None:
+    """Find out which of diffusers' two APIs sets the attention backend of a model.
+
+    On a model that does not support it, either API silently does nothing or changes the results.
+
+    Args:
+        denoiser: the UNet or transformer.
+
+    Returns:
+        `dispatch` for `set_attention_backend`, `xformers` for `enable_xformers_memory_efficient_attention`, or None if
+        neither works.
+    """
+    attention_processors = []
+    for module in denoiser.modules():
+        processor = getattr(module, "processor", None)
+        if processor is not None:
+            attention_processors.append(processor)
+    if not attention_processors:
+        return None
+    # Private in diffusers. The processors of newer families have it, such as FLUX, Qwen-Image and Wan.
+    if all(hasattr(processor, "_attention_backend") for processor in attention_processors):
+        return "dispatch"
+    if all(type(processor) in XFORMERS_COMPATIBLE_PROCESSORS for processor in attention_processors):
+        return "xformers"
+    return None
+
+
+def set_attention_backend(denoiser: ModelMixin, backend: str) -> None:
+    """Set the attention backend of one model only. diffusers' method also changes it for all other models.
+
+    Args:
+        denoiser: a model for which `get_attention_api` returns `dispatch`.
+        backend: the name of an attention backend in diffusers.
+    """
+    with attention_backend():  # restores the global backend on exit
+        denoiser.set_attention_backend(backend)

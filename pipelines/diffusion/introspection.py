@@ -1,0 +1,121 @@
+"""Inspect a loaded pipeline: whether it can be aligned, and which sizes and arguments it takes."""
+
+from __future__ import annotations
+
+import inspect
+import math
+
+from diffusers import DiffusionPipeline, ModelMixin
+
+from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.pipeline_utils import get_denoiser
+
+# Two-stage pipelines (Kandinsky 2, Stable Cascade, Stable unCLIP, GLM-Image) have such arguments for their other model.
+TWO_STAGE_ARGUMENT_PREFIXES = ("prior_", "decoder_")
+
+
+def check_pipeline(pipeline: DiffusionPipeline) -> None:
+    """Check that a pipeline is text-to-image, and that training can replay its single denoising steps.
+
+    Args:
+        pipeline: the pipeline.
+
+    Raises:
+        ConfigError: the pipeline is not supported. The message gives the reason.
+    """
+    reason = _find_unsupported_reason(pipeline)
+    if reason:
+        raise ConfigError(f"{type(pipeline).__name__} {reason}")
+
+
+def _find_unsupported_reason(pipeline: DiffusionPipeline) -> str | None:
+    """Return why a pipeline cannot be aligned, as a sentence to follow its class name, or None if it can."""
+    parameters = inspect.signature(type(pipeline).__call__).parameters if callable(pipeline) else {}
+    if any(name.startswith(TWO_STAGE_ARGUMENT_PREFIXES) for name in parameters):
+        return (
+            "works in two stages, and training cannot replay what the first one samples for each image; choose a model "
+            "with one stage"
+        )
+    encode_method_name = get_encode_method_name(pipeline)
+    if get_denoiser(pipeline) is None or encode_method_name is None:
+        return (
+            "is not a text-to-image diffusion pipeline: raftdiff needs one with encode_prompt, a scheduler, and a unet "
+            "or transformer, or a DDPM, DDIM, PNDM, ScoreSdeVe or DiT pipeline"
+        )
+    if getattr(pipeline, "transformer_2", None) is not None:  # Wan 2.2
+        return (
+            "has two denoisers, one for each range of timesteps, and raftdiff trains one; choose a model with a single "
+            "denoiser, such as Wan 2.1"
+        )
+    if getattr(pipeline, "unconditional_transformer", None) is not None:  # Ideogram 4
+        return (
+            "has a second denoiser for unconditional predictions, and raftdiff trains one; choose a model with a "
+            "single denoiser"
+        )
+    if "prompt" not in inspect.signature(getattr(pipeline, encode_method_name)).parameters:  # DreamLite
+        return "encodes each prompt together with the negative one, and training needs it alone; choose another model"
+
+    required = []
+    for name, parameter in parameters.items():
+        if parameter.default is parameter.empty and parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
+            required.append(name)
+    required = required[1:]  # without `self`
+    missing = [name for name in required if name != "prompt" and not name.endswith(("image", "images"))]
+    if missing:  # Kandinsky 2 needs the embeddings of its prior
+        return f"also needs {' and '.join(missing)}, which prompts do not provide; choose a model that needs only text"
+    if not hasattr(pipeline, "prepare_latents") and "latents" not in parameters:  # DeepFloyd IF
+        return "takes no initial latents, which training needs; choose a model that denoises latents"
+    return None
+
+
+def get_sample_size(denoiser: ModelMixin) -> tuple[int, int]:
+    """Return the height and width of the inputs that a denoiser was trained on, in latents for a latent model.
+
+    Args:
+        denoiser: a UNet or transformer with a `sample_size` in its configuration.
+    """
+    sample_size = denoiser.config.sample_size
+    if isinstance(sample_size, int):
+        return sample_size, sample_size
+    height, width = sample_size
+    return height, width
+
+
+def get_encode_method_name(pipeline: DiffusionPipeline) -> str | None:
+    """Return the name of the method that encodes prompts, or None if there is none.
+
+    Args:
+        pipeline: the pipeline.
+    """
+    # Old pipelines (Kandinsky 2, unCLIP, Safe Stable Diffusion) have only the private method.
+    for name in ("encode_prompt", "_encode_prompt"):
+        if hasattr(pipeline, name):
+            return name
+    return None
+
+
+def get_size_multiple(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> int:
+    """Return the number of pixels that height and width must be multiples of.
+
+    It covers a patch of the denoiser or a token of packed latents, and 8, which older pipelines require with any VAE.
+
+    Args:
+        pipeline: the pipeline.
+        denoiser: its UNet or transformer.
+    """
+    patch_size = denoiser.config.get("patch_size") or 1
+    if not isinstance(patch_size, int):  # video models such as Wan have (frames, height, width)
+        patch_size = patch_size[-1]
+    processor = getattr(pipeline, "video_processor", None) or getattr(pipeline, "image_processor", None)
+    processor_scale = processor.config.vae_scale_factor if processor else 1
+    vae_scale = getattr(pipeline, "vae_scale_factor", processor_scale)
+    return math.lcm(8, processor_scale, vae_scale * patch_size)
+
+
+def is_video_pipeline(pipeline: DiffusionPipeline) -> bool:
+    """Return True if a pipeline generates videos. Its VAE does not show this: some image models use a video VAE.
+
+    Args:
+        pipeline: the pipeline.
+    """
+    return hasattr(pipeline, "video_processor")  # Wan, CogVideoX, HunyuanVideo, LTX-Video, Mochi and others

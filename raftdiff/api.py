@@ -21,11 +21,13 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import create_display
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.torch_state import default_torch_state
 
 logger = logging.getLogger(__name__)
 
 
 @block_hub_kernels()
+@default_torch_state()
 def align(
     pipeline: object,
     prompts: PromptSource,
@@ -43,6 +45,10 @@ def align(
     **settings: Any,
 ) -> Result:
     """Align a diffusers pipeline or a language model with a reward, and leave the trained LoRA attached to it.
+
+    Everything else about the pipeline is restored afterwards, such as its hooks, devices and scheduler. If the call
+    raises, the pipeline comes back without the new LoRA. The caller's grad mode and autocast have no effect on the run.
+    docs/models.md#a-pipeline-that-you-have-loaded lists the supported states of a pipeline.
 
     The LoRA of an earlier call is removed first. To train it further, pass it as `adapter.init_from`:
 
@@ -123,10 +129,11 @@ def align(
     if resume:
         config = _inherit_hold_out(config)
     from raftdiff.pipelines.lora.apply import remove_policy_lora
+    from raftdiff.pipelines.state import restore_pipeline
 
-    if remove_policy_lora(pipeline):
-        logger.info("removed the LoRA of an earlier run from the pipeline: each run starts from the base model")
-    with create_display(config) if progress else nullcontext() as display:
+    with restore_pipeline(pipeline), create_display(config) if progress else nullcontext() as display:
+        if remove_policy_lora(pipeline):
+            logger.info("removed the LoRA of an earlier run from the pipeline: each run starts from the base model")
         run = build(config, pipeline=pipeline, rewards=reward_objects, display=display)
         if overwrite and run.accelerator.is_main_process:
             discard_run(config.folder)

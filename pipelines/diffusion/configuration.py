@@ -62,6 +62,7 @@ def configure_pipeline(
     denoiser = get_denoiser(pipeline)
     device = device or get_device(pipeline)
     _check_offloading(pipeline, denoiser)
+    _check_hooks(denoiser)
     _check_size(pipeline, denoiser, "model", model)
     for index, size in enumerate(sizes):
         _check_size(pipeline, denoiser, f"sampling.sizes[{index}]", size)
@@ -105,6 +106,21 @@ def _check_offloading(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> None
         f"this {type(pipeline).__name__} is offloaded layer by layer ({cause}), so its {type(denoiser).__name__} "
         "cannot be trained: pass it on its device without offloading, and set model.offload: components"
     )
+
+
+def _check_hooks(denoiser: ModelMixin) -> None:
+    """Raise ConfigError for diffusers' hooks on the denoiser, which reuse outputs of earlier steps or skip layers."""
+    for module in denoiser.modules():
+        hook_names = list_diffusers_hooks(module)
+        if hook_names:
+            raise ConfigError(
+                f"this {type(denoiser).__name__} has diffusers' hook {hook_names[0]!r}, but training needs its exact "
+                "predictions: call its disable_cache(), or load it again, and apply the hook after training"
+            )
+
+
+def list_diffusers_hooks(module):
+    return list(getattr(getattr(module, "_diffusers_hook", None), "hooks", ()))
 
 
 def _has_meta_parameters(module: torch.nn.Module) -> bool:

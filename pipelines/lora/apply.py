@@ -21,7 +21,7 @@ from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.memory import list_modules
 
 from .files import get_quantized_format, suppress_lora_warnings
-from .lora import ADAPTER_NAME, build_lora_config, list_adapters, remove_adapters
+from .lora import ADAPTER_NAME, build_lora_config, list_adapters, list_lora_layers, remove_adapters
 from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, group_by_component, list_layer_names
 from .read import read_lora
 
@@ -152,11 +152,21 @@ def remove_policy_lora(pipeline: DiffusionPipeline) -> bool:
 
     Returns:
         Whether a LoRA was removed.
+
+    Raises:
+        ConfigError: the LoRA is fused into the weights, where it would stay.
     """
     denoiser = unwrap_module(get_denoiser(pipeline))
     if denoiser is None or list_adapters(denoiser) != [ADAPTER_NAME]:
         return False
-    for module in map(unwrap_module, list_modules(pipeline)):
-        if list_adapters(module) == [ADAPTER_NAME]:
-            remove_adapters(module)
+    components = [unwrap_module(component) for component in list_modules(pipeline)]
+    adapted = [component for component in components if list_adapters(component) == [ADAPTER_NAME]]
+    for component in adapted:
+        if any(layer.merged for _, layer in list_lora_layers(component)):
+            raise ConfigError(
+                f"the LoRA of an earlier run is fused into this {type(component).__name__}: call unfuse_lora() to "
+                "start from the base model, or unload_lora_weights() to train on top of the fused weights"
+            )
+    for component in adapted:
+        remove_adapters(component)
     return True

@@ -151,6 +151,13 @@ class Lora(Adapter):
                 "adapter.text_encoders: diffusers cannot load a LoRA for the text encoders of "
                 f"{type(self.pipeline).__name__}; remove the setting"
             )
+        for name in encoders:
+            loaded_loras = list_adapters(getattr(self.pipeline, name))
+            if loaded_loras:  # peft would deactivate it
+                raise ConfigError(
+                    f"adapter.text_encoders: the {name} already carries the LoRA {loaded_loras[0]!r}: call "
+                    "fuse_lora() and unload_lora_weights(), or remove the setting"
+                )
         return encoders
 
     def _list_layers(self) -> list[tuple[str, LoraLayer]]:

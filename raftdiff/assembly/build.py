@@ -27,6 +27,7 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import OffloadManager
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import shard_model, should_shard
+from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.cache import Cache
 
 from .devices import (
@@ -64,6 +65,7 @@ class InputCounts(NamedTuple):
 
 @block_hub_kernels()
 @detect_lost_peers()
+@default_torch_state()
 def build(
     config: RunConfig,
     *,
@@ -111,7 +113,7 @@ def build(
         total = len(prompts) + len(held_out)
         display.log(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
     device = resolve_device(config, accelerator, None if sharded else pipeline)
-    config = resolve_dtypes(config, device, reward_objects=reward_objects, allow_code=allow_code)
+    config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     if not is_user_pipeline:
         _configure_backends(config, device, display)
     data_summary = find_user_data(config, algorithm, accelerator)

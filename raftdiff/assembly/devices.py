@@ -7,20 +7,21 @@ import logging
 import os
 from collections.abc import Collection, Iterable
 from datetime import timedelta
+from typing import get_args
 
 import torch
 from accelerate import Accelerator
 from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_flag_from_env
 
 from raftdiff.config.loading import load_config
-from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
+from raftdiff.config.schema import AutoDtype, Dtype, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Features, Reward
 from raftdiff.runtime.memory import OffloadManager, list_modules
-from raftdiff.runtime.precision import cpu_has_bf16, resolve_dtype
+from raftdiff.runtime.precision import DTYPES, cpu_has_bf16, resolve_dtype
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +116,8 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
         The device of the pipeline if there is one, otherwise `model.device`.
 
     Raises:
-        ConfigError: the device is unavailable or belongs to another process, or fp16 is set without a GPU.
+        ConfigError: the device is unavailable or belongs to another process, the pipeline is not on `model.device`, or
+            fp16 is set without a GPU.
     """
     if pipeline is None:
         requested = config.model.device
@@ -128,6 +130,13 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
         subject = f"{type(model).__name__} is on {requested}, which"
     process_device = torch.empty(0, device=accelerator.device).device  # adds the index, which accelerate may omit
     device = process_device if requested == "auto" else _check_device(requested, subject, "set it to auto")
+    if config.model.device != "auto" and pipeline is not None:
+        configured = _check_device(config.model.device, f"model.device: {config.model.device!r}", "remove it")
+        if configured != device:
+            raise ConfigError(
+                f"model.device is {config.model.device}, but the model that you passed is on {device}: move it with "
+                f".to({config.model.device!r}), or remove the setting"
+            )
     if accelerator.num_processes > 1 and device != process_device:
         raise ConfigError(
             f"{subject} is a single device, but each process needs its own ({process_device} for this one): set "
@@ -149,7 +158,12 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
 
 
 def resolve_dtypes(
-    config: RunConfig, device: torch.device, *, reward_objects: Collection[str] = (), allow_code: bool = False
+    config: RunConfig,
+    device: torch.device,
+    *,
+    pipeline: object = None,
+    reward_objects: Collection[str] = (),
+    allow_code: bool = False,
 ) -> RunConfig:
     """Replace `auto` dtypes with those that are fast on the device, and choose the dtypes of reward models.
 
@@ -158,12 +172,19 @@ def resolve_dtypes(
     Args:
         config: the settings of the run.
         device: the device of the run.
+        pipeline: a pipeline that the user has loaded, if any. `model.dtype` becomes its dtype.
         reward_objects: the names of rewards that are passed as objects. Their dtypes are left alone.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
         The updated settings, or `config` itself if neither `model.dtype` nor `training.precision` is `auto`.
+
+    Raises:
+        ConfigError: `model.dtype` is set, and the pipeline has another dtype.
     """
+    model_dtype = config.model.dtype
+    if pipeline is not None:
+        model_dtype = _get_pipeline_dtype(pipeline, model_dtype)
     if "auto" not in (config.model.dtype, config.training.precision):
         return config
     saved = _load_existing_config(config)
@@ -179,7 +200,6 @@ def resolve_dtypes(
             return reward
         return reward.model_copy(update={"options": reward.options | {"dtype": dtype}})
 
-    model_dtype = config.model.dtype
     if model_dtype == "auto" and saved is not None:
         model_dtype = saved.model.dtype
     precision = config.training.precision
@@ -192,6 +212,24 @@ def resolve_dtypes(
     evaluation = config.evaluation.model_copy(update={"held_out_rewards": held_out_rewards})
     changes = {"model": model, "training": training, "rewards": rewards, "evaluation": evaluation}
     return config.model_copy(update=changes)
+
+
+def _get_pipeline_dtype(pipeline: object, requested: AutoDtype) -> AutoDtype:
+    """Return the dtype of a loaded pipeline. Raises ConfigError if another is requested: casting cannot be undone."""
+    from raftdiff.pipelines.pipeline_utils import get_denoiser
+
+    denoiser = get_denoiser(pipeline)
+    if denoiser is None:  # the policy rejects this pipeline later
+        return requested
+    if requested != "auto" and DTYPES[requested] != denoiser.dtype:
+        raise ConfigError(
+            f"model.dtype is {requested}, but the model that you passed is in {denoiser.dtype}: load it with "
+            f"dtype={DTYPES[requested]}, or remove the setting"
+        )
+    for name in get_args(Dtype):
+        if DTYPES[name] == denoiser.dtype:
+            return name
+    return requested
 
 
 def _get_saved_reward_dtype(reward: RewardConfig, saved: RunConfig) -> object:

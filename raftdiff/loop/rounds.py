@@ -28,6 +28,7 @@ from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.distributed import detect_lost_peers, parallel_map, shared_temporary_directory
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.interrupts import Interrupted, StopRequest, handle_stop_signals
+from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
@@ -47,6 +48,7 @@ MAX_EMPTY_ROUNDS = 2  # the run stops after this many consecutive rounds that se
 
 
 @block_hub_kernels()
+@default_torch_state()
 def run_rounds(run: Run, *, resume: bool = False) -> Result:
     """Align `run.policy`: evaluate the base model, run the rounds, and export the adapter of the best round.
 
@@ -400,6 +402,7 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
 
 
 @detect_lost_peers()
+@default_torch_state()
 def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
     """Evaluate the reference and the current policy on `run.held_out`, without a run folder.
 

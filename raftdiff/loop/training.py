@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, partial
 
 import torch
@@ -127,7 +127,8 @@ class Trainer:
         for step in range(first_step, num_steps):
             self._set_learning_rate(round, step / num_steps, learning_rate)
             indices = self._get_batch_indices(epoch_order, len(examples), step)
-            metrics = self._step([examples[index] for index in indices], round, step)
+            with self._seed_dropout(round, step):
+                metrics = self._step([examples[index] for index in indices], round, step)
             if _is_finite(metrics):
                 self._add_to_totals({**metrics, "steps": 1.0})
                 consecutive_skips = 0
@@ -204,6 +205,17 @@ class Trainer:
             group["lr"] = peak_rate * schedule_factors[config.schedule] * warmup_factor * round_factor
 
     # -- one step -------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _seed_dropout(self, round: int, step: int) -> Iterator[None]:
+        """Seed the global generators for one step, because dropout takes no generator of its own."""
+        seed = _make_generator(self.seed, round, step, f"dropout/{self.accelerator.process_index}").initial_seed()
+        gpus = [self.device.index] if self.device.type == "cuda" else []
+        with torch.random.fork_rng(devices=gpus):
+            torch.default_generator.manual_seed(seed)
+            for index in gpus:
+                torch.cuda.default_generators[index].manual_seed(seed)
+            yield
 
     def _step(self, examples: Sequence[Example], round: int, step: int) -> dict[str, float]:
         """Take one optimizer step, or skip it if the loss or gradient is not finite. Return its metrics."""

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 from PIL import Image
 
-from raftdiff import align
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
+from support.align import align
 from support.cli import run_cli
 from support.tiny_runs import ThreeWeights, redness, three_weights_run, tiny_config, tiny_pipeline
 

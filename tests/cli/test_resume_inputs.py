@@ -12,10 +12,10 @@ import pytest
 import torch
 from accelerate import Accelerator
 
-from raftdiff import align
 from raftdiff.config.loading import load_config
 from raftdiff.core.errors import ResumeError
 from raftdiff.loop.rounds import run_rounds
+from support.align import align
 from support.cli import run_cli, run_cli_failing
 from support.processes import run_distributed
 from support.tiny_runs import (

@@ -6,12 +6,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raftdiff import align
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.reward_models.text.reward_model import RewardModel
+from support.align import align
 
 
 @pytest.mark.parametrize("name", ["distilbert/distilgpt2"])

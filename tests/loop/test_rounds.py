@@ -20,7 +20,6 @@ import pytest
 import torch
 
 from benchmarks.fuzzing.harness import CORRUPTIONS, corrupt_file
-from raftdiff import align
 from raftdiff.algorithms.raft import Raft
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
@@ -48,6 +47,7 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.rescore import rescore
+from support.align import align
 from support.tiny_runs import (
     ADAPTER_FILE,
     PROMPTS,

@@ -17,7 +17,6 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from raftdiff import align
 from raftdiff.assembly.build import build_algorithm
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError, SamplingError
@@ -33,6 +32,7 @@ from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.compare import CompareConfig, compare_methods
 from raftdiff.workflows.compare import summarize_methods as summarized
+from support.align import align
 from support.cli import run_cli, run_cli_failing
 from support.data import make_data_config
 from support.processes import assert_same_samples, run_distributed, sample_bytes

@@ -32,7 +32,6 @@ from diffusers.pipelines.stable_diffusion.safety_checker import StableDiffusionS
 from peft import LoraConfig
 from transformers import CLIPConfig, CLIPImageProcessor, CLIPVisionConfig
 
-import raftdiff
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Sample, TrainingNoise
@@ -48,6 +47,7 @@ from raftdiff.pipelines.lora.apply import attach_lora, remove_policy_lora
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.lora.targets import find_target_modules
 from support import tiny_models
+from support.align import align
 from support.families import FAMILIES
 from support.policies import PROMPTS, SEEDS, SIZE, build, make_batch, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
@@ -571,7 +571,7 @@ def test_a_pipeline_is_aligned_again_from_its_base(tmp_path: Path, caplog):
         "tracker": "none",
     }
     for name in ("first", "second"):
-        raftdiff.align(pipe, ["a red circle"], redness, name=name, **settings)
+        align(pipe, ["a red circle"], redness, name=name, **settings)
     assert read_exported_adapter(tmp_path / "first") == read_exported_adapter(tmp_path / "second")
     pipe.unload_lora_weights()
     assert all(torch.equal(p, base[name]) for name, p in pipe.unet.named_parameters())

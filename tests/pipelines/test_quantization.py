@@ -14,7 +14,6 @@ from diffusers.quantizers.bitsandbytes.bnb_quantizer import BnB4BitDiffusersQuan
 from PIL import Image
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
-from raftdiff import align
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import AdapterConfig, ModelConfig
@@ -31,6 +30,7 @@ from raftdiff.planning.estimate import count_quantized_weights
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.workflows.export import export_merged
 from support import cli
+from support.align import align
 from support.families import PROMPTS, SEEDS, assert_trains, make_batch, make_pipeline, make_policy, perturb_adapter
 from support.gpu import needs_gpu
 from support.tiny_runs import redness, tiny_config, tiny_pipeline

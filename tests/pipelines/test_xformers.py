@@ -14,13 +14,13 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 
-from raftdiff.api import align
 from raftdiff.assembly.build import load_model
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.runtime.precision import DTYPES
 from support import tiny_models
+from support.align import align
 from support.cli import run_cli, run_cli_failing
 from support.families import make_batch, make_pipeline, make_policy
 from support.gpu import GPU, exact, needs_gpu  # noqa: F401

@@ -12,10 +12,10 @@ import matplotlib
 import numpy as np
 import pytest
 
-from raftdiff.api import align
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.reporting.display import NotebookDisplay
 from raftdiff.storage.samples import open_evaluation_store
+from support.align import align
 from support.tiny_runs import PROMPTS, redness, tiny_config, tiny_pipeline
 
 SETTINGS = {

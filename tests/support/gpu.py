@@ -15,13 +15,13 @@ from diffusers import ModelMixin
 from PIL import Image
 from safetensors.torch import load_file
 
-from raftdiff import align
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.function import DifferentiableFunction
 from raftdiff.runtime.memory import OffloadManager, list_modules
 from raftdiff.runtime.precision import DTYPES
+from support.align import align
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)
 GPUS = [torch.device("cuda", i) for i in range(torch.cuda.device_count())]

@@ -64,7 +64,7 @@ class PipelinePolicy(PipelineSampler, Policy):
         Args:
             data: the location and settings of the dataset.
             pairs: whether the rows are preference pairs.
-            wanted: returns whether to read the row with this index, counted from 0.
+            wanted: a predicate on the zero-based row index. Other rows are skipped.
             input_image_folder: the folder in which to store the input images of the prompts.
 
         Returns:

@@ -70,7 +70,7 @@ class InputSimilarityReward(Reward):
             DataError: a prompt has no input image `image`.
         """
         after_BD, before_BD = _embed_edited_and_input(samples, self._encoder, self._batch_size)
-        return (after_BD * before_BD).sum(dim=-1)
+        return (after_BD * before_BD).sum(dim=-1)  # the embeddings have unit length
 
 
 class ClipDirectionalReward(Reward):
@@ -186,7 +186,8 @@ class BackgroundLpipsReward(SampleReward):
         if not after.shape == before.shape == mask.shape:
             sizes = ", ".join(f"{image.shape[2]}x{image.shape[1]}" for image in (after, before, mask))
             raise DataError(f"the edited image, input image and mask must have the same size, but they have {sizes}")
-        is_background = mask < 128
+        is_background = mask < 128  # the mask is uint8, and black where the image should stay
         masked_samples = [replace(sample, image=image * is_background) for image in (after, before)]
         after_D, before_D = self._lpips(masked_samples)
+        # The features are scaled so that their squared Euclidean distance is LPIPS.
         return -float((after_D - before_D).square().sum())

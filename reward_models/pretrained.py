@@ -83,7 +83,7 @@ def load_model(
         **kwargs,
     )
     missing_keys = sorted(loading_info["missing_keys"])
-    mismatched_keys = sorted(str(entry[0]) for entry in loading_info["mismatched_keys"])
+    mismatched_keys = sorted(str(key) for key, *_shapes in loading_info["mismatched_keys"])
     unloaded_keys = missing_keys + mismatched_keys
     if unloaded_keys:
         raise WeightsError(

@@ -27,7 +27,7 @@ from .scheduler_patches import ConstantScheduler, use_scheduler
 
 
 class UserImageEncoder:
-    """A reader and encoder that turns the user's images into the latents that a pipeline denoises.
+    """Reads the user's images and encodes them to the latents that a pipeline denoises.
 
     Args:
         runner: the runner of the pipeline.
@@ -49,7 +49,7 @@ class UserImageEncoder:
         Args:
             data: the location and settings of the dataset.
             pairs: whether the rows are preference pairs.
-            wanted: returns whether to read the row with this index, counted from 0.
+            wanted: a predicate on the zero-based row index. Other rows are skipped.
             input_image_folder: where to store the input images of the prompts.
 
         Returns:
@@ -198,7 +198,7 @@ def _make_size_error(size: Size | None, reason: str) -> ConfigError:
 
 @contextmanager
 def _capture_decoder_input(vae: AutoencoderKL) -> Iterator[list[torch.Tensor]]:
-    """End a pipeline call inside the context at `vae.decode`. Yields a list that then holds the latents."""
+    """Context manager that stops a pipeline call at `vae.decode`. Yields a list that receives its latents."""
     inputs: list[torch.Tensor] = []
     dtype = vae.dtype
 
@@ -244,7 +244,7 @@ class LatentLayout:
 
         Returns:
             Float32 [NUM_PROBES, *shape]: zeros for the shift, a constant for the scale, and then each digit of the
-            position of every value.
+            flat index of every value, in base `BASE`.
         """
         positions = torch.arange(shape.numel())
         zeros = torch.zeros_like(positions)

@@ -19,7 +19,7 @@ from raftdiff.runtime.sharding import is_sharded
 
 
 class EncoderDecoderInputs:
-    """Builder of the inputs of an encoder-decoder's `generate` and `forward`.
+    """Builds the inputs of an encoder-decoder's `generate` and `forward`.
 
     Args:
         model: the encoder-decoder.

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-CHUNK_NUMEL = 1 << 22  # logits converted to float32 at a time: 16 MB
+CHUNK_NUMEL = 2**22  # logits converted to float32 at a time: 16 MB
 
 
 def token_log_prob(logits_NV: torch.Tensor, tokens_N: torch.Tensor, temperature_N: torch.Tensor) -> torch.Tensor:

@@ -17,7 +17,7 @@ from raftdiff.runtime.endpoint import Endpoint, RequestError
 
 from .policy import LanguagePolicy
 
-SEED_RANGE = 1 << 31  # servers take 32-bit seeds
+SEED_RANGE = 2**31  # servers take 32-bit seeds
 STOP_REASONS = ("stop", "eos_token", "stop_sequence")  # values of `finish_reason` for a text that was not truncated
 
 CompletionFn = Callable[[Prompt, Mapping[str, Any]], Completion]

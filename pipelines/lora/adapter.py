@@ -35,7 +35,7 @@ class Adapter(ABC):
 
     def parameters(self) -> list[torch.nn.Parameter]:
         """Return the trainable parameters, in a fixed order."""
-        return [p for p in self.denoiser.parameters() if p.requires_grad]
+        return [parameter for parameter in self.denoiser.parameters() if parameter.requires_grad]
 
     @abstractmethod
     def disabled(self) -> AbstractContextManager[None]:
@@ -58,7 +58,7 @@ class Adapter(ABC):
         """Load tensors into the adapter.
 
         Args:
-            state: the tensors, under the names that the method `state` uses.
+            state: the tensors by name, as `Adapter.state` returns them.
         """
 
     def gather(self) -> None:

@@ -127,7 +127,7 @@ class Lora(Adapter):
         if initial_state:
             self._load_initial_state(initial_state)
             if adapter.reference == "start":
-                self._reference_values = [p.detach().clone() for p in self.parameters()]
+                self._reference_values = [parameter.detach().clone() for parameter in self.parameters()]
 
     def _load_initial_state(self, initial_state: Mapping[str, torch.Tensor]) -> None:
         """Load the weights of `adapter.init_from`, and add their hash to the fingerprint."""
@@ -176,7 +176,7 @@ class Lora(Adapter):
         """Return the trainable parameters, those of the text encoders last. See `Adapter.parameters`."""
         parameters: list[torch.nn.Parameter] = []
         for module in self.modules.values():
-            parameters.extend(p for p in module.parameters() if p.requires_grad)
+            parameters.extend(parameter for parameter in module.parameters() if parameter.requires_grad)
         return parameters
 
     @contextmanager
@@ -216,7 +216,7 @@ class Lora(Adapter):
         base_dtype = self.denoiser.dtype
         parameters = super().parameters()  # only the denoiser's: text encoders compute as in training
         if base_dtype != torch.float32 and precision in (None, base_dtype):
-            return swap_parameters(parameters, [p.detach().to(base_dtype) for p in parameters])
+            return swap_parameters(parameters, [parameter.detach().to(base_dtype) for parameter in parameters])
         if precision is None:
             return merge_temporarily(list(self.modules.values()))
         return nullcontext()

@@ -6,8 +6,8 @@ on every sample, with higher weights for better ones:
     minimize E_x sum_k w_k * -log pi(y_k|x),   w_k = K * softmax_k(r(x, y_k) / beta)
 
 Departures from the papers:
-- weights are normalized within each prompt, not over the batch, so that all prompts count equally. A prompt's weights
-  add up to the number of its scored samples, so their mean is 1, the weight of a plain sample;
+- weights are normalized within each prompt, not over the batch, so that all prompts count equally. K is the number
+  of the prompt's scored samples, so the mean weight is 1, as in unweighted training;
 - for images, the denoising loss (`Policy.per_sample_loss`) is a surrogate for -log pi.
 
 A low beta approaches RAFT's `local` selection. A high beta approaches equal training on all samples.

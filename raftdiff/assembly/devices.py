@@ -72,13 +72,13 @@ def build_accelerator(config: RunConfig) -> Accelerator:
 
 def _is_single_process_fallback() -> bool:
     """Return True if `accelerate launch` ignored --num_processes, as it does without several GPUs."""
-    # It does not pass the number on, but it sets MASTER_ADDR only if the number is above 1.
+    # The launcher does not export --num_processes, but it sets MASTER_ADDR only if that is above 1.
     from_accelerate = "ACCELERATE_DYNAMO_BACKEND" in os.environ
     return from_accelerate and "MASTER_ADDR" in os.environ and "WORLD_SIZE" not in os.environ
 
 
 def _check_device(name: str, subject: str, remedy: str) -> torch.device:
-    """Return the device with its index, or raise ConfigError if no tensor can be created on it."""
+    """Return the device with its index. If it is unusable, raise a ConfigError that starts with `subject`."""
     try:
         return torch.empty(0, device=name).device
     except (RuntimeError, AssertionError) as error:  # AssertionError: torch is built without CUDA
@@ -87,7 +87,7 @@ def _check_device(name: str, subject: str, remedy: str) -> torch.device:
 
 
 def get_reward_device(reward: RewardConfig) -> torch.device | None:
-    """Get the device that the options of a reward name.
+    """Return the device that a reward's `device` option requests.
 
     Args:
         reward: the configuration of the reward.
@@ -241,7 +241,7 @@ def _get_saved_reward_dtype(reward: RewardConfig, saved: RunConfig) -> object:
 
 
 def _choose_reward_dtype(reward: RewardConfig, device: torch.device, *, allow_code: bool) -> str | None:
-    """Return the 16-bit dtype for the reward's device, or None if it has none or the reward takes no `dtype`."""
+    """Return the fast 16-bit dtype of the reward's device. None if there is none, or the reward takes no `dtype`."""
     dtype = resolve_dtype("auto", get_reward_device(reward) or device)
     if dtype == "fp32":
         return None
@@ -288,7 +288,7 @@ def build_offloading(
         model: the `model` section of the configuration.
         pipeline: the loaded pipeline. With `offload: auto`, the size of its weights decides.
         device: the device of the run.
-        is_user_pipeline: whether the caller loaded the pipeline, and so gets all of it back on the GPU.
+        is_user_pipeline: whether the caller loaded the pipeline. If so, it is moved back to the GPU after the run.
 
     Returns:
         A manager that has no models yet, or None if nothing is offloaded.

@@ -19,7 +19,7 @@ import yaml
 
 from raftdiff.core.errors import ConfigError, short_repr, truncate
 
-MAX_FILE_BYTES = 1 << 26  # 64 MiB
+MAX_FILE_BYTES = 64 * 2**20
 MAX_DEPTH = 100  # levels of nested lists and mappings
 MAX_ALIAS_COPIES = 100_000  # values that aliases may repeat
 MAX_NUMBER_LENGTH = 100  # characters

@@ -83,7 +83,8 @@ def suggest_name(name: str, names: Collection[str]) -> str:
         names: the valid names.
 
     Returns:
-        A suffix for an error message with the new or the most similar name, or "" if there is none.
+        A suffix for an error message. It gives the new name if `name` was renamed, otherwise the most similar name. It
+        is "" if no name is similar.
     """
     if new_name := find_new_name(name, names):
         return f"; it was renamed to {new_name!r}"
@@ -128,8 +129,10 @@ def validate_options(
     parameters = inspect.signature(plugin).parameters
     takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     for name in options:
+        if name in parameters:
+            continue
         # An old name is an error even if **kwargs would accept it.
-        if name not in parameters and (not takes_kwargs or find_new_name(name, parameters)):
+        if not takes_kwargs or find_new_name(name, parameters):
             available = ", ".join(parameters) or "none"
             raise ConfigError(f"{where} has no option {name!r}{suggest_name(name, parameters)} (it has {available})")
     for name, parameter in parameters.items():
@@ -165,7 +168,7 @@ def validate_type(value: object, hint: type[_ValueT], where: str, *, show_locati
     Raises:
         ConfigError: the value is not of this type.
     """
-    from pydantic import PydanticUserError, TypeAdapter, ValidationError  # not needed until a plugin is built
+    from pydantic import PydanticUserError, TypeAdapter, ValidationError  # imported late, for a fast start
 
     if get_origin(hint) is Literal:
         check_choice(where, value, hint)
@@ -377,7 +380,7 @@ ALGORITHMS = Registry(
     entry_point_group="raftdiff.algorithms",
 )
 ALGORITHM_ALIASES = dict.fromkeys(("grpo", "flow-grpo", "ddpo"), "policy-gradient")
-"""Names from papers that are accepted for a registered algorithm, whose defaults implement them."""
+"""Names from papers, each mapped to the registered algorithm that implements the paper with its default options."""
 JUDGES = Registry(
     "judge",
     {

@@ -22,13 +22,10 @@ StdScope = Literal["group", "batch"]
 
 
 def reward_key(scored: ScoredSample) -> float:
-    """Get the default ranking key of a sample.
+    """Return the combined reward of a sample, which is the default ranking key.
 
     Args:
         scored: a sample that has a reward.
-
-    Returns:
-        Its combined reward.
     """
     assert scored.reward is not None
     return scored.reward
@@ -65,7 +62,7 @@ def _has_finite_key(scored: ScoredSample, key: Key) -> bool:
 
 
 def _rank_groups(groups: Sequence[Group], key: Key = reward_key) -> list[ScoredSample]:
-    """Concatenate the results of `rank_group`."""
+    """Return the samples of all groups in one list: group by group, and best first within each."""
     ranked = []
     for group in groups:
         ranked.extend(rank_group(group, key))
@@ -170,7 +167,7 @@ def select_above_global(groups: Sequence[Group], threshold: float) -> list[Score
 
     Args:
         groups: the scored samples of each prompt.
-        threshold: 0 to below 1. At 0 every sample is kept, even the worst.
+        threshold: in [0, 1). At 0 every sample is kept, even the worst.
 
     Returns:
         Every sample whose scaled reward is above `threshold`.
@@ -202,7 +199,7 @@ def select_above_percentile(groups: Sequence[Group], quantile: float) -> list[Sc
 
     Args:
         groups: the scored samples of each prompt. Pruned candidates count as worse than all others.
-        quantile: 0 to 1, with linear interpolation between samples.
+        quantile: in [0, 1], with linear interpolation between samples.
 
     Returns:
         The samples above the quantile, and at least the best one of each prompt.
@@ -214,7 +211,7 @@ def select_above_interpolation(groups: Sequence[Group], gamma: float) -> list[Sc
     """Select the samples above gamma * max + (1 - gamma) * mean of their prompt (ReST's `interpolation` rule).
 
     Args:
-        groups: the scored samples of each prompt.
+        groups: the scored samples of each prompt. In the mean, pruned candidates count as the lowest reward minus 1.
         gamma: from 0 for the mean reward to 1 for the maximum.
 
     Returns:
@@ -238,7 +235,7 @@ def _select_above_prompt_threshold(
             continue
         rewards = [reward_key(scored) for scored in ranked]
         num_pruned = sum(scored.sample.pruned is not None for scored in group.samples)
-        pruned_rewards = [min(rewards) - 1] * num_pruned
+        pruned_rewards = [min(rewards) - 1] * num_pruned  # they have no final reward, and rank below all others
         threshold = compute_threshold(rewards + pruned_rewards)
         above = [scored for scored in ranked if reward_key(scored) > threshold]
         selected.extend(above or ranked[:1])  # keep the best sample, so that no prompt is lost
@@ -294,8 +291,8 @@ def group_relative_advantages(groups: Sequence[Group], *, std_scope: StdScope, e
     Args:
         groups: the scored samples of each prompt.
         std_scope: `group` for the std of the prompt's rewards, `batch` for that of all rewards of the round.
-        eps: added to the std. With `group`, only this keeps tiny differences between rewards from being amplified to
-            the size of any others.
+        eps: added to the std. With `group`, it keeps a prompt whose rewards are nearly equal from getting
+            advantages as large as those of other prompts.
 
     Returns:
         The advantage of each sample with a finite reward, by sample id. It is 0 if a prompt's rewards are all equal.
@@ -340,8 +337,9 @@ def rank_advantages(groups: Sequence[Group]) -> dict[str, float]:
         ranks = []
         for key in keys:
             num_worse = sum(other < key for other in keys)
-            ranks.append(num_worse + keys.count(key) / 2)
-        normal_score_K = ndtri(np.array(ranks) / len(keys))
+            ranks.append(num_worse + keys.count(key) / 2)  # the midrank, so that no quantile is 0 or 1
+        quantile_K = np.array(ranks) / len(keys)
+        normal_score_K = ndtri(quantile_K)  # the inverse CDF of the standard normal distribution
         [advantage_K] = whiten([normal_score_K])
         advantages.update(zip(sort_keys, advantage_K.tolist(), strict=True))
     return advantages
@@ -381,8 +379,12 @@ def whiten(rows: Sequence[Sequence[float]]) -> list[np.ndarray]:
     Returns:
         The standardized rows. All values are 0 if they were equal.
     """
-    all_values = np.concatenate(rows) if rows else np.zeros(0)
-    return [(np.array(row) - all_values.mean()) / (all_values.std() + 1e-8) for row in rows]
+    if not rows:
+        return []
+    all_values = np.concatenate(rows)
+    mean = all_values.mean()
+    std = all_values.std()
+    return [(np.array(row) - mean) / (std + 1e-8) for row in rows]
 
 
 def softmax_weights(values: Sequence[float], temperature: float) -> list[float]:
@@ -448,7 +450,8 @@ def compute_mix_counts(num_selected: int, pools: Sequence[tuple[int, float]]) ->
 
     Args:
         num_selected: the number of examples that were selected from the round's samples.
-        pools: the size of each pool, and its fraction of the final mix. The selected examples make up for empty pools.
+        pools: (size, fraction of the final mix) for each pool. The fraction of an empty pool goes to the selected
+            examples.
 
     Returns:
         The number of examples to draw from each pool.
@@ -456,5 +459,6 @@ def compute_mix_counts(num_selected: int, pools: Sequence[tuple[int, float]]) ->
     selected_fraction = 1 - sum(fraction for size, fraction in pools if size)
     counts = []
     for size, fraction in pools:
-        counts.append(int(num_selected * fraction / selected_fraction + 0.5) if size else 0)
+        exact_count = num_selected * fraction / selected_fraction if size else 0
+        counts.append(int(exact_count + 0.5))  # rounds halves up, unlike `round`
     return counts

@@ -167,7 +167,8 @@ def _recorded_fingerprints(session: Session) -> dict[str, str]:
     if not reports:
         return {}
     samples = session.open_evaluation_store().list_samples(0)
-    num_evaluated = max(map(len, reports[0].evaluations[0].per_sample.values()), default=0)
+    columns = reports[0].evaluations[0].per_sample.values()
+    num_evaluated = max((len(column) for column in columns), default=0)
     if len(samples) != num_evaluated:  # some are lost
         return {}
     stored_ids = {sample.prompt.id for sample in samples}

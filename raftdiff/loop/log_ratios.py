@@ -25,7 +25,9 @@ _SliceFn = Callable[[slice], list[float]]  # computes a value for each row in a 
 
 
 @torch.no_grad()
-def add_log_ratios(run: Run, scored: Sequence[ScoredSample], round: int, *, stop: StopRequest) -> list[ScoredSample]:
+def add_log_ratios(
+    run: Run, scored_samples: Sequence[ScoredSample], round: int, *, stop: StopRequest
+) -> list[ScoredSample]:
     """Add an estimate of log p_current / p_reference to each sample. All processes must call this.
 
     The estimate is the reference's per-sample loss minus the current policy's, on the same noise and timesteps. For
@@ -34,14 +36,14 @@ def add_log_ratios(run: Run, scored: Sequence[ScoredSample], round: int, *, stop
 
     Args:
         run: the run, whose policy is measured.
-        scored: the samples.
+        scored_samples: the samples of the round.
         round: the round that generated them. It seeds the noise.
         stop: checked before each batch.
 
     Returns:
-        Copies of `scored` with `log_ratio` set, in the same order.
+        Copies of `scored_samples` with `log_ratio` set, in the same order.
     """
-    samples = [item.sample for item in scored]
+    samples = [scored.sample for scored in scored_samples]
 
     def prepare_batch(indices: Sequence[int]) -> _SliceFn:
         # Noise is drawn for the whole batch, so that it stays the same if the batch is split to fit into memory.
@@ -52,7 +54,7 @@ def add_log_ratios(run: Run, scored: Sequence[ScoredSample], round: int, *, stop
         return partial(_estimate_log_ratios, run.policy, batch, noise)
 
     log_ratios = _map_batches(samples, prepare_batch, run.config.sampling.batch_size, run.accelerator, stop)
-    return [replace(item, log_ratio=log_ratio) for item, log_ratio in zip(scored, log_ratios, strict=True)]
+    return [replace(scored, log_ratio=log_ratio) for scored, log_ratio in zip(scored_samples, log_ratios, strict=True)]
 
 
 def _estimate_log_ratios(policy: Policy, samples: Sequence[Sample], noise: TrainingNoise, rows: slice) -> list[float]:

@@ -50,7 +50,7 @@ from raftdiff.storage.samples import SampleStore
 from .run import Run, Session
 from .scoring import score_samples, score_shard
 
-HELD_OUT_ROUND = 1 << 30  # the round number in the seeds of evaluations; no run reaches it
+HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
 MAX_QUEUED_BATCHES = 4  # for each remote reward; generation blocks while its queue is full
 POLL_INTERVAL_S = 0.1  # between checks of the stop request
 NUM_PROBE_PROMPTS = 16
@@ -473,10 +473,10 @@ def _make_rank_fn(rewards: Sequence[WeightedReward], config: RunConfig) -> RankF
     weighted_rewards = [weighted for weighted in rewards if weighted.weight]
 
     def rank(previews: Sequence[Sample]) -> list[float | None]:
-        scored = score_samples(
+        scored_previews = score_samples(
             previews, weighted_rewards, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=1
         )
-        return [item.reward for item in scored]
+        return [scored.reward for scored in scored_previews]
 
     return rank
 

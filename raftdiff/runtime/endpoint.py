@@ -33,8 +33,8 @@ Request = Mapping[str, object]
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 MAX_WAIT_S = 60.0  # before a retry
 HEALTH_CHECK_TIMEOUT_S = 10.0
-MAX_RESPONSE_BYTES = 4 << 20  # the longest valid responses are texts of a few thousand tokens
-MAX_USAGE_TOKENS = 1 << 53  # in the usage of one response
+MAX_RESPONSE_BYTES = 4 * 2**20  # the longest valid responses are texts of a few thousand tokens
+MAX_USAGE_TOKENS = 2**53  # in the usage of one response
 SERVER_DOWN_STATUSES = (502, 503)  # what a proxy returns for a server that is down
 MAX_LOGGED_REASONS = 3
 MIN_SECRET_LENGTH = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
@@ -112,7 +112,7 @@ class Endpoint:
         percent_encoded_password = url.userinfo.decode().partition(":")[2]
         self._secret_pattern = _compile_secret_pattern({key, basic_credentials, url.password, percent_encoded_password})
         self._server = server
-        self._what = server_name
+        self._server_name = server_name
         self._setting = setting
         self._advice = advice
         self._has_responded = False
@@ -142,10 +142,12 @@ class Endpoint:
         answers = _run_in_thread(self._request_all(requests, read_body))
         reasons = Counter(str(answer) for answer in answers if isinstance(answer, RequestError)).most_common()
         for reason, num_failed in reasons[:MAX_LOGGED_REASONS]:
-            logger.warning("%s: %d of %d answers are missing: %s", self._what, num_failed, len(answers), reason)
+            logger.warning("%s: %d of %d answers are missing: %s", self._server_name, num_failed, len(answers), reason)
         num_others = sum(num_failed for _, num_failed in reasons[MAX_LOGGED_REASONS:])
         if num_others:
-            logger.warning("%s: %d of %d answers are missing for other reasons", self._what, num_others, len(answers))
+            logger.warning(
+                "%s: %d of %d answers are missing for other reasons", self._server_name, num_others, len(answers)
+            )
         return answers
 
     def post(self, request: Request) -> RequestError | None:
@@ -202,7 +204,7 @@ class Endpoint:
         reason = self._sanitize(str(last_error))
         if last_error.unreachable:
             raise EndpointError(
-                f"cannot reach {self.url} ({reason}): start the {self._what} there, or change {self._setting}"
+                f"cannot reach {self.url} ({reason}): start the {self._server_name} there, or change {self._setting}"
             )
         return RequestError(reason)
 
@@ -259,7 +261,7 @@ class Endpoint:
             return
         if status in (401, 403):
             raise ConfigError(
-                f"the {self._what} at {self.url} rejects the key (HTTP {status}): set {self._server.api_key_env}"
+                f"the {self._server_name} at {self.url} rejects the key (HTTP {status}): set {self._server.api_key_env}"
             )
         if is_encoded:
             detail = f"encoded as {encoding!r}"
@@ -270,7 +272,8 @@ class Endpoint:
         if status == 404:
             model = f" or the model {request['model']!r}" if "model" in request else ""
             raise ConfigError(
-                f"the {self._what} at {self.url} does not know this URL{model} (HTTP 404: {detail}){self._advice}"
+                f"the {self._server_name} at {self.url} does not know this URL{model} "
+                f"(HTTP 404: {detail}){self._advice}"
             )
         retry_after = response.headers.get("retry-after", "")
         raise RequestError(

@@ -54,10 +54,10 @@ class StopRequest:
 
     @contextmanager
     def deferred(self) -> Iterator[None]:
-        """Context manager in which the grace period does not end. A second signal still stops the process.
+        """Context manager that extends the grace period until it exits. A second signal still stops the process.
 
-        It is for work that takes longer on a large model, and without which progress is lost: a training step, a
-        checkpoint, the last copy of the run folder.
+        Use it for work that can take longer than `GRACE_S` and must finish to save progress: a training step, a
+        checkpoint, or the last upload of the run folder.
         """
         was_deferred = self.is_deferred
         self.is_deferred = True
@@ -71,7 +71,9 @@ class StopRequest:
 def handle_stop_signals() -> Iterator[StopRequest]:
     """Context manager in which SIGTERM and SIGINT stop the process at its next safe point.
 
-    A second signal, or `GRACE_S` seconds without a safe point outside `StopRequest.deferred`, stops it immediately.
+    A safe point is where a stage checks the flag. The process stops immediately on a second signal, or if it reaches no
+    safe point within `GRACE_S` seconds, unless it is inside `StopRequest.deferred`.
+
     Files on disk are complete at every moment, so only the unfinished part of a stage is lost.
 
     Yields:
@@ -104,12 +106,12 @@ def handle_stop_signals() -> Iterator[StopRequest]:
         signal.setitimer(signal.ITIMER_REAL, GRACE_S)
 
     handlers = {signal.SIGALRM: on_grace_period_end, signal.SIGTERM: request_stop, signal.SIGINT: request_stop}
-    previous_handlers: dict[int, Callable | int | None] = {}
+    previous_handlers: dict[signal.Signals, Callable | int | None] = {}
     for signum, handler in handlers.items():
         previous_handlers[signum] = signal.signal(signum, handler)
     try:
         yield request
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        for number, previous in previous_handlers.items():
-            signal.signal(number, previous)
+        for signum, previous_handler in previous_handlers.items():
+            signal.signal(signum, previous_handler)

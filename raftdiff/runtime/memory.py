@@ -1,4 +1,4 @@
-"""Move data to a device without waiting, keep frozen models off the GPU, and return freed memory to the system."""
+"""Memory management: non-blocking copies, CPU offloading of frozen models, and release of freed host memory."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .batches import is_out_of_memory
 
 logger = logging.getLogger(__name__)
 
-Group = Literal["pipeline", "rewards"]
+OffloadGroup = Literal["pipeline", "rewards"]
 """Frozen models that are used together, and so are on the GPU at the same time."""
 
 M_ARENA_MAX = -8  # the parameter of glibc's `mallopt` for the maximum number of arenas
@@ -59,8 +59,8 @@ def release_memory() -> None:
 def limit_malloc_arenas() -> None:
     """Limit malloc to one arena, so that threads started from now on reuse each other's freed memory.
 
-    By default, threads get their own arenas. In a server, each of them would keep the memory that a model once needed
-    in it. Does nothing except on Linux with glibc.
+    By default, each thread gets its own arena, so every thread of a server would hold on to the peak memory of a
+    forward pass. Does nothing except on Linux with glibc.
     """
     libc = ctypes.CDLL(None)
     if hasattr(libc, "mallopt"):
@@ -88,7 +88,7 @@ class OffloadManager:
         self._hooks: list[RemovableHandle] = []
         self._can_pin = True
 
-    def add(self, models: Iterable[torch.nn.Module], group: Group) -> None:
+    def add(self, models: Iterable[torch.nn.Module], group: OffloadGroup) -> None:
         """Register frozen models for offloading.
 
         Args:
@@ -97,8 +97,9 @@ class OffloadManager:
         """
         for model in models:
             weights = list(model.parameters())
-            is_movable = all(type(weight) is torch.nn.Parameter and weight.device == self._device for weight in weights)
-            if weights and is_movable:
+            is_quantized = any(type(weight) is not torch.nn.Parameter for weight in weights)
+            is_on_device = all(weight.device == self._device for weight in weights)
+            if weights and is_on_device and not is_quantized:
                 self._frozen.setdefault(id(model), _FrozenModel(model, group))
 
     def offload_before(self, trained: torch.nn.Module) -> None:
@@ -164,7 +165,8 @@ class OffloadManager:
             self._onload(frozen)
         # A caller that asked the offloaded model for its device has put the inputs on the CPU. It may pass them in
         # several calls, as a VAE does with slices and tiles, so this is checked even if the model is on the GPU.
-        if any(tensor.is_cpu for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, torch.Tensor)):
+        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        if any(tensor.is_cpu for tensor in tensors):
             return send_to_device((args, kwargs), self._device)
         return None
 
@@ -185,7 +187,7 @@ class _FrozenModel:
     """A model that is offloaded. Its weights keep their copy in host memory, so offloading again copies nothing."""
 
     model: torch.nn.Module
-    group: Group
+    group: OffloadGroup
     is_offloaded: bool = False
     host_weights: dict[str, torch.Tensor] = field(default_factory=dict)
     hooks: list[RemovableHandle] = field(default_factory=list)

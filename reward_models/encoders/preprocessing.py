@@ -22,8 +22,8 @@ Resize = Literal["shortest", "longest", "squash"]
 class Preprocessing:
     """The transform from an image to the input of a model.
 
-    The image is resized with antialiasing, center-cropped to the model's size and normalized. Samples are resized on
-    the CPU, in uint8 by default, so the result does not depend on the model's device. An image that already has the
+    The image is resized with antialiasing, center-cropped to the model's size and normalized. Without gradients,
+    samples are resized on the CPU, so the result does not depend on the model's device. An image that already has the
     model's size is not resized, unless `resize_to` is set.
 
     Attributes:
@@ -35,7 +35,7 @@ class Preprocessing:
         resize: `shortest` resizes the shortest side and crops the center. `longest` resizes the longest side and pads
             with black; as in the code of HPS v2, it computes in floats, without rounding or clamping. `squash` resizes
             both sides and ignores the aspect ratio.
-        resize_to: the length to which `shortest` and `squash` resize before cropping. If None, that of the crop.
+        resize_to: the length to which `shortest` and `squash` resize before cropping. Defaults to the crop size.
     """
 
     height: int

@@ -13,7 +13,7 @@ class PreferenceTrainingConfig(BaseConfig):
     """Settings for training a preference model on images or texts."""
 
     model: str | None = None
-    """Images: a CLIP model, by default OpenAI's ViT-L/14, or that of the built-in toy model for its runs. Texts: a
+    """Images: a CLIP model. The default is OpenAI's ViT-L/14, or the toy CLIP for runs of the `shapes` model. Texts: a
     language model, which is required."""
     pretrained: str | None = None
     """Images: the name of the CLIP weights in open_clip, such as openai."""

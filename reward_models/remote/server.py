@@ -22,7 +22,7 @@ from raftdiff.core.types import Json
 
 from .reward import PROTOCOL_VERSION, SCORE_PATH, ScoreRequest, from_payload
 
-MAX_REQUEST_BYTES = 256 << 20
+MAX_REQUEST_BYTES = 256 * 2**20
 
 
 def create_app(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:

@@ -50,7 +50,7 @@ training would repeat in every step."""
 
 UNLIMITED = 1_000_000  # tokens; transformers reports 1e30 for a tokenizer without a limit
 MIN_SIDE = 64  # pixels; some pipelines reject smaller input images
-MAX_DECODED_BYTES = 64 << 20  # size of the in-memory cache of decoded input images
+MAX_DECODED_BYTES = 64 * 2**20  # size of the in-memory cache of decoded input images
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +63,9 @@ class UnconditionalPrompt(Prompt):
 EMPTY_PROMPT = Prompt(text="")
 
 
-def get_token_limit(pipeline: DiffusionPipeline, call: Mapping[str, object]) -> tuple[int, PreTrainedTokenizerBase]:
+def get_token_limit(
+    pipeline: DiffusionPipeline, call_kwargs: Mapping[str, object]
+) -> tuple[int, PreTrainedTokenizerBase]:
     """Find the length at which a pipeline truncates prompts.
 
     With several text encoders, the highest limit counts. The limit includes the start and end tokens. A chat template
@@ -71,13 +73,13 @@ def get_token_limit(pipeline: DiffusionPipeline, call: Mapping[str, object]) -> 
 
     Args:
         pipeline: the pipeline.
-        call: arguments for the pipeline's `__call__`. Only `max_sequence_length` is read.
+        call_kwargs: arguments for the pipeline's `__call__`. Only `max_sequence_length` is read.
 
     Returns:
         The limit in tokens and the tokenizer that it applies to, or `(UNLIMITED, None)` without a text encoder.
     """
     parameter = inspect.signature(type(pipeline).__call__).parameters.get("max_sequence_length")
-    max_sequence_length = call.get("max_sequence_length") or getattr(parameter, "default", None)
+    max_sequence_length = call_kwargs.get("max_sequence_length") or getattr(parameter, "default", None)
     limits: list[tuple[int, PreTrainedTokenizerBase]] = []
     for name, component in pipeline.components.items():
         if not name.startswith("tokenizer"):
@@ -95,16 +97,16 @@ def get_token_limit(pipeline: DiffusionPipeline, call: Mapping[str, object]) -> 
     return max(limits, key=lambda limit: limit[0], default=(UNLIMITED, None))
 
 
-def list_image_arguments(pipeline: type) -> list[str]:
+def list_image_arguments(pipeline_class: type) -> list[str]:
     """List the arguments through which a pipeline takes input images.
 
     Args:
-        pipeline: a pipeline class.
+        pipeline_class: the class of the pipeline.
 
     Returns:
         Parameter names of its `__call__`, such as `image` and `mask_image`.
     """
-    parameters = inspect.signature(pipeline.__call__).parameters
+    parameters = inspect.signature(pipeline_class.__call__).parameters
     # `image_reference` is for the inpainting pipelines of FLUX.1 Kontext and FLUX.2.
     return [name for name in parameters if name.endswith(("image", "images", "image_reference"))]
 
@@ -135,7 +137,7 @@ def _count_ip_adapters(pipeline: DiffusionPipeline) -> int:
 
 
 def _get_batch_key(prompt: Prompt, *, one_per_prompt: bool) -> Hashable:
-    """Return what must be equal for prompts to share a call.
+    """Return a key that is equal for prompts that can be batched in one call.
 
     This is the size of their input images or, if the call takes one list for all prompts, the images themselves.
     """
@@ -163,7 +165,7 @@ def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Ten
     def capture(*args: torch.Tensor, **kwargs: torch.Tensor) -> None:
         if args:
             captured.append(args[0])
-        elif "hidden_states" in kwargs:  # transformers
+        elif "hidden_states" in kwargs:  # diffusion transformers
             captured.append(kwargs["hidden_states"])
         else:  # UNets
             captured.append(kwargs["sample"])
@@ -174,15 +176,15 @@ def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Ten
 
 
 class ImageArguments:
-    """Builder of the image arguments for one call of a pipeline.
+    """Builds the image arguments for one call of a pipeline.
 
     Args:
         pipeline: the pipeline.
-        look: a function of the number of prompts and of image arguments. It calls the pipeline with them and returns
+        probe_input_shape: takes a number of prompts and image arguments, calls the pipeline with them, and returns
             the shape of the denoiser's input, without the batch axis.
     """
 
-    def __init__(self, pipeline: DiffusionPipeline, look: Callable[[int, Kwargs], torch.Size]):
+    def __init__(self, pipeline: DiffusionPipeline, probe_input_shape: Callable[[int, Kwargs], torch.Size]):
         pipeline_class = type(pipeline)
         parameters = inspect.signature(pipeline_class.__call__).parameters
         encode_prompt = getattr(pipeline, get_encode_method_name(pipeline) or "", None)
@@ -200,7 +202,7 @@ class ImageArguments:
         """Whether a call takes only one prompt, because the text encoder also sees its images (Qwen-Image-Edit)."""
 
         self._pipeline_name = pipeline_class.__name__
-        self._probe_input_shape = look
+        self._probe_input_shape = probe_input_shape
         # In image-to-image and inpainting, the output corresponds to the input image pixel by pixel.
         self._is_pixel_aligned = self.sets_size or "strength" in parameters
         self._num_ip_adapters = _count_ip_adapters(pipeline)

@@ -23,7 +23,7 @@ from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_veri
 
 logger = logging.getLogger(__name__)
 
-MAX_MEMORY_BYTES = 512 << 20
+MAX_MEMORY_BYTES = 512 * 2**20
 STRUCTURE_KEY = "structure"  # the tensor of a cache file that holds the nesting of its values, as JSON
 
 Value = TypeVar("Value")

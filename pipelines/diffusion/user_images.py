@@ -143,9 +143,11 @@ class UserImageEncoder:
             pixels = pixels[:, :, None]
         if compute_dtype != storage_dtype:
             vae.to(compute_dtype)
-        output = vae.encode(pixels)
-        if compute_dtype != storage_dtype:
-            vae.to(storage_dtype)
+        try:
+            output = vae.encode(pixels)
+        finally:  # the caller retries if the device runs out of memory
+            if compute_dtype != storage_dtype:
+                vae.to(storage_dtype)
         # The autoencoders of Sana and Kandinsky 3 return latents instead of a distribution.
         means = output.latent_dist.mean if hasattr(output, "latent_dist") else output[0]
         if means.shape[1:] != layout.vae_shape:

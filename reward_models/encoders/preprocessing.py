@@ -112,8 +112,8 @@ def read_processor(processor: Any, source: str) -> Preprocessing:
         height=crop_length,
         width=crop_length,
         resize_to=None if resize_length == crop_length else resize_length,
-        mean=processor.image_mean,
-        std=processor.image_std,
+        mean=processor.image_mean if processor.do_normalize else (0.0, 0.0, 0.0),
+        std=processor.image_std if processor.do_normalize else (1.0, 1.0, 1.0),
         interpolation=InterpolationMode[Resampling(processor.resample).name],
         resize="shortest" if "shortest_edge" in size else "squash",
     )
@@ -133,6 +133,7 @@ def _convert_timm_config(config: dict[str, Any]) -> SimpleNamespace:
         size=size,
         crop_size={"height": height, "width": width},
         do_center_crop=True,
+        do_normalize=True,
         image_mean=config["mean"],
         image_std=config["std"],
         resample=Resampling[config["interpolation"].upper()],

@@ -185,7 +185,7 @@ def test_a_repository_with_all_files_in_one_folder_is_planned_sampled_and_merged
 @pytest.mark.parametrize(
     ("model", "settings", "message"),
     [
-        ("ddpm", {"prompts": {"source": ["a cat", "a dog"]}}, "DDPMPipeline reads no prompts"),
+        ("ddpm", {"prompts": {"source": ["a cat", "a dog"]}}, "DDPMPipeline .* reads no prompts"),
         ("dit", {"prompts": {"source": ["goldfisch"]}}, "class.*did you mean 'goldfish'"),
         ("dit", {"prompts": {"source": ["1000"]}}, "number from 0 to 999"),
         ("ddim", {"model": {"height": 16, "width": 16}}, "images of 8x8 pixels only"),

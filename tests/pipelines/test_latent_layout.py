@@ -61,3 +61,14 @@ def test_unknown_layout_is_not_blamed_on_the_image_size():
     with pytest.raises(ConfigError, match="value by value") as caught:
         encode_image(pipeline)
     assert "model.width" not in str(caught.value)
+
+
+def test_fp16_vae_keeps_its_dtype_if_encoding_fails():
+    def fail(*_: object) -> None:
+        raise ValueError("encoding failed")
+
+    pipeline = make_pipeline("sd-eps").to(torch.float16)
+    pipeline.vae.encoder.register_forward_pre_hook(fail)
+    with pytest.raises(ValueError, match="encoding failed"):
+        make_policy("sd-eps", pipeline).encode_outputs([Prompt(text="a")], [torch.zeros(3, 16, 16, dtype=torch.uint8)])
+    assert pipeline.vae.dtype == torch.float16

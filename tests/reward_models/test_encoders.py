@@ -46,6 +46,7 @@ from raftdiff.reward_models.aesthetic import AestheticReward
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.reward_models.editing import InputSimilarityReward
 from raftdiff.reward_models.encoders import load_image_encoder
+from raftdiff.reward_models.encoders.preprocessing import read_processor
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
 from raftdiff.reward_models.preferences.reward import PreferenceReward
@@ -276,3 +277,9 @@ def test_a_model_without_an_embedding_of_the_whole_image_is_refused(tmp_path):
     save_classifier(tmp_path, ViTMAEModel(ViTMAEConfig(**VISION)), ViTImageProcessor(size={"height": 16, "width": 16}))
     with pytest.raises(ConfigError, match="is a vit_mae model, which has no embedding of the whole image"):
         InputSimilarityReward(tmp_path)
+
+
+def test_processor_without_normalization_keeps_pixels_in_unit_range():
+    processor = SiglipImageProcessor(size={"height": 8, "width": 8}, do_normalize=False)
+    image = torch.full((3, 8, 8), 51, dtype=torch.uint8)
+    torch.testing.assert_close(read_processor(processor, "model")(image), torch.full((3, 8, 8), 0.2))

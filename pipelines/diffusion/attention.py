@@ -7,6 +7,7 @@ from diffusers import ModelMixin, attention_backend
 from diffusers.models import attention_processor as processors
 
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
+from raftdiff.runtime import _compat
 from raftdiff.runtime.xformers_setup import prepare_xformers
 
 from .xformers_compat import patch_xformers
@@ -84,8 +85,8 @@ def get_attention_api(denoiser: ModelMixin) -> str | None:
             attention_processors.append(processor)
     if not attention_processors:
         return None
-    # Private in diffusers. The processors of newer families have it, such as FLUX, Qwen-Image and Wan.
-    if all(hasattr(processor, "_attention_backend") for processor in attention_processors):
+    # Newer families, such as FLUX, Qwen-Image and Wan.
+    if all(_compat.supports_attention_backends(processor) for processor in attention_processors):
         return "dispatch"
     if all(type(processor) in XFORMERS_COMPATIBLE_PROCESSORS for processor in attention_processors):
         return "xformers"

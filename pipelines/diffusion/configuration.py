@@ -14,7 +14,6 @@ from typing import TypeVar
 import torch
 from diffusers import DiffusionPipeline, ModelMixin, SchedulerMixin
 from diffusers.hooks import apply_group_offloading
-from diffusers.hooks.group_offloading import _is_group_offload_enabled
 from diffusers.utils.torch_utils import unwrap_module
 
 from raftdiff.config.schema import ImageSize, ModelConfig
@@ -24,6 +23,7 @@ from raftdiff.core.registry import suggest_name
 from raftdiff.pipelines.lora.files import get_quantized_format
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training, get_denoiser, get_device, get_offload_device
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
+from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import list_modules
 
 from .attention import (
@@ -97,7 +97,7 @@ def _check_offloading(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> None
     modules = [component for component in pipeline.components.values() if isinstance(component, torch.nn.Module)]
     if any(_has_meta_parameters(module) for module in modules):
         cause = "enable_sequential_cpu_offload() or a device_map"
-    elif _is_group_offload_enabled(denoiser):  # private in diffusers; the same for all families
+    elif _compat.is_group_offload_enabled(denoiser):
         cause = "enable_group_offload()"
     else:
         check_weights_for_training(denoiser)

@@ -11,6 +11,7 @@ from diffusers.guiders import BaseGuidance, ClassifierFreeGuidance
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
+from raftdiff.runtime import _compat
 
 from .patches import patch_attribute
 
@@ -112,5 +113,5 @@ class GuidanceArgument:
 
 def _probe_guidance(pipeline: DiffusionPipeline, scale: float, *, default: bool) -> bool:
     """Set the pipeline's scale and return its `do_classifier_free_guidance`, or `default` if it has none."""
-    pipeline._guidance_scale = scale  # private; the property reads it in SD, SDXL, SD 3, Z-Image and most others
+    _compat.set_guidance_scale(pipeline, scale)
     return getattr(pipeline, "do_classifier_free_guidance", default)

@@ -9,6 +9,7 @@ from diffusers import DiffusionPipeline, ModelMixin
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.runtime import _compat
 
 # Two-stage pipelines (Kandinsky 2, Stable Cascade, Stable unCLIP, GLM-Image) have such arguments for their other model.
 TWO_STAGE_ARGUMENT_PREFIXES = ("prior_", "decoder_")
@@ -87,8 +88,7 @@ def get_encode_method_name(pipeline: DiffusionPipeline) -> str | None:
     Args:
         pipeline: the pipeline.
     """
-    # Old pipelines (Kandinsky 2, unCLIP, Safe Stable Diffusion) have only the private method.
-    for name in ("encode_prompt", "_encode_prompt"):
+    for name in ("encode_prompt", _compat.LEGACY_ENCODE_METHOD):
         if hasattr(pipeline, name):
             return name
     return None

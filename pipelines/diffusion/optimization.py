@@ -10,6 +10,7 @@ from diffusers import DiffusionPipeline, ModelMixin
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser, raise_recompile_limit
+from raftdiff.runtime import _compat
 
 
 def optimize_pipeline(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
@@ -79,8 +80,7 @@ def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
         ) from error
     # UNets have blocks of several widths, and each is compiled for sampling, training, the reference and batch sizes.
     raise_recompile_limit()
-    # Private in diffusers. The UNets of SD and SDXL, FLUX, Qwen-Image, Wan and others set it; SD3 does not.
-    if getattr(denoiser, "_repeated_blocks", None):
+    if _compat.has_repeated_blocks(denoiser):  # SD, SDXL, FLUX, Qwen-Image, Wan and others, but not SD3
         denoiser.compile_repeated_blocks(**options)
     else:
         denoiser.compile(**options)

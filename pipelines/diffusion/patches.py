@@ -16,6 +16,7 @@ from torch.utils.checkpoint import checkpoint
 
 from raftdiff.core.policy import Kwargs
 from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.runtime import _compat
 from raftdiff.runtime.batches import is_out_of_memory
 
 
@@ -91,9 +92,8 @@ def pin_execution_device(pipeline: DiffusionPipeline) -> DiffusionPipeline:
         An instance of a subclass that shares all attributes with `pipeline`.
     """
     pipeline_class = type(pipeline)
-    # `_execution_device` and `_all_hooks` are private names of `DiffusionPipeline`, so of all families.
-    overrides: Kwargs = {"_execution_device": pipeline._execution_device}
-    if getattr(pipeline, "_all_hooks", None):  # set by `enable_model_cpu_offload`
+    overrides: Kwargs = {_compat.EXECUTION_DEVICE_PROPERTY: _compat.get_execution_device(pipeline)}
+    if _compat.has_offload_hooks(pipeline):
         overrides["maybe_free_model_hooks"] = lambda self: None
     proxy_class = type(pipeline_class.__name__, (pipeline_class,), overrides)
     proxy: DiffusionPipeline = object.__new__(proxy_class)

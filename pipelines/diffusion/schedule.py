@@ -22,6 +22,7 @@ from diffusers.training_utils import compute_snr
 from raftdiff.config.schema import TrajectorySampler
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import to_device
 
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
@@ -346,7 +347,7 @@ class NoiseSchedule:
         eps = (x_t - alpha_bar.sqrt() * x0) / (1 - alpha_bar).sqrt()
         config = self.forward.config
         if config.thresholding:
-            x0 = self.forward._threshold_sample(x0)  # private; dynamic thresholding of pixel-space models (DDPM)
+            x0 = _compat.threshold_sample(self.forward, x0)  # pixel-space models (DDPM)
         elif config.clip_sample:
             x0 = x0.clamp(-config.clip_sample_range, config.clip_sample_range)
         variance = (1 - alpha_bar_next) / (1 - alpha_bar) * (1 - alpha_bar / alpha_bar_next)

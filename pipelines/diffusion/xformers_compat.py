@@ -17,8 +17,10 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from diffusers.models.attention_dispatch import AttentionBackendName, _AttentionBackendRegistry
+from diffusers.models.attention_dispatch import AttentionBackendName
 from torch import Tensor
+
+from raftdiff.runtime import _compat
 
 ALIGNMENT = 8  # elements; the kernels read 16 bytes at a time
 
@@ -29,8 +31,8 @@ def patch_xformers() -> None:
     import xformers.ops
 
     xformers.ops.memory_efficient_attention = _with_sdpa_inputs(xformers.ops.memory_efficient_attention)
-    # Private in diffusers. It serves the families that use `dispatch_attention_fn`, such as FLUX, Qwen-Image and Wan.
-    backends = _AttentionBackendRegistry._backends
+    # This serves the families that use `dispatch_attention_fn`, such as FLUX, Qwen-Image and Wan.
+    backends = _compat.get_attention_backends()
     backends[AttentionBackendName.XFORMERS] = _with_additive_mask(backends[AttentionBackendName.XFORMERS])
 
 

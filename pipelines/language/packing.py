@@ -15,6 +15,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
+from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import to_device
 
 BACKENDS_WITH_4D_MASK = ("sdpa", "eager")
@@ -49,7 +50,7 @@ def get_packing_limits(model: PreTrainedModel) -> PackingLimits:
         The limits. They disable packing if the attention backend does not take a 4D mask.
     """
     config = model.config.get_text_config()
-    if config._attn_implementation not in BACKENDS_WITH_4D_MASK:
+    if _compat.get_attention_implementation(config) not in BACKENDS_WITH_4D_MASK:
         return PackingLimits()
     max_length = min(getattr(config, name, None) or sys.maxsize for name in LENGTH_LIMIT_ATTRIBUTES)
     # With hidden size D, a layer has 12 D^2 weights, and a query-key pair costs 2 D.

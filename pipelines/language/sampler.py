@@ -33,6 +33,7 @@ from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Pr
 from raftdiff.pipelines.pipeline_utils import raise_recompile_limit
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
 from raftdiff.pipelines.sampler import PipelineSampler
+from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 from raftdiff.runtime.sharding import is_sharded
@@ -444,7 +445,7 @@ def can_compile(model: PreTrainedModel) -> bool:
         reason = "the model's weights are sharded"
     elif model.config.is_encoder_decoder:
         reason = "it is for causal language models"
-    elif not getattr(model, "_can_compile_fullgraph", False):
+    elif not _compat.can_compile_fullgraph(model):
         reason = f"transformers does not support it for {type(model).__name__}"
     else:
         raise_recompile_limit()
@@ -463,7 +464,7 @@ def build_compile_settings(num_tokens: int) -> Kwargs:
         Arguments of `GenerationConfig`.
     """
     compile_config = CompileConfig(dynamic=False)
-    compile_config._compile_all_devices = True  # by default only GPUs
+    _compat.compile_on_all_devices(compile_config)
     return {
         "cache_implementation": "static",
         "max_cache_len": math.ceil(num_tokens / CACHE_LENGTH_MULTIPLE) * CACHE_LENGTH_MULTIPLE,

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import torch
 from diffusers import DiffusionPipeline
-from diffusers.hooks.group_offloading import _maybe_remove_and_reapply_group_offloading
 from diffusers.utils.torch_utils import unwrap_module
 from peft import inject_adapter_in_model
 from peft.tuners.lora import LoraLayer
@@ -18,6 +17,7 @@ from transformers.pytorch_utils import Conv1D
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import list_modules
 
 from .files import get_quantized_format, suppress_lora_warnings
@@ -96,8 +96,8 @@ def attach_lora(
         with suppress_lora_warnings():
             inject_adapter_in_model(config, module, name, low_cpu_mem_usage=True, state_dict=state)
             set_peft_model_state_dict(module, state, name, low_cpu_mem_usage=True)
-        module._hf_peft_config_loaded = True  # where diffusers and transformers look for adapters
-        _maybe_remove_and_reapply_group_offloading(module)
+        _compat.mark_adapters_loaded(module)
+        _compat.reapply_group_offloading(module)
 
 
 @torch.no_grad()
@@ -140,7 +140,7 @@ def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor], stren
             bias = strength * state[name + BIAS].to(weight.device) + base_bias
             layer.bias = torch.nn.Parameter(bias.to(weight.dtype), requires_grad=False)
     for component in group_by_component(state):
-        _maybe_remove_and_reapply_group_offloading(getattr(pipeline, component))
+        _compat.reapply_group_offloading(getattr(pipeline, component))
     return dot_product / squared_norm if squared_norm else 1.0
 
 

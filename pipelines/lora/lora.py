@@ -24,6 +24,7 @@ from transformers.pytorch_utils import Conv1D
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
+from raftdiff.runtime import _compat
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
 
 from .adapter import Adapter
@@ -401,8 +402,8 @@ def remove_adapters(denoiser: torch.nn.Module) -> None:
         denoiser: a denoiser, text encoder or language model, changed in place.
     """
     recurse_remove_peft_layers(denoiser)
-    for name in ("peft_config", "_hf_peft_config_loaded"):  # where diffusers looks for adapters
-        vars(denoiser).pop(name, None)
+    vars(denoiser).pop("peft_config", None)  # where diffusers looks for adapters
+    _compat.unmark_adapters_loaded(denoiser)
 
 
 @contextmanager

@@ -17,6 +17,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import gather_object
 from torch.distributed.tensor import DTensor
+from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
@@ -347,7 +348,8 @@ class Trainer:
         """Update the EMA weights. The decay warms up as (1 + n) / (10 + n) to the configured value."""
         if self.ema is not None:
             decay = min(self.config.ema_decay, (1 + self.steps_done) / (10 + self.steps_done))
-            torch._foreach_lerp_(self.ema, [parameter.detach() for parameter in self.parameters], 1 - decay)
+            update = get_ema_multi_avg_fn(decay)
+            update(self.ema, [parameter.detach() for parameter in self.parameters], None)
 
     def use_ema(self) -> AbstractContextManager[None]:
         """Return a context manager that swaps in the EMA weights, or does nothing if there are none."""

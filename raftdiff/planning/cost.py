@@ -13,12 +13,12 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.flop_counter import flop_registry
 
 from raftdiff.pipelines.diffusion.patches import patch_attribute
+from raftdiff.runtime import _compat
+
+TorchDispatchMode: Any = _compat.get_dispatch_mode_class()
 
 
 class CostCounter(TorchDispatchMode):
@@ -32,8 +32,10 @@ class CostCounter(TorchDispatchMode):
 
     def __torch_dispatch__(self, function: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
         output = function(*args, **(kwargs := kwargs or {}))
-        read, written = ([t for t in tree_leaves(x) if isinstance(t, torch.Tensor)] for x in ((args, kwargs), output))
-        given, computes = {id(tensor.untyped_storage()) for tensor in read}, function._schema.is_mutable
+        read = _list_tensors((args, kwargs))
+        written = _list_tensors(output)
+        given = {id(tensor.untyped_storage()) for tensor in read}
+        computes = _compat.is_mutating_operator(function)
         for storage in (tensor.untyped_storage() for tensor in written):
             if id(storage) in given or self._known.get(id(storage)) is storage:
                 continue  # a view
@@ -42,7 +44,7 @@ class CostCounter(TorchDispatchMode):
             weakref.finalize(storage, self._add, -storage.nbytes())
         self.peak = max(self.peak, self.now)
         if computes:
-            count = flop_registry.get(function._overloadpacket)
+            count = flop_registry.get(function.overloadpacket)
             operations = count(*args, **kwargs, out_val=output) if count else 0
             self.kernels.append((operations, sum(tensor.nbytes for tensor in (*read, *written))))
         return output
@@ -88,7 +90,7 @@ def measure_blocks(model: Any, call: Callable[[], object]) -> PassCost:
     def run(block: torch.nn.Module, *args: Any) -> Any:
         nonlocal kept, peak
         inputs.append(args)  # and the history of what was computed between the blocks
-        sizes = [value.shape for value in tree_leaves(args) if isinstance(value, torch.Tensor)]
+        sizes = [tensor.shape for tensor in _list_tensors(args)]
         kind = type(block), sum(p.numel() for p in block.parameters()), *sizes
         if kind in kinds:
             cost.kernels += kinds[kind][2]
@@ -96,15 +98,16 @@ def measure_blocks(model: Any, call: Callable[[], object]) -> PassCost:
             first, before = len(cost.kernels), cost.now
             cost.peak = before
             output = block(*args)
-            size = sum(value.nbytes for value in tree_leaves(output) if isinstance(value, torch.Tensor))
+            size = sum(tensor.nbytes for tensor in _list_tensors(output))
+            makers = _compat.tree_map(_maker, output)
             # The output is an input of what follows, so it is not counted here.
-            kinds[kind] = cost.now - before - size, cost.peak - before, cost.kernels[first:], tree_map(_maker, output)
+            kinds[kind] = cost.now - before - size, cost.peak - before, cost.kernels[first:], makers
             del output
         activations, most, _, makers = kinds[kind]
         kept, peak = kept + activations, max(peak, most)
-        return tree_map(lambda make: make(), makers)
+        return _compat.tree_map(lambda make: make(), makers)
 
-    if model._supports_gradient_checkpointing:
+    if _compat.supports_gradient_checkpointing(model):
         model.enable_gradient_checkpointing(run)
     with CostCounter() as cost:
         output = call()
@@ -116,6 +119,10 @@ def measure_blocks(model: Any, call: Callable[[], object]) -> PassCost:
         peak_with_gradients=between + kept + peak,
         peak_with_checkpointing=between + peak,
     )
+
+
+def _list_tensors(tree: Any) -> list[torch.Tensor]:
+    return [leaf for leaf in _compat.tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
 
 
 def _maker(value: Any) -> Callable[[], Any]:
@@ -132,10 +139,10 @@ def fake_gpu(precision: torch.dtype) -> Iterator[None]:
 
     def fused(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
         q, k, v = (tensor.to(precision) for tensor in (query, key, value))
-        return torch.ops.aten._scaled_dot_product_flash_attention(q, k, v)[0]
+        return _compat.flash_attention(q, k, v)
 
     with (
-        FakeTensorMode(allow_non_fake_inputs=True),
+        _compat.fake_tensor_mode(),
         torch.device("cuda"),
         patch_attribute(torch.nn.functional, "scaled_dot_product_attention", fused),
         patch_attribute(torch.cuda.amp.common, "amp_definitely_not_available", lambda: False),
@@ -147,9 +154,8 @@ def fake_gpu(precision: torch.dtype) -> Iterator[None]:
 def materialize_weights(model: torch.nn.Module) -> None:
     """Give a model on the device `meta` weights on the default device."""
     for module in model.modules():
-        groups: tuple[dict[str, Any], ...] = module._parameters, module._buffers
-        for tensors in groups:
-            for name, old in tensors.items():
-                if old is not None:
-                    new = torch.empty(old.shape, dtype=old.dtype)
-                    tensors[name] = torch.nn.Parameter(new, old.requires_grad) if name in module._parameters else new
+        for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
+            data = torch.empty(parameter.shape, dtype=parameter.dtype)
+            setattr(module, name, torch.nn.Parameter(data, parameter.requires_grad))
+        for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
+            setattr(module, name, torch.empty(buffer.shape, dtype=buffer.dtype))

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 from raftdiff.core.errors import WeightsError
 
+from . import _compat
+
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
@@ -53,7 +55,7 @@ def check_architecture(model_class: type[PreTrainedModel], config: PreTrainedCon
     Raises:
         WeightsError: the model has another architecture or task.
     """
-    mapping = getattr(model_class, "_model_mapping", None)  # only the Auto classes have one
+    mapping = _compat.get_auto_model_mapping(model_class)
     required_task = next((task for task in _TASK_DESCRIPTIONS if mapping is _get_model_mapping(task)), None)
     is_compatible = isinstance(config, model_class.config_class) if mapping is None else type(config) in mapping
 

@@ -6,6 +6,8 @@ import logging
 
 from raftdiff.core.errors import DISK_FULL_ERRNOS, WeightsError
 
+from . import _compat
+
 logger = logging.getLogger(__name__)
 
 # Keyed by class name, because versions of huggingface_hub take httpx from different packages. The first match wins.
@@ -68,6 +70,6 @@ def warn_once_on_retries() -> None:
             )
         return record.levelno > logging.WARNING
 
-    http_logger = logging.getLogger("huggingface_hub.utils._http")
+    http_logger = logging.getLogger(_compat.HUB_HTTP_LOGGER)
     http_logger.setLevel(logging.WARNING)
     http_logger.filters = [filter_retries]

@@ -10,21 +10,22 @@ import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
+from . import _compat
+
 NOISY_LOGGERS = (
-    "torch.utils._pytree",
+    _compat.PYTREE_LOGGER,
     "torchao",
     "diffusers.quantizers.torchao.torchao_quantizer",
     "bitsandbytes.backends.cpu.ops",
     "xformers",  # warns about its C extension, see xformers_setup.py
 )
-KERNELS_LOGGER = "kernels._internals.hf_hub"
 
 
 def silence_import_warnings() -> None:
     """Hide the warnings for the rest of the process. Call this before the libraries are imported."""
     for name in NOISY_LOGGERS:
         logging.getLogger(name).setLevel(logging.ERROR)
-    logging.getLogger(KERNELS_LOGGER).addFilter(_filter_bitsandbytes_warning)
+    logging.getLogger(_compat.KERNELS_LOGGER).addFilter(_filter_bitsandbytes_warning)
 
 
 @contextmanager
@@ -37,7 +38,7 @@ def suppress_import_warnings() -> Iterator[None]:
             if logger.level < logging.ERROR:
                 stack.callback(logger.setLevel, logger.level)
                 logger.setLevel(logging.ERROR)
-        kernels_logger = logging.getLogger(KERNELS_LOGGER)
+        kernels_logger = logging.getLogger(_compat.KERNELS_LOGGER)
         if _filter_bitsandbytes_warning not in kernels_logger.filters:
             stack.callback(kernels_logger.removeFilter, _filter_bitsandbytes_warning)
             kernels_logger.addFilter(_filter_bitsandbytes_warning)

@@ -11,9 +11,9 @@ from typing import Any, Literal, Self
 
 import torch
 from accelerate.utils import send_to_device
-from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
+from . import _compat
 from .batches import is_out_of_memory
 
 logger = logging.getLogger(__name__)
@@ -165,7 +165,7 @@ class OffloadManager:
             self._onload(frozen)
         # A caller that asked the offloaded model for its device has put the inputs on the CPU. It may pass them in
         # several calls, as a VAE does with slices and tiles, so this is checked even if the model is on the GPU.
-        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        tensors = [leaf for leaf in _compat.tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
         if any(tensor.is_cpu for tensor in tensors):
             return send_to_device((args, kwargs), self._device)
         return None

@@ -6,6 +6,8 @@ import torch
 
 from raftdiff.config.schema import AutoDtype, Dtype
 
+from . import _compat
+
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 
@@ -31,4 +33,4 @@ def resolve_dtype(dtype: AutoDtype, device: torch.device | str) -> Dtype:
 
 def cpu_has_bf16() -> bool:
     """Return True if the CPU has bf16 instructions. Without them, bf16 matmuls are 20 to 80 times slower than fp32."""
-    return torch.backends.mkldnn.is_available() and bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
+    return torch.backends.mkldnn.is_available() and _compat.is_mkldnn_bf16_supported()

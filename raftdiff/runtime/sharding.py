@@ -23,6 +23,8 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy, Sampler
 
+from . import _compat
+
 
 def should_shard(accelerator: Accelerator) -> bool:
     """Check whether the run was launched with FSDP.
@@ -68,7 +70,7 @@ def shard_model(sampler: Sampler, accelerator: Accelerator) -> None:
     replicated = set(sampler.parameters()) if isinstance(sampler, Policy) else set()
     if replicated.issuperset(denoiser.parameters()):  # full fine-tuning
         replicated -= set(denoiser.parameters())
-    block_classes = getattr(denoiser, "_no_split_modules", None)
+    block_classes = _compat.get_no_split_modules(denoiser)
     if not block_classes:
         raise ConfigError(f"{type(denoiser).__name__} does not list its blocks for sharding; launch without --use_fsdp")
     for parameter in denoiser.parameters():  # FSDP2 supports no other layout, such as channels last
@@ -83,10 +85,8 @@ def shard_model(sampler: Sampler, accelerator: Accelerator) -> None:
             sharded.set_force_sum_reduction_for_comms(True)
     for parameter in replicated:
         parameter.data = parameter.data.to(accelerator.device)
-    from diffusers.hooks.group_offloading import _is_group_offload_enabled
-
     for module in sampler.other_modules():
-        if not _is_group_offload_enabled(module):  # offloaded layers move there when they compute
+        if not _compat.is_group_offload_enabled(module):  # offloaded layers move there when they compute
             module.to(accelerator.device)
 
 

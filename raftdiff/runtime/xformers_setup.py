@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
 
+from . import _compat
+
 if TYPE_CHECKING:
     import torch
 
@@ -57,7 +59,7 @@ def prepare_xformers(device: torch.device, dtype: torch.dtype) -> None:
     if xformers.__version__ == "0.0.35":
         # Its C extension links to CUDA 12, and does not load with a torch for CUDA 13. xformers then rejects all
         # CUDA tensors, although its attention calls only torch's kernels.
-        xformers.ops.fmha.common._built_with_cuda = True
+        _compat.mark_xformers_built_with_cuda()
     try:
         with torch.inference_mode(False), torch.enable_grad():
             query = torch.ones(1, 8, 1, 64, device=device, dtype=dtype, requires_grad=True)

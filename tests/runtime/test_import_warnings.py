@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from raftdiff.runtime.import_warnings import KERNELS_LOGGER, NOISY_LOGGERS, suppress_import_warnings
+from raftdiff.runtime._compat import KERNELS_LOGGER
+from raftdiff.runtime.import_warnings import NOISY_LOGGERS, suppress_import_warnings
 
 LIBRARY_SCRIPT = """
 import logging

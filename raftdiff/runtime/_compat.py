@@ -1,0 +1,208 @@
+"""Accessors for the private names of other libraries. No other module of the package uses such a name.
+
+Any release of a library may remove one of them. `tests/runtime/test_compat.py` then says which, and only this module
+needs to change. Libraries are imported inside the functions, so importing this module takes no time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
+    import torch
+    from accelerate.hooks import ModelHook
+    from diffusers import DiffusionPipeline, ModelMixin, SchedulerMixin
+    from transformers import CompileConfig, PreTrainedConfig
+
+# -- loggers, which are named after private modules --------------------------------------------------------------------
+
+HUB_HTTP_LOGGER = "huggingface_hub.utils._http"
+KERNELS_LOGGER = "kernels._internals.hf_hub"
+PYTREE_LOGGER = "torch.utils._pytree"
+
+# -- torch -------------------------------------------------------------------------------------------------------------
+
+
+def tree_leaves(tree: Any) -> list[Any]:
+    """Return the values in nested tuples, lists, dictionaries and model outputs."""
+    from torch.utils import _pytree
+
+    return _pytree.tree_leaves(tree)
+
+
+def tree_map(function: Callable[[Any], Any], tree: Any) -> Any:
+    """Apply a function to the values in nested tuples, lists, dictionaries and model outputs."""
+    from torch.utils import _pytree
+
+    return _pytree.tree_map(function, tree)
+
+
+def get_dispatch_mode_class() -> type:
+    """Return `TorchDispatchMode`, the base class of context managers that intercept every operator."""
+    from torch.utils._python_dispatch import TorchDispatchMode
+
+    return TorchDispatchMode
+
+
+def fake_tensor_mode() -> AbstractContextManager[Any]:
+    """Return a context manager in which new tensors have no data. Operators still accept real tensors."""
+    from torch._subclasses.fake_tensor import FakeTensorMode
+
+    return FakeTensorMode(allow_non_fake_inputs=True)
+
+
+def is_mutating_operator(operator: Any) -> bool:
+    """Return True if an operator overload, such as `torch.ops.aten.add_.Tensor`, writes to one of its arguments."""
+    return operator._schema.is_mutable
+
+
+def flash_attention(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
+    """Call the flash kernel of SDPA on inputs [B, heads, tokens, D], without checking that the device has it."""
+    import torch
+
+    return torch.ops.aten._scaled_dot_product_flash_attention(query, key, value)[0]
+
+
+def is_mkldnn_bf16_supported() -> bool:
+    """Return True if oneDNN has bf16 kernels for this CPU. torch must have been built with oneDNN."""
+    import torch
+
+    return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
+
+
+def get_dynamo_config() -> Any:
+    """Return the global settings of the tracer of `torch.compile`, such as `recompile_limit`."""
+    from torch._dynamo import config
+
+    return config
+
+
+# -- accelerate --------------------------------------------------------------------------------------------------------
+
+
+def get_accelerate_hook(module: torch.nn.Module) -> ModelHook | None:
+    """Return the hook with which accelerate offloads or dispatches a module, or None if it has none."""
+    return getattr(module, "_hf_hook", None)
+
+
+# -- models of diffusers and transformers alike ------------------------------------------------------------------------
+
+
+def get_no_split_modules(model: torch.nn.Module) -> Collection[str]:
+    """Return the class names of the blocks that must stay on one device. Empty if the model lists none."""
+    return getattr(model, "_no_split_modules", None) or ()
+
+
+def get_fp32_modules(model: torch.nn.Module) -> Collection[str]:
+    """Return the names of the layers that loading keeps in fp32. Empty if the model lists none."""
+    return getattr(model, "_keep_in_fp32_modules", None) or ()
+
+
+def mark_adapters_loaded(model: Any) -> None:
+    """Set the flag without which methods such as `set_adapter` do not see the adapters that peft has injected."""
+    model._hf_peft_config_loaded = True
+
+
+def unmark_adapters_loaded(model: torch.nn.Module) -> None:
+    """Remove the flag of `mark_adapters_loaded`, if it is set."""
+    vars(model).pop("_hf_peft_config_loaded", None)
+
+
+# -- diffusers ---------------------------------------------------------------------------------------------------------
+
+LEGACY_ENCODE_METHOD = "_encode_prompt"
+"""The name of `encode_prompt` in old pipelines (Kandinsky 2, unCLIP, Safe Stable Diffusion)."""
+EXECUTION_DEVICE_PROPERTY = "_execution_device"
+"""The property that `get_execution_device` reads, for subclasses that override it."""
+
+
+def get_execution_device(pipeline: DiffusionPipeline) -> torch.device:
+    """Return the device that a pipeline computes on, even if its modules are offloaded."""
+    return getattr(pipeline, EXECUTION_DEVICE_PROPERTY)
+
+
+def has_offload_hooks(pipeline: DiffusionPipeline) -> bool:
+    """Return True if `enable_model_cpu_offload` is in effect for a pipeline."""
+    return bool(getattr(pipeline, "_all_hooks", None))
+
+
+def set_guidance_scale(pipeline: DiffusionPipeline, scale: float) -> None:
+    """Set the scale that `do_classifier_free_guidance` reads in most pipelines. Each call overwrites it."""
+    pipeline._guidance_scale = scale
+
+
+def is_group_offload_enabled(module: torch.nn.Module) -> bool:
+    """Return True if a module, or a part of it, is offloaded by `apply_group_offloading`."""
+    from diffusers.hooks.group_offloading import _is_group_offload_enabled
+
+    return _is_group_offload_enabled(module)
+
+
+def reapply_group_offloading(module: torch.nn.Module) -> None:
+    """Rebuild the offloading groups of a module after its parameters were replaced. Does nothing if it has none."""
+    from diffusers.hooks.group_offloading import _maybe_remove_and_reapply_group_offloading
+
+    _maybe_remove_and_reapply_group_offloading(module)
+
+
+def supports_gradient_checkpointing(model: ModelMixin) -> bool:
+    """Return True if a model of diffusers implements `enable_gradient_checkpointing`."""
+    return model._supports_gradient_checkpointing
+
+
+def has_repeated_blocks(model: ModelMixin) -> bool:
+    """Return True if a model lists the blocks that `compile_repeated_blocks` compiles."""
+    return bool(getattr(model, "_repeated_blocks", None))
+
+
+def supports_attention_backends(processor: object) -> bool:
+    """Return True if `set_attention_backend` has an effect on an attention processor."""
+    return hasattr(processor, "_attention_backend")
+
+
+def get_attention_backends() -> dict[Any, Callable[..., torch.Tensor]]:
+    """Return the registry that `dispatch_attention_fn` reads: the function of each `AttentionBackendName`."""
+    from diffusers.models.attention_dispatch import _AttentionBackendRegistry
+
+    return _AttentionBackendRegistry._backends
+
+
+def threshold_sample(scheduler: SchedulerMixin, x0: torch.Tensor) -> torch.Tensor:
+    """Apply a scheduler's dynamic thresholding (arXiv 2205.11487) to predicted images [B, C, H, W]."""
+    return scheduler._threshold_sample(x0)
+
+
+# -- transformers ------------------------------------------------------------------------------------------------------
+
+
+def get_auto_model_mapping(model_class: type) -> Any:
+    """Return the model class of each configuration class for an Auto class, and None for any other class."""
+    return getattr(model_class, "_model_mapping", None)
+
+
+def get_attention_implementation(config: PreTrainedConfig) -> str | None:
+    """Return the attention backend of a loaded model, such as `sdpa` or `eager`."""
+    return config._attn_implementation
+
+
+def can_compile_fullgraph(model: torch.nn.Module) -> bool:
+    """Return True if `generate` can compile the decoding step of a model."""
+    return getattr(model, "_can_compile_fullgraph", False)
+
+
+def compile_on_all_devices(config: CompileConfig) -> None:
+    """Make `generate` compile on any device. By default it does so on GPUs only."""
+    config._compile_all_devices = True
+
+
+# -- xformers ----------------------------------------------------------------------------------------------------------
+
+
+def mark_xformers_built_with_cuda() -> None:
+    """Make xformers accept CUDA tensors even if its C extension did not load."""
+    from xformers.ops.fmha import common
+
+    common._built_with_cuda = True

@@ -11,6 +11,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
 
+from .families import get_family
+
 # Two-stage pipelines (Kandinsky 2, Stable Cascade, Stable unCLIP, GLM-Image) have such arguments for their other model.
 TWO_STAGE_ARGUMENT_PREFIXES = ("prior_", "decoder_")
 
@@ -43,16 +45,9 @@ def _find_unsupported_reason(pipeline: DiffusionPipeline) -> str | None:
             "is not a text-to-image diffusion pipeline: raftdiff needs one with encode_prompt, a scheduler, and a unet "
             "or transformer, or a DDPM, DDIM, PNDM, ScoreSdeVe or DiT pipeline"
         )
-    if getattr(pipeline, "transformer_2", None) is not None:  # Wan 2.2
-        return (
-            "has two denoisers, one for each range of timesteps, and raftdiff trains one; choose a model with a single "
-            "denoiser, such as Wan 2.1"
-        )
-    if getattr(pipeline, "unconditional_transformer", None) is not None:  # Ideogram 4
-        return (
-            "has a second denoiser for unconditional predictions, and raftdiff trains one; choose a model with a "
-            "single denoiser"
-        )
+    family_reason = get_family(pipeline).unsupported_reason
+    if family_reason:
+        return family_reason
     if "prompt" not in inspect.signature(getattr(pipeline, encode_method_name)).parameters:  # DreamLite
         return "encodes each prompt together with the negative one, and training needs it alone; choose another model"
 
@@ -113,9 +108,9 @@ def get_size_multiple(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> int:
 
 
 def is_video_pipeline(pipeline: DiffusionPipeline) -> bool:
-    """Return True if a pipeline generates videos. Its VAE does not show this: some image models use a video VAE.
+    """Return True if a pipeline generates videos.
 
     Args:
         pipeline: the pipeline.
     """
-    return hasattr(pipeline, "video_processor")  # Wan, CogVideoX, HunyuanVideo, LTX-Video, Mochi and others
+    return get_family(pipeline).is_video

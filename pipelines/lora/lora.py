@@ -24,6 +24,7 @@ from transformers.pytorch_utils import Conv1D
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
+from raftdiff.pipelines.diffusion.families import get_family
 from raftdiff.runtime import _compat
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
 
@@ -40,7 +41,7 @@ from .files import (
 )
 from .names import BIAS, LORA_A, LORA_B, PEFT_PREFIX, convert_to_kohya, get_layer_name, group_by_component
 from .read import read_initial_lora
-from .targets import ATTENTION_MODULES, ENCODER_ATTENTION_MODULES, find_target_modules
+from .targets import ENCODER_ATTENTION_MODULES, find_target_modules
 
 ADAPTER_NAME = "raftdiff"
 RELOADED_ADAPTER_NAME = "check"  # a saved LoRA is loaded under this name for verification
@@ -75,7 +76,7 @@ class Lora(Adapter):
         pipeline: a diffusers pipeline or a `LanguageModel`.
         name: the name of the component to adapt, such as `unet` or `transformer`.
         adapter: the LoRA's settings.
-        attention: the name suffixes of the attention projections.
+        attention: the name suffixes of the attention projections. If None, those of the pipeline's family.
         task_type: peft's task type, such as `CAUSAL_LM`.
 
     Attributes:
@@ -91,7 +92,7 @@ class Lora(Adapter):
         name: str,
         adapter: AdapterConfig,
         *,
-        attention: Sequence[str] = ATTENTION_MODULES,
+        attention: Sequence[str] | None = None,
         task_type: str | None = None,
     ):
         super().__init__(pipeline, name)
@@ -101,6 +102,8 @@ class Lora(Adapter):
         initial_state = read_initial_lora(pipeline, self.modules, adapter)
         initial_by_component = group_by_component(initial_state)
 
+        if attention is None:
+            attention = get_family(pipeline).attention_modules
         self.config = build_lora_config(
             self.denoiser, adapter, initial_by_component.get(name, {}), attention, task_type
         )
@@ -255,7 +258,7 @@ class Lora(Adapter):
                 raise ConfigError(
                     "there is no kohya format for adapter.method: dora, which diffusers would load as a LoRA"
                 )
-            kohya_state, skipped_layers = convert_to_kohya(type(self.pipeline).__name__, state, self._get_scales())
+            kohya_state, skipped_layers = convert_to_kohya(type(self.pipeline), state, self._get_scales())
             write_safetensors(path, _cast_state(kohya_state, dtype), {"format": "pt", **header})
             return skipped_layers
         if supports_diffusers_lora(self.pipeline, self.denoiser):

@@ -11,6 +11,7 @@ from peft.tuners.lora import LoraLayer
 from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.diffusion.families import FAMILIES, get_family
 
 # peft's suffixes after the name of a layer
 LORA_A = ".lora_A.weight"
@@ -209,12 +210,6 @@ def convert_to_diffusers(
 # use the names of kohya-ss/sd-scripts, with an alpha tensor for each layer. SD3 and Flux use diffusers' names, which
 # ComfyUI knows, with the scale multiplied into B. diffusers loads these files as well.
 
-KOHYA_UNET_PIPELINES = {
-    "StableDiffusionPipeline": {"text_encoder": "te"},
-    "StableDiffusionXLPipeline": {"text_encoder": "te1", "text_encoder_2": "te2"},
-}
-"""The supported pipelines with a UNet, each with kohya's names of its text encoders."""
-KOHYA_TRANSFORMER_PIPELINES = ("StableDiffusion3Pipeline", "FluxPipeline")
 KOHYA_RENAMED_LAYERS = {
     "unet.add_embedding.linear_1": "unet.label_emb.0.0",
     "unet.add_embedding.linear_2": "unet.label_emb.0.2",
@@ -233,12 +228,12 @@ KOHYA_OTHER_LAYERS = (
 
 
 def convert_to_kohya(
-    pipeline: str, state: Mapping[str, torch.Tensor], scales: Mapping[str, float]
+    pipeline_class: type, state: Mapping[str, torch.Tensor], scales: Mapping[str, float]
 ) -> tuple[dict[str, torch.Tensor], list[str]]:
     """Convert a LoRA to the format of ComfyUI and the Stable Diffusion web UIs.
 
     Args:
-        pipeline: the name of the pipeline's class.
+        pipeline_class: the class of the pipeline.
         state: `<component>.<layer>.lora_A.weight` and `<component>.<layer>.lora_B.weight` of every layer.
         scales: the scale alpha / rank of each layer.
 
@@ -248,10 +243,12 @@ def convert_to_kohya(
     Raises:
         ConfigError: the format does not support this pipeline or its text encoders, or has no name for any layer.
     """
-    if pipeline in KOHYA_UNET_PIPELINES:
-        return _convert_unet_to_kohya(state, scales, KOHYA_UNET_PIPELINES[pipeline])
-    if pipeline not in KOHYA_TRANSFORMER_PIPELINES:
-        supported = ", ".join([*KOHYA_UNET_PIPELINES, *KOHYA_TRANSFORMER_PIPELINES])
+    pipeline = pipeline_class.__name__
+    family = get_family(pipeline_class)
+    if family.kohya_format == "unet":
+        return _convert_unet_to_kohya(state, scales, family.kohya_text_encoders)
+    if family.kohya_format is None:
+        supported = ", ".join(name for name, row in FAMILIES.items() if row.get("kohya_format"))
         raise ConfigError(
             f"there is no kohya format for {pipeline}, only for {supported}: use the folder `lora` of the run"
         )

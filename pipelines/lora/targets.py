@@ -8,32 +8,8 @@ import torch
 from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
 
-ATTENTION_MODULES = [
-    "to_q",
-    "to_k",
-    "to_v",
-    "to_out.0",
-    "add_q_proj",
-    "add_k_proj",
-    "add_v_proj",
-    "to_add_out",
-    # HiDream
-    "to_q_t",
-    "to_k_t",
-    "to_v_t",
-    "to_out_t",
-    "attn1.to_out",
-    # Kandinsky 5
-    "to_query",
-    "to_key",
-    "to_value",
-    "self_attention.out_layer",
-    "cross_attention.out_layer",
-    # PRX
-    "img_qkv_proj",
-    "txt_kv_proj",
-]
 ENCODER_ATTENTION_MODULES = ["q_proj", "k_proj", "v_proj", "out_proj"]
 LINEAR_CLASSES = (torch.nn.Linear, Conv1D)  # Conv1D is GPT-2's linear layer, whose weight is transposed
 MAMBA_MODEL_TYPES = ("mamba", "mamba2", "falcon_mamba", "falcon_h1", "nemotron_h")

@@ -12,12 +12,9 @@ from raftdiff.assembly.build import build_policy
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
+from raftdiff.pipelines.diffusion.families import FAMILIES
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.diffusion.prompts.arguments import (
-    OPTIONAL_IMAGE_PIPELINES,
-    list_image_arguments,
-    list_required_images,
-)
+from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments, list_required_images
 from support.families import make_pipeline, make_policy, make_prompts
 from support.families.table import PAGE, get_unsupported_reason, update_page
 
@@ -49,7 +46,8 @@ def test_a_picture_is_optional_in_the_pipelines_that_diffusers_lists_for_text_to
     from diffusers.pipelines.auto_pipeline import AUTO_TEXT2IMAGE_PIPELINES_MAPPING as listed
 
     with_image = {kind.__name__ for kind in listed.values() if "image" in list_image_arguments(kind)}
-    assert {name for name in with_image if "ControlNet" not in name} == OPTIONAL_IMAGE_PIPELINES
+    optional = {name for name, row in FAMILIES.items() if row.get("is_image_optional")}
+    assert {name for name in with_image if "ControlNet" not in name} == optional
 
 
 def test_a_pipeline_that_does_not_import_keeps_no_other_from_taking_pictures(monkeypatch):

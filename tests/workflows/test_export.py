@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from diffusers import StableDiffusionPipeline
+from diffusers import FluxPipeline, StableDiffusionPipeline, StableDiffusionXLPipeline
 from safetensors.torch import load_file, save_file
 
 import raftdiff
@@ -70,7 +70,7 @@ def test_kohya_names_are_those_that_other_programs_look_for():
         for part, shape in (("A", (2, 3)), ("B", (5, 2)))
     }
     scales = dict.fromkeys((name.split(".lora_")[0] for name in state), 2.5)
-    named, nameless = convert_to_kohya("StableDiffusionXLPipeline", state, scales)
+    named, nameless = convert_to_kohya(StableDiffusionXLPipeline, state, scales)
     assert nameless == []
     attention = "lora_unet_down_blocks_1_attentions_0_transformer_blocks_0_attn1_to_out_0"
     assert {name: tuple(tensor.shape) for name, tensor in named.items()} == {
@@ -84,7 +84,7 @@ def test_kohya_names_are_those_that_other_programs_look_for():
     assert named[f"{attention}.alpha"] == 5
     layer = "transformer.transformer_blocks.0.attn.to_q"
     state = {f"{layer}.lora_A.weight": torch.ones(2, 3), f"{layer}.lora_B.weight": torch.ones(5, 2)}
-    named, _ = convert_to_kohya("FluxPipeline", state, {layer: 2.5})
+    named, _ = convert_to_kohya(FluxPipeline, state, {layer: 2.5})
     assert torch.equal(named[f"{layer}.lora_A.weight"], torch.ones(2, 3))
     assert torch.equal(named[f"{layer}.lora_B.weight"], torch.full((5, 2), 2.5))
 

@@ -19,34 +19,13 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import InputImage, Prompt
 from raftdiff.data.images import Size
 from raftdiff.data.input_images import EDIT_IMAGE_ARGUMENTS, open_input_image
+from raftdiff.pipelines.diffusion.families import get_family
 from raftdiff.pipelines.diffusion.introspection import get_encode_method_name, get_size_multiple
 from raftdiff.pipelines.diffusion.patches import StopPipeline, patch_attribute
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 
 from .encodings import LruCache
 from .ragged import check_shapes
-
-# FLUX.2, FLUX.1 Kontext, GLM-Image, Helios, Qwen-Image 2.1 and Z-Image Omni also generate from text alone.
-OPTIONAL_IMAGE_PIPELINES = {
-    "Flux2Pipeline",
-    "Flux2KleinPipeline",
-    "FluxKontextPipeline",
-    "GlmImagePipeline",
-    "HeliosPipeline",
-    "HeliosPyramidPipeline",
-    "QwenImage21Pipeline",
-    "ZImageOmniPipeline",
-}
-"""Pipelines whose `image` argument is optional. The mapping of `AutoPipelineForText2Image` lists them too, but it
-imports every pipeline and fails if any import fails."""
-
-AUTO_ADJUST_ARGUMENTS = (
-    "use_resolution_binning",  # PixArt, Sana, Hunyuan-DiT, PRX
-    "enable_prompt_rewrite",  # LongCat-Image
-    "use_pe",  # ERNIE-Image
-)
-"""Pipeline arguments to turn off. They change the requested size, or let a language model rewrite the prompt, which
-training would repeat in every step."""
 
 UNLIMITED = 1_000_000  # tokens; transformers reports 1e30 for a tokenizer without a limit
 MIN_SIDE = 64  # pixels; some pipelines reject smaller input images
@@ -122,7 +101,7 @@ def list_required_images(pipeline: DiffusionPipeline) -> list[str]:
     """
     pipeline_class = pipeline if isinstance(pipeline, type) else type(pipeline)
     required = [name for name in list_image_arguments(pipeline_class) if name in EDIT_IMAGE_ARGUMENTS]
-    if pipeline_class.__name__ in OPTIONAL_IMAGE_PIPELINES:
+    if get_family(pipeline_class).is_image_optional:
         required = []
     if _count_ip_adapters(pipeline):
         required.append("ip_adapter_image")

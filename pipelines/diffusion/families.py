@@ -1,0 +1,155 @@
+"""What is special about each family of diffusion pipelines, in one table.
+
+Most pipelines need no row. `get_family` starts from the defaults of `Family`, detects the quirks that show in a
+pipeline's attributes and arguments, and then applies the row of its class. So community pipelines and the families of
+later diffusers releases work without one. Add a row for what cannot be detected, or is detected wrongly.
+
+What a pipeline or its scheduler merely has or lacks, such as a VAE or an argument, is checked where it is used.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+ATTENTION_MODULES = (
+    "to_q",
+    "to_k",
+    "to_v",
+    "to_out.0",
+    "add_q_proj",
+    "add_k_proj",
+    "add_v_proj",
+    "to_add_out",
+    # HiDream
+    "to_q_t",
+    "to_k_t",
+    "to_v_t",
+    "to_out_t",
+    "attn1.to_out",
+    # Kandinsky 5
+    "to_query",
+    "to_key",
+    "to_value",
+    "self_attention.out_layer",
+    "cross_attention.out_layer",
+    # PRX
+    "img_qkv_proj",
+    "txt_kv_proj",
+)
+"""The attention projections of all known denoisers. They are no rows, because many pipelines share one denoiser."""
+
+AUTO_ADJUST_ARGUMENTS = (
+    "use_resolution_binning",  # PixArt, Sana, Hunyuan-DiT, PRX
+    "enable_prompt_rewrite",  # LongCat-Image
+    "use_pe",  # ERNIE-Image
+)
+"""Pipeline arguments to turn off. They change the requested size, or let a language model rewrite the prompt, which
+training would repeat in every step."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Family:
+    """The ways in which a pipeline differs from a plain text-to-image pipeline."""
+
+    conditioning: Literal["text", "class", "none"] = "text"
+    """What the model is conditioned on. Pipelines without text are wrapped by those of `label_pipelines.py`."""
+    is_image_optional: bool = False
+    """Whether the pipeline also generates from text alone, although it has an `image` argument."""
+    attention_modules: tuple[str, ...] = ATTENTION_MODULES
+    """The name suffixes of the layers that `adapter.targets: attention` stands for."""
+    kohya_format: Literal["unet", "transformer"] | None = None
+    """The layout of a LoRA for ComfyUI and the web UIs (see `lora/names.py`), or None if there is none."""
+    kohya_text_encoders: Mapping[str, str] = field(default_factory=dict)
+    """kohya's name of each text encoder, in the `unet` layout."""
+
+    # The remaining fields are detected, unless a row sets them.
+    call_kwargs: Mapping[str, object] = field(default_factory=dict)
+    """Arguments of every call, unless `model.call_kwargs` overrides them. Detected: `AUTO_ADJUST_ARGUMENTS` are off."""
+    is_video: bool = False
+    """Whether the pipeline generates videos. Its VAE does not show this: some image models use a video VAE."""
+    vae_alias: str | None = None
+    """The name of the autoencoder, if the pipeline does not call it `vae`."""
+    needs_denormalizing: bool = False
+    """Whether `output_type="pt"` returns values in [-1, 1] instead of [0, 1]."""
+    upcasts_vae: bool = False
+    """Whether the pipeline casts an fp16 VAE with `force_upcast` to fp32 for decoding, and back afterwards."""
+    unsupported_reason: str | None = None
+    """Why the pipeline cannot be aligned and what to do instead, as a sentence to follow its class name."""
+
+
+FAMILIES: dict[str, dict[str, Any]] = {
+    "StableDiffusionPipeline": {"kohya_format": "unet", "kohya_text_encoders": {"text_encoder": "te"}},
+    "StableDiffusionXLPipeline": {
+        "kohya_format": "unet",
+        "kohya_text_encoders": {"text_encoder": "te1", "text_encoder_2": "te2"},
+    },
+    "StableDiffusion3Pipeline": {"kohya_format": "transformer"},
+    "FluxPipeline": {"kohya_format": "transformer"},
+    # `AutoPipelineForText2Image` lists these too, but its mapping imports every pipeline and fails if any import fails.
+    "Flux2Pipeline": {"is_image_optional": True},
+    "Flux2KleinPipeline": {"is_image_optional": True},
+    "FluxKontextPipeline": {"is_image_optional": True},
+    "GlmImagePipeline": {"is_image_optional": True},
+    "HeliosPipeline": {"is_image_optional": True},
+    "HeliosPyramidPipeline": {"is_image_optional": True},
+    "QwenImage21Pipeline": {"is_image_optional": True},
+    "ZImageOmniPipeline": {"is_image_optional": True},
+    # Models without a text encoder
+    "DiTPipeline": {"conditioning": "class"},
+    "DDIMPipeline": {"conditioning": "none"},
+    "DDPMPipeline": {"conditioning": "none"},
+    "PNDMPipeline": {"conditioning": "none"},
+    "ScoreSdeVePipeline": {"conditioning": "none"},
+    "UnconditionalPipeline": {"conditioning": "none"},  # raftdiff's wrapper of the four above
+}
+"""The fields of `Family` that a pipeline class sets, by the name of the class. Its subclasses inherit them."""
+
+
+def get_family(pipeline: Any) -> Family:
+    """Return what is special about a pipeline.
+
+    Args:
+        pipeline: a pipeline, or its class before it is loaded. A class has no components, so only the fields that are
+            not detected are reliable for it.
+
+    Returns:
+        The detected defaults, overridden by the rows of the pipeline's base classes and then by its own.
+    """
+    pipeline_class = pipeline if isinstance(pipeline, type) else type(pipeline)
+    family = _detect_family(pipeline, pipeline_class)
+    for base in reversed(pipeline_class.__mro__):
+        family = replace(family, **FAMILIES.get(base.__name__, {}))
+    return family
+
+
+def _detect_family(pipeline: Any, pipeline_class: type) -> Family:
+    """Detect the quirks that show in a pipeline's attributes and arguments."""
+    parameters = inspect.signature(pipeline_class.__call__).parameters
+    has_movq = hasattr(pipeline, "movq")  # Kandinsky
+    is_pixel_space = getattr(pipeline, "vae", None) is None  # DDPM
+    return Family(
+        call_kwargs={name: False for name in AUTO_ADJUST_ARGUMENTS if name in parameters},
+        is_video=hasattr(pipeline, "video_processor"),  # Wan, CogVideoX, HunyuanVideo, LTX-Video, Mochi and others
+        vae_alias="movq" if has_movq else None,
+        needs_denormalizing=has_movq or is_pixel_space,
+        upcasts_vae=hasattr(pipeline, "upcast_vae"),  # SDXL, Kolors, AuraFlow
+        unsupported_reason=_detect_second_denoiser(pipeline),
+    )
+
+
+def _detect_second_denoiser(pipeline: Any) -> str | None:
+    """Return the `unsupported_reason` of a pipeline with two denoisers, or None if it has one."""
+    if getattr(pipeline, "transformer_2", None) is not None:  # Wan 2.2
+        return (
+            "has two denoisers, one for each range of timesteps, and raftdiff trains one; choose a model with a single "
+            "denoiser, such as Wan 2.1"
+        )
+    if getattr(pipeline, "unconditional_transformer", None) is not None:  # Ideogram 4
+        return (
+            "has a second denoiser for unconditional predictions, and raftdiff trains one; choose a model with a "
+            "single denoiser"
+        )
+    return None

@@ -17,13 +17,14 @@ import torch
 from diffusers import DiffusionPipeline
 from peft.tuners.tuners_utils import BaseTunerLayer
 
+from raftdiff.runtime import _compat
 from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.sharding import is_sharded
 
 logger = logging.getLogger(__name__)
 
-PEFT_ATTRIBUTES = ("peft_config", "_hf_peft_config_loaded")
+PEFT_ATTRIBUTES = ("peft_config", _compat.ADAPTERS_LOADED_FLAG)
 
 
 @contextmanager
@@ -37,8 +38,10 @@ def restore_pipeline(pipeline: DiffusionPipeline) -> Iterator[None]:
         pipeline: a diffusers pipeline or a `LanguageModel`.
     """
     state = PipelineState(pipeline)
+    dynamo = _compat.get_dynamo_config()
     try:
-        yield
+        with dynamo.patch(recompile_limit=dynamo.recompile_limit):  # `model.compile` raises it
+            yield
     except BaseException:
         state.restore(keep_lora=False)
         raise
@@ -94,7 +97,7 @@ class _Attributes:
         self._values = dict(vars(owner))
         self._contents = {}
         for name, value in self._values.items():
-            if type(value) in (dict, OrderedDict) and name != "_parameters":  # see `_ParameterFormat`
+            if type(value) in (dict, OrderedDict) and name != _compat.MODULE_PARAMETERS:  # see `_ParameterFormat`
                 self._contents[name] = dict(value)
 
     def restore(self, *, keep_lora: bool) -> None:
@@ -108,7 +111,8 @@ class _Attributes:
                 if name in current:
                     values[name] = current[name]
             if isinstance(self._owner, torch.nn.Module):
-                contents["_modules"] = _keep_lora_layers(contents["_modules"], current["_modules"])
+                key = _compat.MODULE_CHILDREN
+                contents[key] = _keep_lora_layers(contents[key], current[key])
         current.clear()
         current.update(values)
         # In place, because the handle of a hook refers to the dict that it was added to.

@@ -111,16 +111,12 @@ def _check_offloading(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> None
 def _check_hooks(denoiser: ModelMixin) -> None:
     """Raise ConfigError for diffusers' hooks on the denoiser, which reuse outputs of earlier steps or skip layers."""
     for module in denoiser.modules():
-        hook_names = list_diffusers_hooks(module)
+        hook_names = _compat.list_diffusers_hooks(module)
         if hook_names:
             raise ConfigError(
                 f"this {type(denoiser).__name__} has diffusers' hook {hook_names[0]!r}, but training needs its exact "
                 "predictions: call its disable_cache(), or load it again, and apply the hook after training"
             )
-
-
-def list_diffusers_hooks(module):
-    return list(getattr(getattr(module, "_diffusers_hook", None), "hooks", ()))
 
 
 def _has_meta_parameters(module: torch.nn.Module) -> bool:

@@ -25,6 +25,10 @@ PYTREE_LOGGER = "torch.utils._pytree"
 
 # -- torch -------------------------------------------------------------------------------------------------------------
 
+MODULE_CHILDREN = "_modules"
+MODULE_PARAMETERS = "_parameters"
+"""The attributes in which a `torch.nn.Module` keeps its submodules and its parameters by name."""
+
 
 def tree_leaves(tree: Any) -> list[Any]:
     """Return the values in nested tuples, lists, dictionaries and model outputs."""
@@ -90,6 +94,8 @@ def get_accelerate_hook(module: torch.nn.Module) -> ModelHook | None:
 
 # -- models of diffusers and transformers alike ------------------------------------------------------------------------
 
+ADAPTERS_LOADED_FLAG = "_hf_peft_config_loaded"
+
 
 def get_no_split_modules(model: torch.nn.Module) -> Collection[str]:
     """Return the class names of the blocks that must stay on one device. Empty if the model lists none."""
@@ -103,12 +109,12 @@ def get_fp32_modules(model: torch.nn.Module) -> Collection[str]:
 
 def mark_adapters_loaded(model: Any) -> None:
     """Set the flag without which methods such as `set_adapter` do not see the adapters that peft has injected."""
-    model._hf_peft_config_loaded = True
+    setattr(model, ADAPTERS_LOADED_FLAG, True)
 
 
 def unmark_adapters_loaded(model: torch.nn.Module) -> None:
     """Remove the flag of `mark_adapters_loaded`, if it is set."""
-    vars(model).pop("_hf_peft_config_loaded", None)
+    vars(model).pop(ADAPTERS_LOADED_FLAG, None)
 
 
 # -- diffusers ---------------------------------------------------------------------------------------------------------
@@ -132,6 +138,12 @@ def has_offload_hooks(pipeline: DiffusionPipeline) -> bool:
 def set_guidance_scale(pipeline: DiffusionPipeline, scale: float) -> None:
     """Set the scale that `do_classifier_free_guidance` reads in most pipelines. Each call overwrites it."""
     pipeline._guidance_scale = scale
+
+
+def list_diffusers_hooks(module: torch.nn.Module) -> list[str]:
+    """Return the names of the hooks that diffusers has put on a module itself, such as those of `enable_cache`."""
+    registry = getattr(module, "_diffusers_hook", None)
+    return [] if registry is None else list(registry.hooks)
 
 
 def is_group_offload_enabled(module: torch.nn.Module) -> bool:

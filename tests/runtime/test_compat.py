@@ -30,6 +30,7 @@ PRIVATE_NAMES = [
     "diffusers.ModelMixin._repeated_blocks",
     "diffusers.ModelMixin._supports_gradient_checkpointing",
     "diffusers.StableDiffusionPipeline.do_classifier_free_guidance.fget._guidance_scale",
+    "diffusers.hooks.HookRegistry.check_if_exists_or_initialize.__func__._diffusers_hook",
     "diffusers.hooks.group_offloading._is_group_offload_enabled",
     "diffusers.hooks.group_offloading._maybe_remove_and_reapply_group_offloading",
     "diffusers.loaders.PeftAdapterMixin._hf_peft_config_loaded",
@@ -37,6 +38,8 @@ PRIVATE_NAMES = [
     "diffusers.models.transformers.transformer_flux.FluxAttnProcessor._attention_backend",
     "torch._dynamo.config.recompile_limit",
     "torch._subclasses.fake_tensor.FakeTensorMode",
+    "torch.nn.Module.add_module._modules",
+    "torch.nn.Module.register_parameter._parameters",
     "torch.ops.aten._scaled_dot_product_flash_attention",
     "torch.ops.aten.add_.Tensor._schema.is_mutable",
     "torch.ops.mkldnn._is_mkldnn_bf16_supported",
@@ -113,7 +116,7 @@ def test_private_name_exists(path: str):
 
 def test_every_private_name_of_compat_is_tested():
     used = {name for _, name in find_private_names(COMPAT.read_text(encoding="utf-8"))}
-    tested = {name for path in PRIVATE_NAMES for name in path.split(".") if name.startswith("_")}
+    tested = {name for path in PRIVATE_NAMES for name in path.split(".") if re.match("_[A-Za-z]", name)}
     assert used == tested
 
 

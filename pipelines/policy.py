@@ -109,6 +109,10 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Switch to the reference model inside the context. See `Policy.reference`."""
         return self.adapter.reference()
 
+    def check_gradients(self) -> AbstractContextManager[None]:
+        """Check that the backward pass inside the context reaches the adapter. See `Policy.check_gradients`."""
+        return self.adapter.check_gradients()
+
     def adapter_state(self) -> dict[str, torch.Tensor]:
         """Copy the trained tensors to the CPU. See `Policy.adapter_state`."""
         return {name: gather_to_cpu(tensor) for name, tensor in self.adapter_tensors().items()}

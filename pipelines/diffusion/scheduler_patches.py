@@ -455,6 +455,8 @@ class TruncatedBackprop:
     def _step(
         self, prediction: torch.Tensor, timestep: object, sample: torch.Tensor, *args: object, **kwargs: object
     ) -> object:
+        # The scheduler would pass the dtype of autocast on to the latents, and from there to the VAE.
+        prediction = prediction.to(sample.dtype)
         model_input = scale_model_input(self.scheduler, sample, timestep)
         starting_rows = (self._first_index_B == self._step_index).nonzero().flatten().tolist()
         for row in starting_rows:

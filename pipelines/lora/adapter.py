@@ -49,6 +49,10 @@ class Adapter(ABC):
         """Return a context manager that speeds up passes without gradients. See `PipelineSampler.sampling`."""
         return nullcontext()
 
+    def check_gradients(self) -> AbstractContextManager[None]:
+        """Return a context manager that checks the gradients of a backward pass. See `Policy.check_gradients`."""
+        return nullcontext()
+
     @abstractmethod
     def state(self) -> dict[str, torch.Tensor]:
         """Return the trainable tensors by name. They share memory with the model."""

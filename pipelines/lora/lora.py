@@ -39,6 +39,7 @@ from .files import (
     suppress_lora_warnings,
     write_safetensors,
 )
+from .gradients import check_lora_gradients
 from .names import BIAS, LORA_A, LORA_B, PEFT_PREFIX, convert_to_kohya, get_layer_name, group_by_component
 from .read import read_initial_lora
 from .targets import ENCODER_ATTENTION_MODULES, find_target_modules
@@ -46,6 +47,7 @@ from .targets import ENCODER_ATTENTION_MODULES, find_target_modules
 ADAPTER_NAME = "raftdiff"
 RELOADED_ADAPTER_NAME = "check"  # a saved LoRA is loaded under this name for verification
 DEFAULT_RANK = 16
+TRAINABLE_TEXT_ENCODERS = ("text_encoder", "text_encoder_2")
 RTOL_BY_DTYPE = {torch.float32: 1e-3, torch.float16: 2e-2}
 """The relative difference that rounding may cause between two outputs of the same model."""
 DEFAULT_RTOL = 5e-2  # for other dtypes
@@ -148,7 +150,7 @@ class Lora(Adapter):
         """Return the text encoders that the pipeline can load a LoRA for. Raises ConfigError if there are none."""
         save_lora_weights = getattr(self.pipeline, "save_lora_weights", None)
         arguments = inspect.signature(save_lora_weights).parameters if save_lora_weights else {}
-        supported = [name for name in ("text_encoder", "text_encoder_2") if f"{name}_lora_layers" in arguments]
+        supported = [name for name in TRAINABLE_TEXT_ENCODERS if f"{name}_lora_layers" in arguments]
         encoders = [name for name in supported if getattr(self.pipeline, name) is not None]
         if not encoders:
             raise ConfigError(
@@ -224,6 +226,10 @@ class Lora(Adapter):
         if precision is None:
             return merge_temporarily(list(self.modules.values()))
         return nullcontext()
+
+    def check_gradients(self) -> AbstractContextManager[None]:
+        """Check that the backward pass inside the context reaches the LoRA. See `check_lora_gradients`."""
+        return check_lora_gradients(self.modules)
 
     def state(self) -> dict[str, torch.Tensor]:
         """Return the LoRA's tensors under the names `<component>.<peft name>`. See `Adapter.state`."""

@@ -130,7 +130,7 @@ class EndpointError(RaftdiffError, ConnectionError):
 
 
 class TrainingError(RaftdiffError, ArithmeticError):
-    """Training produced invalid values and cannot continue."""
+    """Training produced invalid values and cannot continue, or the trial step before it failed."""
 
 
 class StorageError(RaftdiffError, OSError):

@@ -30,6 +30,7 @@ from .fingerprints import (
 )
 from .run import Display, Run, Session, get_reward_sources
 from .sampling import PRUNING_FILE, choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
+from .trial import run_trial_step
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +81,7 @@ def discard_run(folder: Path) -> None:
 
 
 def start_or_resume(session: Session, *, resume: bool) -> int:
-    """Prepare the run folder and load the newest checkpoint, if there is one. All processes must call this.
+    """Take a trial step, prepare the run folder, and load the newest checkpoint. All processes must call this.
 
     Args:
         session: the run to start.
@@ -92,6 +93,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     Raises:
         ResumeError: the folder contains a run and `resume` is False, or no run that these settings, prompts,
             models and rewards can resume.
+        RaftdiffError: the trial step failed, see `run_trial_step`.
     """
     run = session.run
     folder = session.folder
@@ -110,6 +112,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     fingerprints = compute_fingerprints(run)
     check_fingerprints(session, fingerprints, started=started)
     check_rewards_unchanged(session)  # even a new run of `compare` has the base model's scores from an earlier one
+    if checkpoint is None or checkpoint.round < run.config.rounds:
+        run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
     session.wait_for_everyone()  # no process writes before all have read
 
     with wrap_os_errors(folder):

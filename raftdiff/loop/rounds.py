@@ -62,6 +62,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
     Raises:
         ResumeError: the folder already contains a run, or none that can be resumed with these settings.
         RunLockedError: another process is writing to the folder.
+        TrainingError: the trial step failed. See `run_trial_step` for its other errors.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
         StorageError: a file cannot be written.

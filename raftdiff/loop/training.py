@@ -11,6 +11,7 @@ import hashlib
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import lru_cache, partial
 
 import torch
@@ -217,6 +218,23 @@ class Trainer:
             for index in gpus:
                 torch.cuda.default_generators[index].manual_seed(seed)
             yield
+
+    def backpropagate(self, example: Example, reward: ImageRewardFn | None = None) -> None:
+        """Compute the gradients of one example in each process, without an optimizer step. All must call this.
+
+        Args:
+            example: the example. Its prompt is never dropped, so that gradients also reach the text encoders.
+            reward: passed to the loss as `Batch.reward`.
+
+        Raises:
+            ConfigError: the device ran out of memory.
+        """
+        self._reward = reward
+        rows = [example] * self.accelerator.num_processes
+        noise = self.policy.draw_noise([row.sample for row in rows], _make_generator(self.seed, 0, 0, "draw"))
+        noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
+        if self._accumulate_gradients(rows, noise, step=0) is None:
+            self._halve_micro_batch_size(len(rows))  # raises ConfigError
 
     def _step(self, examples: Sequence[Example], round: int, step: int) -> dict[str, float]:
         """Take one optimizer step, or skip it if the loss or gradient is not finite. Return its metrics."""

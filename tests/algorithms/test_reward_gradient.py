@@ -215,8 +215,8 @@ def test_micro_batches_change_nothing(tmp_path: Path):
 @pytest.mark.parametrize(
     ("function", "words"),
     [
-        (lambda images, prompts: images.mean(), "returned a single number for 2 images"),
-        (lambda images, prompts: images.mean((2, 3)), "returned 2x3 for 2 images"),
+        (lambda images, prompts: images.mean(), r"returned a single number for \d images"),
+        (lambda images, prompts: images.mean((2, 3)), "returned 1x3 for 1 images"),
         (lambda images, prompts: images.detach().mean((1, 2, 3)), "have no gradient"),
     ],
 )

@@ -51,7 +51,7 @@ def test_a_run_trains_on_all_of_the_users_pictures_samples_nothing_and_is_judged
     assert [report.requested for report in result.reports] == [0, 0, 0]
     assert not any(cost.stage == "sample" for report in result.reports for cost in report.costs)
     assert SampleStore(config.folder).rounds() == []
-    assert len(asked) == 3 * 4  # the held-out prompts of the base and of two rounds
+    assert len(asked) == 1 + 3 * 4  # the trial step, then the held-out prompts of the base and of two rounds
     assert result.aligned[0].gains["redness"].mean > 50  # of 255
     assert result.report_path.is_file()
 

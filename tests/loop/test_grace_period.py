@@ -35,7 +35,8 @@ def get_newest_checkpoint(config) -> tuple[int, int] | None:
 def test_slow_training_step_is_finished_and_saved(tmp_path, signum, caplog):
     class SlowStep(ThreeWeights):
         def per_sample_loss(self, samples, noise):
-            outlast_grace_period(signum)
+            if len(samples) > 1:  # not in the trial step
+                outlast_grace_period(signum)
             return super().per_sample_loss(samples, noise)
 
     config = tiny_config(tmp_path)

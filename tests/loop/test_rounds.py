@@ -338,6 +338,8 @@ def test_a_scorer_that_hangs_is_left_after_the_grace_period(tmp_path, whole, mon
     monkeypatch.setattr(interrupts, "GRACE_S", 0.05)
 
     def hang(images, prompts):
+        if len(images) == 1:  # the trial step, before which there is no run to resume
+            return redness(images, prompts)
         terminate()
         while True:
             pass
@@ -508,7 +510,7 @@ def test_failures_that_were_allowed_are_not_asked_about_again(tmp_path):
         finish(config, reward=unsure, display=told)
     asked.clear()
     report = finish(config, reward=unsure, resume=True).reports[1]
-    assert len(asked) == 3 + 4  # resuming checks the scores that the base model has, and the evaluation is new
+    assert len(asked) == 3 + 1 + 4  # the base model's scores are checked, then come the trial and a new evaluation
     assert (report.scored, report.failed) == (6, 2)
 
 
@@ -516,7 +518,7 @@ def test_too_many_failures_stop_the_run_and_it_resumes_with_a_higher_share_or_a_
     calls = count()
 
     def breaks_after_the_base(images, prompts):
-        return redness(images, prompts) if next(calls) < 1 else [math.nan] * len(images)
+        return redness(images, prompts) if next(calls) < 2 else [math.nan] * len(images)  # the trial comes first
 
     for name in ("higher", "mended"):
         calls = count()
@@ -573,7 +575,8 @@ def test_replay_and_own_data_take_the_stated_shares_of_the_training_set(tmp_path
     result = finish(config, algorithm=Seen(), data=of_own_data(3))
     assert [report.selected for report in result.reports] == [0, 8, 16]
     # Round 1: 4 of its own and as many pictures; round 2: 4 of its own, 4 of round 1, 8 pictures.
-    assert seen == {"0001": 4 + 4, "0002": 4, "data": 4 + 8}
+    trial = Counter({"0001": 1, "data": 1})
+    assert seen == trial + Counter({"0001": 4 + 4, "0002": 4, "data": 4 + 8})
 
 
 def test_a_teacher_samples_and_the_student_trains(tmp_path):

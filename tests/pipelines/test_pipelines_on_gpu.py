@@ -120,6 +120,13 @@ def test_family_aligns_with_guided_policy_gradients(family: str, precision: str,
     assert_trained(align_family(family, move_to_gpu(make_pipeline(family), precision), tmp_path, **settings))
 
 
+@pytest.mark.parametrize(("family", "dtype"), [("sd-eps", "fp16"), ("flux", "fp32")])
+def test_reward_gradients_train_weights_of_another_dtype_than_autocast(family: str, dtype: str, tmp_path: Path):
+    pipeline = move_to_gpu(make_pipeline(family), dtype)
+    settings = {"algorithm": "reward-gradient", "training": {"precision": "bf16"}}
+    assert_trained(align_family(family, pipeline, tmp_path, **settings))
+
+
 @pytest.mark.parametrize(
     ("family", "precision", "adapter"),
     [
@@ -228,6 +235,13 @@ def test_new_prompts_are_encoded_in_one_batch(tmp_path: Path):
 
 
 # -- offloading --------------------------------------------------------------------------------------------------------
+
+
+def test_offloaded_text_encoders_cannot_be_trained(tmp_path: Path):
+    pipeline = tiny_pipeline()
+    pipeline.enable_model_cpu_offload()
+    with pytest.raises(ConfigError, match=r"adapter\.text_encoders.*enable_model_cpu_offload"):
+        align_briefly(pipeline, tmp_path, adapter={"text_encoders": True})
 
 
 @pytest.mark.parametrize(

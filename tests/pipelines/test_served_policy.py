@@ -97,7 +97,7 @@ def test_each_round_is_sampled_with_its_lora_on_the_server(tmp_path, algorithm):
         result = run_rounds(text_run(served(tmp_path, address, **algorithm)))
     names = [request["model"] for request in server.requests if "model" in request]
     first, second, last = vllm.loaded  # before the first round, and after each
-    assert list(dict.fromkeys(names)) == ["base", first, second, last]
+    assert list(dict.fromkeys(names)) == [first, "base", second, last]  # the trial step comes before the base model
     assert list(vllm.models) == ["base", last]  # the others are unloaded
     assert [path.name for path in (tmp_path / "shared" / "run").iterdir()] == [last]
     policy = LanguagePolicy(tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=6)

@@ -1,0 +1,167 @@
+"""The trial step before the first round: what it rejects, what it accepts, and that it leaves no trace."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from raftdiff.algorithms.raft import Raft
+from raftdiff.core.errors import ConfigError, ScoringError, TrainingError
+from raftdiff.core.reward import WeightedReward
+from raftdiff.core.types import Batch
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.run import Run
+from raftdiff.loop.trial import run_trial_step
+from raftdiff.reward_models.function import FunctionReward
+from support.families import CALLS, make_pipeline
+from support.tiny_runs import (
+    PROMPTS,
+    ThreeWeights,
+    pipeline_run,
+    read_exported_adapter,
+    redness,
+    three_weights_run,
+    tiny_config,
+)
+from support.tiny_text import PPO, text_config, text_run
+
+
+class BrokenLoss(Raft):
+    def loss(self, policy: Any, batch: Batch) -> Any:
+        raise IndexError("first line\nsecond line")
+
+
+class OutOfMemory(Raft):
+    def loss(self, policy: Any, batch: Batch) -> Any:
+        raise torch.OutOfMemoryError
+
+
+class NoisyScorer:
+    """A reward that depends on its earlier calls, on its own generator and on the global ones."""
+
+    def __init__(self) -> None:
+        self.calls = 0
+        self.rng = np.random.default_rng(0)
+
+    def __call__(self, outputs: Sequence[Any], prompts: Sequence[str]) -> list[float]:
+        self.calls += 1
+        return [self.calls * self.rng.random() + random.random() + np.random.rand() for _ in outputs]
+
+
+def family_run(family: str, output: Path, pipeline: Any = None, **adapter: Any) -> Run:
+    config = tiny_config(output, model={"call_kwargs": CALLS[family]}, adapter=adapter)
+    return pipeline_run(config, pipeline=pipeline or make_pipeline(family))
+
+
+@pytest.mark.parametrize("modality", ["image", "text"])
+def test_run_is_the_same_without_the_trial(modality: str, tmp_path: Path, monkeypatch):
+    def train(output: Path) -> tuple[bytes, list[Any]]:
+        if modality == "image":
+            run = pipeline_run(tiny_config(output, rounds=1, adapter={"dropout": 0.5}, training={"ema_decay": 0.5}))
+        else:
+            run = text_run(text_config(output, rounds=1, **PPO))
+        reward = FunctionReward(NoisyScorer(), run.rewards[0].reward.name)
+        torch.manual_seed(0)
+        random.seed(0)
+        np.random.seed(0)
+        result = run_rounds(replace(run, rewards=[WeightedReward(reward=reward)]))
+        costs = [replace(cost, seconds=0.0) for report in result.reports for cost in report.costs]
+        [adapter_file] = result.folder.glob("checkpoints/round-0001-*/adapter.safetensors")
+        return adapter_file.read_bytes(), costs
+
+    with_trial = train(tmp_path / "with")
+    monkeypatch.setattr("raftdiff.loop.resume.run_trial_step", lambda run: None)
+    assert with_trial == train(tmp_path / "without")
+
+
+def test_trial_costs_one_sample_and_one_training_row(tmp_path: Path):
+    run = pipeline_run(tiny_config(tmp_path, sampling={"samples_per_prompt": 16, "guidance_scale": 5.0}))
+    run_trial_step(run)
+    assert run.policy.passes == 2 * 2 + 3  # two guided steps, then forward and backward
+
+
+def test_failing_loss_stops_the_run_in_one_line_and_leaves_the_folder_usable(tmp_path: Path):
+    config = tiny_config(tmp_path, rounds=1)
+    with pytest.raises(TrainingError, match=r"loss of algorithm raft.*IndexError: first line second line") as caught:
+        run_rounds(three_weights_run(config, algorithm=BrokenLoss()))
+    assert isinstance(caught.value.__cause__, IndexError)
+    run_rounds(three_weights_run(config))
+    assert read_exported_adapter(config.folder)
+
+
+def test_resumed_run_takes_the_trial_if_it_has_a_round_left(tmp_path: Path):
+    config = tiny_config(tmp_path, rounds=1)
+    run_rounds(three_weights_run(config))
+    run_rounds(three_weights_run(config, algorithm=BrokenLoss()), resume=True)
+    with pytest.raises(TrainingError, match="trial step"):
+        run_rounds(three_weights_run(tiny_config(tmp_path, rounds=2), algorithm=BrokenLoss()), resume=True)
+
+
+def test_loss_is_tried_despite_filters_and_invalid_samples(tmp_path: Path):
+    policy = ThreeWeights(invalid=PROMPTS[:2])
+    with pytest.raises(TrainingError, match="IndexError"):
+        run_trial_step(three_weights_run(tiny_config(tmp_path), policy=policy, algorithm=BrokenLoss(min_reward=25.0)))
+
+
+def test_out_of_memory_names_the_settings(tmp_path: Path):
+    with pytest.raises(ConfigError, match="out of memory at batch size 1.*gradient_checkpointing"):
+        run_trial_step(three_weights_run(tiny_config(tmp_path), algorithm=OutOfMemory()))
+
+
+def test_reward_that_always_raises_stops_the_run_before_it_starts(tmp_path: Path):
+    config = tiny_config(tmp_path)
+    with pytest.raises(ScoringError, match=r"reward 'redness'.*ZeroDivisionError") as caught:
+        run_rounds(three_weights_run(config, reward=lambda images, prompts: 1 / 0))
+    assert isinstance(caught.value.__cause__, ZeroDivisionError)
+    assert not (config.folder / "config.yaml").exists()
+
+
+def test_reward_that_raises_for_one_prompt_passes(tmp_path: Path):
+    def reward(images: Sequence[Any], prompts: Sequence[str]) -> list[float]:
+        if PROMPTS[0] in prompts:
+            raise KeyError(PROMPTS[0])
+        return redness(images, prompts)
+
+    run_trial_step(three_weights_run(tiny_config(tmp_path), reward=reward))
+
+
+def test_remote_reward_is_not_called(tmp_path: Path):
+    calls = []
+    remote = FunctionReward(lambda images, prompts: calls.append(prompts), "paid")
+    remote.is_remote = True
+    run_trial_step(three_weights_run(tiny_config(tmp_path), held_out_rewards=[remote]))
+    assert calls == []
+
+
+@pytest.mark.parametrize(
+    ("family", "denoiser", "count"), [("sdxl", "unet", "20 of the 32"), ("flux", "transformer", "9 of the 11")]
+)
+def test_fused_projections_are_rejected_until_they_are_unfused(family: str, denoiser: str, count: str, tmp_path: Path):
+    fused = make_pipeline(family)
+    getattr(fused, denoiser).fuse_qkv_projections()
+    with pytest.raises(ConfigError, match=rf"{count} LoRA layers.*unfuse_qkv_projections\(\)"):
+        run_rounds(family_run(family, tmp_path, fused))
+
+    unfused = make_pipeline(family)
+    getattr(unfused, denoiser).fuse_qkv_projections()
+    getattr(unfused, denoiser).unfuse_qkv_projections()
+    run_trial_step(family_run(family, tmp_path, unfused))
+
+
+@pytest.mark.parametrize("family", ["sd3", "sdxl"])
+def test_layers_whose_output_is_discarded_are_accepted(family: str, tmp_path: Path):
+    run_trial_step(family_run(family, tmp_path, targets="all", text_encoders=True))
+
+
+def test_lora_without_any_gradient_is_rejected(tmp_path: Path):
+    pipeline = make_pipeline("sdxl")
+    pipeline.text_encoder.forward = torch.no_grad()(pipeline.text_encoder.forward)
+    with pytest.raises(ConfigError, match=r"none of the \d+ LoRA layers of the text_encoder"):
+        run_trial_step(family_run("sdxl", tmp_path, pipeline, text_encoders=True))

@@ -88,6 +88,14 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Return a hash of everything that `encode_outputs` depends on."""
 
     @abstractmethod
+    def probe_output_encoder(self) -> torch.Tensor:
+        """Encode a fixed output, to check cached results of `encode_outputs`. All processes must call this.
+
+        Returns:
+            The encoding on the CPU, in the dtype that it was computed in.
+        """
+
+    @abstractmethod
     def _probe(self) -> torch.Tensor:
         """Return the model's output for a fixed input, to compare an exported adapter with the trained one."""
 

@@ -15,6 +15,7 @@ from raftdiff.core.policy import Sampler
 from raftdiff.core.types import NoiseLevel, Prompt, Sample
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.sharding import is_sharded
+from raftdiff.storage.cache import Cache
 
 from .lora.lora import merge_temporarily
 from .pipeline_utils import get_device
@@ -70,6 +71,15 @@ class PipelineSampler(Sampler):
 
         Raises:
             ConfigError: the model does not accept one of them.
+        """
+        return None
+
+    def open_prompt_cache(self, cache: Cache, about: str) -> None:
+        """Share encoded prompts and input images with other processes and runs, if the model has frozen encoders.
+
+        Args:
+            cache: where to store them.
+            about: the description of the entry, in one line.
         """
         return None
 

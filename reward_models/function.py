@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import math
+import copy
+import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, Self
 
 import torch
 
-from raftdiff.core.errors import ConfigError
-from raftdiff.core.reward import DifferentiableReward, Reward
+from raftdiff.core.reward import DifferentiableReward, Reward, convert_scores
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
@@ -19,7 +20,7 @@ class FunctionReward(Reward):
     """A reward that calls a Python function `f(outputs, prompts)`, which returns one number per sample.
 
     `outputs` is a list of PIL images in RGB mode, or of completions. `prompts` is the list of their prompts. The
-    function returns a sequence, a NumPy array or a tensor of shape [B] or, like models with one output, [B, 1]. None
+    function returns anything that `convert_scores` accepts, such as a list, or a tensor of shape [B] or [B, 1]. None
     and NaN mark a sample that could not be scored. It may also return `(scores, info)`, as in ddpo-pytorch, or a
     dictionary with the scores under `avg`, as in flow_grpo.
 
@@ -29,14 +30,14 @@ class FunctionReward(Reward):
 
     modality: Modality | None = None
 
-    def __init__(self, function: Callable[[list[Any], list[str]], Any], name: str):
+    def __init__(self, function: Callable[[list[Any], list[str]], Any], name: str | None = None):
         """Wrap a function.
 
         Args:
             function: the function `f(outputs, prompts)`.
-            name: the name of the reward in reports.
+            name: the name of the reward in reports. If None, the name of the function.
         """
-        self.name = name
+        self.name = name or _get_function_name(function)
         self._function = function
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
@@ -48,29 +49,14 @@ class FunctionReward(Reward):
         generated = [outputs.to_pil(sample) if sample.text is None else sample.text for sample in samples]
         prompts = [sample.prompt.text for sample in samples]
         result = self._function(generated, prompts)
-        try:
-            scores = _to_tensor(result)
-        except (TypeError, ValueError, RuntimeError) as error:
-            raise ConfigError(
-                f"reward {self.name!r}: its function returned {type(result).__name__}, which cannot be read as"
-                f" numbers ({error}); it must return one number for each sample"
-            ) from error
-        if scores.shape == (len(samples), 1):
-            scores = scores[:, 0]
-        if scores.shape != (len(samples),):
-            shape = "x".join(map(str, scores.shape)) or "a single number"
-            raise ConfigError(
-                f"reward {self.name!r}: its function returned {shape} for {len(samples)} samples;"
-                " it must return one number for each"
-            )
-        return scores
+        return convert_scores(_extract_scores(result), len(samples), self.name).detach().cpu()
 
 
 class DifferentiableFunction(DifferentiableReward):
     """A reward that calls a differentiable PyTorch function `f(images, prompts)`.
 
-    `images` is float32 [B, 3, H, W] in [0, 1]. The function returns a tensor [B], computed from the images with
-    PyTorch operations only.
+    `images` is float32 [B, 3, H, W] in [0, 1]. In a run, it is on the device of the run, in evaluation as in training.
+    The function returns its scores like that of a `FunctionReward`, computed with PyTorch operations only.
 
     >>> redness = DifferentiableFunction(lambda images, prompts: images[:, 0].mean((1, 2)), "redness")
     """
@@ -82,35 +68,45 @@ class DifferentiableFunction(DifferentiableReward):
             function: the function `f(images, prompts)`.
             name: the name of the reward in reports. If None, the name of the function.
         """
-        self.name = name or function.__name__
+        self.name = name or _get_function_name(function)
         self._function = function
+        self._device: torch.device | None = None
+
+    def to(self, device: torch.device | str) -> Self:
+        """Return a copy whose function receives its images on a device. Networks in the function are not moved.
+
+        Args:
+            device: the device of the images.
+        """
+        reward = copy.copy(self)
+        reward._device = torch.device(device)
+        return reward
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Call the function once with all samples, whose images must have the same size. See `Reward.score`."""
-        images = torch.stack([outputs.get_pixels(sample) for sample in samples]) / 255
+        pixels = torch.stack([outputs.get_pixels(sample) for sample in samples])
         prompts = [sample.prompt.text for sample in samples]
-        return self._function(images, prompts).float().cpu()
+        return self.score_with_gradients(pixels / 255, prompts).detach().cpu()
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         """Call the function with gradients. See `DifferentiableReward.score_with_gradients`."""
-        return self._function(images, prompts)
+        result = self._function(images.to(device=self._device), prompts)
+        return convert_scores(_extract_scores(result), len(images), self.name, unit="images")
 
 
-def _to_tensor(result: Any) -> torch.Tensor:
-    """Convert scores, `(scores, info)` or `{"avg": scores}` to float32 on the CPU."""
+def _get_function_name(function: Callable[..., Any]) -> str:
+    """Return the name of a function, of the function in a `partial`, or of the class of a callable object."""
+    if isinstance(function, partial):
+        function = function.func
+    name = getattr(function, "__name__", type(function).__name__)
+    return re.sub(r"[^\w.-]", "", name)  # the name of a lambda is <lambda>
+
+
+def _extract_scores(result: object) -> object:
+    """Return the scores in `(scores, info)` or `{"avg": scores}`, and any other result unchanged."""
     if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], Mapping):
         result = result[0]
     if isinstance(result, Mapping) and "avg" in result:
         result = result["avg"]
-    if isinstance(result, list | tuple):
-        result = [_to_float(value) for value in result]
-    return torch.as_tensor(result, dtype=torch.float32, device="cpu").detach()
-
-
-def _to_float(value: Any) -> float:
-    if hasattr(value, "tolist"):  # a tensor or a NumPy value
-        value = value.tolist()
-    if isinstance(value, list | tuple) and len(value) == 1:  # a row of [B, 1]
-        value = value[0]
-    return math.nan if value is None else float(value)
+    return result

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from pathlib import Path
 from typing import Literal, Self
 
 import torch
@@ -21,6 +20,8 @@ from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, warn_truncated
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
+from raftdiff.storage.cache import Cache
+from raftdiff.storage.cache_probes import open_verified
 
 from .configuration import configure_pipeline
 from .introspection import check_pipeline
@@ -110,7 +111,6 @@ class DiffusionSampler(PipelineSampler):
         pipeline: DiffusionPipeline,
         *,
         device: torch.device | None = None,
-        encodings: Callable[[str], Path] | None = None,
         **kwargs: object,
     ) -> Self:
         """Configure a loaded pipeline with the settings of a run, and wrap it.
@@ -119,8 +119,6 @@ class DiffusionSampler(PipelineSampler):
             config: the settings of the run.
             pipeline: the loaded pipeline, which is modified in place.
             device: the device that the pipeline will compute on, if its weights are not there yet.
-            encodings: maps a hash of the encoders to a folder in which encoded prompts are shared with other processes
-                and runs. If None, they are kept in memory.
             **kwargs: extra arguments for the constructor.
 
         Returns:
@@ -148,12 +146,7 @@ class DiffusionSampler(PipelineSampler):
             precision=resolve_dtype(config.training.precision, device or get_device(pipeline)),
             **kwargs,
         )
-        runner = sampler.runner
-        runner.prompts.trains_encoders = config.adapter.text_encoders
-        has_frozen_encoders = not config.adapter.text_encoders and not isinstance(pipeline, LabelPipeline)
-        if encodings is not None and has_frozen_encoders:
-            encoder_hash = hash_encoders(pipeline, input_images=runner.input_images.encodes)
-            runner.set_prompt_cache(encodings(encoder_hash))
+        sampler.runner.prompts.trains_encoders = config.adapter.text_encoders
         is_on_device = device in (None, sampler.device)
         if model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
             sampler._check_scheduler(model.scheduler)
@@ -161,6 +154,15 @@ class DiffusionSampler(PipelineSampler):
             check_previews(pipeline.scheduler)
         optimize_pipeline(pipeline, model)
         return sampler
+
+    def open_prompt_cache(self, cache: Cache, about: str) -> None:
+        """Use the entry of the cache that these encoders have filled. See `PipelineSampler.open_prompt_cache`."""
+        runner = self.runner
+        if runner.prompts.trains_encoders or isinstance(self.pipeline, LabelPipeline):
+            return
+        encoder_hash = hash_encoders(self.pipeline, input_images=runner.input_images.encodes)
+        probe = runner.probe_encoders(self.num_inference_steps)
+        runner.set_prompt_cache(open_verified(cache, f"prompts-{encoder_hash}", about, probe))
 
     @functools.cached_property
     def schedule(self) -> NoiseSchedule:

@@ -17,7 +17,7 @@ from PIL import Image
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import Reward, convert_scores
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.images import to_tensor
 from raftdiff.functional.image_statistics import find_invalid_reason
@@ -132,7 +132,8 @@ class BestOfNPipeline:
         valid_rows = [row for row, sample in enumerate(samples) if sample.invalid_reason is None]
         reward_N = np.full(len(samples), np.nan)
         if valid_rows:
-            reward_N[valid_rows] = self.reward.score([samples[row] for row in valid_rows]).tolist()
+            scores = self.reward.score([samples[row] for row in valid_rows])
+            reward_N[valid_rows] = convert_scores(scores, len(valid_rows), self.reward.name).tolist()
         return np.where(np.isfinite(reward_N), reward_N, np.nan)
 
     def __getattr__(self, name: str) -> Any:

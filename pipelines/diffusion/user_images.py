@@ -58,10 +58,7 @@ class UserImageEncoder:
         Raises:
             ConfigError: the pipeline generates videos.
         """
-        if is_video_pipeline(self._pipeline):
-            raise ConfigError(
-                f"data.path: {type(self._pipeline).__name__} generates videos, and your own data has images"
-            )
+        self._reject_video_pipeline()
         sizes = make_aspect_ratio_buckets(self.sizes[0]) if data.aspect_ratio_buckets else self.sizes
         if is_sharded(self._runner.denoiser) and not self._is_pixel_space:
             # Probing a layout calls the denoiser, which all processes must do together.
@@ -71,6 +68,28 @@ class UserImageEncoder:
         required = [name for name in input_images.needed if name not in self._runner.call_kwargs]
         columns = InputImageColumns(input_images.names, required, input_image_folder)
         return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=columns)
+
+    def probe(self) -> torch.Tensor:
+        """Encode an image of fixed noise, in the first of `sizes`.
+
+        Returns:
+            Its latents as from `encode`, but in the dtype of the VAE.
+
+        Raises:
+            ConfigError: the pipeline generates videos, or as in `encode`.
+        """
+        self._reject_video_pipeline()
+        generator = torch.Generator().manual_seed(0)
+        image = torch.randint(256, (3, *self.sizes[0]), generator=generator, dtype=torch.uint8)
+        [sample] = self.encode([Prompt(text="")], [image], batch_size=1)
+        assert sample.latents is not None
+        return sample.latents if self._is_pixel_space else sample.latents.to(self._pipeline.vae.dtype)
+
+    def _reject_video_pipeline(self) -> None:
+        if is_video_pipeline(self._pipeline):
+            raise ConfigError(
+                f"data.path: {type(self._pipeline).__name__} generates videos, and your own data has images"
+            )
 
     @functools.cached_property
     def sizes(self) -> Sequence[Size]:

@@ -381,6 +381,11 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         key = f"{sorted(tokenizer.get_vocab().items())} {tokenizer.special_tokens_map} {tokenizer.chat_template}"
         return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
 
+    def probe_output_encoder(self) -> torch.Tensor:
+        """Tokenize a fixed text, followed by the EOS tokens. See `PipelinePolicy.probe_output_encoder`."""
+        tokens = self.tokenizer(text_target=PROBE_TEXT, add_special_tokens=False).input_ids
+        return torch.tensor([*tokens, *self._eos_token_ids])
+
     def encode_outputs(self, prompts: Sequence[Prompt], texts: Sequence[str]) -> list[Sample]:
         """Encode user-supplied completions as training samples.
 

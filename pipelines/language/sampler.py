@@ -109,7 +109,6 @@ class LanguageSampler(PipelineSampler):
         language_model: LanguageModel,
         *,
         device: torch.device | None = None,
-        encodings: object = None,
         **kwargs: object,
     ) -> Self:
         """Wrap a language model with the settings of a run.
@@ -119,7 +118,6 @@ class LanguageSampler(PipelineSampler):
             language_model: the model, on its device, and its tokenizer.
             device: the device for which `training.precision` is resolved; by default that of the weights. The model is
                 not moved.
-            encodings: ignored, because the prompts of a language model are not encoded in advance.
             **kwargs: additional arguments of the constructor.
 
         Returns:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import torch
+from peft.tuners.lora import LoraLayer
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
@@ -43,6 +44,27 @@ def hash_base_weights(denoiser: torch.nn.Module, dtype: torch.dtype | None = Non
         values = values.to(dtype).float().cpu()
         digest.update(f"{name}{list(parameter.shape)}".encode() + values.numpy().tobytes())
     return digest.hexdigest()[:16]
+
+
+def hash_model_state(model: torch.nn.Module) -> str:
+    """Hash what the outputs of a frozen model are known to depend on, for the key of a cache.
+
+    In addition to `hash_base_weights`, these are the dtypes, a VAE's tiling, and the LoRAs with their weights, their
+    scales, and whether they are active or fused.
+
+    Args:
+        model: any model.
+
+    Returns:
+        16 hexadecimal digits.
+    """
+    dtypes = sorted({str(parameter.dtype) for parameter in model.parameters()})
+    lora_weights = {name: parameter for name, parameter in model.named_parameters() if "lora_" in name}
+    state = [hash_base_weights(model), dtypes, getattr(model, "use_tiling", False), hash_lora_weights(lora_weights)]
+    for layer in model.modules():
+        if isinstance(layer, LoraLayer):
+            state.append([layer.scaling, layer.active_adapters, layer.merged_adapters, layer.disable_adapters])
+    return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 
 
 def hash_lora_weights(state: Mapping[str, torch.Tensor]) -> str:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from operator import attrgetter
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -130,13 +129,7 @@ def build(
     cache = Cache(config.output)
     if accelerator.is_main_process:
         cache.trim(config.cache_gb * 1e9)
-    policy = build_policy(
-        config,
-        pipeline,
-        device=device,
-        value_head=algorithm.value_head,
-        encodings=lambda encoder: cache.open(f"prompts-{encoder}", f"prompts encoded for {config.model.path}"),
-    )
+    policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head)
     initial_lora = config.adapter.init_from
     if initial_lora:
         baseline = "it" if config.adapter.reference == "start" else "the base model without it"
@@ -148,6 +141,7 @@ def build(
         for sampler in (policy, teacher):
             if sampler is not None and sampler.denoiser is not None:
                 shard_model(sampler, accelerator)
+    policy.open_prompt_cache(cache, f"prompts encoded for {config.model.path}")  # the encoders are on their device now
 
     # The rewards and the diversity metric.
     if offloading is not None:
@@ -498,7 +492,6 @@ def build_policy(
     *,
     device: torch.device | None = None,
     value_head: bool = False,
-    encodings: Callable[[str], Path] | None = None,
 ) -> PipelinePolicy:
     """Wrap a model as a trainable policy.
 
@@ -507,7 +500,6 @@ def build_policy(
         pipeline: the result of `load_model`.
         device: the device that the policy will compute on, if its weights are not there yet.
         value_head: whether to add a value head, see `Algorithm.value_head`.
-        encodings: returns the cache folder for prompt embeddings, see `DiffusionSampler.from_config`.
 
     Returns:
         The policy for `model.modality`, or a `ServedPolicy` if `sampling.vllm` is set.
@@ -521,4 +513,4 @@ def build_policy(
 
         policy_class = ServedPolicy
     options = {"value_head": True} if value_head else {}  # not every policy takes this argument
-    return policy_class.from_config(config, pipeline, device=device, encodings=encodings, **options)
+    return policy_class.from_config(config, pipeline, device=device, **options)

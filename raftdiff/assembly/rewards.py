@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-import re
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -82,9 +80,7 @@ def as_reward(value: object) -> Reward:
         return value
     if not callable(value):
         raise ConfigError(f"reward: {short_repr(value)} is neither a registered name, nor a callable, nor a Reward")
-    function = value.func if isinstance(value, partial) else value
-    name = getattr(function, "__name__", type(function).__name__)
-    return FunctionReward(value, name=re.sub(r"[^\w.-]", "", name))  # the name of a lambda is <lambda>
+    return FunctionReward(value)
 
 
 def build_reward(
@@ -98,7 +94,8 @@ def build_reward(
 
     Args:
         reward: the name, weight and options of the reward.
-        device: the device for its models, unless its options name another.
+        device: the device for its models and for the images of a `DifferentiableFunction`, unless its options name
+            another.
         reward_objects: existing Reward objects by name, used instead of registered ones. They are not modified.
         allow_code: whether names like `module:Class` may be imported.
 
@@ -108,7 +105,11 @@ def build_reward(
     Raises:
         ConfigError: the name or an option is unknown, the device is unavailable, or the class is not a Reward.
     """
+    from raftdiff.reward_models.function import DifferentiableFunction
+
     instance = (reward_objects or {}).get(reward.name)
+    if isinstance(instance, DifferentiableFunction):
+        instance = instance.to(device)
     if instance is None:
         reward_class, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
         reward_device = get_reward_device(reward)

@@ -26,6 +26,7 @@ from raftdiff.core.fields import (
     FrameSelection,
     NonNegativeFloat,
     OneOrMany,
+    Options,
     PathString,
     PositiveFloat,
     PositiveFraction,
@@ -154,7 +155,7 @@ class ModelConfig(ShorthandConfig):
     """Width in pixels; the pipeline's default if absent."""
     negative_prompt: Annotated[str | None, IMAGE_ONLY] = None
     """Negative prompt for sampling, training and evaluation."""
-    call_kwargs: Annotated[dict[str, object], IMAGE_ONLY] = {}
+    call_kwargs: Annotated[Options, IMAGE_ONLY] = {}
     """Additional arguments for the pipeline's `__call__`, such as `clip_skip: 2`."""
     chat_template: Annotated[bool, TEXT_ONLY] = True
     """Wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one."""
@@ -266,7 +267,7 @@ class RewardConfig(ShorthandConfig):
     """A registered reward (`raftdiff list`), or `module:Class` with --allow-code."""
     weight: float = 1.0
     """Weight in the combined reward. With 0 the reward is measured and reported, but not trained on."""
-    options: dict[str, object] = {}
+    options: Options = {}
     """Arguments of the reward, such as `model: ViT-L-14-quickgelu` for `clip`."""
     floor: Literal["base"] | float | None = None
     """Minimum value for a sample: a number, or `base` for the base model's mean on the held-out prompts. Samples below
@@ -318,7 +319,7 @@ class ServerConfig(BaseConfig):
     backoff_s: PositiveFloat = 0.5
     """Seconds before the first retry, doubled for each further one. A longer `Retry-After` of the server takes
     precedence."""
-    extra: dict[str, object] = {}
+    extra: Options = {}
     """Additional fields of each request, such as `top_k: 50`."""
 
 
@@ -339,7 +340,7 @@ class AlgorithmConfig(ShorthandConfig):
     name: str = "raft"
     """A registered algorithm (`raftdiff list`), or `module:Class` with --allow-code. `grpo`, `flow-grpo` and `ddpo` are
     `policy-gradient`."""
-    options: dict[str, object] = {}
+    options: Options = {}
     """Options of the algorithm; docs/reference.md#options-of-algorithms lists them."""
     replay: FractionBelowOne = 0.0
     """Fraction of the training set taken from samples that earlier rounds selected."""

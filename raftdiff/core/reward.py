@@ -9,13 +9,15 @@ docs/extending.md has examples.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 
+from .errors import ConfigError
 from .fields import FrameSelection
 from .types import Modality, Sample
 
@@ -60,6 +62,7 @@ class Reward(ABC):
 
         Returns:
             float32 [B] on the CPU. A sample that cannot be scored gets NaN, never 0, which would count as a score.
+            The user's rewards may return anything that `convert_scores` accepts.
         """
 
 
@@ -90,7 +93,8 @@ class SampleReward(Reward):
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Call `score_sample` on each sample. See `Reward.score`."""
-        return torch.tensor([self.score_sample(sample) for sample in samples], dtype=torch.float32)
+        scores = [self.score_sample(sample) for sample in samples]
+        return convert_scores(scores, len(samples), self.name).detach().cpu()
 
 
 class DifferentiableReward(Reward):
@@ -155,6 +159,60 @@ class Features(ABC):
         Returns:
             float32 [B, D] on the CPU.
         """
+
+
+def convert_scores(scores: object, num_samples: int, name: str, *, unit: str = "samples") -> torch.Tensor:
+    """Convert what a reward returned to one number for each sample.
+
+    >>> convert_scores([torch.tensor([0.5]), None, True], 3, "mine")
+    tensor([0.5000,    nan, 1.0000])
+    >>> convert_scores(0.5, 1, "mine")
+    tensor([0.5000])
+
+    Args:
+        scores: a tensor, an array, a sequence or an iterator of shape [B] or [B, 1, ...]. Its items may be numbers,
+            NumPy scalars, tensors, or None for NaN. For one sample, a single number is accepted too.
+        num_samples: the number B of samples that were scored.
+        name: the name of the reward, for error messages.
+        unit: what error messages call the samples.
+
+    Returns:
+        float32 [B]. Tensors keep their gradients. A single tensor keeps its device, and all else is on the CPU.
+
+    Raises:
+        ConfigError: `scores` is not one number for each sample.
+    """
+    if isinstance(scores, Iterator):
+        scores = list(scores)  # outside the `try`, because it runs the reward's code
+    try:
+        if scores is None:  # a missing `return`, unlike None in a list
+            raise TypeError("None")
+        score_B = _to_tensor(scores)
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise ConfigError(
+            f"reward {name!r} returned {type(scores).__name__}, which cannot be read as numbers ({error}); it must "
+            "return one number for each sample"
+        ) from error
+    num_rows = len(score_B) if score_B.ndim else 1
+    if num_rows != num_samples or score_B.numel() != num_samples:
+        shape = "x".join(map(str, score_B.shape)) or "a single number"
+        raise ConfigError(
+            f"reward {name!r} returned {shape} for {num_samples} {unit}; it must return one number for each"
+        )
+    return score_B.reshape(num_samples)
+
+
+def _to_tensor(value: Any) -> torch.Tensor:
+    """Convert nested numbers, arrays and tensors to one float32 tensor."""
+    if isinstance(value, torch.Tensor):
+        return value.float()
+    if hasattr(value, "tolist"):  # NumPy and pandas
+        value = value.tolist()
+    if isinstance(value, str) or not isinstance(value, Sequence):
+        return torch.tensor(math.nan if value is None else float(value), dtype=torch.float32)
+    # Squeezed, so that a row of [B, 1] can be next to a None.
+    rows = [_to_tensor(row).cpu().squeeze() for row in value]
+    return torch.stack(rows) if rows else torch.empty(0)
 
 
 def split_frames(sample: Sample, frames: FrameSelection) -> list[Sample]:

@@ -6,7 +6,7 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
@@ -21,7 +21,7 @@ from raftdiff.storage.files import get_cache_path, write_file
 from .input_images import parse_input_images
 from .prompt_metadata import has_weights, strip_prompt_weights
 from .readers import LINE
-from .rows import DataRow, validate_text
+from .rows import DataRow, as_json, validate_text
 from .sources import find_source
 
 logger = logging.getLogger(__name__)
@@ -112,8 +112,12 @@ def _read(source: PromptSource) -> Iterator[DataRow | Prompt]:
         yield from find_source(DataConfig(path=str(source))).rows()
     else:
         for number, row in enumerate(source, start=1):
-            values = row if isinstance(row, Mapping) else {"prompt": row}
-            yield row if isinstance(row, Prompt) else DataRow(f"prompt {number} of the list", values)
+            where = f"prompt {number} of the list"
+            if isinstance(row, Prompt):
+                metadata = {name: as_json(value, f"{where}: {name}") for name, value in row.metadata.items()}
+                yield replace(row, metadata=metadata)
+            else:
+                yield DataRow(where, row if isinstance(row, Mapping) else {"prompt": row})
 
 
 def _options(line: str) -> dict[str, str]:
@@ -162,10 +166,13 @@ def serialize_source(source: PromptSource, *, pictures: Collection[str] = ()) ->
     """
     if isinstance(source, str | Path):
         return str(source)
-    texts = [prompt for prompt in source if isinstance(prompt, str)]
-    if len(texts) == len(source):
+    if not isinstance(source, Iterable):
+        raise DataError(f"prompts: {short_repr(source)} is neither a list of prompts nor a file; pass one of these")
+    rows = list(source)  # it may be a generator
+    texts = [row for row in rows if isinstance(row, str)]
+    if len(texts) == len(rows):
         return texts
-    content = _to_lines(load_prompts(source, pictures=pictures))
+    content = _to_lines(load_prompts(rows, pictures=pictures))
     file = get_cache_path(f"prompts/{hashlib.sha256(content).hexdigest()[:16]}.jsonl")
     write_file(file, content)
     return str(file)

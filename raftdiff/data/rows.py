@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal
 
 from raftdiff.core.errors import DataError, RaftdiffError, short_repr, truncate
+from raftdiff.core.fields import convert_numeric
 
 from .images import IMAGE_EXTENSIONS
 
@@ -158,13 +159,14 @@ def _file_in(folder: Path, name: str, where: str) -> Path:
 
 
 def as_json(value: object, where: str, *, depth: int = 0) -> object:
-    """Convert a value of a row to JSON types. Dates, times and decimals become strings, and tuples become lists.
+    """Convert a value of a row to JSON types. Dates, times and decimals become strings, and tuples and arrays lists.
 
     Raises:
         DataError: the value contains bytes or half of a surrogate pair, or it is nested too deeply.
     """
     if depth > MAX_DEPTH:
         raise DataError(f"{where}: lists and objects are nested more than {MAX_DEPTH} levels deep")
+    value = convert_numeric(value)
     if value is None or isinstance(value, bool | int | float):
         return value
     if isinstance(value, str):

@@ -48,6 +48,8 @@ class Cache:
     def open(self, name: str, about: str) -> Path:
         """Return the folder of an entry, and keep it from being deleted while this process runs.
 
+        For the outputs of a model, use `cache_probes.open_verified`.
+
         Args:
             name: a folder name that identifies everything that the content depends on.
             about: what the entry holds, in one line.

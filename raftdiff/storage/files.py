@@ -36,6 +36,15 @@ def get_cache_path(name: str) -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftdiff" / name
 
 
+def describe_file(file: str | Path) -> bytes:
+    """Return the name, size and modification time of a file for the key of a cache, or empty bytes if it is missing."""
+    try:
+        status = os.stat(file)
+    except OSError:  # such as a broken link, which is reported when the file is read
+        return b""
+    return f"{file}\0{status.st_size}\0{status.st_mtime_ns}\n".encode(errors="surrogateescape")
+
+
 def flush(path: Path) -> None:
     """Flush a file, or the entries of a folder, to disk, so that they survive a power failure."""
     descriptor = os.open(path, os.O_RDONLY)

@@ -6,22 +6,24 @@ arXiv:2502.14786. DINO: Caron et al. 2021, arXiv:2104.14294; Oquab et al. 2023, 
 
 from __future__ import annotations
 
-from functools import cache
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, TypeVar
 
 from transformers import AutoConfig
 
 from raftdiff.config.schema import Dtype
 from raftdiff.core.registry import model_path
 from raftdiff.reward_models.pretrained import is_hub_id, load_pretrained, parse_dtype
+from raftdiff.storage.files import describe_file
 
 from .models import ClipEncoder, ImageEncoder, OpenClipEncoder, TransformersClipEncoder, VisionEncoder
 from .preprocessing import Resize
 
-# Rewards that pass the same arguments share one instance.
-_cached_open_clip_encoder = cache(OpenClipEncoder)
-_cached_transformers_encoder = cache(TransformersClipEncoder)
-_cached_vision_encoder = cache(VisionEncoder)
+_EncoderT = TypeVar("_EncoderT", bound=ImageEncoder)
+
+_loaded: dict[tuple, tuple[list[bytes], Any]] = {}
+"""For each class and its arguments, a description of the local files and the encoder that was loaded from them."""
 
 
 def load_clip_encoder(
@@ -48,7 +50,7 @@ def load_clip_encoder(
         resize: for an open_clip model, how to resize images. If None, as in the model's configuration.
 
     Returns:
-        The encoder. It is loaded once per process and shared by the rewards that use it.
+        The encoder. It is shared by the rewards that use it, and loaded again only if its local files change.
 
     Raises:
         ConfigError: the model name or the dtype is unknown, or the model does not embed both images and texts.
@@ -65,12 +67,26 @@ def load_clip_encoder(
     elif folder.is_dir() or is_hub_id(name):
         source = str(folder.resolve()) if folder.is_dir() else name
         processor_source = None if processor is None else str(processor)
-        return _cached_transformers_encoder(
-            source, processor=processor_source, revision=revision, device=device, dtype=dtype
+        return _load_shared(
+            TransformersClipEncoder, source, processor=processor_source, revision=revision, device=device, dtype=dtype
         )
     else:
         weights = _resolve_pretrained(pretrained)
-    return _cached_open_clip_encoder(name, weights, device=device, dtype=dtype, resize=resize)
+    return _load_shared(OpenClipEncoder, name, weights, device=device, dtype=dtype, resize=resize)
+
+
+def _load_shared(encoder_class: Callable[..., _EncoderT], *sources: str | None, **options: Any) -> _EncoderT:
+    """Return one encoder for all calls with the same arguments. Load it again if its local files have changed."""
+    files = []
+    for source in filter(None, (*sources, options.get("processor"))):
+        path = Path(source.removeprefix("local-dir:"))
+        files += [describe_file(file) for file in sorted(path.iterdir() if path.is_dir() else [path])]
+    key = (encoder_class, *sources, *options.items())
+    loaded_files, _ = _loaded.get(key, (None, None))
+    if loaded_files != files:
+        _loaded[key] = (files, encoder_class(*sources, **options))
+    _, encoder = _loaded[key]
+    return encoder
 
 
 def _resolve_pretrained(pretrained: str | Path | None) -> str:
@@ -99,7 +115,7 @@ def load_image_encoder(
         dtype: dtype of the model's weights.
 
     Returns:
-        The encoder. It is loaded once per process and shared by the rewards that use it.
+        The encoder. It is shared by the rewards that use it, and loaded again only if its local files change.
 
     Raises:
         ConfigError: the model name or the dtype is unknown, or the model does not embed images.
@@ -110,5 +126,5 @@ def load_image_encoder(
         source = str(folder.resolve()) if folder.is_dir() else str(model)
         config = load_pretrained(AutoConfig, source, revision=revision)
         if not hasattr(config, "text_config"):
-            return _cached_vision_encoder(source, revision=revision, device=device, dtype=dtype)
+            return _load_shared(VisionEncoder, source, revision=revision, device=device, dtype=dtype)
     return load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)

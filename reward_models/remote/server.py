@@ -17,7 +17,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from raftdiff.core.errors import truncate
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import Reward, convert_scores
 from raftdiff.core.types import Json
 
 from .reward import PROTOCOL_VERSION, SCORE_PATH, ScoreRequest, from_payload
@@ -49,7 +49,8 @@ def create_app(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
             with TemporaryDirectory() as folder:
                 samples = [from_payload(payload, Path(folder)) for payload in request.samples]
                 with scoring_lock:
-                    scores = reward.score(samples).tolist() if samples else []
+                    result = reward.score(samples) if samples else ()
+            scores = convert_scores(result, len(samples), reward.name).tolist()
         except Exception as error:  # rewards can raise anything, and a retry of the same request would fail again
             raise HTTPException(400, f"{type(error).__name__}: {error}") from error
         return {

@@ -142,9 +142,9 @@ def test_a_second_run_encodes_no_prompt_and_another_model_encodes_its_own(tmp_pa
         run_rounds(pipeline_run(tiny_config(tmp_path, name=name, rounds=1), pipeline=pipeline))
         return len(calls)
 
-    assert calls("first") > 0
-    assert calls("second") == 0
-    assert calls("third", scale=2.0) > 0
+    assert calls("first") > 2
+    assert calls("second") == 2  # the checks of the scheduler and of the cache
+    assert calls("third", scale=2.0) > 2
     assert [entry.about for entry in Cache(tmp_path).entries()] == ["prompts encoded for shapes"] * 2
 
 

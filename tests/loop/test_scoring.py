@@ -90,13 +90,13 @@ class TestScoreParts:
         assert is_nan(value_N) == [True, True, False, False, True]
         assert "failed on 2 of 4 samples" in caplog.text
 
-    def test_values_of_the_wrong_shape_are_failures(self):
-        class Column(Table):
+    def test_values_of_the_wrong_shape_are_rejected(self):
+        class Columns(Table):
             def score(self, samples):
-                return super().score(samples)[:, None]
+                return super().score(samples)[:, None].expand(-1, 3)
 
-        with pytest.raises(ScoringError, match=r"shape \[1, 1\] for 1 samples, not \[1\]"):
-            score_in_batches(make_samples(2), Column([1.0, 2.0]))
+        with pytest.raises(ConfigError, match="returned 2x3 for 2 samples"):
+            score_in_batches(make_samples(2), Columns([1.0, 2.0]))
 
     def test_a_reward_that_is_set_up_wrong_stops_at_once(self):
         reward = Table([ConfigError("no such head"), 1.0])

@@ -231,7 +231,7 @@ def test_new_prompts_are_encoded_in_one_batch(tmp_path: Path):
     batch_sizes = []
     pipeline.text_encoder.register_forward_pre_hook(lambda _, args: batch_sizes.append(len(args[0])))
     align_briefly(pipeline, tmp_path)
-    assert batch_sizes == [1, len(PROMPTS)]  # the empty prompt, then all others
+    assert batch_sizes == [1, 1, 1, len(PROMPTS)]  # the checks of scheduler and cache, the empty prompt, all others
 
 
 # -- offloading --------------------------------------------------------------------------------------------------------

@@ -283,3 +283,16 @@ def test_processor_without_normalization_keeps_pixels_in_unit_range():
     processor = SiglipImageProcessor(size={"height": 8, "width": 8}, do_normalize=False)
     image = torch.full((3, 8, 8), 51, dtype=torch.uint8)
     torch.testing.assert_close(read_processor(processor, "model")(image), torch.full((3, 8, 8), 0.2))
+
+
+def test_encoder_is_shared_until_its_files_change(tmp_path: Path):
+    def save(bias: float) -> None:
+        model = ViTForImageClassification(ViTConfig(**VISION))
+        torch.nn.init.constant_(model.vit.layernorm.bias, bias)
+        model.save_pretrained(tmp_path)
+
+    ViTImageProcessor(size={"height": SIZE, "width": SIZE}).save_pretrained(tmp_path)
+    save(1.0)
+    assert load_image_encoder(tmp_path) is load_image_encoder(tmp_path)
+    save(2.0)
+    assert load_image_encoder(tmp_path).model.layernorm.bias.eq(2).all()

@@ -100,7 +100,7 @@ def measure_redness(images: torch.Tensor, prompts: Sequence[str]) -> torch.Tenso
 def align_briefly(pipeline: Any, output: Path, prompts: Any = PROMPTS, **settings: Any) -> Result:
     """Call `align` for one round of two samples per prompt and one optimizer step. `settings` are merged in.
 
-    Runs with the same `output` share their encoded prompts, so that later ones do not call their text encoders.
+    Runs with the same `output` share their encoded prompts, so later ones call their text encoders only for checks.
     """
     merged: dict[str, Any] = {
         "reward": DifferentiableFunction(measure_redness, "redness"),

@@ -234,6 +234,21 @@ class ImageArguments:
                 arguments["height"] = images[0].height
         return arguments
 
+    def make_probe_arguments(self, size: Size | None) -> Kwargs:
+        """Build blank images for one prompt, such that every encoder of input images runs.
+
+        Args:
+            size: as for `arguments`.
+
+        Returns:
+            Keyword arguments for the pipeline: the required images and, for an editing model, the optional one.
+        """
+        arguments = self.arguments([EMPTY_PROMPT], size)
+        for name in self.names:
+            if name in EDIT_IMAGE_ARGUMENTS and name not in arguments:
+                arguments[name] = self._make_blank_images(1, size)
+        return arguments
+
     def _check_batch(self, prompts: Sequence[Prompt]) -> bool:
         """Raise unless the prompts can share a call. Return True if each argument then holds one image per prompt."""
         multi_image_counts: dict[str, int] = {}

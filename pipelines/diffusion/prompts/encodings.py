@@ -17,7 +17,7 @@ from accelerate.utils import recursively_apply
 from diffusers import DiffusionPipeline
 
 from raftdiff.core.errors import StorageError
-from raftdiff.pipelines.lora.files import hash_base_weights
+from raftdiff.pipelines.lora.files import hash_model_state
 from raftdiff.runtime.memory import to_device
 from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 
@@ -72,6 +72,11 @@ class LruCache(Generic[Value]):
             while self._total_bytes > self._max_bytes:
                 _, evicted = self._values.popitem(last=False)
                 self._total_bytes -= self._get_size(evicted)
+
+    def values(self) -> list[Value]:
+        """Return all values, the least recently used first."""
+        with self._lock:
+            return list(self._values.values())
 
 
 class EncodingCache:
@@ -134,9 +139,13 @@ class EncodingCache:
             logger.warning("encoded prompts are kept in memory only: %s", error)
             self._folder = None
 
+    def list_tensors(self) -> list[torch.Tensor]:
+        """Return the tensors of all values that are in memory, the least recently used first."""
+        return _list_tensors(self._memory.values())
+
 
 def hash_encoders(pipeline: DiffusionPipeline, *, input_images: bool) -> str:
-    """Hash the pipeline class and the components that the encodings of prompts depend on.
+    """Hash the pipeline class, its settings and the components that the encodings of prompts depend on.
 
     Args:
         pipeline: the pipeline.
@@ -149,13 +158,15 @@ def hash_encoders(pipeline: DiffusionPipeline, *, input_images: bool) -> str:
     if input_images:
         prefixes += ("vae", "image_enc", "feature_ex", "processor")
     components = {name: component for name, component in pipeline.components.items() if name.startswith(prefixes)}
-    digest = hashlib.sha256(type(pipeline).__name__.encode())
+    # Such as `force_zeros_for_empty_prompt`. The entries of components are the names of their libraries and classes.
+    settings = {name: value for name, value in pipeline.config.items() if isinstance(value, (bool, int, float))}
+    digest = hashlib.sha256(f"{type(pipeline).__name__} {sorted(settings.items())}".encode())
     for name, component in components.items():
         is_model = isinstance(component, torch.nn.Module)
         if not is_model:
             digest.update(f"{name}:{component!r}".encode())
             continue
-        digest.update(f"{name}:{hash_base_weights(component)!r}".encode())
+        digest.update(f"{name}:{hash_model_state(component)}".encode())
         tokenizer = components.get(name.replace("text_encoder", "tokenizer"))
         added_tokens = getattr(tokenizer, "added_tokens_decoder", None)
         if added_tokens:  # these include textual inversions
@@ -193,10 +204,14 @@ def _get_file_name(key: tuple) -> str:
     return hashlib.sha256(repr(key).encode(errors="surrogatepass")).hexdigest()
 
 
-def _count_bytes(value: object) -> int:
+def _list_tensors(value: object) -> list[torch.Tensor]:
     if isinstance(value, (tuple, list)):
-        return sum(_count_bytes(item) for item in value)
-    return value.nbytes if isinstance(value, torch.Tensor) else 0
+        return [tensor for item in value for tensor in _list_tensors(item)]
+    return [value] if isinstance(value, torch.Tensor) else []
+
+
+def _count_bytes(values: tuple) -> int:
+    return sum(tensor.nbytes for tensor in _list_tensors(values))
 
 
 def _serialize_values(values: tuple) -> bytes:

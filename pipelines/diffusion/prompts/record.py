@@ -22,7 +22,7 @@ GUIDANCE_THRESHOLDS = {
     "guidance_scale": 1,  # Bria FIBO
 }
 """Arguments of `encode_prompt` that make it encode the negative prompt too, and the values above which they do."""
-NON_KEY_ARGUMENTS = (*GUIDANCE_THRESHOLDS, "lora_scale", "batch_size")
+NON_KEY_ARGUMENTS = (*GUIDANCE_THRESHOLDS, "batch_size")
 """Arguments of `encode_prompt` that are left out of cache keys."""
 
 

@@ -33,6 +33,7 @@ def plan_grid(models: ModelManager, prompt: str, lora: str | None, start: Values
 
     Raises:
         ConfigError: a value is not valid, or both axes are the same.
+        ResumeError: the run has no checkpoint of a round.
     """
     if lora is not None:
         get_by_name("LoRA", lora, models.loras)
@@ -46,13 +47,16 @@ def plan_grid(models: ModelManager, prompt: str, lora: str | None, start: Values
 
     def cell(changes: Values) -> ComparisonSettings:
         values = {WEIGHT: 1.0, ROUND: None, **start, **changes}
-        round = values[ROUND]
-        name = models.get_round_lora(lora, int(round)) if lora and round is not None else lora
-        settings = {"prompts": [prompt], "seeds": [values[SEED]], "mix": {name: values[WEIGHT]} if name else {}}
+        settings = {"prompts": [prompt], "seeds": [values[SEED]], "mix": {lora: values[WEIGHT]} if lora else {}}
         settings |= {"steps": values[STEPS], "guidance": values[GUIDANCE]}
         cell = validate_settings(ComparisonSettings, settings, where="grid")
         cell.check(models)
-        return cell
+        round = values[ROUND]
+        if lora is None or round is None:
+            return cell
+        # After the check, which knows only the LoRAs that users can choose.
+        round_lora = models.get_round_lora(lora, int(round))
+        return cell.model_copy(update={"mix": {round_lora: cell.mix[lora]}})
 
     return {
         _label(y[0], row): {_label(x[0], column): cell({y[0]: row, x[0]: column}) for column in columns} for row in rows

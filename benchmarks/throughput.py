@@ -340,7 +340,7 @@ class BareDenoiser:
 
     def row(self) -> BareDenoiser:
         """The same for a single row."""
-        return BareDenoiser(self.policy, self.x[:1], self.t_B[:1], self.texts[:1])
+        return BareDenoiser(self.policy, self.x[:1], self.t_B[:1], self.prompts[:1])
 
 
 _numbers = itertools.count()

@@ -240,7 +240,7 @@ class SimulatedFeedback(ABC):
     ) -> list[ObjectiveWeight]:
         """The weight of each principle in `count` overall labels, or in all. Raises DataError if they are too few."""
         labels = self.overall_labels(judges, count, seed)
-        prompts = [label.chosen.prompt.id for label in labels]
+        prompts = [label.winner.prompt.id for label in labels]
         return fit_objective_weights(list(models), score_differences(models, labels), prompts)
 
     def weighted_sum(self, models: Mapping[str, Path], weights: Sequence[ObjectiveWeight]) -> np.ndarray:

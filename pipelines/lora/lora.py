@@ -140,8 +140,8 @@ class Lora(Adapter):
         scales = self._get_scales()
         state = self.state()
         for name, tensor in initial_state.items():
-            # `read_lora` includes the scale in B, and peft applies this LoRA's scale on top.
-            state[name] = tensor / scales[get_layer_name(name)] if name.endswith(LORA_B) else tensor
+            # `read_lora` includes the scale in B and its bias, and peft applies this LoRA's scale on top.
+            state[name] = tensor / scales[get_layer_name(name)] if name.endswith((LORA_B, BIAS)) else tensor
         check_state(self.state(), state)
         self.load_state(state)
         self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"

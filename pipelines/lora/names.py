@@ -241,7 +241,8 @@ def convert_to_kohya(
         The converted weights, and the layers that were skipped because the format has no names for them.
 
     Raises:
-        ConfigError: the format does not support this pipeline or its text encoders, or has no name for any layer.
+        ConfigError: the format does not support this pipeline or its text encoders, or has no name for any layer or
+            for the biases of a UNet's LoRA.
     """
     pipeline = pipeline_class.__name__
     family = get_family(pipeline_class)
@@ -267,6 +268,11 @@ def convert_to_kohya(
 def _convert_unet_to_kohya(
     state: Mapping[str, torch.Tensor], scales: Mapping[str, float], encoder_names: Mapping[str, str]
 ) -> tuple[dict[str, torch.Tensor], list[str]]:
+    if any(name.endswith(BIAS) for name in state):
+        raise ConfigError(
+            "there is no kohya format for a LoRA with biases, which this one has from adapter.init_from: use the "
+            "folder `lora` of the run, which diffusers loads"
+        )
     layers = list_layer_names(state)
     skipped = [
         layer for layer in layers if not layer.startswith(KOHYA_LAYER_PREFIXES) and layer not in KOHYA_OTHER_LAYERS

@@ -63,15 +63,26 @@ def build_metric_rows(
                     gain=gained,
                     interval=interval,
                     interval_values=gain if gain and not math.isnan(gain.low) else None,
-                    verdict=_verdict(name, role, gain, penalties),
+                    verdict=classify_gain(name, role, gain, penalties),
                 )
             )
     return rows
 
 
-def _verdict(
+def classify_gain(
     name: str, role: MetricRole, gain: Interval | None, penalties: Collection[str]
 ) -> Literal["better", "worse", "unsure"]:
+    """Decide whether a gain is an improvement, which determines its color in all tables.
+
+    Args:
+        name: the name of the metric.
+        role: its role in the run.
+        gain: its change from the base model.
+        penalties: the rewards of which less is better.
+
+    Returns:
+        `unsure` for a statistic, and for an interval that includes zero.
+    """
     judges = role or name in ("diversity", TRUNCATED)
     if not judges or not gain or not gain.excludes_zero:
         return "unsure"

@@ -48,13 +48,23 @@ class RequestError(Exception):
         retryable: whether the same request may succeed later.
         after: minimum number of seconds to wait before a retry.
         unreachable: whether the server is down, possibly behind a tunnel or a proxy, so the request is not the cause.
+        status: the HTTP status of the response, if that is what failed.
     """
 
-    def __init__(self, reason: str, *, retryable: bool = False, after: float = 0.0, unreachable: bool = False):
+    def __init__(
+        self,
+        reason: str,
+        *,
+        retryable: bool = False,
+        after: float = 0.0,
+        unreachable: bool = False,
+        status: int | None = None,
+    ):
         super().__init__(reason)
         self.retryable = retryable
         self.after = after
         self.unreachable = unreachable
+        self.status = status
 
 
 class _RequestTimeoutError(RequestError):
@@ -206,7 +216,7 @@ class Endpoint:
             raise EndpointError(
                 f"cannot reach {self.url} ({reason}): start the {self._server_name} there, or change {self._setting}"
             )
-        return RequestError(reason)
+        return RequestError(reason, status=last_error.status)
 
     async def _is_alive(self, client: httpx2.AsyncClient) -> bool:
         """Return True if the server responds to a HEAD request, with any status."""
@@ -281,6 +291,7 @@ class Endpoint:
             retryable=status == 429 or status >= 500,
             after=float(retry_after) if retry_after.isdecimal() else 0.0,
             unreachable=status in SERVER_DOWN_STATUSES,
+            status=status,
         )
 
     def _sanitize(self, text: str) -> str:

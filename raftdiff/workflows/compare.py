@@ -43,7 +43,7 @@ from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.images import SampleView, pair_samples, view_sample
 from raftdiff.reporting.pages import render_page
 from raftdiff.reporting.report import dump_redacted_settings
-from raftdiff.reporting.tables import MetricRole, format_interval, get_metric_roles
+from raftdiff.reporting.tables import MetricRole, classify_gain, format_interval, get_metric_roles
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import write_file
@@ -372,6 +372,8 @@ def write_comparison(config: CompareConfig, outcomes: Sequence[RunOutcome]) -> P
         metrics=list(metrics.items()),
         lines=methods,
         interval=format_interval,
+        classify_gain=classify_gain,
+        penalties=outcomes[0].config.penalties,
         charts=_draw_charts(outcomes, list(metrics.items())[:-1]),
         rows=_choose_images(outcomes),
         methods=list(group_by_method(outcomes)),

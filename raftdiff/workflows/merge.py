@@ -31,7 +31,7 @@ from raftdiff.loop.sampling import make_held_out_jobs
 from raftdiff.loop.scoring import score_in_batches
 from raftdiff.reporting.charts import Chart, Curve, draw_chart
 from raftdiff.reporting.pages import render_page
-from raftdiff.reporting.tables import MetricRole, format_interval, get_metric_roles, write_csv
+from raftdiff.reporting.tables import MetricRole, classify_gain, format_interval, get_metric_roles, write_csv
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.terminal import Console, Table
 from raftdiff.storage.files import write_file
@@ -255,6 +255,8 @@ def write_merge_report(folder: Path, soup: MergeResults) -> Path:
         metrics=list(names.items()),
         mixtures=[(mixture, soup.is_pareto_optimal(mixture)) for mixture in soup.mixtures],
         interval=format_interval,
+        classify_gain=classify_gain,
+        penalties=soup.penalties,
         charts=draw_tradeoff_charts(soup),
     )
     write_file(folder / "merge.html", html.encode())

@@ -79,8 +79,11 @@ def compute_features(encoder: ClipEncoder, samples: Sequence[Sample], batch_size
     Returns:
         The image embedding, concatenated with its elementwise product with the prompt embedding, float32 [B, 2 D].
     """
-    batches = [read_tensors(samples[start : start + batch_size]) for start in range(0, len(samples), batch_size)]
-    image_BD = torch.cat([encoder(batch) for batch in batches])
+    embeddings = []
+    for start in range(0, len(samples), batch_size):
+        batch = read_tensors(samples[start : start + batch_size])
+        embeddings.append(encoder(batch))
+    image_BD = torch.cat(embeddings)
     text_BD = encoder.text_features([sample.prompt.text for sample in samples], batch_size=batch_size)
     return _combine_embeddings(image_BD, text_BD)
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import base64
 import math
 from collections.abc import Sequence
+from http import HTTPStatus
 from pathlib import Path
 
 import torch
@@ -179,7 +180,7 @@ class RemoteReward(Reward):
         for batch, result in zip(batches, results, strict=True):
             if not isinstance(result, RequestError):
                 all_scores += result
-            elif len(batch) > 1 and str(result).startswith("HTTP 400"):
+            elif len(batch) > 1 and result.status == HTTPStatus.BAD_REQUEST:
                 all_scores += self._request_scores(batch, batch_size=1)
             else:
                 all_scores += [math.nan] * len(batch)

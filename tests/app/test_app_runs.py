@@ -11,19 +11,23 @@ from typing import Any
 
 import gradio as gr
 import pytest
+import torch
 
+from raftdiff.app import grid
+from raftdiff.app.models import LoraFile, ModelManager
 from raftdiff.app.runs import RunFolder, RunIndex, draw_run_charts
 from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.runs import RunsTab
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import dump_config
-from raftdiff.config.schema import RewardConfig
+from raftdiff.config.schema import ModelConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
+from support.rounding import assert_different, assert_same
 from support.tiny_app import make_run, run_config, save_model
 
 
@@ -213,3 +217,19 @@ def test_a_round_that_only_rewards_without_a_weight_have_scored_has_no_best_samp
 def test_a_tilde_in_the_base_model_is_the_home_folder(runs, monkeypatch):
     monkeypatch.setenv("HOME", str(runs.parent))
     assert [lora.name for lora in opened(runs, base="~/model").loras] == ["first"]
+
+
+def test_round_axis_of_the_grid_generates_with_each_checkpoint(runs):
+    lora = LoraFile(name="first", path=runs / "first" / "lora")
+    models = ModelManager(ModelConfig(path=str(runs.parent / "model")), [lora], [])
+
+    def generate(x: grid.Axis) -> list[torch.Tensor]:
+        start = {grid.SEED: 0, grid.STEPS: 2, grid.GUIDANCE: 1.0}
+        cells = grid.plan_grid(models, "a red circle", "first", start, x, (grid.NONE, ""))
+        [rows] = grid.generate_grid(cells, models)
+        return [image.sample.image for image in rows[""].values()]
+
+    first, last = generate((grid.ROUND, "1, 2"))
+    [exported] = generate((grid.SEED, "0"))
+    assert_same(last, exported)
+    assert_different(first, exported)

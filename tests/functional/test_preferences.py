@@ -7,6 +7,7 @@ import math
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -31,7 +32,7 @@ from raftdiff.functional.preferences import (
 from raftdiff.loop.scoring import score_in_batches
 from raftdiff.principles import Principle
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
-from raftdiff.reward_models.preferences.reward import HEAD_FILE, PreferenceReward
+from raftdiff.reward_models.preferences.reward import HEAD_FILE, PreferenceReward, compute_features
 from raftdiff.reward_models.preferences.training import compute_score_differences, train_preference_model
 from raftdiff.reward_models.text.reward_model import RewardModel
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
@@ -209,6 +210,16 @@ def bright(tmp_path_factory):
 def test_a_head_on_clip_learns_what_it_is_shown(bright):
     _, fitted = bright
     assert fitted.accuracy.mean == 1.0 and fitted.accuracy.count == 40 - fitted.pairs >= 4
+
+
+def test_features_are_computed_from_one_batch_of_images_at_a_time(monkeypatch):
+    calls = Mock()
+    calls.read.side_effect = lambda samples: samples
+    calls.encode.side_effect = lambda samples: torch.ones(len(samples), 2)
+    calls.encode.text_features.return_value = torch.ones(3, 2)
+    monkeypatch.setattr("raftdiff.reward_models.preferences.reward.read_tensors", calls.read)
+    compute_features(calls.encode, [picture("new", k, 20) for k in range(3)], batch_size=2)
+    assert [name for name, _, _ in calls.mock_calls[:4]] == ["read", "encode", "read", "encode"]
 
 
 def test_a_preference_model_is_a_reward_by_its_folder(bright):

@@ -242,6 +242,15 @@ def test_a_textual_inversion_gives_a_word_to_prompts(files: Path, tmp_path: Path
         load_pipeline(ModelConfig(path=str(files / "model"), embeddings=[{"path": str(file)}]))
 
 
+def test_corrupt_embedding_and_missing_text_encoder_name_their_settings(files: Path, tmp_path: Path):
+    file = tmp_path / "corrupt.safetensors"
+    file.write_bytes(b"not safetensors")
+    with refused(r"model\.embeddings: .*corrupt\.safetensors cannot be read .*"):
+        load_pipeline(ModelConfig(path=str(files / "model"), embeddings=[{"path": str(file)}]))
+    with refused(r"model\.text_encoders\.text_encoder .* no such folder"):
+        load_pipeline(ModelConfig(path=str(files / "model"), text_encoders={"text_encoder": str(tmp_path / "none")}))
+
+
 # -- LoRAs in the base -------------------------------------------------------------------------------------------------
 
 

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from raftdiff.config.schema import AdapterConfig
-from raftdiff.core.errors import RaftdiffError, ResumeError, WeightsError
+from raftdiff.core.errors import ConfigError, RaftdiffError, ResumeError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from support.families import PROMPTS, SEEDS, make_batch, make_pipeline, make_policy, perturb_adapter
@@ -97,6 +97,22 @@ def test_biases_of_a_lora_count_while_sampling_too(tmp_path: Path):
     expected_B = policy.per_sample_loss(samples, noise)
     with torch.no_grad(), policy.sampling(None):
         assert_same(policy.per_sample_loss(samples, noise), expected_B)
+
+
+@pytest.mark.filterwarnings("ignore:`lora_bias=True` was passed")
+def test_biases_do_not_depend_on_alpha_and_have_no_kohya_format(tmp_path: Path):
+    state = {
+        "unet.conv_in.lora_A.weight": torch.zeros(2, 4, 3, 3),
+        "unet.conv_in.lora_B.weight": torch.zeros(8, 2, 1, 1),
+        "unet.conv_in.lora_B.bias": torch.ones(8),
+    }
+    save_file(state, tmp_path / "biased.safetensors")
+    policy = started(tmp_path / "biased.safetensors", alpha=8)
+    layer = policy.denoiser.conv_in
+    latents = torch.zeros(1, 4, 8, 8)
+    assert_same(layer(latents), layer.base_layer(latents) + 1)
+    with pytest.raises(ConfigError, match="no kohya format for a LoRA with biases"):
+        policy.export(tmp_path / "kohya.safetensors", format="kohya")
 
 
 def test_weights_of_text_encoders_are_left_out_with_a_warning(tmp_path: Path, caplog):

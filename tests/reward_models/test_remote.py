@@ -15,6 +15,7 @@ import torch
 import uvicorn
 from starlette.testclient import TestClient
 
+from raftdiff.config.schema import ServerConfig
 from raftdiff.core.errors import ConfigError, EndpointError
 from raftdiff.core.reward import Reward, SampleReward
 from raftdiff.core.types import Prompt, Sample
@@ -25,6 +26,7 @@ from raftdiff.reward_models.outputs import get_input_pixels
 from raftdiff.reward_models.remote.reward import PROTOCOL_VERSION, RemoteReward, SamplePayload, from_payload, to_json
 from raftdiff.reward_models.remote.server import create_app
 from raftdiff.reward_models.text.rules import LengthReward, RepetitionReward
+from raftdiff.runtime.endpoint import Endpoint
 from support.cli import run_cli_failing
 from support.server import serve_replies
 from support.tiny_runs import pipeline_run, tiny_config
@@ -231,3 +233,10 @@ def test_a_sample_that_the_reward_fails_on_does_not_take_the_others_of_its_reque
     with served({"inverse": Inverse()}) as address:
         scores = RemoteReward(base_url=address, reward="inverse", retries=0).score(pictures(3))
     assert scores[0].isnan() and scores[1:].tolist() == [1.0, 0.5] and "ZeroDivisionError" in caplog.text
+
+
+def test_request_error_has_the_http_status():
+    with serve_replies(lambda request: (400, {}, b"{}")) as (_, url):
+        endpoint = Endpoint(url, "score", ServerConfig(model="a", retries=0), server_name="server", setting="base_url")
+        [error] = endpoint.ask([{}], lambda index, reply: reply)
+    assert error.status == 400

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -181,6 +182,14 @@ def test_the_page_shows_every_method_and_escapes_what_came_from_outside(tmp_path
     assert "&lt;script&gt;" in html and "<script" not in html
     assert html.count("<img") == 4 * 3  # prompts x (base and two methods)
     assert "with one training seed, they do not show how much two runs of the same method differ" in html
+
+
+def test_page_colors_a_lower_penalty_as_better(tmp_path):
+    compared(tmp_path, base=settings(tmp_path)["base"] | {"rewards": [{"name": "redness", "weight": -1}]})
+    html = (tmp_path / "compare" / "compare.html").read_text()
+    assert re.findall(r'"name">redness .*?<td><span class="(\w*)">(.)', html, re.DOTALL) == [
+        ("better", "\N{MINUS SIGN}")
+    ]
 
 
 def test_no_page_shows_the_login_of_an_address(tmp_path):

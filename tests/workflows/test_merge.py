@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -93,6 +94,13 @@ def test_the_front_is_what_no_other_mixture_dominates_and_is_drawn_with_the_runs
     assert [drawing.label for drawing in chart.drawings] == ["mixtures", "base", "beside"]
     assert [len(drawing.points) for drawing in chart.drawings] == [3, 1, 1]
     assert [label for _, label in chart.x_ticks] == ["0", "1", "2", "3"]
+
+
+def test_page_colors_a_higher_penalty_as_worse(tmp_path):
+    base = at("", 0.0, 0.0).evaluation
+    results = MergeResults(base=base, mixtures=[at("x", 1.0, 2.0)], axes=("a", "b"), penalties=("b",))
+    page = write_merge_report(tmp_path, results).read_text(encoding="utf-8")
+    assert re.findall(r'<td><span class="(\w*)">', page) == ["better", "worse"]
 
 
 def test_runs_that_cannot_be_mixed_are_refused_before_anything_loads(two, tmp_path):

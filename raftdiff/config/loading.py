@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from importlib import resources
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import Any, TypeVar, get_args
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_core import ErrorDetails
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
@@ -110,7 +109,7 @@ def validate_settings(schema: type[_ConfigT], values: object, *, where: str, key
     raise ConfigError(f"{where}: {'; '.join(messages)}")
 
 
-def _format_error(details: ErrorDetails, root_schema: type[BaseConfig], parent_key: str) -> str:
+def _format_error(details: Mapping[str, Any], root_schema: type[BaseConfig], parent_key: str) -> str:
     """Format one pydantic error, whose location is relative to `parent_key` in `root_schema`."""
     location = (parent_key, *details["loc"]) if parent_key else details["loc"]
     key = ".".join(str(name) for name in location)

@@ -10,8 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
-from pydantic_core import to_jsonable_python
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, TypeAdapter
 
 _ItemT = TypeVar("_ItemT")
 
@@ -55,11 +54,14 @@ def _make_serializable(value: object, key: str = "") -> object:
     return value
 
 
+_ANY: TypeAdapter[object] = TypeAdapter(object)
+
+
 def _is_serializable(value: object) -> bool:
     if isinstance(value, Iterator):  # serializing it would consume it
         return False
     try:
-        to_jsonable_python(value)
+        _ANY.dump_python(value, mode="json")
     except ValueError:  # the base class of pydantic's error, and of that for bytes that are not UTF-8
         return False
     return True

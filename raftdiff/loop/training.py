@@ -70,7 +70,9 @@ class Trainer:
         model_parameters = self.parameters[: len(self.parameters) - len(encoder_parameters)]
         groups = [group for group in (model_parameters, encoder_parameters) if group]
         self.optimizer = build_optimizer(groups, config)
-        self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16")
+        # Gradients also underflow in fp16 layers outside of autocast, such as the VAE on the way back from a reward.
+        has_fp16_weights = getattr(policy.denoiser, "dtype", None) == torch.float16
+        self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
         self.micro_batch_size = config.micro_batch_size or config.batch_size
         self.steps_done = 0
@@ -241,7 +243,7 @@ class Trainer:
         # Sorted by size, so that as few micro-batches as possible end early because the size changes.
         rows = sorted(examples, key=lambda example: example.sample.size)
         noise = self.policy.draw_noise([row.sample for row in rows], _make_generator(self.seed, round, step, "draw"))
-        initial_scale = self.scaler.get_scale()  # 1 unless the precision is fp16
+        initial_scale = self.scaler.get_scale()  # 1 without fp16
         scale = initial_scale
         metrics = self._compute_gradients(rows, noise, step)
         # Scaled gradients overflow until the loss scale is low enough. Skipping these steps, as is usual, would lose

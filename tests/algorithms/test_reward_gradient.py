@@ -72,6 +72,7 @@ def test_the_gradient_is_that_of_the_whole_rollout(family: str, way: str, guidan
     policy = policy_of(family, guidance=guidance)
     for module in list_modules(policy.pipeline):
         module.double()  # a difference of two images in fp32 is mostly rounding, which depends on the processor
+    policy.runner.set_prompt_cache(None)  # it has the empty prompt in fp32
     every = torch.tensor([3, 3])  # a leap over all steps starts from noise, which has no gradient
     exact, measured = slopes(policy, lambda: getattr(policy, way)(SAMPLES, every)[0], 0.01)
     assert exact == pytest.approx(measured, rel=2e-3)  # the images themselves are rounded to fp32: 2e-4

@@ -9,12 +9,12 @@ import pytest
 import torch
 from PIL import Image
 
-from raftdiff import align
 from raftdiff.config.loading import dump_config, parse_config
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt
 from raftdiff.data.prompts import load_prompts, serialize_source
+from support.align import align
 from support.tiny_runs import redness, tiny_pipeline
 
 IMAGE = Image.new("RGB", (8, 8))

@@ -433,7 +433,8 @@ def test_two_rounds_of_raft_encode_no_prompt_twice_and_leave_a_lora_that_draws_t
     run_rounds(run)
     for rows in encoded:
         # The empty prompt may come as a prompt and, beside it, as what guidance leads away from.
-        assert len(rows) <= len(make_prompts(family)) + 1 and sorted(rows.values())[:-1] == [1] * (len(rows) - 1)
+        assert sorted(rows.values())[:-1] == [1] * (len(rows) - 1)
+        assert len(rows) <= len(make_prompts(family)) + 2  # the empty prompt, and the one that verifies the cache
 
     expected = generate_reference(pipeline, family)
     pipe = make_pipeline(family)

@@ -674,8 +674,12 @@ def test_the_documentation_names_no_other_argument():
     named = set(re.findall(r"model\.call_kwargs: \{(\w+):", text)) | set(
         re.findall(r"`__call__`, such as `(\w+):", text)
     )
-    assert named - {"strength"} == {"clip_skip", "cfg_normalization", "guidance_scale"} <= set(NAMED_ARGUMENTS)
-    # The tests of models with pictures run `strength`.
+    assert (
+        named - {"strength", "pag_scale"}
+        == {"clip_skip", "cfg_normalization", "guidance_scale"}
+        <= set(NAMED_ARGUMENTS)
+    )
+    # Other test files run `strength` and `pag_scale`.
 
 
 def test_clip_skip_takes_an_earlier_layer_of_the_text_encoder():

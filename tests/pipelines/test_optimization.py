@@ -16,7 +16,7 @@ from raftdiff.assembly.build import build_policy
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines import optimization
+from raftdiff.pipelines.diffusion import optimization
 from raftdiff.pipelines.diffusion.optimization import compile_denoiser, to_channels_last
 from raftdiff.pipelines.lora.files import hash_base_weights
 from raftdiff.runtime.sharding import is_sharded, shard_model

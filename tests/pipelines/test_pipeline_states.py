@@ -25,6 +25,7 @@ from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.pipelines.diffusion.configuration import unwrap_compiled
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.reporting.result import Result
+from raftdiff.reward_models.function import DifferentiableFunction
 from support.families import make_pipeline
 from support.gpu import (
     CPU,
@@ -35,6 +36,7 @@ from support.gpu import (
     exact,  # noqa: F401
     flatten_trained_weights,
     list_devices,
+    measure_redness,
 )
 from support.rounding import assert_same
 
@@ -233,6 +235,12 @@ def test_device_and_dtype_must_match_the_pipeline(setting: str, value: str, tmp_
     with pytest.raises(ConfigError, match=f"model.{setting} is {value}"):
         run(pipeline, tmp_path, model={setting: value})
     assert_trained(run(pipeline.to(GPU, torch.bfloat16), tmp_path, model={setting: value}))
+
+
+def test_small_reward_gradients_do_not_underflow_in_fp16_weights(tmp_path: Path):
+    pipeline = make_pipeline("sd-eps").to(GPU, torch.float16)
+    reward = {DifferentiableFunction(measure_redness, "redness"): 1e-6}
+    assert_trained(run(pipeline, tmp_path, "reward-gradient", reward=reward, combine="sum"))
 
 
 def test_run_records_the_dtype_of_the_pipeline(tmp_path: Path):

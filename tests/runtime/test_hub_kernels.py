@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from raftdiff import align
 from raftdiff.runtime.hub_kernels import OPT_IN_VARIABLES
+from support.align import align
 from support.cli import run_cli
 from support.tiny_runs import PROMPTS, redness, tiny_pipeline
 from support.tiny_text import tiny_language_model

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ import raftdiff
 from raftdiff.reporting.result import Result
 
 
+@functools.wraps(raftdiff.align, assigned=())  # for its signature
 def align(pipeline: Any, *args: Any, **kwargs: Any) -> Result:
     """Call `raftdiff.align`, and assert that it returns or raises with the pipeline and torch as it found them."""
     before = describe_pipeline(pipeline) | describe_torch()

@@ -59,6 +59,7 @@ class PipelineState:
         self._pipeline = pipeline
         self._attributes = [_Attributes(pipeline)]
         self._formats: list[_ParameterFormat] = []
+        self._buffer_devices: list[tuple[torch.Tensor, torch.device]] = []
         for module in _iter_submodules(pipeline):
             self._attributes.append(_Attributes(module))
             processor = getattr(module, "processor", None)
@@ -66,6 +67,8 @@ class PipelineState:
                 self._attributes.append(_Attributes(processor))
             for name, _ in module.named_parameters(recurse=False):
                 self._formats.append(_ParameterFormat.read(module, name))
+            for buffer in module.buffers(recurse=False):
+                self._buffer_devices.append((buffer, buffer.device))
 
     def restore(self, *, keep_lora: bool) -> None:
         """Return the pipeline to the recorded state.
@@ -78,6 +81,9 @@ class PipelineState:
         try:
             for parameter_format in self._formats:
                 parameter_format.restore()
+            for buffer, device in self._buffer_devices:
+                if buffer.device != device:  # `Module.to` replaces buffers, but group offloading moves them in place
+                    buffer.data = buffer.data.to(device)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise

@@ -18,6 +18,7 @@ from raftdiff.core.policy import Kwargs, RankFn
 from raftdiff.core.types import NoiseLevel, Prompt, PruningInfo, Sample
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, warn_truncated
+from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 from raftdiff.storage.cache import Cache
@@ -161,7 +162,8 @@ class DiffusionSampler(PipelineSampler):
         if runner.prompts.trains_encoders or isinstance(self.pipeline, LabelPipeline):
             return
         encoder_hash = hash_encoders(self.pipeline, input_images=runner.input_images.encodes)
-        probe = runner.probe_encoders(self.num_inference_steps)
+        batcher = AdaptiveBatcher(1, self.batch_size_label, self.memory_advice)  # for its error if memory runs out
+        [probe] = batcher.run(1, lambda _: [runner.probe_encoders(self.num_inference_steps)])
         runner.set_prompt_cache(open_verified(cache, f"prompts-{encoder_hash}", about, probe))
 
     @functools.cached_property

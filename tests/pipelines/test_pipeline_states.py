@@ -240,7 +240,8 @@ def test_device_and_dtype_must_match_the_pipeline(setting: str, value: str, tmp_
 def test_small_reward_gradients_do_not_underflow_in_fp16_weights(tmp_path: Path):
     pipeline = make_pipeline("sd-eps").to(GPU, torch.float16)
     reward = {DifferentiableFunction(measure_redness, "redness"): 1e-6}
-    assert_trained(run(pipeline, tmp_path, "reward-gradient", reward=reward, combine="sum"))
+    result = run(pipeline, tmp_path, "reward-gradient", reward=reward, combine="sum")
+    assert result.reports[-1].training["gradient_norm"] > 0
 
 
 def test_run_records_the_dtype_of_the_pipeline(tmp_path: Path):

@@ -22,7 +22,8 @@ def align(pipeline: Any, *args: Any, **kwargs: Any) -> Result:
     finally:
         after = describe_pipeline(pipeline) | describe_torch()
         changed = [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]
-        assert {name: (before.get(name), after.get(name)) for name in sorted(changed)[:5]} == {}
+        examples = [f"{name}: {before.get(name)} -> {after.get(name)}" for name in sorted(changed)[:5]]
+        assert not changed, examples
 
 
 def describe_pipeline(pipeline: Any) -> dict[str, object]:

@@ -246,6 +246,7 @@ def _rms_norm_backward(
 aten = torch.ops.aten
 PRODUCTS = [aten.mm, aten.addmm, aten.bmm, aten.baddbmm, aten.convolution, aten.convolution_backward]
 HOST_IMPLEMENTATIONS: dict[OpOverload, Kernel] = {
+    aten.remainder.Tensor: torch.remainder,  # the overload rejects the Python number in `x % 2`
     **{op.default: _compute_in_fp32(op.default) for op in PRODUCTS},
     aten._softmax.default: _make_softmax(aten._softmax.default),
     aten._log_softmax.default: _make_softmax(aten._log_softmax.default),

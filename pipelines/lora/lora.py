@@ -8,6 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property
 from pathlib import Path
 
 import torch
@@ -235,11 +236,25 @@ class Lora(Adapter):
         """Return the LoRA's tensors under the names `<component>.<peft name>`. See `Adapter.state`."""
         state = {}
         for component, module in self.modules.items():
-            # Without `save_embedding_layers`, peft asks the hub on each call whether the vocabulary has changed.
-            weights = get_peft_model_state_dict(module, None, ADAPTER_NAME, save_embedding_layers=False)
-            for name, tensor in weights.items():
-                state[f"{component}.{name}"] = tensor
+            tensors = module.state_dict()
+            for name, key in self._state_dict_keys[component].items():
+                state[f"{component}.{name}"] = tensors[key]
         return state
+
+    @cached_property
+    def _state_dict_keys(self) -> dict[str, dict[str, str]]:
+        """For each component, the key in its state dict of each tensor that peft saves, by peft's name.
+
+        peft is asked only once, because its time is quadratic in the number of layers: seconds for SDXL.
+        """
+        keys = {}
+        for component, module in self.modules.items():
+            tensors = module.state_dict()
+            keys_by_id = {id(tensor): key for key, tensor in tensors.items()}
+            # Without `save_embedding_layers`, peft asks the hub whether the vocabulary has changed.
+            saved = get_peft_model_state_dict(module, tensors, ADAPTER_NAME, save_embedding_layers=False)
+            keys[component] = {name: keys_by_id[id(tensor)] for name, tensor in saved.items()}
+        return keys
 
     def load_state(self, state: Mapping[str, torch.Tensor]) -> None:
         """Load the LoRA's tensors. See `Adapter.load_state`."""

@@ -30,7 +30,7 @@ export HF_HUB_OFFLINE = 1
 export HF_HUB_DISABLE_TELEMETRY = 1
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-text app compare claims test test-slow test-hub test-s3 test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
+.PHONY: help install demo demo-text app compare claims check test test-slow test-hub test-s3 test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
 
 help: ## List these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -90,6 +90,12 @@ PYTEST := CUDA_VISIBLE_DEVICES= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 # A process takes up to 2 GB of memory, so more than four are not worth it. The tests of a file stay together, which saves
 # their fixtures, until a process has none left and takes half of another's.
 IN_PARALLEL := -n auto --maxprocesses 4 --dist worksteal
+
+# The folders that the training path is tested in, and those that guard the project's own rules.
+CHECKED := algorithms assembly config core functional loop project
+
+check: $(TEST) $(LINT) lint ## Run what to run before each commit: the linters, and the tests of the training path.
+	@$(PYTEST) $(IN_PARALLEL) $(addprefix tests/,$(CHECKED))
 
 test: $(TEST) ## Run the tests, on the CPU.
 	@$(PYTEST) $(IN_PARALLEL)

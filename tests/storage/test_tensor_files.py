@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import sys
+from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 import torch
@@ -60,6 +62,8 @@ def test_sorting_the_header_keeps_metadata_and_tensors(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_full_fine_tune_is_saved_loaded_and_exported_without_a_copy_of_its_weights(tmp_path):
-    sizes = measure(256, tmp_path)
+    # In a new process, because the peaks depend on how earlier tests have left the heap.
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+        sizes = pool.submit(measure, 256, tmp_path).result()
     for stage in ("save", "load", "export"):
         assert sizes[stage] < 0.5 * sizes["weights"], stage

@@ -21,7 +21,7 @@ from raftdiff.data.images import Size
 from raftdiff.data.input_images import EDIT_IMAGE_ARGUMENTS, open_input_image
 from raftdiff.pipelines.diffusion.families import get_family
 from raftdiff.pipelines.diffusion.introspection import get_encode_method_name, get_size_multiple
-from raftdiff.pipelines.diffusion.patches import StopPipeline, patch_attribute
+from raftdiff.pipelines.diffusion.patches import StopPipeline
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 
 from .encodings import LruCache
@@ -141,7 +141,7 @@ def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Ten
     """
     captured: list[torch.Tensor] = []
 
-    def capture(*args: torch.Tensor, **kwargs: torch.Tensor) -> None:
+    def capture(module: torch.nn.Module, args: tuple, kwargs: Kwargs) -> None:
         if args:
             captured.append(args[0])
         elif "hidden_states" in kwargs:  # diffusion transformers
@@ -150,7 +150,8 @@ def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Ten
             captured.append(kwargs["sample"])
         raise StopPipeline
 
-    with suppress(StopPipeline), patch_attribute(denoiser, "forward", capture):
+    # Before all other hooks: that of FSDP would gather the weights, and nothing would shard them again.
+    with suppress(StopPipeline), denoiser.register_forward_pre_hook(capture, with_kwargs=True, prepend=True):
         yield captured
 
 

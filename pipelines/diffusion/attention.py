@@ -44,7 +44,17 @@ def prepare_attention(backend: str, device: torch.device, dtype: torch.dtype) ->
 
 
 def set_attention(denoiser: ModelMixin, backend: str, device: torch.device) -> None:
-    """Switch a denoiser to the backend `xformers` or `flash`."""
+    """Switch a denoiser to another attention backend.
+
+    Args:
+        denoiser: the UNet or transformer.
+        backend: `xformers` or `flash`.
+        device: the device that the denoiser computes on.
+
+    Raises:
+        ConfigError: the denoiser, its dtype or the device does not support the backend.
+        MissingExtraError: the package of the backend is missing or broken.
+    """
     api = get_attention_api(denoiser)
     setting = f"model.attention: {backend}"
     if api is None or (backend == "flash" and api == "xformers"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -15,6 +16,8 @@ from diffusers import (
     AutoPipelineForText2Image,
     EulerAncestralDiscreteScheduler,
     FirstBlockCacheConfig,
+    FluxPipeline,
+    PipelineQuantizationConfig,
     PyramidAttentionBroadcastConfig,
 )
 from diffusers.hooks import LayerSkipConfig, apply_group_offloading, apply_layer_skip
@@ -22,11 +25,13 @@ from peft import LoraConfig
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from raftdiff.core.errors import ConfigError, RaftdiffError
+from raftdiff.data.input_images import open_input_image
 from raftdiff.pipelines.diffusion.configuration import unwrap_compiled
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.function import DifferentiableFunction
-from support.families import make_pipeline
+from raftdiff.runtime.hub_kernels import block_hub_kernels
+from support.families import make_pipeline, make_prompts
 from support.gpu import (
     CPU,
     GPU,
@@ -89,6 +94,12 @@ def add_lora(module: torch.nn.Module, target: str) -> None:
     module.add_adapter(LoraConfig(target_modules=[target], init_lora_weights=False), adapter_name="style")
 
 
+def load_textual_inversion(pipeline: Any) -> None:
+    pipeline.tokenizer = copy.deepcopy(pipeline.tokenizer)  # the tiny pipelines share it
+    embedding = torch.ones(pipeline.text_encoder.config.hidden_size)
+    pipeline.load_textual_inversion({"<style>": embedding})
+
+
 LEAF_OFFLOAD = {"onload_device": GPU, "offload_type": "leaf_level"}
 # For each state: a family, and the function that puts its pipeline into that state.
 SUPPORTED_STATES: dict[str, tuple[str, Callable[[Any], object]]] = {
@@ -106,6 +117,7 @@ SUPPORTED_STATES: dict[str, tuple[str, Callable[[Any], object]]] = {
     "freeu": ("sd-eps", lambda pipe: pipe.enable_freeu(s1=0.9, s2=0.2, b1=1.2, b2=1.4)),
     "training mode": ("sd-eps", lambda pipe: pipe.unet.train()),
     "fp16 weights": ("sd-eps", lambda pipe: pipe.to(torch.float16)),
+    "textual inversion": ("sd-eps", load_textual_inversion),
     "text encoder lora": ("sd-eps", lambda pipe: add_lora(pipe.text_encoder, "q_proj")),
 }
 REJECTED_BY_ALGORITHM = {
@@ -171,6 +183,33 @@ def test_pag_is_rejected_and_trains_as_the_plain_pipeline_if_switched_off(algori
     result = run(guided, tmp_path, algorithm, model={"call_kwargs": {"pag_scale": 0}})
     expected = run(plain, tmp_path, algorithm)
     assert_same(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder))
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("family", ["sd-ip-adapter", "sd-controlnet"])
+def test_image_adapter_trains(family: str, algorithm: str, tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))  # where `align` saves input images
+    prompt = make_prompts(family)[0]
+    images = {name: open_input_image(image) for name, [image] in prompt.input_images.items()}
+    rows = [{"prompt": prompt.text, **images}]
+    assert_trained(align_briefly(make_pipeline(family).to(GPU), tmp_path, rows, algorithm=algorithm, model=SIZE))
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_pipeline_loaded_in_4_bits_trains(algorithm: str, tmp_path: Path):
+    make_pipeline("flux").save_pretrained(tmp_path / "model")
+    options = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_compute_dtype": torch.bfloat16}
+    quantization = PipelineQuantizationConfig("bitsandbytes_4bit", options, components_to_quantize=["transformer"])
+    pipeline = FluxPipeline.from_pretrained(tmp_path / "model", dtype=torch.bfloat16, quantization_config=quantization)
+    assert_trained(run(pipeline.to(GPU), tmp_path, algorithm))
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_pipeline_loaded_with_a_device_map_trains(algorithm: str, tmp_path: Path):
+    make_pipeline("flux").save_pretrained(tmp_path / "model")
+    with block_hub_kernels():
+        pipeline = FluxPipeline.from_pretrained(tmp_path / "model", device_map="balanced")
+    assert_trained(run(pipeline, tmp_path, algorithm))
 
 
 def test_fused_lora_of_an_earlier_run_is_rejected_until_it_is_unfused(tmp_path: Path):

@@ -15,7 +15,7 @@ from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.config.schema import ModelConfig
 from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
 from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, measure_blocks
-from raftdiff.planning.estimate import GPU_EFFICIENCY, SCORING_S, ResourceEstimate, estimate_resources
+from raftdiff.planning.estimate import GPU_EFFICIENCY, PROCESS_BYTES, SCORING_S, ResourceEstimate, estimate_resources
 from raftdiff.planning.gpus import find_gpu
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import describe_memory_shortage
@@ -172,3 +172,11 @@ def test_time_counts_the_decoding_of_previews(sd3_estimate):
     one_decode = seconds["evaluate"] - 2 * SCORING_S
     assert seconds["sample"] == pytest.approx(one_decode * (16 + 4 + 1) / 16)
     assert seconds["score"] == pytest.approx(SCORING_S * (16 + 4 + 1) / 16)
+
+
+@pytest.mark.slow
+def test_host_memory_includes_a_reward_model_while_it_loads():
+    config = load_preset("sd15-aesthetic")
+    estimate = estimate_resources(config, build_algorithm(config))
+    assert estimate is not None
+    assert estimate.host_memory(24e9) == pytest.approx(PROCESS_BYTES + 4 * 986e6, rel=0.01)  # HPS v2 in fp32

@@ -71,7 +71,8 @@ class Trainer:
         groups = [group for group in (model_parameters, encoder_parameters) if group]
         self.optimizer = build_optimizer(groups, config)
         # Gradients also underflow in fp16 layers outside of autocast, such as the VAE on the way back from a reward.
-        has_fp16_weights = getattr(policy.denoiser, "dtype", None) == torch.float16
+        weights = () if policy.denoiser is None else policy.denoiser.parameters()
+        has_fp16_weights = any(weight.dtype == torch.float16 for weight in weights)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
         self.micro_batch_size = config.micro_batch_size or config.batch_size

@@ -42,6 +42,7 @@ LIGHT = pa.schema(
         "round": pa.int32(),
         "prompt_id": pa.string(),
         "prompt": pa.string(),
+        "prompt_messages": pa.string(),  # JSON
         "prompt_metadata": pa.string(),  # JSON
         "input_images": pa.string(),  # JSON: the SHA-256, height and width of each, by the argument that takes it
         "seed": pa.uint64(),
@@ -192,6 +193,7 @@ def _to_row(round: int, sample: Sample) -> JsonObject:
         "round": round,
         "prompt_id": sample.prompt.id,
         "prompt": sample.prompt.text,
+        "prompt_messages": json.dumps(sample.prompt.messages, ensure_ascii=False),
         "prompt_metadata": json.dumps(dict(sample.prompt.metadata), ensure_ascii=False),
         "input_images": json.dumps(
             {
@@ -221,10 +223,11 @@ def _to_sample(row: JsonObject, place: SampleLocation, prompts: dict[tuple[str, 
     Args:
         prompts: the prompts of earlier rows, which share their objects.
     """
-    key = row["prompt"], row["prompt_metadata"], row["input_images"]
+    key = row["prompt"], row["prompt_messages"], row["prompt_metadata"], row["input_images"]
     if (prompt := prompts.get(key)) is None:
         prompt = prompts[key] = Prompt(
             text=row["prompt"],
+            messages=tuple(json.loads(row["prompt_messages"])),
             metadata=json.loads(row["prompt_metadata"]),
             input_images={
                 name: tuple(_kept_picture(place, *about) for about in of)

@@ -16,11 +16,13 @@ import math
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import is_dataclass
 from difflib import get_close_matches
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from .errors import ConfigError, MissingExtraError, short_repr
@@ -140,7 +142,7 @@ def validate_options(
         if is_required and name not in options:
             raise ConfigError(f"{where} needs the option {name!r}; see {page}")
 
-    hints = get_type_hints(plugin if is_dataclass(plugin) else plugin.__init__, include_extras=True)
+    hints = _get_option_types(plugin)
     converted = {
         name: validate_type(value, hints.get(name, object), f"{where}: option {name!r}", show_location=False)
         for name, value in options.items()
@@ -151,6 +153,19 @@ def validate_options(
         if isinstance(value, str) and Path in get_args(hints.get(name)):
             converted[name] = os.path.expanduser(value)
     return converted
+
+
+def _get_option_types(plugin: Callable[..., object]) -> dict[str, Any]:
+    """Return the types of a plugin's parameters, except those that are imported only under `TYPE_CHECKING`."""
+    if is_dataclass(plugin):
+        return get_type_hints(plugin, include_extras=True)
+    function = inspect.unwrap(plugin.__init__ if inspect.isclass(plugin) else plugin)
+    namespace = getattr(function, "__globals__", {})
+    hints: dict[str, Any] = {}
+    for name, annotation in inspect.get_annotations(function).items():
+        with suppress(NameError):
+            hints |= get_type_hints(SimpleNamespace(__annotations__={name: annotation}), namespace, include_extras=True)
+    return hints
 
 
 def validate_type(value: object, hint: type[_ValueT], where: str, *, show_location: bool = True) -> _ValueT:

@@ -166,3 +166,18 @@ def test_a_reward_refuses_a_batch_size_of_0(name):
     options = {"batch_size": 0} | ({"base_url": "http://localhost/v1", "reward": "jpeg"} if name == "remote" else {})
     with pytest.raises(ConfigError, match=r"batch_size.* greater than or equal to 1"):
         validate_options(REWARDS.load(name), options, name, page="")
+
+
+def test_options_of_a_function_plugin_are_type_checked():
+    def make_reward(size: int = 1): ...
+
+    assert validate_options(make_reward, {"size": "2"}, "mine", page="") == {"size": 2}
+    with pytest.raises(ConfigError, match="option 'size'"):
+        validate_options(make_reward, {"size": "large"}, "mine", page="")
+
+
+def test_annotations_that_only_type_checkers_resolve_are_skipped():
+    def make_reward(size: int = 1, model=None): ...
+
+    make_reward.__annotations__ |= {"model": "NotImported", "return": "NotImported"}
+    assert validate_options(make_reward, {"size": "2", "model": "3"}, "mine", page="") == {"size": 2, "model": "3"}

@@ -30,7 +30,7 @@ from raftdiff.runtime.terminal import Table
 from .devices import get_default_device
 from .rewards import assign_reward_names, build_reward, list_weighted_rewards
 
-COMBINED = "combined"  # the row of the combined reward in the results table
+COMBINED_LABEL = "(combined)"  # of the last row of the results table
 
 
 @block_hub_kernels()
@@ -274,9 +274,9 @@ def build_results_table(winners: Sequence[BestCandidate]) -> Table:
     """
     table = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
     prompt_ids = [winner.group.prompt.id for winner in winners]
-    names = list(winners[0].scored.parts)
+    names: list[str | None] = list(winners[0].scored.parts)
     if len(names) > 1:
-        names.append(COMBINED)
+        names.append(None)
     for name in names:
         best_rewards = []
         group_means = []
@@ -288,12 +288,14 @@ def build_results_table(winners: Sequence[BestCandidate]) -> Table:
         interval = f"{gain.low:.4g} to {gain.high:.4g}" if gain.count > 1 else "one prompt: none"
         # Standardized values have a mean of 0, up to rounding errors. Adding 0.0 turns -0.0 into 0.0.
         overall_mean = round(fmean(group_means), 9) + 0.0
-        table.add_row(name, f"{overall_mean:.4g}", f"{fmean(best_rewards):.4g}", f"{gain.mean:+.4g}", interval)
+        label = COMBINED_LABEL if name is None else name
+        table.add_row(label, f"{overall_mean:.4g}", f"{fmean(best_rewards):.4g}", f"{gain.mean:+.4g}", interval)
     return table
 
 
-def _get_reward(scored: ScoredSample, name: str) -> float:
-    return reward_key(scored) if name == COMBINED else scored.parts.get(name, math.nan)
+def _get_reward(scored: ScoredSample, name: str | None) -> float:
+    """Return the value of a reward, or the combined reward if `name` is None."""
+    return reward_key(scored) if name is None else scored.parts.get(name, math.nan)
 
 
 def format_summary(groups: Sequence[Group]) -> str:

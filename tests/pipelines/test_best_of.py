@@ -171,6 +171,14 @@ def test_the_table_sets_the_best_beside_all():
     assert console.file.getvalue().split("\n")[1].split() == ["made", "3.5", "4", "+0.5", "0", "to", "1"]
 
 
+def test_a_reward_named_combined_keeps_its_own_row():
+    named = WeightedReward(reward=FunctionReward(lambda images, prompts: [10] * len(images), "combined"), weight=1.0)
+    found = select_best(generate_candidates(ThreeWeights(), PROMPTS, [named, in_order(1, 3, 5, 5)], n=2, seeds=1))
+    console = Console(width=200, file=io.StringIO())
+    console.print(build_results_table(found))
+    assert console.file.getvalue().split("\n")[1].split()[:3] == ["combined", "10", "10"]
+
+
 def test_the_bound_holds_and_is_reached_by_a_reward_without_ties():
     assert compute_kl_bound(8) == pytest.approx(1.204442, abs=1e-6)
     for outcomes, slack in ((3, 0.5), (100_000, 1e-3)):  # uniform, each with a reward of its own

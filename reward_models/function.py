@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from inspect import Parameter, signature
 from typing import Any, Self
 
 import torch
 
+from raftdiff.core.errors import ConfigError, truncate
 from raftdiff.core.reward import DifferentiableReward, Reward, convert_scores
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
+
+OUTPUT_NAMES = ("images", "outputs")
+PROMPT_NAMES = ("prompts", "prompt")
+POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+TRL_OUTPUT_NAMES = ("completions", "completion_ids")  # a function with one of these gets all arguments by name
 
 
 class FunctionReward(Reward):
@@ -24,13 +31,18 @@ class FunctionReward(Reward):
     and NaN mark a sample that could not be scored. It may also return `(scores, info)`, as in ddpo-pytorch, or a
     dictionary with the scores under `avg`, as in flow_grpo.
 
+    Arguments are matched by name, as in trl: `images` or `outputs`, `prompts`, `completions`, `completion_ids`,
+    `metadata`, and each column of the prompts. Each is a list with one item per sample. For conversations, a function
+    that takes `completions` gets them and `prompts` as lists of messages. In other functions, the first two parameters
+    may have any names, and get the outputs and the prompts.
+
     >>> red = FunctionReward(lambda images, prompts: [image.getpixel((0, 0))[0] for image in images], "redness")
     >>> brief = FunctionReward(lambda texts, prompts: [-len(text) for text in texts], "brief")
     """
 
     modality: Modality | None = None
 
-    def __init__(self, function: Callable[[list[Any], list[str]], Any], name: str | None = None):
+    def __init__(self, function: Callable[..., Any], name: str | None = None):
         """Wrap a function.
 
         Args:
@@ -44,11 +56,17 @@ class FunctionReward(Reward):
         """Call the function once with all samples. See `Reward.score`.
 
         Raises:
-            ConfigError: the function did not return one number per sample.
+            ConfigError: the function requires an unknown argument, or did not return one number per sample.
         """
         generated = [outputs.to_pil(sample) if sample.text is None else sample.text for sample in samples]
-        prompts = [sample.prompt.text for sample in samples]
-        result = self._function(generated, prompts)
+        parameters = _get_parameters(self._function)
+        available = _collect_columns(samples)
+        if any(name in parameters for name in TRL_OUTPUT_NAMES) or _takes_outputs_in_kwargs(parameters, available):
+            available |= _collect_trl_arguments(samples, generated)
+            result = _call_by_name(self._function, available, self.name)
+        else:
+            prompts = [sample.prompt.text for sample in samples]
+            result = _call_with_outputs(self._function, generated, prompts, available, self.name)
         return convert_scores(_extract_scores(result), len(samples), self.name).detach().cpu()
 
 
@@ -91,8 +109,90 @@ class DifferentiableFunction(DifferentiableReward):
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         """Call the function with gradients. See `DifferentiableReward.score_with_gradients`."""
-        result = self._function(images.to(device=self._device), prompts)
+        result = _call_with_outputs(self._function, images.to(device=self._device), prompts, {}, self.name)
         return convert_scores(_extract_scores(result), len(images), self.name, unit="images")
+
+
+def _collect_columns(samples: Sequence[Sample]) -> dict[str, object]:
+    """Return the metadata of the prompts by column, with None for missing values, and by row as `metadata`."""
+    rows = [dict(sample.prompt.metadata) for sample in samples]
+    columns: dict[str, object] = {"metadata": rows}
+    for name in sorted(set().union(*rows)):
+        columns[name] = [row.get(name) for row in rows]
+    return columns
+
+
+def _collect_trl_arguments(samples: Sequence[Sample], generated: Sequence[object]) -> dict[str, object]:
+    """Return the prompts and completions in the form in which trl's `GRPOTrainer` passes them."""
+    completions = []
+    token_ids = []
+    for sample, output in zip(samples, generated, strict=True):
+        completions.append([{"role": "assistant", "content": output}] if sample.prompt.messages else output)
+        token_ids.append(None if sample.completion is None else sample.completion.tokens_T.tolist())
+    prompts = [sample.prompt.content for sample in samples]
+    return {"prompts": prompts, "completions": completions, "completion_ids": token_ids}
+
+
+def _get_parameters(function: Callable[..., Any]) -> dict[str, Parameter]:
+    """Return the parameters of a function or of a module's `forward`. Without a signature, that is `*args`."""
+    if isinstance(function, torch.nn.Module) and type(function).__call__ is torch.nn.Module.__call__:
+        function = function.forward
+    try:
+        return dict(signature(function).parameters)
+    except ValueError:  # compiled code
+        return {"args": Parameter("args", Parameter.VAR_POSITIONAL)}
+
+
+def _takes_outputs_in_kwargs(parameters: Mapping[str, Parameter], columns: Collection[str]) -> bool:
+    """Return True for a signature like `f(prompts, answer, **kwargs)`, which has no parameter for the outputs."""
+    other_names = [name for name in parameters if name in OUTPUT_NAMES or name not in ("prompts", *columns)]
+    return len(other_names) == 1 and parameters[other_names[0]].kind is Parameter.VAR_KEYWORD
+
+
+def _call_with_outputs(
+    function: Callable[..., Any], generated: object, prompts: Sequence[str], columns: Mapping[str, object], name: str
+) -> object:
+    """Call `f(outputs, prompts)`. Whichever of the two it does not name goes to its first parameters, in this order."""
+    parameters = _get_parameters(function)
+    takes_args = any(parameter.kind is Parameter.VAR_POSITIONAL for parameter in parameters.values())
+    if takes_args and "prompts" not in parameters:
+        return function(generated, prompts)
+    named = {key: generated for key in OUTPUT_NAMES if key in parameters}
+    names_outputs = bool(named)
+    named |= {key: prompts for key in PROMPT_NAMES if key in parameters}
+    names_prompts = any(key in named for key in PROMPT_NAMES)
+
+    positional = [key for key, parameter in parameters.items() if parameter.kind in POSITIONAL_KINDS]
+    unmatched = [key for key in positional[:2] if key not in named]
+    if unmatched and not names_outputs:
+        named[unmatched.pop(0)] = generated
+    if unmatched and not names_prompts and unmatched[0] not in columns:
+        named[unmatched[0]] = prompts
+    return _call_by_name(function, {**columns, "prompts": prompts, **named}, name)
+
+
+def _call_by_name(function: Callable[..., Any], available: Mapping[str, object], name: str) -> object:
+    """Call a function with the available values that it takes. Raises ConfigError if it requires another one."""
+    parameters = _get_parameters(function)
+    bound = function.keywords if isinstance(function, partial) else {}
+    remaining = {key: value for key, value in available.items() if key not in bound}
+    args: list[object] = []
+    kwargs = {}
+    for index, (key, parameter) in enumerate(parameters.items()):
+        # By position where possible: a decorator may report the signature of a function and take only `*args`.
+        is_next_positional = parameter.kind in POSITIONAL_KINDS and index == len(args)
+        if parameter.kind is Parameter.VAR_KEYWORD:  # always the last one
+            kwargs.update(remaining)
+        elif key in remaining and is_next_positional:
+            args.append(remaining.pop(key))
+        elif key in remaining:
+            kwargs[key] = remaining.pop(key)
+        elif parameter.default is Parameter.empty and parameter.kind is not Parameter.VAR_POSITIONAL:
+            raise ConfigError(
+                f"reward {name!r} requires the argument `{key}`, but there are only {truncate(', '.join(available))}; "
+                "rename it, give it a default, or add such a column to the prompts"
+            )
+    return function(*args, **kwargs)
 
 
 def _get_function_name(function: Callable[..., Any]) -> str:

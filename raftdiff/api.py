@@ -64,10 +64,11 @@ def align(
             transformers language model, on any device. `enable_model_cpu_offload()` is supported.
         prompts: a list, a file, or a source such as `shapes:bare/24`. For an image-conditioned pipeline, a list has
             rows like `{"prompt": "make it snow", "image": <PIL image or path>}`, with a key for each image argument of
-            the pipeline.
+            the pipeline. A `datasets.Dataset` is such a list. A language model also takes lists of messages.
         reward: a registered name, a callable `f(images, prompts) -> scores` for PIL images or texts, a Reward, or a
             mapping from any of these to weights: `{"aesthetic": 1.0, my_function: 2.0}`. Reports show functions by
-            their names (`lambda` for a lambda); a second `my_function` is `my_function-2`.
+            their names (`lambda` for a lambda); a second `my_function` is `my_function-2`. Arguments are matched by
+            name, so trl's `f(prompts, completions, **kwargs)` works too (docs/rewards.md#your-own-function).
         rounds: number of rounds of sampling, scoring and training.
         prompts_per_round: maximum number of prompts in each round; None for all. Rounds go through the whole list
             before any prompt repeats.

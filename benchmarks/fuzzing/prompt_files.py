@@ -58,7 +58,7 @@ def prepare(folder: Path) -> Attempt:
         store = SampleStore(work / "run")
         store.write_samples(1, 0, samples)
         # compared as text: NaN is not itself
-        if repr(load_prompts(work / "again.jsonl")) != repr(prompts):
+        if repr(load_prompts(work / "again.jsonl", verbatim=True)) != repr(prompts):
             raise WrongResultError("the prompts that are written are others")
         if repr([sample.prompt for sample in store.read_samples(1)]) != repr(prompts):
             raise WrongResultError("the prompts that are stored are others")

@@ -22,9 +22,10 @@ from transformers import (
 )
 
 from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig
-from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
+from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError, truncate
 from raftdiff.core.registry import model_path
 from raftdiff.core.types import Prompt
+from raftdiff.data.chat_template import ChatTemplate
 from raftdiff.pipelines.diffusion.loading import check_model_path
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.lora.read import read_lora
@@ -186,7 +187,11 @@ class PromptEncoder:
         tokenizer: the model's tokenizer.
         config: the model's transformers config. Its `max_position_embeddings`, if any, is the context length.
         max_new_tokens: the maximum length of a completion, in tokens.
-        chat: whether to apply the tokenizer's chat template, if it has one.
+        chat: whether to apply the tokenizer's chat template, if it has one. It is never applied twice.
+
+    Attributes:
+        applies_template: whether plain texts are wrapped in the chat template.
+        template: the tokenizer's chat template, or None.
     """
 
     def __init__(
@@ -196,7 +201,8 @@ class PromptEncoder:
         self._max_new_tokens = max_new_tokens
         self._context_length: int | None = getattr(config, "max_position_embeddings", None)
         self._is_encoder_decoder = config.is_encoder_decoder
-        self._use_chat_template = chat and bool(getattr(tokenizer, "chat_template", None))
+        self.template = ChatTemplate(tokenizer) if getattr(tokenizer, "chat_template", None) else None
+        self.applies_template = chat and self.template is not None
         self._cache: dict[str, list[int]] = {}
 
     def __call__(self, prompt: Prompt) -> list[int]:
@@ -206,28 +212,52 @@ class PromptEncoder:
             prompt: the prompt to encode.
 
         Raises:
-            ConfigError: the prompt has no tokens, or leaves no room for its completion.
+            ConfigError: the prompt has no tokens, leaves no room for its completion, or is a conversation and no chat
+                template is applied.
+            DataError: the chat template rejects the messages.
         """
-        if prompt.text not in self._cache:
-            self._cache[prompt.text] = self._encode(prompt.text)
-        return self._cache[prompt.text]
+        prompt_id = prompt.id
+        if prompt_id not in self._cache:
+            self._cache[prompt_id] = self._encode(prompt)
+        return self._cache[prompt_id]
 
-    def apply_template(self, text: str) -> str:
-        """Format a text as a user message in the chat template.
+    def is_chat(self, prompt: Prompt) -> bool:
+        """Return whether the model gets a prompt in the chat template, applied either here or by the user.
 
         Args:
-            text: the text of a prompt.
+            prompt: any prompt.
+        """
+        return self.template is not None and (self.applies_template or self.template.is_applied(prompt))
+
+    def apply_template(self, prompt: Prompt) -> str:
+        """Format a prompt in the chat template.
+
+        Args:
+            prompt: a text or a conversation.
 
         Returns:
-            The formatted text, which ends in the generation prompt. Without a template, `text` itself.
-        """
-        if not self._use_chat_template:
-            return text
-        messages = [{"role": "user", "content": text}]
-        return self._tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+            The formatted text, which ends in the generation prompt. Without a template, the text of the prompt.
 
-    def _encode(self, text: str) -> list[int]:
-        ids = self._tokenizer(self.apply_template(text), add_special_tokens=not self._use_chat_template).input_ids
+        Raises:
+            ConfigError: the prompt is a conversation, and no chat template is applied.
+            DataError: the chat template rejects the messages.
+        """
+        if self.template is not None and self.is_chat(prompt):
+            return self.template.format_prompt(prompt)
+        if prompt.messages:
+            raise ConfigError(
+                f"the prompt {truncate(prompt.text, 60)!r} is a list of messages, which needs model.chat_template: "
+                "true and a tokenizer with a chat template; otherwise give texts"
+            )
+        return prompt.text
+
+    def _encode(self, prompt: Prompt) -> list[int]:
+        text = prompt.text
+        is_chat = self.is_chat(prompt)
+        ids = self._tokenizer(self.apply_template(prompt), add_special_tokens=not is_chat).input_ids
+        bos_token = self._tokenizer.bos_token
+        if bos_token and text.startswith(bos_token) and ids[:2] == [self._tokenizer.bos_token_id] * 2:
+            ids = ids[1:]  # the tokenizer has added a second one
         self.check_length(text, len(ids), self._max_new_tokens, "lower max_new_tokens or shorten the prompt")
         if not ids:
             raise ConfigError(f"the prompt {text!r} has no tokens, and this tokenizer adds none; use another prompt")

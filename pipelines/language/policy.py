@@ -379,6 +379,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         """Hash the vocabulary, special tokens and chat template. See `PipelinePolicy.output_encoder_hash`."""
         tokenizer = self.tokenizer
         key = f"{sorted(tokenizer.get_vocab().items())} {tokenizer.special_tokens_map} {tokenizer.chat_template}"
+        key += f" {self.prompt_tokens.applies_template}"  # decides which token ends a completion
         return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
 
     def probe_output_encoder(self) -> torch.Tensor:
@@ -394,7 +395,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             texts: the completions.
 
         Returns:
-            One sample for each text. Its tokens end with the EOS token.
+            One sample for each text. Its tokens end as in `encode_completion`.
 
         Raises:
             ConfigError: a completion with its prompt is longer than the model's context.
@@ -403,7 +404,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         return [self._encode_output(prompt, text) for prompt, text in zip(prompts, texts, strict=True)]
 
     def _encode_output(self, prompt: Prompt, text: str) -> Sample:
-        digest = hashlib.sha256(f"{prompt.text}\0{text}".encode()).hexdigest()[:16]
+        digest = hashlib.sha256(f"{prompt.content}\0{text}".encode()).hexdigest()[:16]
         completion = self.encode_completion(prompt, text)
         return Sample(id=f"data-{digest}", prompt=prompt, seed=0, text=text, completion=completion)
 
@@ -413,7 +414,8 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         Args:
             prompt: the prompt that the text completes.
             text: the completion.
-            finished: whether the text is complete rather than truncated. If so, the EOS token is appended.
+            finished: whether the text is complete rather than truncated. If so, it ends with the chat template's
+                end-of-turn token if the prompt is in that template, and otherwise with the EOS token.
 
         Returns:
             The completion, with NaN log-probabilities.
@@ -426,11 +428,20 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         if not tokens:
             raise DataError(f"the completion {text!r} of the prompt {prompt.text!r} has no tokens; remove it")
         if finished and self._eos_token_ids:
-            tokens = [*tokens, self._eos_token_ids[0]]
+            tokens = self._add_end_token(prompt, tokens)
         prompt_length = len(self.prompt_tokens(prompt))
         self.prompt_tokens.check_length(prompt.text, prompt_length, len(tokens), "shorten the completion")
         log_prob_T = torch.full((len(tokens),), torch.nan)
         return Completion(tokens_T=torch.tensor(tokens), log_prob_T=log_prob_T, finished=finished)
+
+    def _add_end_token(self, prompt: Prompt, tokens: list[int]) -> list[int]:
+        """End the tokens of a completion with one end token. A templated text has its own, often before a newline."""
+        for index, token in enumerate(tokens):
+            if token in self._eos_token_ids and not self._decode(tokens[index + 1 :]).strip():
+                return tokens[: index + 1]
+        if self._end_of_turn_ids and self.prompt_tokens.is_chat(prompt):
+            return [*tokens, *self._end_of_turn_ids]
+        return [*tokens, self._eos_token_ids[0]]
 
     # -- the model and its adapter --------------------------------------------------------------------------------
 

@@ -96,6 +96,10 @@ class LanguageSampler(PipelineSampler):
         self.passes = 0
         self.prompt_tokens = PromptEncoder(self.tokenizer, self.model.config, max_new_tokens=max_new_tokens, chat=chat)
         self._eos_token_ids = get_eos_token_ids(self.model, self.tokenizer)
+        template = self.prompt_tokens.template
+        self._end_of_turn_ids = [] if template is None else template.find_end_of_turn(self._eos_token_ids)
+        if self._end_of_turn_ids and self._end_of_turn_ids[-1] not in self._eos_token_ids:
+            self._eos_token_ids.append(self._end_of_turn_ids[-1])  # some generation configs lack it
         self._pad_token_id = get_pad_token_id(self.tokenizer, self._eos_token_ids)
         self._encoder_decoder = (
             EncoderDecoderInputs(self.model, self._pad_token_id) if self.model.config.is_encoder_decoder else None

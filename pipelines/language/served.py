@@ -192,7 +192,7 @@ class ServedModel(Sampler):
 
     def _format_prompt(self, prompt: Prompt) -> str:
         """Apply the student's chat template, and remove the BOS token, which servers add themselves."""
-        text = self._student.prompt_tokens.apply_template(prompt.text)
+        text = self._student.prompt_tokens.apply_template(prompt)
         return text.removeprefix(self.tokenizer.bos_token or "")
 
     def _build_completion(self, prompt: Prompt, choice: Mapping[str, Any]) -> Completion:

@@ -111,6 +111,11 @@ def load_model_prompts(
         return _load_unconditional_prompt(source, pipeline_name)
     image_arguments = list_image_arguments(pipeline_class)
     prompts = load_prompts(source, pictures=image_arguments, varied=varied)
+    if any(prompt.messages for prompt in prompts):
+        raise DataError(
+            f"the prompts are lists of messages, which {pipeline_name} does not take: give texts, or set "
+            "model.modality to text for a language model"
+        )
     if unused := describe_unused_settings(prompts):
         logger.warning(
             "%s: not used: %s; model.negative_prompt, model.height and the sampling settings apply to all prompts",

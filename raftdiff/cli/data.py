@@ -18,6 +18,7 @@ from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import DataConfig
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import DataError, truncate
+from raftdiff.data.conversations import has_answered_messages
 from raftdiff.data.image_folders import count_unlisted_images
 from raftdiff.data.images import Size, decode_image, find_closest_bucket, make_aspect_ratio_buckets, read_image_size
 from raftdiff.data.preference_pairs import SCHEMAS, find_schema
@@ -86,6 +87,8 @@ def look_through(data: DataConfig, *, sizes: Sequence[Size]) -> DataOverview:
     first = next(source.rows())
     if {"completion", "chosen"} & first.values.keys() and not _may_be_image(first.values.get("chosen")):
         return _texts(data, source, pairs="chosen" in first.values)
+    if has_answered_messages(first):
+        return _texts(data, source, pairs=False)
     try:
         preferences = {"preferences": find_schema(first).name}
     except DataError:

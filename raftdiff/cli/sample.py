@@ -203,7 +203,7 @@ def write_texts(folder: Path, samples: Sequence[Sample], records: Sequence[Mappi
         StorageError: the file cannot be written.
     """
     rows = [
-        {"prompt": sample.prompt.text, "completion": sample.text, "seed": sample.seed, **record}
+        {"prompt": sample.prompt.content, "completion": sample.text, "seed": sample.seed, **record}
         for sample, record in zip(samples, records, strict=True)
     ]
     file = folder / "completions.jsonl"

@@ -158,7 +158,8 @@ class ModelConfig(ShorthandConfig):
     call_kwargs: Annotated[Options, IMAGE_ONLY] = {}
     """Additional arguments for the pipeline's `__call__`, such as `clip_skip: 2`."""
     chat_template: Annotated[bool, TEXT_ONLY] = True
-    """Wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one."""
+    """Wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one. Lists of
+    messages need it. A prompt that is already in the template is not wrapped again."""
     attention: Literal["sdpa", "xformers", "flash"] = "sdpa"
     """Attention kernels: PyTorch's own, xformers or flash-attn. The last two need an NVIDIA GPU and a model that
     supports them (docs/gpu.md#make-it-faster)."""
@@ -248,9 +249,9 @@ class PromptsConfig(ShorthandConfig):
     """The training prompts (`prompts`)."""
 
     source: str | list[str] = "shapes:bare/24"
-    """A file (.txt, .jsonl, .csv, .parquet), a list of prompts, or prompts that come with raftdiff: `packaged:train`
-    and `packaged:held-out` for any image model, and those of the built-in toy models: `shapes:KIND/COUNT/SEED` for
-    captions, `shapes-edit:KIND/COUNT/SEED` for editing instructions with input images, and
+    """A file (.txt, .jsonl, .json, .csv, .tsv, .parquet), a list of prompts, or prompts that come with raftdiff:
+    `packaged:train` and `packaged:held-out` for any image model, and those of the built-in toy models:
+    `shapes:KIND/COUNT/SEED` for captions, `shapes-edit:KIND/COUNT/SEED` for editing instructions with input images, and
     `shapes-text:TASK/COUNT/SEED` for language models. A model without prompts takes `[]`, or one text for the rewards
     to read."""
     per_round: PositiveInt | None = 32

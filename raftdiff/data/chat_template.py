@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -77,15 +77,27 @@ class ChatTemplate:
             return self.format_prompt(prompt) + completion + self._assistant_suffix
         return self._render([*prompt.to_messages(), {"role": "assistant", "content": completion}])
 
-    @cached_property
-    def end_of_turn_id(self) -> int | None:
-        """The first special token after an answer, such as Gemma's `<end_of_turn>`. None if there is none."""
-        added_tokens = self._tokenizer.added_tokens_decoder
+    def find_end_of_turn(self, eos_token_ids: Collection[int]) -> list[int]:
+        """Find the special tokens with which the template ends an answer, such as Gemma's `<end_of_turn>`.
+
+        Args:
+            eos_token_ids: the end tokens that the model and its tokenizer declare.
+
+        Returns:
+            The consecutive special tokens after an answer, through the first declared one (Command R7B has two). If
+            none is declared, only the first. Empty if no special token follows an answer.
+        """
+        special_ids = {token_id for token_id, token in self._tokenizer.added_tokens_decoder.items() if token.special}
+        special_ids.discard(self._tokenizer.unk_token_id)
+        ending: list[int] = []
         for token_id in self._tokenizer(self._assistant_suffix, add_special_tokens=False).input_ids:
-            is_special = token_id in added_tokens and added_tokens[token_id].special
-            if is_special and token_id != self._tokenizer.unk_token_id:
-                return token_id
-        return None
+            if token_id in eos_token_ids:
+                return [*ending, token_id]
+            if token_id in special_ids:
+                ending.append(token_id)
+            elif ending:
+                break
+        return ending[:1]
 
     @cached_property
     def _assistant_suffix(self) -> str:
@@ -109,10 +121,11 @@ class ChatTemplate:
         return tuple(markers)
 
     def _get_marker(self, text: str) -> str:
-        """Shorten a part of the template to its leading added token, if any: what follows varies, such as a date."""
+        """Cut a part of the template after its first added token, if any: what follows varies, such as a date."""
         text = text.strip()
-        leading_tokens = [token for token in self._tokenizer.get_added_vocab() if text.startswith(token)]
-        return max(leading_tokens, key=len, default=text)
+        added_tokens = [token for token in self._tokenizer.get_added_vocab() if token.strip() and token in text]
+        end = min((text.index(token) + len(token) for token in added_tokens), default=len(text))
+        return text[:end]
 
     def _split_at(self, message: Message, messages: Sequence[Message]) -> tuple[str, str] | None:
         """Return the text before and after one of the messages, or None if the template rejects or omits it."""

@@ -8,20 +8,17 @@ from collections.abc import Iterator, Mapping
 
 from PIL import Image
 
+from .webui_syntax import strip_emphasis
+
 EXIF_SECTION, USER_COMMENT = 0x8769, 0x9286
 TEXTS = ("text", "t5xxl", "text_g", "clip_l", "text_l", "prompt", "string", "value")
 """Inputs of ComfyUI's nodes that hold a prompt, the longest form first."""
 MAX_NODES = 1000  # that are followed
-MAX_NESTING = 8  # weights inside others
 
 Graph = Mapping[str, Mapping[str, object]]
 """The inputs of each node. A link to another node is a list that begins with its name."""
 
 _SETTINGS = re.compile(r"^(Negative prompt|Steps): ", re.MULTILINE)
-_NETWORKS = re.compile(r"<(lora|lyco|hypernet):[^<>]*>", re.IGNORECASE)
-_WEIGHTED = re.compile(r"(?<!\\)\(((?:[^()\\]|\\.)*?)(?::\s*[\d.]+\s*)?\)")
-_WEIGHT = re.compile(r":\s*[\d.]+\s*\)")
-_ESCAPED = re.compile(r"\\([()])")
 
 
 def extract_prompt(image: Image.Image) -> str | None:
@@ -29,7 +26,7 @@ def extract_prompt(image: Image.Image) -> str | None:
 
     The web UI (and its forks) writes "parameters" to PNG files, and a comment to the EXIF data of others. ComfyUI
     writes the graph of its nodes to "prompt". LoRA tags are removed, and of weights such as `(red:1.2)` and `((red))`
-    the text is kept.
+    the text is kept. Brackets stay escaped, as in a caption file.
     """
     parameters, graph = image.info.get("parameters"), image.info.get("prompt")
     if not isinstance(parameters, str) and image.format in ("JPEG", "WEBP"):
@@ -37,14 +34,14 @@ def extract_prompt(image: Image.Image) -> str | None:
     if isinstance(parameters, str) and (prompt := parse_webui_prompt(parameters)) is not None:
         return prompt or None
     text = _prompt_of_graph(graph) if isinstance(graph, str) else None
-    return strip_prompt_weights(text) or None if text else None
+    return strip_emphasis(text) or None if text else None
 
 
 def parse_webui_prompt(parameters: str) -> str | None:
     """Return the prompt in the parameters that the web UI writes to images, or to text files beside them. None if the
     text is something else."""
     settings = _SETTINGS.search(parameters)
-    return strip_prompt_weights(parameters[: settings.start()]) if settings else None
+    return strip_emphasis(parameters[: settings.start()]) if settings else None
 
 
 def _comment(image: Image.Image) -> str | None:
@@ -52,19 +49,6 @@ def _comment(image: Image.Image) -> str | None:
     if isinstance(comment, bytes) and comment.startswith(b"UNICODE\0"):
         return comment[8:].decode("utf-16-be", errors="replace")
     return None
-
-
-def has_weights(text: str) -> bool:
-    """Whether a prompt has weights or LoRA tags as the web UI reads them, such as `(red:1.2)` and `<lora:flat:0.8>`."""
-    return bool(_NETWORKS.search(text) or _WEIGHT.search(text))
-
-
-def strip_prompt_weights(text: str) -> str:
-    """A prompt without weights and LoRA tags."""
-    text = _NETWORKS.sub("", text)
-    for _ in range(MAX_NESTING):
-        text = _WEIGHTED.sub(r"\1", text)
-    return " ".join(_ESCAPED.sub(r"\1", text).split()).strip(" ,")
 
 
 def _prompt_of_graph(text: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Rows of the user's files: .jsonl, .json, .csv and .parquet, Arrow files of `datasets`, and WebDataset shards. All are
+"""Rows of the user's files: text, JSON, CSV, TSV and parquet, Arrow files of `datasets`, and WebDataset shards. All are
 streamed, and images inside them are read only for the rows that need them."""
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ MAX_RECORD_LENGTH = 1 << 24  # characters of a line or an object; longer ones co
 CHUNK = 1 << 20  # characters
 BYTES = ("binary", "large_binary", "binary_view", "fixed_size_binary")  # types of Arrow
 TEXTS = ("txt", "caption", "json")  # of a shard
+OTHER_TEXT_SUFFIXES = ("", ".text", ".list", ".lst", ".prompts")  # read like .txt
 
+_JSON_START = re.compile(r'\s*[\[{][\s\[{]*("|$)')
+_TABLE_HEADER = re.compile(r'(^|[,;\t])"?prompts?"?([,;]\S|\t|$)|(^|\t)(caption|text)\t', re.IGNORECASE)
 _LIST = re.compile(r"\A([\s\ufeff]*)\[")
 _NEXT = re.compile(r"[^\s\ufeff,\]]|\Z")
 
@@ -35,38 +38,80 @@ def iter_file_rows(path: str | Path) -> Iterator[DataRow]:
     """Yield the rows of one file, or of a table at an address that fsspec opens.
 
     Raises:
-        DataError: a row is invalid, or the file is damaged. The message names the file and the line or row.
+        DataError: the format is unknown, a row is invalid, or the file is damaged. The message names the file and the
+            line or row.
     """
+    suffix = PurePath(path).suffix.lower()
+    if suffix in READERS:
+        read = READERS[suffix]
+    elif "://" in str(path):
+        read = table_rows
+    elif suffix in OTHER_TEXT_SUFFIXES:
+        read = text_rows
+    else:
+        raise DataError(f"{path}: unknown format {suffix}; convert or rename the file to one of {', '.join(READERS)}")
     with wrap_read_errors(path):
-        yield from READERS.get(PurePath(path).suffix.lower(), table_rows if "://" in str(path) else text_rows)(path)
+        yield from read(path)
 
 
 def text_rows(path: Path) -> Iterator[DataRow]:
-    """Yield a row for each line, without leading byte order marks."""
+    """Yield a row for each line. Raises DataError if the file begins like JSON or like a table."""
+    for number, line in enumerate(_iter_lines(path), start=1):
+        where = f"{path}, line {number}"
+        if number == 1 and (_JSON_START.match(line) or _TABLE_HEADER.search(line)):
+            raise DataError(
+                f"{where}: this looks like JSON or the header of a table; rename the file to .jsonl, .csv or .tsv, or "
+                "begin it with an empty line if each line is a prompt"
+            )
+        yield DataRow(where, {LINE: line})
+
+
+def _iter_lines(path: Path) -> Iterator[str]:
+    """Yield the lines of a UTF-8 file, without leading byte order marks."""
     # Read invalid UTF-8 as surrogates, so that the error can name its line.
     with path.open(encoding="utf-8", errors="surrogateescape") as file:
         for number, line in enumerate(iter(lambda: file.readline(MAX_RECORD_LENGTH + 1), ""), start=1):
             where = f"{path}, line {number}"
             if len(line) > MAX_RECORD_LENGTH:
                 raise DataError(f"{where}: longer than {MAX_RECORD_LENGTH} characters; is this a text file?")
-            yield DataRow(where, {LINE: validate_text(line, where).lstrip("\ufeff")})
+            yield validate_text(line, where).lstrip("\ufeff")
 
 
-def csv_rows(path: Path) -> Iterator[DataRow]:
+class _UnquotedTsv(csv.excel_tab):
+    quoting = csv.QUOTE_NONE
+
+
+def tsv_rows(path: Path) -> Iterator[DataRow]:
+    """Yield the rows of a tab-separated file with a header.
+
+    pandas and spreadsheets quote fields as in CSV, and other programs do not. Quotes are ordinary characters unless the
+    whole file is validly quoted.
+    """
+    try:
+        for _ in csv.reader(_iter_lines(path), csv.excel_tab, strict=True):
+            pass
+    except csv.Error:
+        return csv_rows(path, _UnquotedTsv)
+    return csv_rows(path, csv.excel_tab)
+
+
+def csv_rows(path: Path, dialect: type[csv.Dialect] = csv.excel) -> Iterator[DataRow]:
     """Yield the rows of a file with a header."""
-    rows = csv.DictReader((str(row.values[LINE]) for row in text_rows(path)), strict=True)
+    rows = csv.DictReader(_iter_lines(path), dialect=dialect, strict=True)
     try:
         for values in rows:
             where = f"{path}, line {rows.line_num}"
             if None in values:  # DictReader's key for fields without a column
-                raise DataError(f"{where}: more fields than the header has; put texts with commas in double quotes")
+                raise DataError(
+                    f"{where}: more fields than the header has; put texts with {dialect.delimiter!r} in double quotes"
+                )
             yield DataRow(where, values, path.parent)
     except csv.Error as error:
         raise DataError(f"{path}, line {rows.reader.line_num}: not CSV ({error}); check the quotes") from None
 
 
 def json_rows(path: Path) -> Iterator[DataRow]:
-    """Yield the objects of a file, which follow each other or are in a list.
+    """Yield the objects of a file, which follow each other or are in a list. A string in a list is a `prompt`.
 
     The images that they name are in the folder of the file. Those of `train.json` may be in a folder `train` there.
     """
@@ -74,7 +119,9 @@ def json_rows(path: Path) -> Iterator[DataRow]:
     folder = own if path.suffix == ".json" and own.is_dir() else path.parent
     decode = json.JSONDecoder().raw_decode
     with path.open(encoding="utf-8", errors="surrogateescape") as file:
-        text, at, line = _LIST.sub(r"\1", file.read(CHUNK)), 0, 1
+        text, is_list = _LIST.subn(r"\1", file.read(CHUNK))
+        at = 0
+        line = 1
         while found := _NEXT.search(text, at):
             start = found.start()
             line += text.count("\n", at, start)
@@ -90,6 +137,8 @@ def json_rows(path: Path) -> Iterator[DataRow]:
                     return
                 reason = getattr(error, "msg", None) or truncate(str(error))
                 raise DataError(f"{where}: not JSON ({reason}); write one object per line") from None
+            if is_list and isinstance(values, str):
+                values = {"prompt": values}
             if not isinstance(values, dict):
                 raise DataError(f'{where}: not a JSON object; write {{"name": "value", ...}} on each line')
             yield DataRow(where, values, folder)
@@ -199,7 +248,14 @@ def _read(tar: tarfile.TarFile, file: tarfile.TarInfo) -> bytes:
 
 
 READERS: Mapping[str, Callable[..., Iterator[DataRow]]] = {
-    **{".jsonl": json_rows, ".json": json_rows, ".csv": csv_rows, ".txt": text_rows},
-    **{".parquet": table_rows, ".arrow": table_rows, ".tar": shard_rows},
+    ".jsonl": json_rows,
+    ".ndjson": json_rows,
+    ".json": json_rows,
+    ".csv": csv_rows,
+    ".tsv": tsv_rows,
+    ".txt": text_rows,
+    ".parquet": table_rows,
+    ".arrow": table_rows,
+    ".tar": shard_rows,
 }
 """By the ending of the file."""

@@ -18,6 +18,7 @@ from raftdiff.core.errors import DataError, RaftdiffError, short_repr, truncate
 from raftdiff.core.fields import convert_numeric
 
 from .images import IMAGE_EXTENSIONS
+from .webui_syntax import strip_webui_syntax
 
 MAX_DEPTH = 100  # levels of nested lists and objects
 IMAGE_COLUMNS = {"image", "file_name", "image_path", "file_path", *(ending[1:] for ending in IMAGE_EXTENSIONS)}
@@ -54,9 +55,9 @@ class DataRow:
 
     @property
     def caption(self) -> str:
-        """The text that belongs to the images; empty if there is none."""
+        """The text that belongs to the images, without web UI syntax; empty if there is none."""
         texts = (text for name in CAPTION_COLUMNS if isinstance(text := self.values.get(name), str))
-        return validate_text(next(texts, ""), self.where).strip()
+        return strip_webui_syntax(validate_text(next(texts, ""), self.where)).strip()
 
     def invalid_reason(self, uncaptioned: Uncaptioned) -> str | None:
         """Why the images are not trained on, if they are not."""

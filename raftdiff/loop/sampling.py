@@ -136,7 +136,7 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
         session.wait_for_everyone()
         session.fetch_from_main(path)
     run.display.advance(len(prompts))
-    return load_prompts(path, pictures={name for prompt in prompts for name in prompt.input_images})
+    return load_prompts(path, pictures={name for prompt in prompts for name in prompt.input_images}, verbatim=True)
 
 
 def get_round_prompts_path(folder: Path, round: int) -> Path:

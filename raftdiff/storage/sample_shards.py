@@ -223,11 +223,12 @@ def _to_sample(row: JsonObject, place: SampleLocation, prompts: dict[tuple[str, 
     Args:
         prompts: the prompts of earlier rows, which share their objects.
     """
-    key = row["prompt"], row["prompt_messages"], row["prompt_metadata"], row["input_images"]
+    messages = row.get("prompt_messages", "[]")  # older files lack the column
+    key = row["prompt"], messages, row["prompt_metadata"], row["input_images"]
     if (prompt := prompts.get(key)) is None:
         prompt = prompts[key] = Prompt(
             text=row["prompt"],
-            messages=tuple(json.loads(row["prompt_messages"])),
+            messages=tuple(json.loads(messages)),
             metadata=json.loads(row["prompt_metadata"]),
             input_images={
                 name: tuple(_kept_picture(place, *about) for about in of)

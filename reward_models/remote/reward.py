@@ -25,13 +25,13 @@ from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import PositiveInt, ServerConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import Json, Prompt, Sample
+from raftdiff.core.types import Json, Message, Prompt, Sample
 from raftdiff.data.images import decode_image, to_png, to_tensor
 from raftdiff.data.input_images import read_image_bytes, store_input_image
 from raftdiff.reward_models import outputs
 from raftdiff.runtime.endpoint import Endpoint, RequestError
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """Incremented whenever an older client or server would misread a message."""
 SCORE_PATH = "score"
 SERVER_DEFAULTS = {
@@ -49,6 +49,7 @@ class SamplePayload(BaseModel):
 
     id: str
     prompt: str
+    messages: tuple[Message, ...] = ()
     metadata: dict[str, Json] = {}
     text: str | None = None
     image: Base64Bytes | None = None
@@ -78,7 +79,14 @@ def to_json(sample: Sample) -> dict[str, Json]:
     input_images = {}
     for argument, images in prompt.input_images.items():
         input_images[argument] = [_encode_base64(read_image_bytes(image)) for image in images]
-    payload = {"id": sample.id, "prompt": prompt.text, "metadata": dict(prompt.metadata), "pictures": input_images}
+    payload: dict[str, Json] = {
+        "id": sample.id,
+        "prompt": prompt.text,
+        "metadata": dict(prompt.metadata),
+        "pictures": input_images,
+    }
+    if prompt.messages:
+        payload["messages"] = prompt.to_messages()
     if sample.text is not None:
         payload["text"] = sample.text
     else:
@@ -111,7 +119,9 @@ def from_payload(payload: SamplePayload, folder: Path) -> Sample:
     input_images = {}
     for argument, contents in payload.pictures.items():
         input_images[argument] = tuple(store_input_image(content, folder) for content in contents)
-    prompt = Prompt(text=payload.prompt, metadata=payload.metadata, input_images=input_images)
+    prompt = Prompt(
+        text=payload.prompt, metadata=payload.metadata, input_images=input_images, messages=payload.messages
+    )
     return Sample(id=payload.id, prompt=prompt, seed=0, text=payload.text, image=image)
 
 

@@ -20,6 +20,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import check_choice, suggest_name
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Modality, Sample, pad_rows
+from raftdiff.data.chat_template import ChatTemplate
 from raftdiff.reward_models.outputs import get_text
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_tokenizer
 
@@ -98,6 +99,7 @@ class RewardModel(Reward):
             raise ConfigError(
                 f"layout of the reward model is 'chat', but the tokenizer of {source} has no chat template"
             )
+        self._template = ChatTemplate(self._tokenizer) if self._layout == "chat" else None
         self._max_length = max_length or _get_context_length(text_config, self._tokenizer)
         self._batch_size = batch_size
 
@@ -177,9 +179,8 @@ class RewardModel(Reward):
         prompt = sample.prompt.text
         completion = get_text(sample)
         encode = partial(self._tokenizer, truncation=self._max_length is not None, max_length=self._max_length)
-        if self._layout == "chat":
-            messages = [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
-            chat = self._tokenizer.apply_chat_template(messages, tokenize=False)
+        if self._template is not None:
+            chat = self._template.format_conversation(sample.prompt, completion)
             return dict(encode(chat, add_special_tokens=False))  # the template has added them
         if self._layout == "pair":
             return dict(encode(prompt, completion))

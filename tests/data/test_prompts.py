@@ -138,7 +138,7 @@ def test_the_first_known_column_is_the_prompt(tmp_path: Path):
         ("p.txt", b"a cat\n\na \xe9t\xe9\n", r"p\.txt, line 3: the byte 0xe9, which is not UTF-8; save"),
         ("p.txt", "a cat\n".encode("utf-16"), r"p\.txt, line 1: the byte 0xff"),
         ("p.txt", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", r"p\.txt, line 1: the byte 0x89"),
-        ("p.png", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", r"p\.png, line 1: the byte 0x89"),
+        ("p.png", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", r"p\.png: unknown format"),
         ("p.txt", b"a" * 17_000_000, r"p\.txt, line 1: longer than"),
         ("p.jsonl", b'{"prompt": "a"}\n{"prompt": \n', r"p\.jsonl, line 2: not JSON"),
         ("p.jsonl", b"[" * 200_000, r"p\.jsonl, line 1: not JSON"),
@@ -151,13 +151,13 @@ def test_the_first_known_column_is_the_prompt(tmp_path: Path):
         ("p.jsonl", b'{"prompt": ["a"]}\n', r"p\.jsonl, line 1: prompt is \['a'\], not text"),
         ("p.jsonl", b'{"prompt": "a \\u0000"}\n', r"p\.jsonl, line 1: a NUL character"),
         ("p.jsonl", b'{"prompt": "a \\ud83d"}\n', r"p\.jsonl, line 1: half of a surrogate pair, U\+D83D"),
-        ("p.csv", b"tag,title\nx,a cat\n", r"p\.csv, line 2: none of prompt, caption, text among tag, title"),
+        ("p.csv", b"tag,title\nx,a cat\n", r"p\.csv, line 2: none of prompt, caption, text, prompts among tag, title"),
         ("p.csv", b"prompt\na cat, a dog\n", r"p\.csv, line 2: more fields than the header"),
         ("p.csv", b'prompt\na cat\n"a dog\n', r"p\.csv, line 3: not CSV"),
         ("p.csv", b"prompt\na cat\na \xff\n", r"p\.csv, line 3: the byte 0xff"),
         ("p.parquet", b"", "cannot be read: .+; if the file is damaged, download"),
         ("p.parquet", b"PAR1 and then nothing", "cannot be read: .+; if the file is damaged, download"),
-        ("p.json", b'["a cat"]', r"p\.json, line 1: not a JSON object"),
+        ("p.json", b'[["a cat"]]', r"p\.json, line 1: not a JSON object"),
     ],
 )
 def test_a_file_that_cannot_be_read_is_refused_with_its_line(tmp_path: Path, name: str, content: bytes, words: str):
@@ -167,7 +167,7 @@ def test_a_file_that_cannot_be_read_is_refused_with_its_line(tmp_path: Path, nam
 
 def test_a_parquet_file_without_a_prompt_column_names_those_it_has(tmp_path: Path):
     parquet.write_table(pa.table({"title": ["a"]}), tmp_path / "p.parquet")
-    with pytest.raises(DataError, match="row 1: none of prompt, caption, text among title"):
+    with pytest.raises(DataError, match="row 1: none of prompt, caption, text, prompts among title"):
         load_prompts(tmp_path / "p.parquet")
 
 
@@ -219,7 +219,7 @@ def test_dates_and_decimals_of_a_parquet_file_are_texts_that_a_run_stores_and_re
             r"p\.jsonl, line 1: tag: lists and objects are nested more than 100 levels",
         ),
         ('{"prompt": "a", "tag": %s}' % ("9" * 5000), r"p\.jsonl, line 1: not JSON \(Exceeds the limit"),
-        ('{"%s": 1}' % ("x" * 100_000), r"p\.jsonl, line 1: none of prompt, caption, text among xxx"),
+        ('{"%s": 1}' % ("x" * 100_000), r"p\.jsonl, line 1: none of prompt, caption, text, prompts among xxx"),
         (f'{{"prompt": {[1] * 100_000}}}', r"p\.jsonl, line 1: prompt is \[1, 1, 1, 1, 1, 1, \.\.\.\]"),
     ],
     ids=["text", "nested", "name", "nested name", "deep", "digits", "long name", "long value"],

@@ -212,6 +212,17 @@ class TestRewardModel:
         assert RewardModel(decoder, batch_size=2).score(SAMPLES).tolist() == pytest.approx(expected, abs=1e-5)
         assert max(expected) - min(expected) > 0.05
 
+    def test_a_conversation_keeps_its_turns(self, decoder):
+        question = {"role": "user", "content": "what"}
+        prompt = Prompt.from_messages([question, {"role": "assistant", "content": "blue"}, question])
+        score = RewardModel(decoder).score([Sample(id="0", prompt=prompt, seed=0, text="red")])
+        expected = last_output(decoder, "<s> user: what bot: blue user: what bot: red </s>")
+        assert score.item() == pytest.approx(expected, abs=1e-5)
+
+    def test_a_templated_prompt_is_not_templated_again(self, decoder):
+        score = RewardModel(decoder).score([sample("red", "<s>user: what </s> bot: ")])
+        assert score.item() == pytest.approx(last_output(decoder, "<s> user: what </s> bot: red </s>"), abs=1e-5)
+
     @pytest.mark.parametrize(("layout", "text"), [("joined", "{0}{1}"), ("completion", "{1}")])
     def test_other_layouts_are_one_text(self, decoder, layout, text):
         judged = [sample(f" {s.text}", s.prompt.text) for s in SAMPLES]

@@ -1,0 +1,62 @@
+"""Remove the prompt syntax of AUTOMATIC1111's web UI and ComfyUI, which diffusers pipelines would read as text."""
+
+from __future__ import annotations
+
+import re
+
+MAX_NESTING = 8  # levels of parentheses
+
+_NETWORK_TAG = re.compile(r"<(lora|lyco|hypernet):[^<>]*>", re.IGNORECASE)
+_INNERMOST_GROUP = re.compile(r"(?<!\\)\(((?:[^()\\]|\\.)*+)\)")
+_DOUBLE_GROUP = re.compile(r"(?<![\w\\])\(\((?:[^()\\]|\\.)++\)\)")  # ((red)), but not f((x))
+_ESCAPED_BRACKET = re.compile(r"\\([()\[\]])")
+_WEIGHT = re.compile(
+    r"""
+    (?: (?<!\d) :-?\d(?:\.\d*)?     # (red:2), but not (16:9) or (age:25)
+      | (?<!\b1) :\s*-?[01]?\.\d+   # (red: 1.2) and (year 2020:1.2), but not (rating: 4.5) or (lens 1:1.4)
+    ) \s* (?=\))
+    """,
+    re.VERBOSE,
+)
+
+
+def strip_webui_syntax(text: str) -> str:
+    r"""Convert a prompt or caption of an image model to plain text. Apply it once: it also removes escapes.
+
+    >>> strip_webui_syntax(r"a (red:1.2) cat \(toy\)")
+    'a red cat (toy)'
+
+    Args:
+        text: any prompt. Its parentheses count as emphasis only if `has_emphasis` holds.
+
+    Returns:
+        The text without weights, emphasis, LoRA tags and backslashes before brackets. Other texts are unchanged.
+    """
+    if has_emphasis(text):
+        text = strip_emphasis(text)
+    return _ESCAPED_BRACKET.sub(r"\1", text)
+
+
+def has_emphasis(text: str) -> bool:
+    """Return whether a text has syntax that prose does not have: `(red:1.2)`, `((red))` or `<lora:flat:0.8>`.
+
+    Args:
+        text: any prompt.
+    """
+    return any(pattern.search(text) for pattern in (_WEIGHT, _DOUBLE_GROUP, _NETWORK_TAG))
+
+
+def strip_emphasis(text: str) -> str:
+    """Remove weights, LoRA tags and unescaped parentheses, and the spaces and outer commas that they leave.
+
+    Args:
+        text: a prompt that is known to be in the web UI's syntax.
+
+    Returns:
+        The text, with its escapes, which `strip_webui_syntax` removes.
+    """
+    text = _NETWORK_TAG.sub("", text)
+    text = _WEIGHT.sub("", text)
+    for _ in range(MAX_NESTING):
+        text = _INNERMOST_GROUP.sub(r"\1", text)
+    return " ".join(text.split()).strip(" ,")

@@ -23,6 +23,9 @@ ATTENTION_MODULES = (
     "add_k_proj",
     "add_v_proj",
     "to_add_out",
+    # The single-stream blocks of Flux 2, whose projections are fused with those of the MLP
+    "to_qkv_mlp_proj",
+    "attn.to_out",
     # HiDream
     "to_q_t",
     "to_k_t",

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import torch
 from transformers.pytorch_utils import Conv1D
 
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, truncate
 from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
+
+logger = logging.getLogger(__name__)
 
 ENCODER_ATTENTION_MODULES = ["q_proj", "k_proj", "v_proj", "out_proj"]
 LINEAR_CLASSES = (torch.nn.Linear, Conv1D)  # Conv1D is GPT-2's linear layer, whose weight is transposed
@@ -19,12 +22,12 @@ MAMBA_MODEL_TYPES = ("mamba", "mamba2", "falcon_mamba", "falcon_h1", "nemotron_h
 def find_target_modules(
     denoiser: torch.nn.Module, targets: str | Sequence[str], attention: Sequence[str] = ATTENTION_MODULES
 ) -> list[str]:
-    """Find the layers of a model that get a LoRA.
+    """Find the layers of a model that get a LoRA, and warn if whole blocks get none.
 
     Args:
         denoiser: a denoiser, text encoder or language model.
         targets: `attention`, `linear`, `all` (linear and 2D convolution layers), or a list of name suffixes. `linear`
-            and `all` exclude the LM head.
+            and `all` exclude the LM head and the layers that peft cannot adapt.
         attention: the name suffixes that `attention` stands for.
 
     Returns:
@@ -35,10 +38,7 @@ def find_target_modules(
     """
     classes = LINEAR_CLASSES if targets == "linear" else (*LINEAR_CLASSES, torch.nn.Conv2d)
     layers = {name: module for name, module in denoiser.named_modules() if isinstance(module, classes)}
-    config = getattr(denoiser, "config", None)
-    unsupported = set()
-    if getattr(config, "model_type", None) in MAMBA_MODEL_TYPES:
-        unsupported = {name for name in layers if name.endswith((".out_proj", ".conv1d"))}
+    unsupported = _find_unsupported_layers(denoiser, layers)
 
     if targets in ("linear", "all"):
         # The weight of the LM head may be tied to the embeddings.
@@ -53,13 +53,55 @@ def find_target_modules(
         linear_layers = [name for name, module in layers.items() if isinstance(module, LINEAR_CLASSES)]
         available = ", ".join(_list_short_names(linear_layers))
         raise ConfigError(f"adapter.targets: no layer is called {suffixes}; linear layers here: {available}")
-    rejected = _list_short_names(unsupported.intersection(matches))
+    rejected = [name for name in matches if name in unsupported]
     if rejected and targets != "attention":
         raise ConfigError(
-            f"adapter.targets: peft cannot adapt {' and '.join(rejected)} of {type(denoiser).__name__}, whose kernels "
-            "read those weights directly; use other layers, or `attention`"
+            f"adapter.targets: peft cannot adapt {' and '.join(_list_short_names(rejected))} of "
+            f"{type(denoiser).__name__}, {unsupported[rejected[0]]}; use other layers, or `attention`"
         )
-    return [name for name in matches if name not in unsupported]
+    matches = [name for name in matches if name not in unsupported]
+    _warn_missed_blocks(denoiser, matches)
+    return matches
+
+
+def _find_unsupported_layers(model: torch.nn.Module, layers: Mapping[str, torch.nn.Module]) -> dict[str, str]:
+    """Return the names of the layers that peft cannot adapt, each with the reason."""
+    config = getattr(model, "config", None)
+    is_mamba = getattr(config, "model_type", None) in MAMBA_MODEL_TYPES
+    reasons = {}
+    for name, layer in layers.items():
+        if is_mamba and name.endswith((".out_proj", ".conv1d")):
+            reasons[name] = "whose kernels read those weights directly"
+        elif isinstance(layer, torch.nn.Conv2d) and layer.groups > 1:  # Sana
+            reasons[name] = "because it cannot merge a LoRA into a grouped convolution"
+    return reasons
+
+
+def _warn_missed_blocks(model: torch.nn.Module, targets: Sequence[str]) -> None:
+    """Warn about the blocks that have attention but none of the target layers."""
+    blocks = list(_find_attention_blocks(model))
+    missed = [block for block in blocks if not any(name.startswith(f"{block}.") for name in targets)]
+    if missed:
+        modules = model.get_submodule(missed[0]).named_modules()
+        linear_layers = [name for name, module in modules if isinstance(module, LINEAR_CLASSES)]
+        logger.warning(
+            "adapter.targets matches no layer in %d of the %d blocks of %s, such as %s; to train them too, set it to "
+            "`linear`, or to a list with some of their layers: %s",
+            len(missed),
+            len(blocks),
+            type(model).__name__,
+            missed[0],
+            truncate(", ".join(linear_layers), 200),
+        )
+
+
+def _find_attention_blocks(module: torch.nn.Module, prefix: str = "") -> Iterator[str]:
+    """Yield the names of the entries of the outermost `ModuleList`s that contain an attention module."""
+    for name, child in module.named_children():
+        if not isinstance(module, torch.nn.ModuleList):
+            yield from _find_attention_blocks(child, f"{prefix}{name}.")
+        elif any("Attention" in type(layer).__name__ for layer in child.modules()):  # they have no common base class
+            yield f"{prefix}{name}"
 
 
 def _list_short_names(names: Iterable[str]) -> list[str]:

@@ -32,6 +32,7 @@ from .attention import (
 from .introspection import (
     get_size_multiple,
 )
+from .schedule import is_edm
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +72,9 @@ def configure_pipeline(
     if model.call_kwargs.get("clip_skip") is not None:
         _patch_clip_skip(pipeline)
     if model.scheduler:
-        pipeline.scheduler = build_scheduler(model.scheduler, pipeline)
+        scheduler = build_scheduler(model.scheduler, pipeline)
+        _warn_if_schedule_changes(pipeline.scheduler, scheduler)
+        pipeline.scheduler = scheduler
     apply_autocast_to_4bit_layers(denoiser)
     if model.attention != "sdpa":
         set_attention(denoiser, model.attention, device)
@@ -170,7 +173,7 @@ def build_scheduler(name: str, pipeline: DiffusionPipeline) -> SchedulerMixin:
         The new scheduler.
 
     Raises:
-        ConfigError: there is no such scheduler, or only one of the two schedulers is for flow matching.
+        ConfigError: there is no such scheduler, or it does not support the model's noise schedule.
         MissingExtraError: the scheduler needs a package that is not installed.
     """
     import diffusers
@@ -199,13 +202,33 @@ def build_scheduler(name: str, pipeline: DiffusionPipeline) -> SchedulerMixin:
     except ImportError as error:  # its message names the package and how to install it
         raise MissingExtraError(f"model.scheduler: {truncate(str(error))}") from error
 
-    if _is_flow_matching(scheduler) != _is_flow_matching(current):
-        verb = "is" if _is_flow_matching(scheduler) else "is not"
+    for formulation, uses in (("flow matching", _is_flow_matching), ("EDM", is_edm)):
+        if uses(scheduler) != uses(current):
+            verb = "is" if uses(scheduler) else "is not"
+            raise ConfigError(
+                f"model.scheduler: {name} {verb} for {formulation}, unlike the {type(current).__name__} of this "
+                f"{type(pipeline).__name__}; leave it out, or give one of the same kind"
+            )
+    if config.get("rescale_betas_zero_snr") and "rescale_betas_zero_snr" not in parameters:
         raise ConfigError(
-            f"model.scheduler: {name} {verb} for flow matching, unlike the {type(current).__name__} of this "
-            f"{type(pipeline).__name__}; leave it out, or give one of the same kind"
+            f"model.scheduler: {name} does not support the zero terminal SNR of this model; leave it out, or give "
+            "DDIMScheduler or EulerDiscreteScheduler"
         )
     return scheduler
+
+
+def _warn_if_schedule_changes(original: SchedulerMixin, replacement: SchedulerMixin) -> None:
+    """Warn if a scheduler describes another model. This is no error, because the original may be a wrong guess."""
+    for key in ("prediction_type", "rescale_betas_zero_snr"):
+        old = original.config.get(key)
+        new = replacement.config.get(key)
+        if old is not None and new is not None and old != new:
+            logger.warning(
+                "model.scheduler changes %s from %s to %s, in sampling and in training; to keep it, give a class name",
+                key,
+                old,
+                new,
+            )
 
 
 def _load_scheduler_config(path: str) -> Kwargs:

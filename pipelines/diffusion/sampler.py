@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -33,12 +34,19 @@ from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
 from .prompts.ragged import run_by_shape
 from .replay import PipelineRunner
-from .schedule import NoiseSchedule
+from .schedule import NoiseSchedule, is_distilled, is_edm
 from .scheduler_patches import DenoisingState, TrajectoryRecorder
+from .single_file import is_single_file
+
+logger = logging.getLogger(__name__)
 
 # The limit for `NoiseSchedule.measure_output_std`. Working schedulers give at most 1.5, and below 1 with few steps.
 MAX_LATENT_STD = 2
 SAFE_NUM_STEPS = 25  # enough for every scheduler
+# The most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with.
+MAX_DISTILLED_STEPS = 8
+MAX_DISTILLED_GUIDANCE = 2
+MIN_START_FRACTION = 0.25  # of the schedule; one-step models (DMD2) start as low as timestep 399 of 1000
 
 
 class DiffusionSampler(PipelineSampler):
@@ -135,6 +143,8 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs = model.call_kwargs | {name: value for name, value in overrides.items() if value is not None}
         pipeline = add_prompt_interface(pipeline)
         check_pipeline(pipeline)
+        if is_single_file(model.path) and sampling.num_inference_steps <= MAX_DISTILLED_STEPS:
+            _use_trailing_timesteps(pipeline)
         configure_pipeline(pipeline, model, device, sampling.sizes)
         sampler = cls(
             pipeline,
@@ -151,6 +161,8 @@ class DiffusionSampler(PipelineSampler):
         is_on_device = device in (None, sampler.device)
         if model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
             sampler._check_scheduler(model.scheduler)
+            sampler._check_timesteps(sampler.runner.get_timesteps(sampler.num_inference_steps))
+        sampler._check_distilled_settings(is_guidance_set=sampling.guidance_scale is not None)
         if sampling.pruning:
             check_previews(pipeline.scheduler)
         optimize_pipeline(pipeline, model)
@@ -196,6 +208,37 @@ class DiffusionSampler(PipelineSampler):
             ConfigError: the steps of the pipeline's scheduler cannot be replaced with Gaussian steps.
         """
         self.schedule.check_steps(self.pipeline, self.trajectory_sampler)
+
+    def _check_distilled_settings(self, *, is_guidance_set: bool) -> None:
+        """Reject the default steps and guidance for a distilled model, and warn about explicit ones of that size."""
+        fits_distilled = (
+            self.num_inference_steps <= MAX_DISTILLED_STEPS and self.guidance_scale <= MAX_DISTILLED_GUIDANCE
+        )
+        if fits_distilled or not is_distilled(self.pipeline, self.schedule):
+            return
+        # No file of a model records its number of steps, so the user must choose.
+        message = (
+            f"this {type(self.pipeline).__name__} is set up like a model distilled to a few steps, but would sample in "
+            f"{self.num_inference_steps} steps at guidance {self.guidance_scale:g}: set sampling.num_inference_steps "
+            "and sampling.guidance_scale as its authors recommend, usually to 4 and 1"
+        )
+        if not is_guidance_set:
+            raise ConfigError(message)
+        logger.warning(message)
+
+    def _check_timesteps(self, timesteps: torch.Tensor) -> None:
+        """Warn if the timesteps of sampling, [T], start where the model expects an almost clean image."""
+        starts_from_image = hasattr(self.pipeline, "get_timesteps")  # image-to-image, inpainting
+        if starts_from_image or is_edm(self.pipeline.scheduler):
+            return
+        start = float(timesteps.max())
+        if start < MIN_START_FRACTION * self.schedule.steps:
+            logger.warning(
+                "sampling starts from pure noise at timestep %g of %d: raise sampling.num_inference_steps, or give a "
+                "model.scheduler with trailing timesteps, such as stabilityai/sdxl-turbo",
+                start,
+                self.schedule.steps,
+            )
 
     def _check_scheduler(self, scheduler_setting: str | None) -> None:
         """Raise ConfigError if the pipeline cannot sample, or its scheduler fails with this number of steps."""
@@ -365,6 +408,17 @@ class DiffusionSampler(PipelineSampler):
     def other_modules(self) -> list[torch.nn.Module]:
         """Return all modules of the pipeline except the denoiser. See `Sampler.other_modules`."""
         return [module for module in list_modules(self.pipeline) if module is not self.denoiser]
+
+
+def _use_trailing_timesteps(pipeline: DiffusionPipeline) -> None:
+    """Make sampling start at the last timestep, as distilled models need.
+
+    A single file gets the scheduler of its base model, whose `leading` steps start at 751 of 1000 if there are four.
+    """
+    scheduler = pipeline.scheduler
+    if scheduler.config.get("timestep_spacing") == "leading":
+        pipeline.scheduler = type(scheduler).from_config(scheduler.config, timestep_spacing="trailing")
+        logger.info("model.path is a single file that is sampled in a few steps, so it gets trailing timesteps")
 
 
 def make_generators(seeds: Sequence[int]) -> list[torch.Generator]:

@@ -6,6 +6,7 @@ policy gradients. Throughout, x_t = alpha_t x_0 + sigma_t eps.
 
 from __future__ import annotations
 
+import inspect
 import math
 
 import torch
@@ -25,7 +26,18 @@ from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import to_device
 
+SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
+
+
+def is_edm(scheduler: SchedulerMixin) -> bool:
+    """Return whether a scheduler is for models with the preconditioning of EDM (arXiv 2206.00364, table 1).
+
+    Args:
+        scheduler: the scheduler. Its class decides, because a configuration can hold keys that the class ignores.
+    """
+    parameters = inspect.signature(type(scheduler)).parameters
+    return "sigma_data" in parameters and "sigma_max" in parameters
 
 
 def is_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
@@ -57,7 +69,8 @@ class NoiseSchedule:
         steps: the number of training timesteps.
         prediction: the scheduler's `prediction_type`.
         flow: whether the model is a flow-matching model.
-        shift: the timestep shift of flow matching; 1 for none.
+        shift: the constant timestep shift of flow matching; 1 for none.
+        has_dynamic_shift: whether the pipeline computes the shift from the image size instead.
         forward: a `DDPMScheduler` with the schedule. Not set for flow matching.
         last_alpha_bar: the cumulative product of alpha at the end of sampling. Not set for flow matching.
 
@@ -76,9 +89,9 @@ class NoiseSchedule:
                 f"its scheduler adds up to {sigma_max:g} times as much noise as there is image (EDM), and raftdiff "
                 "trains flows that end in noise alone; choose another model"
             )
-        # A shift that depends on the image size is for sampling only: diffusers' training scripts do not apply it.
+        self.has_dynamic_shift = self.is_flow_matching and config.get("use_dynamic_shifting", False)
         self.shift = 1.0
-        if not config.get("use_dynamic_shifting", False):
+        if not self.has_dynamic_shift:
             self.shift = config.get("shift", config.get("flow_shift")) or 1.0
         if self.is_flow_matching:
             return
@@ -92,7 +105,7 @@ class NoiseSchedule:
 
     # -- training -------------------------------------------------------------------------------------------------
 
-    def timesteps(self, quantile_B: torch.Tensor, distribution: str) -> torch.Tensor:
+    def timesteps(self, quantile_B: torch.Tensor, distribution: str, shift: float | None = None) -> torch.Tensor:
         """Map quantiles to the training timesteps of a distribution.
 
         `logit-normal` is eq. 19 of arXiv 2403.03206 with mean 0 and std 1, and `mode` is its eq. 20 with s = 1.29. In
@@ -103,6 +116,7 @@ class NoiseSchedule:
         Args:
             quantile_B: quantiles in [0, 1), [B].
             distribution: `uniform`, `high-noise`, `highest-noise`, `logit-normal` or `mode`.
+            shift: the shift s for this image size, if it is dynamic. Defaults to the constant one.
 
         Returns:
             Timesteps, [B]: integers in [0, steps) for discrete schedules, floats in (0, steps] for flow matching.
@@ -119,8 +133,9 @@ class NoiseSchedule:
             time_B = quantile_B + MODE_SCALE * ((math.pi / 2 * quantile_B).cos().square() - 1 + quantile_B)
         if not self.is_flow_matching:
             return (time_B * self.steps).long().clamp(max=self.steps - 1)
-        if distribution in ("logit-normal", "mode"):
-            time_B = self.shift * time_B / (1 + (self.shift - 1) * time_B)
+        if distribution in SHIFTED_DISTRIBUTIONS:
+            shift = shift or self.shift
+            time_B = shift * time_B / (1 + (shift - 1) * time_B)
         return time_B.clamp(1e-3, 1.0) * self.steps
 
     def sampler_timesteps(self, quantile_B: torch.Tensor, timesteps: torch.Tensor) -> torch.Tensor:

@@ -191,7 +191,8 @@ def capture_timesteps(pipeline: DiffusionPipeline) -> Iterator[SchedulerMixin]:
         pipeline: the pipeline to patch. Its scheduler is not modified.
 
     Yields:
-        A copy of the scheduler, on which the call sets the timesteps.
+        A copy of the scheduler, on which the call sets the timesteps. Its attribute `mu` is the argument of dynamic
+        shifting that the pipeline has passed, or None.
     """
     scheduler = copy.deepcopy(pipeline.scheduler)
     original_get_timesteps: Any = getattr(pipeline, "get_timesteps", None)  # image-to-image, inpainting
@@ -199,6 +200,7 @@ def capture_timesteps(pipeline: DiffusionPipeline) -> Iterator[SchedulerMixin]:
     @functools.wraps(scheduler.set_timesteps)  # pipelines inspect its signature
     def set_timesteps(*args, **kwargs):
         type(scheduler).set_timesteps(scheduler, *args, **kwargs)
+        scheduler.mu = kwargs.get("mu")
         if original_get_timesteps is None:
             raise StopPipeline
 

@@ -15,7 +15,7 @@ from diffusers import AutoencoderKL
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.data.images import Size, make_aspect_ratio_buckets
+from raftdiff.data.images import CroppedImage, Size, make_aspect_ratio_buckets
 from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.sharding import is_sharded
@@ -24,6 +24,9 @@ from .introspection import get_sample_size, is_video_pipeline
 from .patches import StopPipeline, can_overflow, patch_attribute
 from .replay import PipelineRunner
 from .scheduler_patches import ConstantScheduler, use_scheduler
+
+ENCODING_VERSION = 2
+"""Part of the cache key of encoded images. Increase it when `UserImageEncoder.encode` returns other samples."""
 
 
 class UserImageEncoder:
@@ -105,12 +108,14 @@ class UserImageEncoder:
         height, width = images.shape[-2:]
         return [(height, width)]
 
-    def encode(self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor], batch_size: int) -> list[Sample]:
+    def encode(
+        self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor | CroppedImage], batch_size: int
+    ) -> list[Sample]:
         """Encode images as training samples.
 
         Args:
             prompts: the prompt of each image.
-            images: the images, each uint8 [3, H, W].
+            images: images from `read`, or uint8 [3, H, W] for those that were neither scaled nor cropped.
             batch_size: the number of images to encode at once. It is reduced if the device runs out of memory.
 
         Returns:
@@ -122,13 +127,21 @@ class UserImageEncoder:
         """
         remedy = "set model.vae_tiling, or model.dtype: bf16"
         batcher = AdaptiveBatcher(batch_size, "images encoded at once (sampling.batch_size)", remedy)
+        pixels = [image.pixels if isinstance(image, CroppedImage) else image for image in images]
         latents: dict[int, torch.Tensor] = {}
-        for rows in group_indices(image.shape for image in images):
-            group = torch.stack([images[row] for row in rows])
+        for rows in group_indices(image.shape for image in pixels):
+            group = torch.stack([pixels[row] for row in rows])
             group_latents = batcher.run(len(rows), functools.partial(self._encode_batch, group))
             latents.update(zip(rows, group_latents, strict=True))
         return [
-            Sample(id=_make_sample_id(prompt, image), prompt=prompt, seed=0, image=image, latents=latents[row])
+            Sample(
+                id=_make_sample_id(prompt, pixels[row]),
+                prompt=prompt,
+                seed=0,
+                image=pixels[row],
+                latents=latents[row],
+                original_size=image.original_size if isinstance(image, CroppedImage) else None,
+            )
             for row, (prompt, image) in enumerate(zip(prompts, images, strict=True))
         ]
 

@@ -213,7 +213,7 @@ class AdapterConfig(BaseConfig):
     """LoRA dropout."""
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
-    every linear and convolution layer, or a list of layer-name suffixes. If absent, those of `init_from`, or
+    every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`, or
     `attention`."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
@@ -464,10 +464,10 @@ class TrainingConfig(BaseConfig):
     timesteps: Annotated[TimestepDistribution, IMAGE_ONLY] = "auto"
     """Distribution of training timesteps. `high-noise` draws each in proportion to its time, and `highest-noise` to the
     cube of it. Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
-    have the scheduler's shift. `sampler` uses only the timesteps that sampling visits, each equally often; for a model
-    distilled to a few steps, the plain loss at other timesteps would undo the distillation. `auto` is `sampler` if the
-    pipeline marks its model as distilled, and `uniform` otherwise. The pipelines of FLUX.1 schnell and Z-Image-Turbo do
-    not (docs/models.md)."""
+    have the shift that sampling has at the image's size. `sampler` uses only the timesteps that sampling visits, each
+    equally often; for a model distilled to a few steps, the plain loss at other timesteps would undo the distillation.
+    `auto` is `sampler` if the pipeline marks its model as distilled, and `uniform` otherwise. The pipelines of FLUX.1
+    schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: UnitInterval = 0.0
     """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
     instead of the latest weights; 0 for none."""

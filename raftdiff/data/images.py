@@ -7,6 +7,7 @@ import io
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -27,6 +28,16 @@ SRGB = ImageCms.createProfile("sRGB")
 Color = tuple[int, int, int]
 Size = tuple[int, int]
 """Height and width in pixels."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class CroppedImage:
+    """An image after `resize_and_crop`."""
+
+    pixels: torch.Tensor
+    """uint8 [3, height, width]."""
+    original_size: Size
+    """Its size before it was scaled."""
 
 
 def decode_image(where: str, source: bytes | Path, background: Color = WHITE) -> Image.Image:
@@ -197,3 +208,21 @@ def resize_and_crop(image: Image.Image, size: Size) -> torch.Tensor:
     """Scale an image to cover a size, and crop it around the center. Returns uint8 [3, height, width]."""
     height, width = size
     return to_tensor(ImageOps.fit(image, (width, height), Image.Resampling.BICUBIC))
+
+
+def compute_crop_offset(original_size: Size, size: Size) -> tuple[int, int]:
+    """Compute how much `resize_and_crop` removes at the top and at the left.
+
+    Args:
+        original_size: the size of the image.
+        size: the size of the result.
+
+    Returns:
+        The top and left of the crop, in pixels of the scaled image.
+    """
+    original_height, original_width = original_size
+    height, width = size
+    scale = max(height / original_height, width / original_width)
+    top = round((scale * original_height - height) / 2)
+    left = round((scale * original_width - width) / 2)
+    return top, left

@@ -48,6 +48,7 @@ LIGHT = pa.schema(
         "seed": pa.uint64(),
         "image_shape": pa.list_(pa.int32()),
         "latents_shape": pa.list_(pa.int32()),
+        "original_size": pa.list_(pa.int32()),  # of a user's image
         "prediction_norm": pa.float64(),
         "text": pa.string(),
         "trajectory": pa.struct(
@@ -204,6 +205,7 @@ def _to_row(round: int, sample: Sample) -> JsonObject:
         "seed": sample.seed,
         "image_shape": None if image is None else list(image.shape),
         "latents_shape": None if latents is None else list(latents.shape),
+        "original_size": sample.original_size,
         "prediction_norm": sample.prediction_norm,
         "text": sample.text,
         "trajectory": _to_struct(trajectory),
@@ -242,6 +244,7 @@ def _to_sample(row: JsonObject, place: SampleLocation, prompts: dict[tuple[str, 
         seed=row["seed"],
         image=None if image_shape is None else _on_disk(tuple(image_shape), torch.uint8),
         latents=None if latents_shape is None else _on_disk(tuple(latents_shape), torch.float32),
+        original_size=None if row["original_size"] is None else tuple(row["original_size"]),
         prediction_norm=row["prediction_norm"],
         text=row["text"],
         completion=None if row["completion"] is None else _to_completion(row["completion"]),

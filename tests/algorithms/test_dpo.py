@@ -345,4 +345,4 @@ def test_the_example_makes_preferences_of_what_a_run_scored(tmp_path, monkeypatc
     loaded = list(load_images(make_data_config(tmp_path / "pairs"), pairs=True, sizes=[(8, 8)]))
     assert [prompt.text for prompt, _, _ in loaded] == [pair["text"] for pair in pairs]
     stored = {s.id: s.image for round in (1, 2) for s in SampleStore(config.folder).read_samples(round)}
-    assert torch.equal(loaded[0][1], stored[Path(pairs[0]["chosen"]).stem])
+    assert torch.equal(loaded[0][1].pixels, stored[Path(pairs[0]["chosen"]).stem])

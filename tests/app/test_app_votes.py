@@ -303,7 +303,7 @@ def test_the_export_has_the_columns_of_pick_a_pic(votes, tmp_path):
     assert {name: row["label_0"] for name, row in rows.items()} == {"left": 1, "right": 0, "tie": 0.5, "bad": 0.5}
     assert rows["left"]["jpg_0"] == RED and rows["left"]["jpg_1"] == BLUE and rows["left"]["model_1"] == "demo@01"
     read = {
-        prompt.text: (a, b)
+        prompt.text: (a.pixels, b.pixels)
         for prompt, a, b in load_images(
             make_data_config(tmp_path / "preferences.parquet"), pairs=True, sizes=[(16, 16)]
         )

@@ -84,7 +84,7 @@ def test_packaged_prompts_are_many_and_none_is_like_another():
 
 
 @pytest.mark.parametrize("name", sorted(TINY))
-def test_a_single_file_in_its_published_format_takes_the_place_of_a_presets_model(name: str, tmp_path: Path):
+def test_a_single_file_in_its_published_format_takes_the_place_of_a_presets_model(name: str, tmp_path: Path, caplog):
     assert sorted(TINY) == LARGE
     pipeline = TINY[name]()
     write_checkpoint(pipeline, tmp_path / "mine.safetensors")
@@ -93,6 +93,7 @@ def test_a_single_file_in_its_published_format_takes_the_place_of_a_presets_mode
     if load_preset(name).model.quantization == "nf4":  # which needs a GPU
         changes["quantization"] = None
     loaded = load_pipeline(load_preset(name).model.model_copy(update=changes))
+    assert "not used" not in caplog.text
     for part in (part for part in pipeline.components if isinstance(getattr(pipeline, part), torch.nn.Module)):
         mine, theirs = getattr(pipeline, part).state_dict(), getattr(loaded, part).state_dict()
         assert mine.keys() == theirs.keys()

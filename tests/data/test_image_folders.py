@@ -49,14 +49,14 @@ def test_what_other_programs_leave_beside_best_and_worst_does_not_unrate_them(tm
     write(tmp_path, **{".ipynb_checkpoints/1-checkpoint.png": image("blue"), "logs/a.log": "", "desktop.ini": ""})
     (tmp_path / "to sort").mkdir()
     [(_, learned)] = load_images(make_data_config(tmp_path), sizes=[(8, 8)])
-    assert learned[:, 4, 4].tolist() == [255, 0, 0]
+    assert learned.pixels[:, 4, 4].tolist() == [255, 0, 0]
     assert count_images(make_data_config(tmp_path)) == count_images(make_data_config(tmp_path), pairs=True) == 1
 
 
 @pytest.mark.parametrize(("best", "worst"), [("Best", "WORST"), ("good", "bad"), ("chosen", "rejected"), ("4", "3")])
 def test_folders_can_rate_in_other_words(tmp_path, best, worst):
     [(_, chosen, rejected)] = load_images(make_data_config(rated(tmp_path, best, worst)), pairs=True, sizes=[(8, 8)])
-    assert chosen[0].min() == 255 and rejected[2].min() == 255
+    assert chosen.pixels[0].min() == 255 and rejected.pixels[2].min() == 255
     assert count_images(make_data_config(tmp_path)) == 1
 
 

@@ -291,7 +291,7 @@ PAIRS: dict[Callable[[Path], Path], list[tuple[str, ...]]] = {
 def test_data_are_read_as_people_have_them(tmp_path, make):
     path = make(tmp_path)
     loaded = load_images(make_data_config(path), pairs=make in PAIRS, sizes=[(4, 4)])
-    read = [(prompt.text, *map(color_of, images)) for prompt, *images in loaded]
+    read = [(prompt.text, *(color_of(image.pixels) for image in images)) for prompt, *images in loaded]
     assert read == (IMAGES | PAIRS)[make]
     assert count_images(make_data_config(path), pairs=make in PAIRS) == len(read)
 
@@ -323,7 +323,7 @@ def test_columns_can_be_named(tmp_path):
     tar(tmp_path / "0.tar", {"a.left.png": image("red"), "a.right.png": image("blue"), "a.json": '{"title": "x"}'})
     columns = {"chosen": "right.png", "rejected": "left.png", "caption": "title"}
     [(prompt, *images)] = load_images(make_data_config(tmp_path, columns=columns), pairs=True, sizes=[(4, 4)])
-    assert (prompt.text, *map(color_of, images)) == ("x", "blue", "red")
+    assert (prompt.text, *(color_of(image.pixels) for image in images)) == ("x", "blue", "red")
     with pytest.raises(
         DataError, match=r"0\.tar, a: there is no column 'headline'; name another in data\.columns: there are .*title"
     ):

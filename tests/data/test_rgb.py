@@ -212,13 +212,13 @@ def test_own_pictures_preferences_and_scored_folders_are_read_alike(tmp_path):
     line = '{"file_name": "a.png", "text": "x"}'
     (tmp_path / "metadata.jsonl").write_text(line)
     ((_, image),) = load_images(make_data_config(tmp_path), sizes=[(1, 1)])
-    assert image.flatten().tolist() == [255, 255, 255]
+    assert image.pixels.flatten().tolist() == [255, 255, 255]
     ((_, image),) = load_images(make_data_config(tmp_path, background="#010203"), sizes=[(1, 1)])
-    assert image.flatten().tolist() == [1, 2, 3]
+    assert image.pixels.flatten().tolist() == [1, 2, 3]
     assert read_image_folder(tmp_path)[0].image.flatten().tolist() == [255, 255, 255]
     (tmp_path / "metadata.jsonl").write_text('{"chosen": "a.png", "rejected": "a.png", "text": "x"}')
     ((_, chosen, rejected),) = load_images(make_data_config(tmp_path, background="#010203"), pairs=True, sizes=[(1, 1)])
-    assert chosen.flatten().tolist() == rejected.flatten().tolist() == [1, 2, 3]
+    assert chosen.pixels.flatten().tolist() == rejected.pixels.flatten().tolist() == [1, 2, 3]
 
 
 def test_the_background_is_a_color():

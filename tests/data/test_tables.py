@@ -108,5 +108,7 @@ def test_an_image_gets_the_size_that_is_closest_to_its_own_aspect_ratio(tmp_path
     images = [noise(0, size) for size in ((20, 40), (39, 20), (22, 20), (5, 90))]
     pq.write_table(pa.table({"text": ["x"] * 4, "image": images}), tmp_path / "x.parquet")
     sizes = [(8, 8), (4, 8), (8, 4)]
-    found = [tuple(image.shape[1:]) for _, image in load_images(make_data_config(tmp_path / "x.parquet"), sizes=sizes)]
+    found = [
+        tuple(image.pixels.shape[1:]) for _, image in load_images(make_data_config(tmp_path / "x.parquet"), sizes=sizes)
+    ]
     assert found == [(4, 8), (8, 4), (8, 8), (4, 8)]

@@ -54,8 +54,8 @@ def test_a_folder_gives_captions_and_pictures_of_the_wanted_size(tmp_path):
         load_images(make_data_config(folder(tmp_path, *lines, a=png(), b=png((0, 0, 255), (20, 8)))), sizes=[(4, 6)])
     )
     assert [prompt.text for prompt, _ in pairs] == ["a red circle", "a blue \u2028 square"]
-    assert all(image.shape == (3, 4, 6) and image.dtype == torch.uint8 for _, image in pairs)
-    assert pairs[0][1][:, 2, 3].tolist() == [200, 10, 30]
+    assert all(image.pixels.shape == (3, 4, 6) and image.pixels.dtype == torch.uint8 for _, image in pairs)
+    assert pairs[0][1].pixels[:, 2, 3].tolist() == [200, 10, 30]
 
 
 def test_a_picture_is_scaled_to_cover_and_cropped_around_its_center(tmp_path):
@@ -65,7 +65,7 @@ def test_a_picture_is_scaled_to_cover_and_cropped_around_its_center(tmp_path):
     stripes.save(file, "PNG")
     path = folder(tmp_path, {"file_name": "a.png", "text": "x"}, a=file.getvalue())
     ((_, image),) = load_images(make_data_config(path), sizes=[(8, 8)])
-    assert image[1].min() == 255 and image[0].max() == 0
+    assert image.pixels[1].min() == 255 and image.pixels[0].max() == 0
 
 
 @pytest.mark.parametrize("struct", [True, False])
@@ -75,7 +75,7 @@ def test_a_parquet_file_gives_them_too(tmp_path, struct, column):
     cells = [{"bytes": image, "path": None} for image in images] if struct else images
     pq.write_table(pa.table({"image": cells, column: ["one", "two"]}), tmp_path / "d.parquet")
     pairs = list(load_images(make_data_config(tmp_path / "d.parquet"), sizes=[(8, 8)]))
-    assert [prompt.text for prompt, _ in pairs] == ["one", "two"] and pairs[0][1][0].unique().tolist() == [200]
+    assert [prompt.text for prompt, _ in pairs] == ["one", "two"] and pairs[0][1].pixels[0].unique().tolist() == [200]
 
 
 def test_a_folder_to_score_keeps_sizes_and_names(tmp_path):
@@ -217,7 +217,7 @@ def preferred(path: Path) -> list[tuple[str, str, str]]:
         return "red" if image[0].min() > 250 else "blue" if image[2].min() > 250 else "other"
 
     return [
-        (prompt.text, color(a), color(b))
+        (prompt.text, color(a.pixels), color(b.pixels))
         for prompt, a, b in load_images(make_data_config(path), pairs=True, sizes=[(4, 6)])
     ]
 

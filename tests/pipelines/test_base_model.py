@@ -21,11 +21,11 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.loading import (
     build_empty_components,
-    infer_config_repo,
     load_empty_pipeline,
     load_pipeline,
 )
 from raftdiff.pipelines.diffusion.prompts.encodings import hash_encoders
+from raftdiff.pipelines.diffusion.single_file import infer_config_repo
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import get_quantized_format
 from raftdiff.reward_models.function import FunctionReward

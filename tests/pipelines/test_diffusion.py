@@ -577,7 +577,8 @@ def test_a_pipeline_is_aligned_again_from_its_base(tmp_path: Path, caplog):
     assert all(torch.equal(p, base[name]) for name, p in pipe.unet.named_parameters())
 
 
-def test_a_picture_that_the_safety_checker_blacks_out_is_flagged():
+def build_with_safety_checker():
+    """Build Stable Diffusion with a safety checker that rejects every image."""
     vision = CLIPVisionConfig(
         hidden_size=8,
         intermediate_size=8,
@@ -594,8 +595,41 @@ def test_a_picture_that_the_safety_checker_blacks_out_is_flagged():
         safety_checker=checker,
         feature_extractor=CLIPImageProcessor(size={"shortest_edge": 16}, crop_size={"height": 16, "width": 16}),
     )
-    policy = DiffusionPolicy(pipeline, num_inference_steps=1, guidance_scale=1.0)
+    return pipeline
+
+
+def test_a_picture_that_the_safety_checker_blacks_out_is_flagged():
+    policy = DiffusionPolicy(build_with_safety_checker(), num_inference_steps=1, guidance_scale=1.0)
     assert [s.invalid_reason for s in policy.sample(PROMPTS, SEEDS)] == ["blacked out by the safety checker"] * 3
+
+
+@pytest.mark.parametrize("noisings", [0, 2], ids=["refl", "draft-lv"])
+def test_one_step_rollout_skips_the_safety_checker(noisings: int):
+    plain = make_policy("sd-eps")
+    policy = DiffusionPolicy(build_with_safety_checker(), num_inference_steps=2, guidance_scale=1.0)
+    samples = plain.sample(PROMPTS[:1], SEEDS[:1])
+    images, _ = policy.one_step_rollout(samples, torch.tensor([1]), noisings=noisings)
+    expected, _ = plain.one_step_rollout(samples, torch.tensor([1]), noisings=noisings)
+    assert images.requires_grad
+    assert_same(images, expected)
+
+
+def test_samples_and_rollouts_have_no_watermark():
+    class Watermarker:
+        """Goes through NumPy like diffusers' own, which leaves images below 256 pixels unchanged."""
+
+        def apply_watermark(self, images: torch.Tensor) -> torch.Tensor:
+            return torch.from_numpy(images.numpy() + 0.1)
+
+    policy = make_policy("sdxl")
+    [expected] = policy.sample(PROMPTS[:1], SEEDS[:1])
+    policy.pipeline.watermark = Watermarker()
+    [sample] = policy.sample(PROMPTS[:1], SEEDS[:1])
+    assert_same(sample.image, expected.image)
+    for rollout in (policy.rollout, policy.one_step_rollout):
+        images, _ = rollout([sample], torch.tensor([1]))
+        assert images.requires_grad
+    assert isinstance(policy.pipeline.watermark, Watermarker)
 
 
 def test_a_pipeline_that_is_not_text_to_image_is_refused():

@@ -153,9 +153,3 @@ def test_the_shifted_timesteps_are_those_of_diffusers_own_trainer_of_sd3():
         )
         drawn = scheduler.timesteps[(u * 1000).long().clamp(max=999)]
         torch.testing.assert_close(schedule.timesteps(share_Q, ours), drawn.quantile(share_Q), atol=8.0, rtol=0)
-
-
-def test_a_shift_by_the_size_of_pictures_is_not_for_training():
-    for settings in ({"use_dynamic_shifting": True, "shift": 3.0}, {}):
-        schedule = NoiseSchedule(FlowMatchEulerDiscreteScheduler(**settings))
-        assert schedule.timesteps(torch.tensor([0.5]), "logit-normal").item() == pytest.approx(500)

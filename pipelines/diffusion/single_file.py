@@ -1,0 +1,264 @@
+"""Read single-file checkpoints, as model authors and model sites publish them.
+
+diffusers converts the names of the weights and ignores everything else in a file. This module reads the rest, by the
+conventions of ComfyUI and Stability AI's ModelSpec: the scales of fp8 weights, and the markers of the noise schedule.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import re
+from collections.abc import Collection
+from pathlib import Path
+
+import torch
+from diffusers import DDIMScheduler, ModelMixin, SchedulerMixin
+from diffusers.loaders.single_file_model import SINGLE_FILE_LOADABLE_CLASSES
+from diffusers.loaders.single_file_utils import (
+    CHECKPOINT_KEY_NAMES,
+    DIFFUSERS_DEFAULT_PIPELINE_PATHS,
+    LDM_VAE_KEYS,
+    infer_diffusers_model_type,
+    load_single_file_checkpoint,
+)
+
+from raftdiff.core.errors import WeightsError, truncate
+from raftdiff.core.policy import Kwargs
+from raftdiff.pipelines.lora.files import read_header, read_shapes, suppress_lora_warnings
+from raftdiff.pipelines.lora.names import to_peft_name
+
+from .schedule import is_edm
+
+logger = logging.getLogger(__name__)
+
+PICKLE_SUFFIXES = (".ckpt", ".pt", ".pth", ".bin")
+SINGLE_FILE_SUFFIXES = (".safetensors", ".gguf", *PICKLE_SUFFIXES)
+
+VAE_PREFIXES = tuple(LDM_VAE_KEYS)
+TEXT_ENCODER_PREFIXES = ("cond_stage_model.", "conditioner.", "text_encoders.")
+
+WEIGHT_SCALE_SUFFIXES = (".weight_scale", ".scale_weight")  # the current and the older name
+# Format markers, and the scales of activations, which only fp8 kernels need.
+FP8_METADATA_SUFFIXES = ("scaled_fp8", ".comfy_quant", ".input_scale", ".scale_input")
+
+EDM_MARKERS = ("edm_mean", "edm_std", "edm_vpred.sigma_max", "edm_vpred.sigma_min")  # Playground v2.5, CosXL
+SCHEDULE_MARKERS = ("v_pred", "ztsnr", *EDM_MARKERS)
+# Tables and counters that the original training code of SD and SDXL saves with the weights.
+TRAINING_STATE = re.compile(
+    r"betas|logvar|\w*alphas_cumprod\w*|posterior_\w+|denoiser\.sigmas|model_ema\.(decay|num_updates)"
+)
+
+
+def is_single_file(path: str) -> bool:
+    """Return True if a path names a checkpoint file rather than a folder or hub id.
+
+    Args:
+        path: the path, which need not exist.
+    """
+    return Path(path).suffix in SINGLE_FILE_SUFFIXES and not Path(path).is_dir()
+
+
+def infer_config_repo(path: str) -> str:
+    """Infer the architecture of a single-file checkpoint from the names and shapes of its weights, and its header.
+
+    Args:
+        path: the checkpoint file.
+
+    Returns:
+        The hub id of the pipeline that diffusers takes the configuration from.
+
+    Raises:
+        WeightsError: the file is a LoRA, or diffusers does not know its architecture.
+    """
+    meta_tensors = read_shapes(Path(path))
+    if any(to_peft_name(name) for name in meta_tensors):
+        raise WeightsError(
+            f"model.path {path!r} is a LoRA, not a model: give the model that it is for, and this file in model.loras"
+        )
+    try:
+        family = infer_diffusers_model_type(meta_tensors)
+    except (KeyError, AttributeError, ValueError, UnboundLocalError):  # the names only resemble those of a known model
+        family = "v1"
+    # diffusers falls back to "v1" (SD 1) for any architecture that it does not know.
+    if family == "v1" and CHECKPOINT_KEY_NAMES["v1"] not in meta_tensors:
+        raise WeightsError(
+            f"model.path {path!r} has an architecture that diffusers does not recognize by its {len(meta_tensors)} "
+            "weights; if it is a fine-tune of a model that diffusers has, give that pipeline in model.config"
+        )
+    if family == "xl_base" and _is_sdxl_turbo(path):
+        return "stabilityai/sdxl-turbo"
+    return DIFFUSERS_DEFAULT_PIPELINE_PATHS[family]["pretrained_model_name_or_path"]
+
+
+def _read_model_spec(path: str, key: str) -> str | None:
+    """Return a ModelSpec entry of a file's header, or None if it is absent."""
+    if Path(path).suffix != ".safetensors":
+        return None
+    return read_header(Path(path)).get(f"modelspec.{key}")
+
+
+def _is_sdxl_turbo(path: str) -> bool:
+    return _read_model_spec(path, "architecture") == "stable-diffusion-xl-turbo-v1"
+
+
+def apply_schedule_markers(path: str, scheduler: SchedulerMixin) -> SchedulerMixin:
+    """Adapt the scheduler of a model family to what a checkpoint records about its own noise schedule.
+
+    Args:
+        path: the checkpoint file.
+        scheduler: the scheduler in the configuration of its family. It is not changed.
+
+    Returns:
+        A new scheduler, or `scheduler` if the file records nothing.
+
+    Raises:
+        WeightsError: the file is marked as an EDM model, and the scheduler is not for EDM.
+    """
+    names = read_shapes(Path(path)).keys()
+    if not names.isdisjoint(EDM_MARKERS) and not is_edm(scheduler):
+        raise WeightsError(
+            f"model.path {path!r} is marked as an EDM model, which {type(scheduler).__name__} cannot sample; give a "
+            "pipeline with its EDM scheduler in model.config"
+        )
+    if "beta_schedule" not in scheduler.config:  # the other markers describe discrete schedules
+        return scheduler
+
+    changes: Kwargs = {}
+    scheduler_class = type(scheduler)
+    if "v_pred" in names or _read_model_spec(path, "prediction_type") == "v":
+        changes["prediction_type"] = "v_prediction"
+    prediction_type = changes.get("prediction_type", scheduler.config.prediction_type)
+    if "ztsnr" in names and prediction_type == "epsilon":
+        warn_unused(["ztsnr"], f"model.path {path!r}", "zero terminal SNR needs v-prediction, and it has no `v_pred`")
+    elif "ztsnr" in names:
+        # Sampling must then start at the last timestep (arXiv 2305.08891, section 3.3).
+        changes.update(rescale_betas_zero_snr=True, timestep_spacing="trailing")
+        if "rescale_betas_zero_snr" not in inspect.signature(scheduler_class).parameters:  # SD 1 has PNDM
+            scheduler_class = DDIMScheduler
+            changes["clip_sample"] = False
+    if _is_sdxl_turbo(path):
+        changes["timestep_spacing"] = "trailing"
+    if not changes:
+        return scheduler
+    return scheduler_class.from_config(scheduler.config, **changes)
+
+
+def load_single_file_model(
+    path: str, model_class: type[ModelMixin], setting: str, *, subfolder: str, dtype: torch.dtype, **options: object
+) -> ModelMixin:
+    """Load the denoiser or the VAE from a single-file checkpoint, and warn about tensors of it that are not used.
+
+    Args:
+        path: the checkpoint file.
+        model_class: the class of the model in diffusers.
+        setting: the setting that names the file, for messages.
+        subfolder: the name of the component: `unet`, `transformer` or `vae`.
+        dtype: the dtype of the loaded weights.
+        **options: other arguments of `from_single_file`.
+
+    Returns:
+        The model with all its weights loaded.
+
+    Raises:
+        WeightsError: the file holds another class of model, lacks some of the weights, or is in an unsupported
+            quantized format.
+    """
+    source = f"{setting} {path!r}"
+    state_dict = _read_component(path, subfolder)
+    apply_weight_scales(state_dict, dtype, source)
+    names = list(state_dict)  # diffusers' converters empty the dictionary
+    try:
+        with suppress_lora_warnings():
+            component = model_class.from_single_file(state_dict, subfolder=subfolder, dtype=dtype, **options)
+    except (LookupError, AttributeError, TypeError, ValueError, RuntimeError) as error:  # from diffusers' converters
+        raise WeightsError(
+            f"{source} is not a valid {model_class.__name__} ({truncate(str(error), 200)}); give a pipeline of its own "
+            "family in model.config"
+        ) from error
+    weights = dict(component.named_parameters())
+    missing = [name for name, weight in weights.items() if weight.is_meta]
+    if missing:
+        raise WeightsError(
+            f"{source} is not a complete {model_class.__name__}: it lacks {len(missing)} of {len(weights)} weights, "
+            f"such as {missing[0]}; give a pipeline of its own family in model.config"
+        )
+    advice = f"{model_class.__name__} has no such weights, so check that model.config is the pipeline of this model"
+    warn_unused(_find_unused(path, names, component), source, advice)
+    return component
+
+
+def _read_component(path: str, component_name: str) -> dict[str, torch.Tensor]:
+    """Read the tensors of the VAE or the denoiser. Those with no known prefix count as the denoiser's."""
+    checkpoint = load_single_file_checkpoint(path)
+    names = [name for name in checkpoint if name not in SCHEDULE_MARKERS and not TRAINING_STATE.fullmatch(name)]
+    if component_name != "vae":
+        names = [name for name in names if not name.startswith(VAE_PREFIXES + TEXT_ENCODER_PREFIXES)]
+    elif any(name.startswith(VAE_PREFIXES) for name in names):  # a file with only a VAE has no prefix
+        names = [name for name in names if name.startswith(VAE_PREFIXES)]
+    return {name: checkpoint[name] for name in names}
+
+
+def apply_weight_scales(state_dict: dict[str, torch.Tensor], dtype: torch.dtype, source: str) -> None:
+    """Multiply the weights of an "fp8 scaled" file by their scales, and remove the scales.
+
+    Args:
+        state_dict: the tensors of the file. It is changed in place, so that only one weight at a time is in fp32.
+        dtype: the dtype of the scaled weights.
+        source: the setting and the file, for error messages.
+
+    Raises:
+        WeightsError: a scaled weight is stored as integers (NVFP4, int8), or has more than one scale (MXFP8).
+    """
+    for name in list(state_dict):
+        layer = name.rpartition(".")[0]
+        weight_name = f"{layer}.weight"
+        if name.endswith(FP8_METADATA_SUFFIXES):
+            del state_dict[name]
+        elif name.endswith(WEIGHT_SCALE_SUFFIXES) and weight_name in state_dict:
+            scale = state_dict.pop(name)
+            weight = state_dict[weight_name]
+            if not weight.is_floating_point() or scale.numel() != 1:
+                raise WeightsError(
+                    f"{source} is quantized in an unsupported format: {layer} has {weight.dtype} weights with "
+                    f"{scale.numel()} scales; give a file in 16 bits, or in fp8 with one scale for each layer"
+                )
+            state_dict[weight_name] = (weight.float() * scale.item()).to(dtype)
+
+
+@torch.inference_mode(False)
+@torch.enable_grad()
+def _find_unused(path: str, names: list[str], component: ModelMixin) -> list[str]:
+    """Return the names of the tensors of a file that no weight of the loaded model is made from.
+
+    diffusers' converters rename, split and join tensors, and drop unknown ones without a warning. So the conversion is
+    repeated on the meta device, where autograd shows which of its inputs reach the model.
+    """
+    loaded_names = {name for name, _ in (*component.named_parameters(), *component.named_buffers())}
+    if loaded_names >= set(names):  # the file has diffusers' names, and was not converted
+        return []
+    class_name = next(
+        base.__name__ for base in type(component).__mro__ if base.__name__ in SINGLE_FILE_LOADABLE_CLASSES
+    )
+    convert = SINGLE_FILE_LOADABLE_CLASSES[class_name]["checkpoint_mapping_fn"]
+    meta_tensors = read_shapes(Path(path))
+    inputs = {name: meta_tensors[name].requires_grad_() for name in names}
+    with suppress_lora_warnings():
+        converted = convert(checkpoint=dict(inputs), config=component.config)
+    outputs = [tensor for name, tensor in converted.items() if name in loaded_names and tensor.requires_grad]
+    output_gradients = [output.detach() for output in outputs]  # only their shapes matter
+    gradients = torch.autograd.grad(outputs, list(inputs.values()), output_gradients, allow_unused=True)
+    return [name for name, gradient in zip(names, gradients, strict=True) if gradient is None]
+
+
+def warn_unused(names: Collection[str], source: str, advice: str) -> None:
+    """Warn about the tensors of a checkpoint that are not loaded, if there are any.
+
+    Args:
+        names: the names of the tensors.
+        source: the setting and the file.
+        advice: why they are not loaded, and what to do.
+    """
+    if names:
+        listed = truncate(", ".join(sorted(names)), 200)
+        logger.warning("%s: %d of its tensors are not used (%s); %s", source, len(names), listed, advice)

@@ -1,0 +1,96 @@
+"""Sampling and training use the noise schedule and the timesteps that the model was made for."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import (
+    DDIMScheduler,
+    EDMDPMSolverMultistepScheduler,
+    EulerDiscreteScheduler,
+    FlowMatchEulerDiscreteScheduler,
+)
+
+from raftdiff.assembly.build import build_policy, build_sampler
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.types import TrainingNoise
+from support import tiny_models
+from support.families import PROMPTS, make_pipeline, make_policy
+
+
+def test_edm_model_samples_but_is_not_trained():
+    pipeline = tiny_models.stable_diffusion_xl(EDMDPMSolverMultistepScheduler())
+    config = RunConfig(sampling={"num_inference_steps": 3})
+    [sample] = build_sampler(config, pipeline).sample(PROMPTS[:1], [0])
+    assert sample.latents.isfinite().all()
+    with pytest.raises(ConfigError, match=r"EDMDPMSolverMultistepScheduler.*model\.path"):
+        build_policy(config, pipeline)
+
+
+def test_continuous_timesteps_are_rejected():
+    scheduler = EulerDiscreteScheduler(prediction_type="v_prediction", timestep_type="continuous")
+    with pytest.raises(ConfigError, match=r"samples at timesteps from 1\.\d+ to -1\.\d+"):
+        build_policy(RunConfig(), tiny_models.stable_diffusion_xl(scheduler))
+
+
+def test_rising_timesteps_are_rejected():
+    pipeline = make_pipeline("sd3")
+    pipeline.scheduler = FlowMatchEulerDiscreteScheduler(invert_sigmas=True)  # as in Mochi
+    with pytest.raises(ConfigError, match="samples at timesteps from 0 to 999"):
+        build_policy(RunConfig(), pipeline)
+
+
+def test_pure_noise_at_a_low_timestep_gives_a_warning(caplog):
+    build_sampler(RunConfig(sampling={"num_inference_steps": 1}), make_pipeline("sdxl"))
+    assert "pure noise at timestep 1 of 1000" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("original", "replacement", "reason"),
+    [
+        (EDMDPMSolverMultistepScheduler(), "DDIMScheduler", "EDM"),
+        (DDIMScheduler(), "EDMEulerScheduler", "EDM"),
+        (DDIMScheduler(prediction_type="v_prediction", rescale_betas_zero_snr=True), "HeunDiscreteScheduler", "SNR"),
+    ],
+)
+def test_scheduler_of_another_noise_schedule_is_rejected(original: Any, replacement: str, reason: str):
+    with pytest.raises(ConfigError, match=rf"model\.scheduler: {replacement} .*{reason}"):
+        build_sampler(RunConfig(model={"scheduler": replacement}), tiny_models.stable_diffusion_xl(original))
+
+
+def test_scheduler_folder_that_changes_the_prediction_type_gives_a_warning(tmp_path: Path, caplog):
+    tiny_models.betas("epsilon").save_pretrained(tmp_path)
+    build_sampler(RunConfig(model={"scheduler": str(tmp_path)}), make_pipeline("sd-v"))
+    assert "from v_prediction to epsilon" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("family", "sampling"), [("sdxl-turbo", {}), ("sdxl-turbo", {"num_inference_steps": 4}), ("lcm", {})]
+)
+def test_distilled_model_rejects_the_default_sampling_settings(family: str, sampling: dict[str, int]):
+    with pytest.raises(ConfigError, match=r"distilled.*sampling\.num_inference_steps.*sampling\.guidance_scale"):
+        build_policy(RunConfig(sampling=sampling), make_pipeline(family))
+
+
+@pytest.mark.parametrize(("steps", "scale", "warns"), [(4, 1.0, False), (30, 1.0, True), (4, 5.0, True)])
+def test_distilled_model_warns_about_the_settings_of_a_base_model(caplog, steps: int, scale: float, warns: bool):
+    config = RunConfig(sampling={"num_inference_steps": steps, "guidance_scale": scale})
+    build_sampler(config, make_pipeline("sdxl-turbo"))
+    assert ("distilled" in caplog.text) == warns
+
+
+# FLUX has mu = 0.5 + 0.65 (tokens - 256) / 3840: 0.4594 for 16 tokens and 0.5 for 256. The median is s / (1 + s), with
+# s = exp(mu), or s = mu for a linear shift.
+@pytest.mark.parametrize(("shift_type", "medians"), [("exponential", (0.6129, 0.6225)), ("linear", (0.3148, 0.3333))])
+def test_logit_normal_timesteps_have_the_shift_of_each_image_size(shift_type: str, medians: tuple[float, float]):
+    scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True, shift=3.0, time_shift_type=shift_type)
+    policy = make_policy("flux", tiny_models.flux(scheduler), timesteps="logit-normal")
+    for side, median in zip((16, 64), medians, strict=True):
+        with policy.use_size((side, side)):
+            [sample] = policy.sample(PROMPTS[:1], [0])
+        noise = TrainingNoise(eps=sample.latents[None], quantile_B=torch.tensor([0.5]), dropped_B=torch.tensor([False]))
+        assert policy.denoise([sample], noise).time_B.item() == pytest.approx(median, abs=1e-4)

@@ -15,9 +15,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
 from typing import NoReturn
+from weakref import WeakKeyDictionary
 
 OPT_IN_VARIABLES = ("USE_HUB_KERNELS", "DIFFUSERS_TRUST_REMOTE_KERNELS")
 TRUE_VALUES = ("1", "true", "y", "yes", "on")
+
+_unrelated_modules: WeakKeyDictionary[ModuleType, int] = WeakKeyDictionary()
+"""The modules without a reference to `get_kernel`, with the number of their globals when they were searched."""
 
 
 @contextmanager
@@ -61,6 +65,12 @@ def _replace_in_modules(old: object, new: object) -> None:
             continue
         # vars() would make a lazily imported module load.
         namespace = object.__getattribute__(module, "__dict__")
-        for name, value in list(namespace.items()):
-            if value is old:
-                namespace[name] = new
+        # Searching all globals of all libraries takes a tenth of a second, so skip modules that have no new ones.
+        num_globals = len(namespace)
+        if _unrelated_modules.get(module) == num_globals:
+            continue
+        names = [name for name, value in namespace.copy().items() if value is old]
+        for name in names:
+            namespace[name] = new
+        if not names:
+            _unrelated_modules[module] = num_globals

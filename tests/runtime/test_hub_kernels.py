@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from types import ModuleType
 
 import pytest
 
-from raftdiff.runtime.hub_kernels import OPT_IN_VARIABLES
+from raftdiff.runtime.hub_kernels import OPT_IN_VARIABLES, block_hub_kernels
 from support.align import align
 from support.cli import run_cli
 from support.tiny_runs import PROMPTS, redness, tiny_pipeline
@@ -77,6 +78,19 @@ def test_user_can_opt_in(tmp_path, requests, monkeypatch, variable):
     monkeypatch.setenv(variable, "true")
     align_with_kernelizing_reward(tmp_path)
     assert requests
+
+
+@pytest.mark.usefixtures("requests")
+def test_reference_imported_between_two_calls_is_blocked(monkeypatch):
+    library = ModuleType("library")
+    monkeypatch.setitem(sys.modules, "library", library)
+    with block_hub_kernels():
+        pass
+    library.load_kernel = kernels.get_kernel
+
+    with block_hub_kernels(), pytest.raises(FileNotFoundError, match="USE_HUB_KERNELS"):
+        library.load_kernel("kernels-community/activation", version=1)
+    assert library.load_kernel is kernels.get_kernel
 
 
 def test_command_rejects_kernel_named_by_model_config(tmp_path, requests):

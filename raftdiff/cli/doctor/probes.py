@@ -15,6 +15,7 @@ from typing import Any
 
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.startup import freeze_imported_objects
 from raftdiff.runtime.xformers_setup import prepare_xformers
 
 PACKAGES = (
@@ -56,6 +57,7 @@ def get_import_name(package: str) -> str:
     return package.removesuffix("-torch").replace("-", "_")
 
 
+@freeze_imported_objects()
 @block_hub_kernels()
 def _main(names: Sequence[str]) -> None:
     """Print one line of JSON for each package. Anything that the packages print goes to standard error."""

@@ -26,7 +26,7 @@ def check_scenario(name: str, *, scratch: Path, gpu: str, verbose: bool) -> bool
     try:
         measurements = run_scenario(name, runner)
     except CommandError as error:
-        print(f"FAILED {name}: {error}", flush=True)
+        print(f"FAILED {name}:\n{error}", flush=True)
         return False
 
     problems = find_problems(measurements)

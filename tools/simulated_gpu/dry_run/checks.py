@@ -30,11 +30,11 @@ def run_scenario(name: str, runner: Runner) -> list[Measurement]:
     run_folder = f"runs/{name}"
     export_options = ["--dtype=fp16"] if name in WITHOUT_KOHYA_FORMAT else ["--format=kohya"]
     options = shorten(load_preset(name), runner.folder)
-    return [
-        runner.run("train", "--preset", name, "--rounds=2", "--training.steps=1", *options),
-        runner.run("resume", run_folder, "--rounds=3"),
-        runner.run("export", run_folder, *export_options),
-    ]
+    return runner.run(
+        ["train", "--preset", name, "--rounds=2", "--training.steps=1", *options],
+        ["resume", run_folder, "--rounds=3"],
+        ["export", run_folder, *export_options],
+    )
 
 
 def _run_readme_example(runner: Runner) -> list[Measurement]:
@@ -45,7 +45,7 @@ def _run_readme_example(runner: Runner) -> list[Measurement]:
     shell_commands, python_code = example.groups()
     subprocess.run(["sh", "-c", shell_commands], cwd=runner.folder, check=True)
     (runner.folder / "example.py").write_text(python_code, encoding="utf-8")
-    return [runner.run("example.py"), runner.run("plan", "runs/align/config.yaml")]
+    return runner.run(["example.py"], ["plan", "runs/align/config.yaml"])
 
 
 def overall_peak(measurements: Sequence[Measurement]) -> Usage:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from PIL import Image
 
@@ -70,45 +73,45 @@ class Runner:
         """The file with the output of all commands."""
         return self.folder / "output.txt"
 
-    def run(self, *command: str) -> Measurement:
-        """Run a command of raftdiff, or a Python script.
+    def run(self, *commands: Sequence[str]) -> list[Measurement]:
+        """Run commands of raftdiff or Python scripts, one after the other.
 
         Raises:
-            CommandError: The command failed.
+            CommandError: A command failed.
         """
         machine = Machine(gpu_count=1, gpu_memory_gib=find_gpu(self.gpu).memory / 1e9)
         environment = {name: value for name, value in build_environment(machine).items() if not name.startswith("HF_")}
         environment |= {"HF_HOME": str(self.hf_home), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
-        result_path = self.folder / "usage.json"
-        result_path.unlink(missing_ok=True)
+        results_path = self.folder / "usage.jsonl"
+        results_path.write_text("")
         process = subprocess.run(
-            [sys.executable, "-m", f"{__package__}.worker", self.gpu, result_path, *command],
+            [sys.executable, "-m", f"{__package__}.launcher", self.gpu, results_path, *map(shlex.join, commands)],
             cwd=self.folder,
             env=environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         )
-        with self.log_path.open("a", encoding="utf-8") as log:
-            log.write(f"$ {' '.join(command)}\n{process.stdout}\n")
-        result = json.loads(result_path.read_text(encoding="utf-8")) if result_path.exists() else {}
+        self.log_path.write_text(process.stdout, encoding="utf-8")
+        results = [json.loads(line) for line in results_path.read_text(encoding="utf-8").splitlines()]
         if process.returncode:
-            last_lines = "\n".join(process.stdout.splitlines()[-25:])
-            planned_too_large = bool(result.get("planned")) and result["planned"]["gpu"] > find_gpu(self.gpu).memory
+            failed = next((result for result in results if result["exit_code"]), {})  # a crash leaves no result
+            planned_too_large = bool(failed.get("planned")) and failed["planned"]["gpu"] > find_gpu(self.gpu).memory
             raise CommandError(
-                f"`{' '.join(command)}` ended with code {process.returncode}:\n{last_lines}",
-                is_out_of_memory=planned_too_large or bool(result.get("num_out_of_memory")),
+                "\n".join(process.stdout.splitlines()[-25:]),
+                is_out_of_memory=planned_too_large or bool(failed.get("num_out_of_memory")),
             )
+        return [_to_measurement(result, machine) for result in results]
 
-        overhead = round(machine.overhead_gb * 1e9)
-        return Measurement(
-            peaks={
-                stage: Usage(gpu=peak["gpu"] + overhead, host=peak["host"]) for stage, peak in result["peaks"].items()
-            },
-            after_training=[Usage(**usage) for usage in result["after_training"]],
-            planned=result["planned"] and Usage(**result["planned"]),
-            num_out_of_memory=result["num_out_of_memory"],
-        )
+
+def _to_measurement(result: dict[str, Any], machine: Machine) -> Measurement:
+    overhead = round(machine.overhead_gb * 1e9)
+    return Measurement(
+        peaks={stage: Usage(gpu=peak["gpu"] + overhead, host=peak["host"]) for stage, peak in result["peaks"].items()},
+        after_training=[Usage(**usage) for usage in result["after_training"]],
+        planned=result["planned"] and Usage(**result["planned"]),
+        num_out_of_memory=result["num_out_of_memory"],
+    )
 
 
 def large_presets() -> list[str]:

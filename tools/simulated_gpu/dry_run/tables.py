@@ -45,7 +45,7 @@ def train_briefly(config: RunConfig, gpu: str, scratch: Path) -> Measurement | N
     runner = Runner(folder=Path(mkdtemp(dir=scratch)), hf_home=scratch, gpu=gpu)
     (runner.folder / "run.yaml").write_text(dump_config(config), encoding="utf-8")
     try:
-        return runner.run("train", "run.yaml", *shorten(config, runner.folder), *TWO_STEPS)
+        return runner.run(["train", "run.yaml", *shorten(config, runner.folder), *TWO_STEPS])[0]
     except CommandError as error:
         if not error.is_out_of_memory:
             raise

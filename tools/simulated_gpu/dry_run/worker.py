@@ -1,9 +1,4 @@
-"""Run one command of raftdiff, or one script, with shape-only kernels, and write what memory it took.
-
-    python -m tools.simulated_gpu.dry_run.worker GPU RESULT.json (SCRIPT.py | ARGUMENTS OF RAFTDIFF...)
-
-It is started in the environment of a simulated GPU.
-"""
+"""Run one command of raftdiff, or one script, with shape-only kernels, and write what memory it took."""
 
 from __future__ import annotations
 
@@ -17,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
 from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 from unittest import mock
 
 import torch
@@ -61,8 +56,6 @@ def skip_values(tracker: UsageTracker) -> None:
     NetworkInterceptor(lambda: tracker.stage).install()
     for target in WEIGHT_FUNCTIONS:
         wrap_in_context(target, shape_kernels.skip_weight_values)
-    # SDXL's watermarker still converts each image, but embedding the mark would take half the time of the dry run.
-    mock.patch("imwatermark.WatermarkEncoder.encode", new=lambda self, image, method: image).start()
     # An exported LoRA is still reloaded and run, but its outputs cannot be compared with those of the trained one.
     wrap_in_context("raftdiff.pipelines.lora.lora:Lora.check", shape_kernels.skip_arithmetic)
     mock.patch("raftdiff.pipelines.lora.lora._relative_error", new=lambda *_: 0.0).start()
@@ -107,10 +100,11 @@ def record_plans(gpu_name: str) -> list[Usage]:
     return planned
 
 
-def main() -> int:
-    gpu_name, result_path, *command = sys.argv[1:]
+def measure_command(command: list[str], gpu_name: str, results_path: Path) -> NoReturn:
+    """Run a command, append its memory usage to a file of JSON lines, and exit with its code."""
     tracker = UsageTracker()
     skip_values(tracker)
+    mock.patch("imwatermark.WatermarkEncoder.encode", side_effect=AssertionError("an image was watermarked")).start()
     after_training = track_stages(tracker)
     planned = record_plans(gpu_name)
 
@@ -122,14 +116,12 @@ def main() -> int:
 
     tracker.record_peaks()
     result = {
+        "exit_code": exit_code,
         "peaks": {stage: asdict(usage) for stage, usage in tracker.peaks.items()},
         "after_training": [asdict(usage) for usage in after_training],
         "planned": asdict(planned[-1]) if planned else None,
         "num_out_of_memory": torch.cuda.memory_stats().get("num_ooms", 0),
     }
-    Path(result_path).write_text(json.dumps(result))
-    return exit_code
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    with results_path.open("a", encoding="utf-8") as results:
+        print(json.dumps(result), file=results)
+    sys.exit(exit_code)

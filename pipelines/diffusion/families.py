@@ -63,10 +63,8 @@ class Family:
     """Whether the pipeline also generates from text alone, although it has an `image` argument."""
     attention_modules: tuple[str, ...] = ATTENTION_MODULES
     """The name suffixes of the layers that `adapter.targets: attention` stands for."""
-    kohya_format: Literal["unet", "transformer"] | None = None
-    """The layout of a LoRA for ComfyUI and the web UIs (see `lora/names.py`), or None if there is none."""
-    kohya_text_encoders: Mapping[str, str] = field(default_factory=dict)
-    """kohya's name of each text encoder, in the `unet` layout."""
+    kohya_format: Literal["sd", "sdxl", "sd3", "flux", "flux2", "qwen-image", "z-image"] | None = None
+    """The model that ComfyUI and the web UIs know this one as (see `lora/kohya.py`), or None if there is no export."""
 
     # The remaining fields are detected, unless a row sets them.
     call_kwargs: Mapping[str, object] = field(default_factory=dict)
@@ -84,17 +82,18 @@ class Family:
 
 
 FAMILIES: dict[str, dict[str, Any]] = {
-    "StableDiffusionPipeline": {"kohya_format": "unet", "kohya_text_encoders": {"text_encoder": "te"}},
-    "StableDiffusionXLPipeline": {
-        "kohya_format": "unet",
-        "kohya_text_encoders": {"text_encoder": "te1", "text_encoder_2": "te2"},
-    },
-    "StableDiffusion3Pipeline": {"kohya_format": "transformer"},
-    "FluxPipeline": {"kohya_format": "transformer"},
+    "StableDiffusionPipeline": {"kohya_format": "sd"},
+    "StableDiffusionXLPipeline": {"kohya_format": "sdxl"},
+    "StableDiffusion3Pipeline": {"kohya_format": "sd3"},
+    "FluxPipeline": {"kohya_format": "flux"},
+    "QwenImagePipeline": {"kohya_format": "qwen-image"},
+    "QwenImageEditPipeline": {"kohya_format": "qwen-image"},
+    "QwenImageEditPlusPipeline": {"kohya_format": "qwen-image"},
+    "ZImagePipeline": {"kohya_format": "z-image"},
     # `AutoPipelineForText2Image` lists these too, but its mapping imports every pipeline and fails if any import fails.
-    "Flux2Pipeline": {"is_image_optional": True},
-    "Flux2KleinPipeline": {"is_image_optional": True},
-    "FluxKontextPipeline": {"is_image_optional": True},
+    "Flux2Pipeline": {"is_image_optional": True, "kohya_format": "flux2"},
+    "Flux2KleinPipeline": {"is_image_optional": True, "kohya_format": "flux2"},
+    "FluxKontextPipeline": {"is_image_optional": True, "kohya_format": "flux"},
     "GlmImagePipeline": {"is_image_optional": True},
     "HeliosPipeline": {"is_image_optional": True},
     "HeliosPyramidPipeline": {"is_image_optional": True},

@@ -9,19 +9,16 @@ from pathlib import Path
 import torch
 from diffusers import DiffusionPipeline
 from diffusers.utils.torch_utils import unwrap_module
-from peft import inject_adapter_in_model
 from peft.tuners.lora import LoraLayer
-from peft.utils import set_peft_model_state_dict
 from transformers.pytorch_utils import Conv1D
 
-from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import list_modules
 
-from .files import get_quantized_format, suppress_lora_warnings
-from .lora import ADAPTER_NAME, build_lora_config, list_adapters, list_lora_layers, remove_adapters
+from .files import get_quantized_format
+from .lora import ADAPTER_NAME, inject_frozen_lora, list_adapters, list_lora_layers, remove_adapters
 from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, group_by_component, list_layer_names
 from .read import read_lora
 
@@ -86,18 +83,7 @@ def attach_lora(
     Raises:
         WeightsError: the LoRA is missing, corrupt, or made for another model. The pipeline is left unchanged.
     """
-    weights = read_lora(path, pipeline, overrides)
-    for component, state in group_by_component(weights).items():
-        module = getattr(pipeline, component)
-        is_dora = any(key.endswith(MAGNITUDE) for key in state)
-        adapter = AdapterConfig(method="dora" if is_dora else "lora")
-        config = build_lora_config(module, adapter, state, attention=(), task_type=None)
-        config.inference_mode = True  # freezes its weights
-        with suppress_lora_warnings():
-            inject_adapter_in_model(config, module, name, low_cpu_mem_usage=True, state_dict=state)
-            set_peft_model_state_dict(module, state, name, low_cpu_mem_usage=True)
-        _compat.mark_adapters_loaded(module)
-        _compat.reapply_group_offloading(module)
+    inject_frozen_lora(pipeline, read_lora(path, pipeline, overrides), name)
 
 
 @torch.no_grad()

@@ -18,6 +18,8 @@ from raftdiff.core.errors import WeightsError
 from raftdiff.storage.files import find_corruption
 
 METADATA_PREFIX = "raftdiff."  # of our keys in the header of a safetensors file
+MODELSPEC_PREFIX = "modelspec."  # of the keys that the model libraries of ComfyUI and other programs display
+TRAINING_SCALES_KEY = f"{METADATA_PREFIX}training_scales"  # JSON: the scale that B includes, by the rank of its layer
 NUM_HASHED_VALUES = 16  # of each weight of a base model
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import json
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -32,6 +33,8 @@ from raftdiff.runtime.sharding import is_sharded, swap_parameters
 from .adapter import Adapter
 from .files import (
     METADATA_PREFIX,
+    MODELSPEC_PREFIX,
+    TRAINING_SCALES_KEY,
     get_base_format,
     get_quantized_format,
     hash_lora_weights,
@@ -41,8 +44,20 @@ from .files import (
     write_safetensors,
 )
 from .gradients import check_lora_gradients
-from .names import BIAS, LORA_A, LORA_B, PEFT_PREFIX, convert_to_kohya, get_layer_name, group_by_component
-from .read import read_initial_lora
+from .kohya import build_kohya_header, convert_to_kohya
+from .names import (
+    ALPHA,
+    BIAS,
+    DORA_SCALE,
+    LORA_A,
+    LORA_B,
+    MAGNITUDE,
+    PEFT_PREFIX,
+    add_clip_prefix,
+    get_layer_name,
+    group_by_component,
+)
+from .read import read_initial_lora, read_lora
 from .targets import ENCODER_ATTENTION_MODULES, find_target_modules
 
 ADAPTER_NAME = "raftdiff"
@@ -270,35 +285,51 @@ class Lora(Adapter):
     # -- saving ---------------------------------------------------------------------------------------------------
 
     def save(self, path: Path, metadata: Mapping[str, str], *, format: LoraFormat, dtype: torch.dtype) -> list[str]:
-        """Save the LoRA in the format of kohya, diffusers or peft. See `Adapter.save`."""
-        state = {name: tensor.detach().cpu().contiguous() for name, tensor in self.state().items()}
-        entries = {**self.base_metadata, **metadata}
-        header = {f"{METADATA_PREFIX}{key}": value for key, value in entries.items()}
+        """Save the LoRA in the format of kohya, diffusers or peft. See `Adapter.save`.
+
+        B is saved multiplied by the scale, with an alpha equal to the rank, because ComfyUI and the web UIs read alpha
+        neither from diffusers' header nor from peft's config.
+        """
+        scales = self._get_scales()
+        state = {}
+        for name, tensor in self.state().items():
+            tensor = tensor.detach().cpu().contiguous()
+            state[name] = tensor * scales[get_layer_name(name)] if name.endswith((LORA_B, BIAS)) else tensor
+        header = self._build_header(metadata)
         if format == "kohya":
-            if self.config.use_dora:
-                raise ConfigError(
-                    "there is no kohya format for adapter.method: dora, which diffusers would load as a LoRA"
-                )
-            kohya_state, skipped_layers = convert_to_kohya(type(self.pipeline), state, self._get_scales())
-            write_safetensors(path, _cast_state(kohya_state, dtype), {"format": "pt", **header})
+            kohya_state, skipped_layers = convert_to_kohya(self.pipeline, state)
+            defaults = build_kohya_header(
+                self.pipeline, title=path.stem, rank=self.config.r, is_dora=self.config.use_dora
+            )
+            write_safetensors(path, _cast_state(kohya_state, dtype), defaults | header)
             return skipped_layers
         if supports_diffusers_lora(self.pipeline, self.denoiser):
+            state = {add_clip_prefix(name): tensor for name, tensor in state.items()}
             kwargs: Kwargs = {}
             for component, weights in group_by_component(_cast_state(state, dtype)).items():
                 kwargs[f"{component}_lora_layers"] = weights
-                kwargs[f"{component}_lora_adapter_metadata"] = _sort_target_modules(self.configs[component]).to_dict()
+                kwargs[f"{component}_lora_adapter_metadata"] = _build_saved_config(self.configs[component]).to_dict()
             self.pipeline.save_lora_weights(path, **kwargs)
             for file in list_weight_files(path):  # add our entries to the header
                 write_safetensors(file, load_file(file), read_header(file) | header)
         else:
-            config = _sort_target_modules(self.config)
+            config = _build_saved_config(self.config)
             config.base_model_name_or_path = metadata.get("base_model")
             config.save_pretrained(str(path))
             weights = group_by_component(state)[self.name]
             peft_state = {PEFT_PREFIX + name: tensor for name, tensor in weights.items()}
             file = path / SAFETENSORS_WEIGHTS_NAME
-            write_safetensors(file, _cast_state(peft_state, dtype), {"format": "pt", **header})
+            write_safetensors(file, _cast_state(peft_state, dtype), header)
         return []
+
+    def _build_header(self, metadata: Mapping[str, str]) -> dict[str, str]:
+        """Return the header entries that all formats have."""
+        scale_by_rank = {layer.r[ADAPTER_NAME]: layer.scaling[ADAPTER_NAME] for _, layer in self._list_layers()}
+        header = {"format": "pt", TRAINING_SCALES_KEY: json.dumps(scale_by_rank)}
+        for key, value in {**self.base_metadata, **metadata}.items():
+            prefix = "" if key.startswith(MODELSPEC_PREFIX) else METADATA_PREFIX
+            header[prefix + key] = value
+        return header
 
     # -- verifying a saved LoRA -----------------------------------------------------------------------------------
 
@@ -307,7 +338,7 @@ class Lora(Adapter):
         """Load the saved LoRA as a second adapter, compare it with the trained one, and remove it. See `Adapter.check`.
 
         The delta weights of the layers are compared first, then the model's outputs. For the outputs, the trained
-        weights are rounded as saving and loading have rounded the others. Otherwise, in 16 bits, the outputs for rare
+        weights are scaled and rounded as the saved ones were. Otherwise, in 16 bits, the outputs for rare
         inputs differ by 15%.
 
         The outputs are not compared, and `draw` is not called, if layers are missing from the file, or if the denoiser
@@ -324,17 +355,31 @@ class Lora(Adapter):
                     return
                 reloaded_output = draw()
                 rounded = []
-                for module in self.modules.values():
-                    rounded.extend(_round_like_reloaded(module, saved_dtype))
+                for _, layer in self._list_layers():
+                    rounded.extend(_round_like_reloaded(layer, saved_dtype))
             parameters, rounded_values = zip(*rounded, strict=True)
-            with swap_parameters(parameters, rounded_values):
+            with swap_parameters(parameters, rounded_values), self._disable_scaling():
                 error = _relative_error(reloaded_output, draw())
                 if not error <= rtol:  # also if it is NaN
                     raise WeightsError(f"its outputs differ by {error:.1%}")
 
+    @contextmanager
+    def _disable_scaling(self) -> Iterator[None]:
+        """Context manager that sets the scale of each layer to 1."""
+        scales = self._get_scales()
+        for _, layer in self._list_layers():
+            layer.scaling[ADAPTER_NAME] = 1.0
+        try:
+            yield
+        finally:
+            for name, layer in self._list_layers():
+                layer.scaling[ADAPTER_NAME] = scales[name]
+
     def _load_saved(self, path: Path) -> None:
-        """Load a saved LoRA as a user would: with the pipeline's `load_lora_weights`, or else with peft."""
-        if supports_diffusers_lora(self.pipeline, self.denoiser):
+        """Load a saved folder as a user would, with diffusers or else with peft, and a kohya file with `read_lora`."""
+        if path.is_file():  # diffusers drops `dora_scale`, and rejects FLUX.2's mix of names
+            inject_frozen_lora(self.pipeline, read_lora(path, self.pipeline), RELOADED_ADAPTER_NAME)
+        elif supports_diffusers_lora(self.pipeline, self.denoiser):
             file = list_weight_files(path)[0]
             self.pipeline.load_lora_weights(
                 str(file.parent), weight_name=file.name, adapter_name=RELOADED_ADAPTER_NAME, use_safetensors=True
@@ -369,6 +414,27 @@ class Lora(Adapter):
             for parameter, data in backups:  # loading in diffusers casts the LoRA of text encoders to 16 bits
                 parameter.data = data
                 parameter.requires_grad_()
+
+
+def inject_frozen_lora(pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], name: str) -> None:
+    """Add a frozen adapter to a pipeline, in addition to any existing ones, and activate it.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
+        weights: the adapter's weights, from `read_lora`.
+        name: the name of the new adapter.
+    """
+    for component, state in group_by_component(weights).items():
+        module = getattr(pipeline, component)
+        is_dora = any(key.endswith(MAGNITUDE) for key in state)
+        adapter = AdapterConfig(method="dora" if is_dora else "lora")
+        config = build_lora_config(module, adapter, state, attention=(), task_type=None)
+        config.inference_mode = True  # freezes its weights
+        with suppress_lora_warnings():
+            inject_adapter_in_model(config, module, name, low_cpu_mem_usage=True, state_dict=state)
+            set_peft_model_state_dict(module, state, name, low_cpu_mem_usage=True)
+        _compat.mark_adapters_loaded(module)
+        _compat.reapply_group_offloading(module)
 
 
 def supports_diffusers_lora(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> bool:
@@ -518,29 +584,36 @@ def _reloaded_layer_matches(layer: LoraLayer, rtol: float) -> bool:
     return _relative_error(reloaded_delta, trained_delta) <= rtol
 
 
-def _round_like_reloaded(
-    module: torch.nn.Module, saved_dtype: torch.dtype
-) -> list[tuple[torch.nn.Parameter, torch.Tensor]]:
-    """Return each trained parameter with its value cast to `saved_dtype`, then to the dtype of its reloaded copy."""
-    parameters = dict(module.named_parameters())
+def _round_like_reloaded(layer: LoraLayer, saved_dtype: torch.dtype) -> list[tuple[torch.nn.Parameter, torch.Tensor]]:
+    """Return each trained parameter with its value as it is saved, cast to the dtype of its reloaded copy."""
+    parameters = dict(layer.named_parameters())
     rounded = []
     for name, parameter in parameters.items():
         reloaded = parameters[name.replace(f".{ADAPTER_NAME}", f".{RELOADED_ADAPTER_NAME}")]
-        if reloaded is not parameter:
-            rounded.append((parameter, parameter.detach().to(saved_dtype).to(reloaded.dtype)))
+        if reloaded is parameter:
+            continue
+        value = parameter.detach()
+        if name.startswith("lora_B."):
+            value = value * layer.scaling[ADAPTER_NAME]
+        if not name.startswith("lora_magnitude_vector."):
+            value = value.to(saved_dtype)
+        rounded.append((parameter, value.to(reloaded.dtype)))
     return rounded
 
 
-def _sort_target_modules(config: LoraConfig) -> LoraConfig:
-    """Return a copy of the config with sorted target modules: the order of a set changes from run to run."""
-    sorted_config = copy.copy(config)
-    sorted_config.target_modules = sorted(config.target_modules)
-    return sorted_config
+def _build_saved_config(config: LoraConfig) -> LoraConfig:
+    """Return a copy of the config in which each layer has the scale 1."""
+    saved_config = copy.copy(config)
+    saved_config.lora_alpha = config.r
+    saved_config.alpha_pattern = dict(config.rank_pattern)
+    saved_config.target_modules = sorted(config.target_modules)  # the order of a set changes from run to run
+    return saved_config
 
 
 def _cast_state(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
-    """Cast all tensors except kohya's alphas."""
-    return {name: tensor if name.endswith(".alpha") else tensor.to(dtype) for name, tensor in state.items()}
+    """Cast all tensors except alphas and DoRA magnitudes, whose rounding would rescale the base weights too."""
+    exact_suffixes = (ALPHA, MAGNITUDE, DORA_SCALE)
+    return {name: tensor if name.endswith(exact_suffixes) else tensor.to(dtype) for name, tensor in state.items()}
 
 
 def _relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:

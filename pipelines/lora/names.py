@@ -10,14 +10,16 @@ from diffusers import DiffusionPipeline
 from peft.tuners.lora import LoraLayer
 from transformers.pytorch_utils import Conv1D
 
-from raftdiff.core.errors import ConfigError
-from raftdiff.pipelines.diffusion.families import FAMILIES, get_family
+from .original_names import get_original_names
 
 # peft's suffixes after the name of a layer
 LORA_A = ".lora_A.weight"
 LORA_B = ".lora_B.weight"
 BIAS = ".lora_B.bias"
 MAGNITUDE = ".lora_magnitude_vector"
+# kohya's suffixes
+ALPHA = ".alpha"
+DORA_SCALE = ".dora_scale"
 
 PEFT_PREFIX = "base_model.model."  # of the keys in peft's files
 PEFT_SUFFIXES = {
@@ -48,9 +50,8 @@ def to_peft_name(key: str) -> str | None:
         A name such as `<layer>.lora_A.weight`, or None if the tensor is not a LoRA weight. The layer keeps the name
         that it has in the file, which depends on the program that wrote it.
     """
-    layer, _, suffix = key.rpartition(".")
-    if suffix == "dora_scale":
-        return layer + MAGNITUDE
+    if key.endswith(DORA_SCALE):
+        return key.removesuffix(DORA_SCALE) + MAGNITUDE
     match = WEIGHT_PATTERN.fullmatch(ADAPTER_PATTERN.sub("", key))
     if match is None or match["suffix"] not in PEFT_SUFFIXES:
         return None
@@ -75,6 +76,18 @@ def list_layer_names(names: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(get_layer_name(name) for name in names))
 
 
+def add_clip_prefix(name: str) -> str:
+    """Insert `text_model.` into the name of a CLIP layer: transformers 5 has dropped it, but other programs need it.
+
+    Args:
+        name: `<component>.<name>` of any layer or weight.
+
+    Returns:
+        The name as in published CLIP checkpoints. Other names are unchanged.
+    """
+    return re.sub(r"^(text_encoder(?:_2)?)\.(?=encoder\.layers\.)", r"\1.text_model.", name)
+
+
 def group_by_component(weights: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
     """Group weights by the pipeline component that they belong to.
 
@@ -94,7 +107,8 @@ def group_by_component(weights: Mapping[str, torch.Tensor]) -> dict[str, dict[st
 class LayerIndex:
     """An index that looks up the layers of a pipeline by the names that LoRA files use for them.
 
-    Most programs use the layer's module path in diffusers, and differ in the prefix and the separators.
+    Most programs use the layer's module path in diffusers, and differ in the prefix and the separators. The index
+    also has the names of `get_original_names`.
 
     Args:
         pipeline: a diffusers pipeline or a `LanguageModel`.
@@ -115,6 +129,9 @@ class LayerIndex:
                 if name:
                     self.sizes[f"{component}.{name}"] = _get_layer_size(layer)
         self._by_normalized_name = {_normalize_name(name): name for name in self.sizes}
+        original_names = get_original_names(pipeline)
+        for name, layer_name in self.find(original_names).items():
+            self._by_normalized_name[_normalize_name(original_names[name])] = layer_name
 
     def find(self, names: Iterable[str]) -> dict[str, str]:
         """Look up layers by their names in a LoRA file.
@@ -202,109 +219,3 @@ def convert_to_diffusers(
         if name.endswith(LORA_B):
             magnitudes[name.removesuffix(LORA_B) + MAGNITUDE] = converted_as_b[name].flatten(1)[:, 0]
     return converted | magnitudes
-
-
-# -- the kohya format, for ComfyUI and the Stable Diffusion web UIs ----------------------------------------------------
-
-# None of these programs reads alpha from the header of a diffusers file, so here the tensors contain the scale. UNets
-# use the names of kohya-ss/sd-scripts, with an alpha tensor for each layer. SD3 and Flux use diffusers' names, which
-# ComfyUI knows, with the scale multiplied into B. diffusers loads these files as well.
-
-KOHYA_RENAMED_LAYERS = {
-    "unet.add_embedding.linear_1": "unet.label_emb.0.0",
-    "unet.add_embedding.linear_2": "unet.label_emb.0.2",
-}
-"""Layers that diffusers finds in a kohya file only under their names in the original SDXL."""
-KOHYA_LAYER_PREFIXES = ("text_encoder", "unet.down_blocks.", "unet.mid_block.", "unet.up_blocks.")
-"""All layers with these prefixes have a kohya name."""
-KOHYA_OTHER_LAYERS = (
-    "unet.conv_in",
-    "unet.conv_out",
-    "unet.time_embedding.linear_1",
-    "unet.time_embedding.linear_2",
-    *KOHYA_RENAMED_LAYERS,
-)
-"""The remaining layers that have a kohya name."""
-
-
-def convert_to_kohya(
-    pipeline_class: type, state: Mapping[str, torch.Tensor], scales: Mapping[str, float]
-) -> tuple[dict[str, torch.Tensor], list[str]]:
-    """Convert a LoRA to the format of ComfyUI and the Stable Diffusion web UIs.
-
-    Args:
-        pipeline_class: the class of the pipeline.
-        state: `<component>.<layer>.lora_A.weight` and `<component>.<layer>.lora_B.weight` of every layer.
-        scales: the scale alpha / rank of each layer.
-
-    Returns:
-        The converted weights, and the layers that were skipped because the format has no names for them.
-
-    Raises:
-        ConfigError: the format does not support this pipeline or its text encoders, or has no name for any layer or
-            for the biases of a UNet's LoRA.
-    """
-    pipeline = pipeline_class.__name__
-    family = get_family(pipeline_class)
-    if family.kohya_format == "unet":
-        return _convert_unet_to_kohya(state, scales, family.kohya_text_encoders)
-    if family.kohya_format is None:
-        supported = ", ".join(name for name, row in FAMILIES.items() if row.get("kohya_format"))
-        raise ConfigError(
-            f"there is no kohya format for {pipeline}, only for {supported}: use the folder `lora` of the run"
-        )
-    if any(name.startswith("text_encoder") for name in state):
-        raise ConfigError(
-            f"there is no kohya format for the text encoders of {pipeline}: use the folder `lora` of the run, "
-            "which diffusers loads"
-        )
-    converted = dict(state)
-    for name, tensor in state.items():
-        if ".lora_B." in name:
-            converted[name] = tensor * scales[get_layer_name(name)]
-    return converted, []
-
-
-def _convert_unet_to_kohya(
-    state: Mapping[str, torch.Tensor], scales: Mapping[str, float], encoder_names: Mapping[str, str]
-) -> tuple[dict[str, torch.Tensor], list[str]]:
-    if any(name.endswith(BIAS) for name in state):
-        raise ConfigError(
-            "there is no kohya format for a LoRA with biases, which this one has from adapter.init_from: use the "
-            "folder `lora` of the run, which diffusers loads"
-        )
-    layers = list_layer_names(state)
-    skipped = [
-        layer for layer in layers if not layer.startswith(KOHYA_LAYER_PREFIXES) and layer not in KOHYA_OTHER_LAYERS
-    ]
-    if len(skipped) == len(layers):
-        raise ConfigError(
-            f"none of the layers has a kohya name: {', '.join(skipped)}; train with adapter.targets: attention, or "
-            "use the folder `lora` of the run, which diffusers loads"
-        )
-    alphas = {layer: scales[layer] * len(state[layer + LORA_A]) for layer in layers}
-    # diffusers ignores the alphas of attention layers that differ from the others. So all layers get the same alpha,
-    # and B makes up for the difference.
-    common_alpha = alphas[layers[0]]
-    converted = {}
-    for name, tensor in state.items():
-        layer, suffix = name.split(".lora_")
-        if layer in skipped:
-            continue
-        key = _to_kohya_name(layer, encoder_names)
-        if suffix == "A.weight":
-            converted[f"{key}.lora_down.weight"] = tensor
-        else:
-            converted[f"{key}.lora_up.weight"] = tensor * (alphas[layer] / common_alpha)
-        converted[f"{key}.alpha"] = torch.tensor(float(common_alpha))
-    return converted, skipped
-
-
-def _to_kohya_name(layer: str, encoder_names: Mapping[str, str]) -> str:
-    """Return kohya's name of a layer, such as `lora_unet_conv_in`."""
-    component, _, name = layer.partition(".")
-    if component in encoder_names:  # some transformers classes have no `text_model`, but kohya's names always do
-        path = f"{encoder_names[component]}.text_model.{name.removeprefix('text_model.')}"
-    else:
-        path = KOHYA_RENAMED_LAYERS.get(layer, layer)
-    return f"lora_{path}".replace(".", "_")

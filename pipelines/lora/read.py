@@ -22,16 +22,20 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
 from raftdiff.core.policy import Kwargs
 
-from .files import base_differs, find_lora_file, read_header, read_shapes, suppress_lora_warnings
+from .files import TRAINING_SCALES_KEY, base_differs, find_lora_file, read_header, read_shapes, suppress_lora_warnings
+from .kohya import COMFYUI_DORA_KEY, restore_magnitudes
 from .names import (
     ADAPTER_PATTERN,
+    ALPHA,
     BIAS,
     LORA_A,
     LORA_B,
     MAGNITUDE,
     PEFT_PREFIX,
     LayerIndex,
+    add_clip_prefix,
     convert_to_diffusers,
+    get_layer_name,
     list_layer_names,
     to_peft_name,
 )
@@ -61,7 +65,7 @@ def read_lora(
     Args:
         path: a safetensors file, or a folder with one.
         pipeline: a diffusers pipeline or a `LanguageModel`. It is not changed, and its weights may be on `meta`.
-        overrides: weights to use instead of those in the file, by their names in `Adapter.state`.
+        overrides: weights to use instead of those in the file: an `Adapter.state` of the run that wrote it.
 
     Returns:
         For each layer, `<component>.<layer>.lora_A.weight` `[rank, ...]` and `<component>.<layer>.lora_B.weight`
@@ -77,9 +81,7 @@ def read_lora(
     tensors = load_file(file)
     index = LayerIndex(pipeline)
     if overrides:
-        for key, tensor in tensors.items():
-            state_name = key.replace(PEFT_PREFIX, f"{index.denoiser}.")
-            tensors[key] = overrides.get(state_name, tensor)
+        tensors = _override_tensors(tensors, overrides, header, index.denoiser)
 
     file_keys = _find_lora_keys(file, tensors, index)
     state = {name: tensors[key] for name, key in file_keys.items()}
@@ -99,9 +101,29 @@ def read_lora(
                 state = converted
                 layer_map = converted_map
     weights = _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)
+    if COMFYUI_DORA_KEY in header:
+        weights = restore_magnitudes(pipeline, weights)
     if base_differs(getattr(pipeline, index.denoiser), path):
         logger.warning("%s was trained on different base weights: it loads, but was not evaluated with these", path)
     return weights
+
+
+def _override_tensors(
+    tensors: Mapping[str, torch.Tensor], overrides: Mapping[str, torch.Tensor], header: Mapping[str, str], denoiser: str
+) -> dict[str, torch.Tensor]:
+    """Replace the tensors of a file with those of a checkpoint, scaled and named as `Lora.save` would write them."""
+    scale_by_rank = json.loads(header.get(TRAINING_SCALES_KEY, "{}"))
+    replacements = {}
+    for name, tensor in overrides.items():
+        if name.endswith((LORA_B, BIAS)):
+            rank = len(overrides[get_layer_name(name) + LORA_A])
+            tensor = tensor * scale_by_rank.get(str(rank), 1.0)
+        replacements[add_clip_prefix(name)] = tensor
+    overridden = {}
+    for key, tensor in tensors.items():
+        name = add_clip_prefix(key.replace(PEFT_PREFIX, f"{denoiser}."))
+        overridden[key] = replacements.get(name, tensor)
+    return overridden
 
 
 def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: LayerIndex) -> dict[str, str]:
@@ -116,7 +138,7 @@ def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: Laye
         name = to_peft_name(key)
         if name:
             peft_names[key] = name
-        elif not key.endswith(".alpha"):
+        elif not key.endswith(ALPHA):
             other_keys.append(key)
 
     unsupported = set()
@@ -198,7 +220,7 @@ def _apply_scales(
             configs[PEFT_PREFIX] = json.loads(config_file.read_text(encoding="utf-8"))
         for layer in list_layer_names(state):
             rank = len(state[layer + LORA_A])
-            scale = _compute_scale(layer, rank, tensors.get(f"{layer}.alpha"), configs)
+            scale = _compute_scale(layer, rank, tensors.get(layer + ALPHA), configs)
             if not math.isfinite(scale):
                 raise ValueError(f"it is {scale} for {layer}")
             for name in (layer + LORA_B, layer + BIAS):
@@ -340,7 +362,7 @@ def read_initial_lora(
 
     Args:
         pipeline: a diffusers pipeline or a `LanguageModel`.
-        components: the names of the trained components, the denoiser first.
+        components: the names of the trained components.
         adapter: the adapter's settings.
 
     Returns:
@@ -348,16 +370,18 @@ def read_initial_lora(
 
     Raises:
         WeightsError: the LoRA is missing, corrupt, or does not fit this model.
-        ConfigError: it does not match `adapter.rank` or `adapter.method`.
+        ConfigError: it does not match `adapter.rank` or `adapter.method`, or has none of these components.
     """
     path = find_initial_lora(adapter)
     if path is None:
         return {}
-    denoiser = next(iter(components))
     weights = read_lora(path, pipeline)
     state = {name: tensor for name, tensor in weights.items() if name.partition(".")[0] in components}
-    if not any(name.startswith(f"{denoiser}.") for name in state):
-        raise WeightsError(f"adapter.init_from: {path} has no weights for {denoiser}, the component being trained")
+    if not state:
+        raise ConfigError(
+            f"adapter.init_from: {path} has no weights for {' or '.join(components)}; set adapter.text_encoders to "
+            "continue a LoRA of CLIP text encoders, or move it to model.loras to keep it frozen"
+        )
     num_skipped = len(weights) - len(state)
     if num_skipped:
         logger.warning(

@@ -5,6 +5,8 @@ A run always writes the same bytes: no dates, no durations, and no local paths e
 
 from __future__ import annotations
 
+import base64
+import io
 import json
 import re
 from collections.abc import Sequence
@@ -20,7 +22,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.config.yaml_io import dump_yaml
 from raftdiff.core.types import Sample
 
-from .images import make_pair_grid, pair_samples
+from .images import make_pair_grid, make_thumbnail, pair_samples
 from .pages import TEMPLATES, create_environment
 from .report import redact_settings
 from .result import Result
@@ -31,6 +33,7 @@ PREVIEW_FILE = "before-after.webp"
 PATH_PLACEHOLDER = "folder-or-repository"  # placeholder for the location of the LoRA
 PAIRS = 8  # prompts in the image
 MAX_TEXT_LENGTH = 400  # characters of a prompt or completion
+THUMBNAIL_SIZE = (256, 256)  # as ModelSpec recommends
 TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generation")}
 
 
@@ -44,6 +47,32 @@ def build_provenance(config: RunConfig) -> dict[str, str]:
         "rewards": json.dumps({reward.reported_name: reward.weight for reward in config.rewards}),
         "config": json.dumps(redact_settings(config), sort_keys=True),
     }
+
+
+def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, str]:
+    """Describe the run for model libraries such as ComfyUI's (https://github.com/Stability-AI/ModelSpec).
+
+    Args:
+        config: the run's settings.
+        samples: samples of the exported model. The first valid image, if any, becomes the thumbnail.
+
+    Returns:
+        `modelspec.*` entries for the header of an exported file.
+    """
+    description = f"Trained with raftdiff. Algorithm: {config.algorithm.name}."
+    if config.trained_rewards:
+        description += f" Rewards: {', '.join(config.trained_rewards)}."
+    entries = {"modelspec.title": config.name, "modelspec.description": description}
+    sample = next((sample for sample in samples if sample.image is not None and not sample.invalid_reason), None)
+    if sample is not None:
+        height, width = sample.size
+        thumbnail = make_thumbnail(sample)
+        thumbnail.thumbnail(THUMBNAIL_SIZE)
+        jpeg = io.BytesIO()
+        thumbnail.save(jpeg, "jpeg", quality=90)
+        entries["modelspec.resolution"] = f"{width}x{height}"
+        entries["modelspec.thumbnail"] = f"data:image/jpeg;base64,{base64.b64encode(jpeg.getvalue()).decode()}"
+    return entries
 
 
 def format_mismatch_warning(path: Path, difference: str) -> str:

@@ -8,6 +8,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import torch
 from huggingface_hub import HfApi
@@ -22,6 +23,7 @@ from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
     PATH_PLACEHOLDER,
     PREVIEW_FILE,
+    build_modelspec,
     build_provenance,
     format_mismatch_warning,
 )
@@ -36,8 +38,11 @@ from raftdiff.storage.files import (
     write_file,
 )
 from raftdiff.storage.metrics import is_finished
+from raftdiff.storage.samples import open_evaluation_store
 
 logger = logging.getLogger(__name__)
+
+MAX_SHARD_SIZE = "50GB"  # ComfyUI reads no shards, and diffusers' default of 10 GB would split SDXL's UNet in fp32
 
 
 def run(args: Namespace, console: Console) -> None:
@@ -96,11 +101,21 @@ def export_run(
     pipeline = load_model(model, get_default_device())
     policy = build_policy(config.model_copy(update={"adapter": adapter, "model": model}), pipeline)
     if format == "kohya":
+        guidance_scales = config.evaluation.guidance_scales or [policy.guidance_scale]
+        samples = open_evaluation_store(config.folder, guidance_scales[0]).list_samples(read_meta(lora)["round"])
+        metadata = build_provenance(config) | build_modelspec(config, samples)
         with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
             file = Path(scratch) / target.name
-            difference = policy.export(file, build_provenance(config), format=format, dtype=dtype)
+            difference = policy.export(file, metadata, format=format, dtype=dtype)
             sort_header(file)
             write_file(target, file.read_bytes())
+        if config.adapter.method == "dora":
+            logger.warning(
+                "%s is a DoRA for ComfyUI, and other programs apply its magnitudes differently: use %s in diffusers, "
+                "and --merged elsewhere",
+                target,
+                lora,
+            )
     else:
         with publish_folder(target, meta=read_meta(lora)) as staging:
             difference = policy.export(staging, build_provenance(config), dtype=dtype)
@@ -122,9 +137,24 @@ def export_merged(config: RunConfig, *, dtype: Dtype = "fp32", output: Path | No
     pipeline = load_model(config.model.model_copy(update={"dtype": dtype, "quantization": None, "attention": "sdpa"}))
     load_lora(pipeline, str(lora))
     with publish_folder(target, meta=read_meta(lora)) as staging:
-        pipeline.save_pretrained(staging)
+        if config.model.modality == "image":
+            _save_diffusion_pipeline(pipeline, staging)
+        else:
+            pipeline.save_pretrained(staging)
         difference = _difference(pipeline, ModelConfig(modality=config.model.modality, path=str(staging), dtype=dtype))
     return _warned(target, difference)
+
+
+def _save_diffusion_pipeline(pipeline: Any, folder: Path) -> None:
+    """Save a diffusers pipeline so that ComfyUI can read its components too."""
+    from transformers import CLIPTextModel
+
+    pipeline.save_pretrained(folder, max_shard_size=MAX_SHARD_SIZE)
+    for name, component in pipeline.components.items():
+        if isinstance(component, CLIPTextModel):
+            # transformers 5 writes the prefix of published checkpoints only if it has loaded the model with it.
+            weights = {f"text_model.{key}": tensor for key, tensor in component.state_dict().items()}
+            component.save_pretrained(folder / name, state_dict=weights, save_original_format=False)
 
 
 def _trained_lora(config: RunConfig, verb: str) -> Path:

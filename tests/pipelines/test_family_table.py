@@ -41,10 +41,10 @@ def test_quirks_are_detected_without_a_row(components: dict[str, object], expect
 
 
 def test_row_overrides_detection_and_the_rows_of_base_classes(monkeypatch):
-    monkeypatch.setitem(FAMILIES, "CommunityPipeline", {"is_video": False, "kohya_format": "unet"})
-    monkeypatch.setitem(FAMILIES, "Subclass", {"kohya_format": "transformer"})
+    monkeypatch.setitem(FAMILIES, "CommunityPipeline", {"is_video": False, "kohya_format": "sd"})
+    monkeypatch.setitem(FAMILIES, "Subclass", {"kohya_format": "flux"})
     pipeline = type("Subclass", (CommunityPipeline,), {})(video_processor=object())
-    assert get_family(pipeline) == Family(is_video=False, kohya_format="transformer")
+    assert get_family(pipeline) == Family(is_video=False, kohya_format="flux")
 
 
 def test_new_row_sets_lora_targets_and_call_arguments(monkeypatch):

@@ -127,6 +127,21 @@ def test_weights_of_text_encoders_are_left_out_with_a_warning(tmp_path: Path, ca
     assert len(policy.adapter_state()) == len(state) - 2
 
 
+def test_init_from_a_lora_with_only_text_encoder_layers(tmp_path: Path):
+    file = tmp_path / "encoder.safetensors"
+    key = "lora_te_text_model_encoder_layers_0_self_attn_q_proj"
+    width = make_pipeline("sd-eps").text_encoder.config.hidden_size
+    save_file({f"{key}.lora_down.weight": torch.ones(4, width), f"{key}.lora_up.weight": torch.ones(width, 4)}, file)
+    policy = started(file, rank=2, text_encoders=True)
+    encoder_layer = policy.pipeline.text_encoder.get_submodule("encoder.layers.0.self_attn.q_proj")
+    assert torch.equal(encoder_layer.get_delta_weight("raftdiff"), torch.full((width, width), 4.0))
+    denoiser_layer = policy.denoiser.get_submodule("mid_block.attentions.0.transformer_blocks.0.attn1.to_q")
+    assert not denoiser_layer.get_delta_weight("raftdiff").any()
+    assert policy.export(tmp_path / "lora") is None
+    with pytest.raises(ConfigError, match=r"adapter\.text_encoders"):
+        started(file)
+
+
 def test_a_language_model_starts_from_a_folder_of_peft(tmp_path: Path):
     policy = LanguagePolicy(tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=4)
     perturb_adapter(policy)

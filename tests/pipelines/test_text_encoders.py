@@ -54,12 +54,10 @@ def test_trained_text_encoders_work_in_16_bits_and_are_taken_off(tmp_path: Path)
 def test_a_lora_of_text_encoders_has_names_for_other_programs(tmp_path: Path):
     policy = make_policy("sdxl", adapter=ADAPTER)
     perturb_adapter(policy)
-    assert policy.export(tmp_path / "lora.safetensors", format="kohya") is None  # which compares what diffusers reads
+    assert policy.export(tmp_path / "lora.safetensors", format="kohya") is None
     stock = make_pipeline("sdxl")
     stock.load_lora_weights(tmp_path / "lora.safetensors")
     assert_same(generate_reference(stock, "sdxl"), generate_reference(policy.pipeline, "sdxl"))
-    with pytest.raises(ConfigError, match="no kohya format for the text encoders of FluxPipeline"):
-        make_policy("flux", adapter=ADAPTER).export(tmp_path / "flux.safetensors", format="kohya")
 
 
 @pytest.mark.slow

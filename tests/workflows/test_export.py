@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import copy
 import functools
+import io
 import json
 import logging
 import re
@@ -12,7 +14,8 @@ from typing import Any
 
 import pytest
 import torch
-from diffusers import FluxPipeline, StableDiffusionPipeline, StableDiffusionXLPipeline
+from diffusers import ModelMixin, StableDiffusionPipeline
+from PIL import Image
 from safetensors.torch import load_file, save_file
 
 import raftdiff
@@ -24,7 +27,6 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from raftdiff.pipelines.lora.files import read_header
-from raftdiff.pipelines.lora.names import convert_to_kohya
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.storage.files import verify_manifest
 from raftdiff.workflows.export import export_run, push_to_hub
@@ -61,32 +63,6 @@ def test_a_kohya_file_draws_the_same_pictures_as_the_diffusers_folder(family, tm
     expected = generate_reference(loaded, family)
     torch.testing.assert_close(generate_reference(other, family), expected, atol=1e-4, rtol=0)
     assert (generate_reference(plain, family) - expected).abs().max() > 0.01
-
-
-def test_kohya_names_are_those_that_other_programs_look_for():
-    state = {
-        f"unet.{layer}.lora_{part}.weight": torch.ones(shape)
-        for layer in ("down_blocks.1.attentions.0.transformer_blocks.0.attn1.to_out.0", "add_embedding.linear_2")
-        for part, shape in (("A", (2, 3)), ("B", (5, 2)))
-    }
-    scales = dict.fromkeys((name.split(".lora_")[0] for name in state), 2.5)
-    named, nameless = convert_to_kohya(StableDiffusionXLPipeline, state, scales)
-    assert nameless == []
-    attention = "lora_unet_down_blocks_1_attentions_0_transformer_blocks_0_attn1_to_out_0"
-    assert {name: tuple(tensor.shape) for name, tensor in named.items()} == {
-        f"{attention}.lora_down.weight": (2, 3),
-        f"{attention}.lora_up.weight": (5, 2),
-        f"{attention}.alpha": (),
-        "lora_unet_label_emb_0_2.lora_down.weight": (2, 3),
-        "lora_unet_label_emb_0_2.lora_up.weight": (5, 2),
-        "lora_unet_label_emb_0_2.alpha": (),
-    }
-    assert named[f"{attention}.alpha"] == 5
-    layer = "transformer.transformer_blocks.0.attn.to_q"
-    state = {f"{layer}.lora_A.weight": torch.ones(2, 3), f"{layer}.lora_B.weight": torch.ones(5, 2)}
-    named, _ = convert_to_kohya(FluxPipeline, state, {layer: 2.5})
-    assert torch.equal(named[f"{layer}.lora_A.weight"], torch.ones(2, 3))
-    assert torch.equal(named[f"{layer}.lora_B.weight"], torch.full((5, 2), 2.5))
 
 
 def test_a_family_without_kohya_names_is_told_so_in_one_line(tmp_path: Path):
@@ -160,7 +136,7 @@ def test_weights_in_half_precision_are_half_as_large_and_pass_the_check(format, 
     assert policy.export(path, format=format, dtype="fp16") is None
     state = load_file(path if format == "kohya" else path / ADAPTER_FILE)
     assert {t.dtype for name, t in state.items() if not name.endswith(".alpha")} == {torch.float16}
-    assert {t.item() for name, t in state.items() if name.endswith(".alpha")} == ({5.0} if format == "kohya" else set())
+    assert {t.item() for name, t in state.items() if name.endswith(".alpha")} == ({2.0} if format == "kohya" else set())
 
 
 def test_a_bf16_base_passes_the_check_and_says_its_precision(tmp_path: Path):
@@ -254,7 +230,7 @@ def test_the_header_says_where_the_lora_came_from_and_disturbs_no_loader(tmp_pat
     header = read_header(tmp_path / ADAPTER_FILE)
     assert header["raftdiff.base_model"] == "me/model" and header["raftdiff.rewards"] == '{"clip": 1.0}'
     assert header["raftdiff.base_fingerprint"] == policy.fingerprint() and header["format"] == "pt"
-    assert json.loads(header["lora_adapter_metadata"])["unet.lora_alpha"] == 5
+    assert json.loads(header["lora_adapter_metadata"])["unet.lora_alpha"] == 2  # the rank: B includes the scale
     pipe = make_pipeline("sd-eps")
     pipe.load_lora_weights(tmp_path)
     assert_same(generate_reference(pipe, "sd-eps"), generate_reference(policy.pipeline, "sd-eps"))
@@ -337,6 +313,32 @@ def test_the_whole_pipeline_is_written_with_the_lora_folded_in(run_folder, tmp_p
         generate_reference(tiny_pipeline(), "sd-eps"), generate_reference(one, "sd-eps"), atol=1e-3
     )
     assert main(["export", str(run_folder), "--merged", "--output", str(run_folder / "samples")]) == 2
+
+
+def test_kohya_header_has_a_title_and_a_thumbnail(run_folder, tmp_path: Path):
+    file = tmp_path / "taste.safetensors"
+    assert main(["export", str(run_folder), "--format", "kohya", "--output", str(file)]) == 0
+    header = read_header(file)
+    assert header["modelspec.title"] == "run"
+    assert "jpeg" in header["modelspec.description"]
+    assert header["modelspec.resolution"] == "16x16"
+    media_type, data = header["modelspec.thumbnail"].split(",")
+    assert media_type == "data:image/jpeg;base64"
+    assert Image.open(io.BytesIO(base64.b64decode(data))).size == (16, 16)
+
+
+def test_merged_clip_has_the_published_weight_names(run_folder, tmp_path: Path):
+    assert main(["export", str(run_folder), "--merged", "--output", str(tmp_path / "merged")]) == 0
+    weights = load_file(tmp_path / "merged" / "text_encoder" / "model.safetensors")
+    assert set(weights) == {f"text_model.{name}" for name in tiny_pipeline().text_encoder.state_dict()}
+
+
+def test_merged_denoiser_is_not_sharded(run_folder, tmp_path: Path, monkeypatch):
+    # The tiny UNet exceeds this default as SDXL's exceeds 10 GB.
+    save_pretrained = functools.partialmethod(ModelMixin.save_pretrained, max_shard_size="50KB")
+    monkeypatch.setattr(ModelMixin, "save_pretrained", save_pretrained)
+    assert main(["export", str(run_folder), "--merged", "--output", str(tmp_path / "merged")]) == 0
+    assert (tmp_path / "merged" / "unet" / "diffusion_pytorch_model.safetensors").is_file()
 
 
 def test_a_place_that_is_taken_or_named_otherwise_is_refused(run_folder, tmp_path: Path, capsys):

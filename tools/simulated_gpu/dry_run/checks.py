@@ -16,7 +16,6 @@ README_EXAMPLE = "readme"
 MAX_EXCESS_OVER_PLAN = 0.1
 # Encoded prompts are cached in host memory, up to a limit that short rounds do not reach.
 MAX_GROWTH = Usage(gpu=10_000_000, host=100_000_000)
-WITHOUT_KOHYA_FORMAT = {"zimage-pickscore"}
 
 
 def run_scenario(name: str, runner: Runner) -> list[Measurement]:
@@ -28,12 +27,11 @@ def run_scenario(name: str, runner: Runner) -> list[Measurement]:
     if name == README_EXAMPLE:
         return _run_readme_example(runner)
     run_folder = f"runs/{name}"
-    export_options = ["--dtype=fp16"] if name in WITHOUT_KOHYA_FORMAT else ["--format=kohya"]
     options = shorten(load_preset(name), runner.folder)
     return runner.run(
         ["train", "--preset", name, "--rounds=2", "--training.steps=1", *options],
         ["resume", run_folder, "--rounds=3"],
-        ["export", run_folder, *export_options],
+        ["export", run_folder, "--format=kohya"],
     )
 
 

@@ -1,0 +1,86 @@
+"""The names that layers have in a model's original implementation, where other programs do not know diffusers'."""
+
+from __future__ import annotations
+
+from diffusers import DiffusionPipeline, UNet2DConditionModel
+from diffusers.utils.torch_utils import unwrap_module
+
+from raftdiff.pipelines.diffusion.families import get_family
+
+FLUX2_LAYERS = {
+    "time_guidance_embed.timestep_embedder.linear_1": "time_in.in_layer",
+    "time_guidance_embed.timestep_embedder.linear_2": "time_in.out_layer",
+    "time_guidance_embed.guidance_embedder.linear_1": "guidance_in.in_layer",
+    "time_guidance_embed.guidance_embedder.linear_2": "guidance_in.out_layer",
+    "double_stream_modulation_img.linear": "double_stream_modulation_img.lin",
+    "double_stream_modulation_txt.linear": "double_stream_modulation_txt.lin",
+    "single_stream_modulation.linear": "single_stream_modulation.lin",
+}
+UNET_OUTER_LAYERS = {
+    "conv_in": "input_blocks.0.0",
+    "conv_out": "out.2",
+    "time_embedding.linear_1": "time_embed.0",
+    "time_embedding.linear_2": "time_embed.2",
+    "add_embedding.linear_1": "label_emb.0.0",
+    "add_embedding.linear_2": "label_emb.0.2",
+}
+RESNET_LAYERS = {
+    "conv1": "in_layers.2",
+    "conv2": "out_layers.3",
+    "time_emb_proj": "emb_layers.1",
+    "conv_shortcut": "skip_connection",
+}
+
+
+def get_original_names(pipeline: DiffusionPipeline) -> dict[str, str]:
+    """Return the layers of the denoiser that have their original names in the kohya format.
+
+    These are all layers of SDXL, as in kohya-ss/sd-scripts: InvokeAI rejects a file that mixes both kinds of names. Of
+    FLUX.2 they are the few for which ComfyUI knows no other name.
+
+    Args:
+        pipeline: a diffusers pipeline or a `LanguageModel`.
+
+    Returns:
+        The original name by diffusers' name, both within the denoiser. It may list layers that this model lacks.
+    """
+    kohya_format = get_family(pipeline).kohya_format
+    if kohya_format == "sdxl":
+        return _map_unet_layers(unwrap_module(pipeline.unet))
+    if kohya_format == "flux2":
+        return FLUX2_LAYERS
+    return {}
+
+
+def _map_unet_layers(unet: UNet2DConditionModel) -> dict[str, str]:
+    """Name the layers as Stability AI's UNet does, which numbers its blocks across all resolutions."""
+    names = dict(UNET_OUTER_LAYERS)
+    resnets = {"mid_block.resnets.0": "middle_block.0", "mid_block.resnets.1": "middle_block.2"}
+    attentions = {"mid_block.attentions.0": "middle_block.1"}
+
+    number = 1  # block 0 is conv_in
+    for level, block in enumerate(unet.down_blocks):
+        for index in range(len(block.resnets)):
+            resnets[f"down_blocks.{level}.resnets.{index}"] = f"input_blocks.{number}.0"
+            attentions[f"down_blocks.{level}.attentions.{index}"] = f"input_blocks.{number}.1"
+            number += 1
+        names[f"down_blocks.{level}.downsamplers.0.conv"] = f"input_blocks.{number}.0.op"
+        number += 1
+
+    number = 0
+    for level, block in enumerate(unet.up_blocks):
+        for index in range(len(block.resnets)):
+            resnets[f"up_blocks.{level}.resnets.{index}"] = f"output_blocks.{number}.0"
+            attentions[f"up_blocks.{level}.attentions.{index}"] = f"output_blocks.{number}.1"
+            number += 1
+        position = 2 if hasattr(block, "attentions") else 1  # an upsampler is the last module of the last block
+        names[f"up_blocks.{level}.upsamplers.0.conv"] = f"output_blocks.{number - 1}.{position}.conv"
+
+    for name, module in unet.named_modules():
+        if name in resnets:
+            for layer, original_layer in RESNET_LAYERS.items():
+                names[f"{name}.{layer}"] = f"{resnets[name]}.{original_layer}"
+        elif name in attentions:
+            for layer, _ in module.named_modules(prefix=name):
+                names[layer] = attentions[name] + layer.removeprefix(name)
+    return names

@@ -1,0 +1,200 @@
+"""Exported files as other programs read them. Names and formulas are those of the versions in docs/lora.md."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import UNet2DConditionModel
+from peft.tuners.lora import LoraLayer
+from safetensors.torch import load_file, save_file
+
+import raftdiff
+from raftdiff.config.schema import AdapterConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from raftdiff.pipelines.lora.files import read_header
+from raftdiff.pipelines.lora.lora import Lora
+from support.families import make_pipeline, make_policy, perturb_adapter
+from support.rounding import assert_same
+from support.tiny_runs import ADAPTER_FILE
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "taste.safetensors"
+
+
+def make_trained_policy(family: str, **settings: Any) -> DiffusionPolicy:
+    """Return a policy with a random LoRA of scale 2.5."""
+    policy = make_policy(family, adapter=AdapterConfig(rank=2, alpha=5, **settings))
+    perturb_adapter(policy, 0.1)
+    return policy
+
+
+def assert_updates_match(tensors: dict[str, torch.Tensor], prefix: str, model: torch.nn.Module) -> None:
+    """Assert that B A, without any scale, is the trained update of each layer."""
+    layers = {name: layer for name, layer in model.named_modules() if isinstance(layer, LoraLayer)}
+    assert layers
+    for name, layer in layers.items():
+        update = tensors[f"{prefix}.{name}.lora_B.weight"] @ tensors[f"{prefix}.{name}.lora_A.weight"]
+        assert_same(update, layer.get_delta_weight("raftdiff").detach())
+
+
+def read_layer_names(file: Path, suffix: str) -> set[str]:
+    return {key.removesuffix(suffix) for key in load_file(file) if key.endswith(suffix)}
+
+
+@pytest.mark.parametrize(
+    ("family", "prefix", "rank_stabilized"), [("sd3", "transformer", False), ("pixart-sigma", "base_model.model", True)]
+)
+def test_tensors_include_the_scale(family: str, prefix: str, rank_stabilized: bool, tmp_path: Path):
+    policy = make_trained_policy(family, rank_stabilized=rank_stabilized)
+    assert policy.export(tmp_path) is None
+    [file] = tmp_path.glob("*.safetensors")
+    assert_updates_match(load_file(file), prefix, policy.denoiser)
+
+
+@pytest.mark.parametrize(
+    ("family", "architecture"),
+    [("z-image", "Z-Image/lora"), ("qwen-image", "Qwen-Image/lora"), ("flux2-klein", "Flux.2-klein-4b/lora")],
+)
+def test_kohya_export_of_recent_transformers(family: str, architecture: str, file: Path):
+    policy = make_trained_policy(family)
+    assert policy.export(file, format="kohya") is None
+    assert_updates_match(load_file(file), "transformer", policy.denoiser)
+    assert read_header(file)["modelspec.architecture"] == architecture
+
+
+def test_flux2_embeddings_and_modulations_have_original_names(file: Path):
+    assert make_trained_policy("flux2", targets="linear").export(file, format="kohya") is None
+    renamed = {name for name in read_layer_names(file, ".lora_A.weight") if not name.startswith("transformer.")}
+    assert renamed == {
+        "diffusion_model.time_in.in_layer",
+        "diffusion_model.time_in.out_layer",
+        "diffusion_model.guidance_in.in_layer",
+        "diffusion_model.guidance_in.out_layer",
+        "diffusion_model.double_stream_modulation_img.lin",
+        "diffusion_model.double_stream_modulation_txt.lin",
+        "diffusion_model.single_stream_modulation.lin",
+    }
+
+
+@pytest.mark.parametrize(
+    ("family", "component", "prefix"),
+    [("flux", "text_encoder", "text_encoder.text_model"), ("sd3", "text_encoder_2", "text_encoder_2")],
+)
+def test_clip_layers_have_the_text_model_prefix_once(family: str, component: str, prefix: str, file: Path):
+    policy = make_trained_policy(family, text_encoders=True)
+    encoder = getattr(policy.pipeline, component)
+    assert policy.export(file.parent / "lora") is None
+    assert_updates_match(load_file(file.parent / "lora" / ADAPTER_FILE), prefix, encoder)
+    assert policy.export(file, format="kohya") is None
+    assert_updates_match(load_file(file), prefix, encoder)
+
+
+def test_sdxl_has_only_original_layer_names(file: Path):
+    """InvokeAI rejects a mix of names, and A1111 misplaces the first upsampler under diffusers' name."""
+    pipeline = make_pipeline("sdxl")
+    pipeline.unet = UNet2DConditionModel.from_config(  # the blocks of the published model
+        pipeline.unet.config,
+        layers_per_block=2,
+        transformer_layers_per_block=1,
+        block_out_channels=(8, 8, 8),
+        down_block_types=("DownBlock2D", "CrossAttnDownBlock2D", "CrossAttnDownBlock2D"),
+        up_block_types=("CrossAttnUpBlock2D", "CrossAttnUpBlock2D", "UpBlock2D"),
+    )
+    original_names = {
+        "conv_in": "input_blocks_0_0",
+        "time_embedding.linear_2": "time_embed_2",
+        "add_embedding.linear_1": "label_emb_0_0",
+        "down_blocks.0.resnets.1.conv1": "input_blocks_2_0_in_layers_2",
+        "down_blocks.1.downsamplers.0.conv": "input_blocks_6_0_op",
+        "down_blocks.2.attentions.1.proj_in": "input_blocks_8_1_proj_in",
+        "mid_block.attentions.0.transformer_blocks.0.attn1.to_q": "middle_block_1_transformer_blocks_0_attn1_to_q",
+        "mid_block.resnets.1.time_emb_proj": "middle_block_2_emb_layers_1",
+        "up_blocks.0.upsamplers.0.conv": "output_blocks_2_2_conv",
+        "up_blocks.1.attentions.2.proj_out": "output_blocks_5_1_proj_out",
+        "up_blocks.2.resnets.0.conv_shortcut": "output_blocks_6_0_skip_connection",
+        "up_blocks.2.resnets.2.conv2": "output_blocks_8_0_out_layers_3",
+        "conv_out": "out_2",
+    }
+    policy = make_policy("sdxl", pipeline, adapter=AdapterConfig(rank=2, targets=list(original_names)))
+    perturb_adapter(policy)
+    assert policy.export(file, format="kohya") is None
+    assert read_layer_names(file, ".lora_down.weight") == {f"lora_unet_{name}" for name in original_names.values()}
+
+
+@pytest.mark.parametrize(
+    ("family", "layer_name", "key", "is_swapped"),
+    [
+        ("sd-eps", "conv_in", "lora_unet_conv_in", False),
+        ("flux", "x_embedder", "transformer.x_embedder", False),
+        ("sd3", "norm_out.linear", "transformer.norm_out.linear", True),  # shift, then scale in the original model
+        ("qwen-image", "norm_out.linear", "transformer.norm_out.linear", False),
+    ],
+)
+def test_dora_is_exact_in_comfyui_and_in_raftdiff(family: str, layer_name: str, key: str, is_swapped: bool, file: Path):
+    policy = make_trained_policy(family, method="dora", targets=[layer_name])
+    assert policy.export(file, format="kohya") is None
+    layer = policy.denoiser.get_submodule(layer_name)
+    base = layer.weight.detach().clone()
+    update = layer.get_delta_weight("raftdiff").detach()
+    layer.merge()
+
+    dora_scale = load_file(file)[f"{key}.dora_scale"]
+    if is_swapped:
+        dora_scale = torch.cat(dora_scale.chunk(2)[::-1])
+    base_norm = torch.linalg.vector_norm(base, dim=tuple(range(1, base.ndim)), keepdim=True)
+    assert dora_scale.shape == base_norm.shape
+    assert_same((base + update) * dora_scale / base_norm, layer.weight)
+
+    pipeline = make_pipeline(family)
+    raftdiff.load_lora(pipeline, str(file))
+    assert_same(getattr(pipeline, policy.adapter.name).get_submodule(layer_name).weight, layer.weight)
+
+
+def test_dora_magnitudes_stay_in_fp32(file: Path):
+    policy = make_trained_policy("sd-eps", method="dora", targets=["conv_in"])
+    assert policy.export(file.parent / "lora", dtype="bf16") is None
+    assert load_file(file.parent / "lora" / ADAPTER_FILE)["unet.conv_in.lora_magnitude_vector"].dtype == torch.float32
+    assert policy.export(file, format="kohya", dtype="bf16") is None
+    assert load_file(file)["lora_unet_conv_in.dora_scale"].dtype == torch.float32
+
+
+def test_kohya_export_rejects_biases_of_a_transformer(file: Path, tmp_path: Path):
+    pipeline = make_pipeline("flux")
+    out_features, in_features = pipeline.transformer.x_embedder.weight.shape
+    state = {
+        "transformer.x_embedder.lora_A.weight": torch.zeros(2, in_features),
+        "transformer.x_embedder.lora_B.weight": torch.zeros(out_features, 2),
+        "transformer.x_embedder.lora_B.bias": torch.ones(out_features),
+    }
+    save_file(state, file)
+    policy = make_policy("flux", pipeline, adapter=AdapterConfig(init_from=str(file)))
+    with pytest.raises(ConfigError, match="biases"):
+        policy.export(tmp_path / "exported.safetensors", format="kohya")
+
+
+@pytest.mark.parametrize(
+    ("family", "config", "version", "architecture"),
+    [
+        ("sd-eps", {}, "sd_v1", "stable-diffusion-v1"),
+        ("sd-eps", {"cross_attention_dim": 1024}, "sd_v2", "stable-diffusion-v2-512"),
+        ("sd-v", {"cross_attention_dim": 1024}, "sd_v2_v", "stable-diffusion-v2-768-v"),
+        ("sdxl", {}, "sdxl_base_v1-0", "stable-diffusion-xl-v1-base"),
+        ("sd3", {"qk_norm": "rms_norm", "dual_attention_layers": [0]}, "sd3", "stable-diffusion-v3.5-medium"),
+        ("flux", {"guidance_embeds": True}, "flux1", "flux-1-dev"),
+    ],
+)
+def test_header_identifies_the_base_model(family: str, config: dict, version: str, architecture: str, file: Path):
+    pipeline = make_pipeline(family)
+    lora = Lora(pipeline, "unet" if "unet" in pipeline.components else "transformer", AdapterConfig(rank=2))
+    lora.denoiser.register_to_config(**config)  # as published
+    lora.save(file, {}, format="kohya", dtype=torch.float32)
+    header = read_header(file)
+    assert header["ss_base_model_version"] == version
+    assert header["ss_v2"] == str("v2" in version)
+    assert header["modelspec.architecture"] == f"{architecture}/lora"

@@ -198,3 +198,12 @@ def test_header_identifies_the_base_model(family: str, config: dict, version: st
     assert header["ss_base_model_version"] == version
     assert header["ss_v2"] == str("v2" in version)
     assert header["modelspec.architecture"] == f"{architecture}/lora"
+
+
+@pytest.mark.gpu
+def test_kohya_export_of_a_dora_in_bf16_on_gpu(file: Path):
+    pipeline = make_pipeline("flux").to("cuda", torch.bfloat16)
+    adapter = AdapterConfig(method="dora", rank=2, alpha=5, text_encoders=True)
+    policy = make_policy("flux", pipeline, adapter=adapter, precision="bf16")
+    perturb_adapter(policy, 0.1)
+    assert policy.export(file, format="kohya", dtype="fp16") is None

@@ -23,7 +23,7 @@ from raftdiff.core.errors import RaftdiffError, escape_control_characters
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.served import parse_completion
 from raftdiff.principles import Principle
-from raftdiff.reward_models.judges.endpoint import EndpointJudge
+from raftdiff.reward_models.judges.endpoint import PROBE_MESSAGES, EndpointJudge
 from raftdiff.runtime.endpoint import Endpoint, RequestError
 
 from .harness import HOSTILE_TEXTS, HOSTILE_VALUES, Attempt, WrongResultError, mutate_bytes, mutate_tree
@@ -36,6 +36,8 @@ GRADES = "123456789"
 NUMBERS = ("NaN", "-Infinity", "Infinity", "-9999.0", "-1e999", "800", "1e-9", "-800", "-0.0", f"-{'9' * 400}", "null")
 CODINGS = ("gzip", "deflate", "br", "zstd", "identity", "x-" + "a" * 200, KEY)
 CHARSETS = ("utf-8", "utf-16", "utf-32", "idna", "zlib", "rot13", "punycode", "none", "\xe9")
+PROBE_CHOICE = {"message": {"content": "Paris"}, "logprobs": {"content": [{"top_logprobs": [{"token": "Paris"}]}]}}
+PROBE_RESPONSE = b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n" + json.dumps({"choices": [PROBE_CHOICE]}).encode()
 
 
 def prepare_judge(folder: Path) -> Attempt:
@@ -68,22 +70,22 @@ def prepare_teacher(folder: Path) -> Attempt:
 
     def attempt(rng: random.Random, work: Path) -> None:
         body = {
-            "choices": [{"text": rng.choice((" good", KEY, "é", "")), "finish_reason": "stop"}],
+            "choices": [{"message": {"content": rng.choice((" good", KEY, "é", ""))}, "finish_reason": "stop"}],
             "usage": _usage(rng),
         }
         (response, whole), endless = _response(rng, json.dumps(body).encode()), rng.random() < 0.02
         with _watched(), _served(response, endless=endless) as address:
             settings = ServerConfig(model="m", concurrency=1, backoff_s=1e-6, **PATIENCE)
-            server = Endpoint(address, "completions", settings, server_name="teacher", setting="algorithm.teacher")
-            (found,) = server.ask([{"model": "m"}], lambda _, choice: parse_completion(choice))
+            server = Endpoint(address, "chat/completions", settings, server_name="teacher", setting="algorithm.teacher")
+            (found,) = server.ask([{"model": "m"}], lambda _, choice: parse_completion(choice, chat=True))
         if isinstance(found, RequestError):
             if whole and not endless:
                 raise WrongResultError(f"a whole reply is refused: {found}")
             _check_shown(str(found))
             return
-        text, reason = found
-        f"{text}{reason}".encode()
-        if KEY in text:
+        reply, reason = found
+        f"{reply.text}{reason}".encode()
+        if KEY in reply.text:
             raise WrongResultError("the key is in a text")
 
     return attempt
@@ -110,28 +112,28 @@ def _grade_of(body: bytes) -> float | None:
     """What a reply says by the rules of docs/ai-feedback.md, read as simply as can be; None where it says nothing."""
     try:
         choice = json.loads(body)["choices"][0]
-        said, logprobs = choice["message"]["content"].strip(), choice.get("logprobs")
+        said = choice["message"]["content"].strip()
+        first = choice["logprobs"]["content"][0]
+        first_token = first["token"].strip()
+        entries = [(entry["token"].strip(), entry["logprob"]) for entry in first["top_logprobs"]]
     except Exception:
         return None
-    if said not in GRADES or len(said) != 1:
+    if not said or not first_token.startswith(said):
         return None
-    try:
-        first = logprobs["content"][0]
-        top = first["top_logprobs"]
-        entries = [(entry["token"].strip(), entry["logprob"]) for entry in top]
-    except Exception:
-        return float(said)  # by its text alone
-    if not entries:
-        return float(said)
-    of_answers = {grade: max((p for token, p in entries if token == grade), default=-10.0) for grade in GRADES}
-    plausible = all(type(p) in (int, float) and p <= 0 and _fits_a_float(p) for _, p in entries)
-    if not plausible or min(of_answers.values()) <= -9999 or max(of_answers.values()) <= -10:
+    if not all(type(p) in (int, float) and p <= 0 and _fits_a_float(p) for _, p in entries):
         return None
-    begins = first.get("token", said)
-    if not isinstance(begins, str) or begins.strip() != said:
+    known = [(token, math.exp(p)) for token, p in entries if p > -9999]
+    listed = {token for token, _ in entries} & set(GRADES)
+    if not listed or not listed <= {token for token, _ in known}:
         return None
-    weights = {int(grade): math.exp(p) for grade, p in of_answers.items()}
-    return sum(grade * weight for grade, weight in weights.items()) / sum(weights.values())
+    weights = {grade: min(1.0, sum(p for token, p in known if token == grade)) for grade in listed}
+    if unlisted := set(GRADES) - listed:
+        remainder = max(1 - sum(p for _, p in known), 1e-6)
+        bound = min(remainder / len(unlisted), *(p for _, p in known))
+        if bound * len(unlisted) >= 0.1 * sum(weights.values()):
+            return None
+        weights |= dict.fromkeys(unlisted, bound)
+    return sum(int(grade) * weight for grade, weight in weights.items()) / sum(weights.values())
 
 
 def _fits_a_float(number: float) -> bool:
@@ -188,7 +190,7 @@ def _response(rng: random.Random, body: bytes) -> tuple[bytes, bool]:
         body += rng.choice((b" ", b"[],", b"9")) * rng.choice((1 << 20, 1 << 22, 1 << 23))
     elif how == "says":
         said = rng.choice((KEY, f"x{KEY}", "x" * 35 + KEY, *HOSTILE_TEXTS))
-        body = json.dumps({"choices": [{"message": {"content": said}, "text": said, "finish_reason": said}]}).encode()
+        body = json.dumps({"choices": [{"message": {"content": said}, "finish_reason": said}]}).encode()
     elif how == "charset":
         headers["content-type"] = f"application/json; charset={rng.choice(CHARSETS)}"
         status, body = rng.choice((("200 OK", body), ("500 no", b"\xff\xfe\x00" + body)))
@@ -212,7 +214,7 @@ def _lenient(body: bytes) -> bytes:
 
 @contextmanager
 def _served(response: bytes, *, endless: bool) -> Iterator[str]:
-    """The address of a server that gives this response to whoever asks."""
+    """The address of a server that gives this response to every request but the judge's probes."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         ended = threading.Event()
 
@@ -222,7 +224,9 @@ def _served(response: bytes, *, endless: bool) -> Iterator[str]:
                     connection, _ = listening.accept()
                     with connection:
                         connection.settimeout(5.0)
-                        _read_request(connection)
+                        if PROBE_MESSAGES[0]["content"].encode() in _read_request(connection):
+                            connection.sendall(PROBE_RESPONSE)
+                            continue
                         connection.sendall(response)
                         while endless and not ended.is_set():
                             connection.sendall(b" " * 65536)
@@ -237,7 +241,7 @@ def _served(response: bytes, *, endless: bool) -> Iterator[str]:
             thread.join(10.0)
 
 
-def _read_request(connection: socket.socket) -> None:
+def _read_request(connection: socket.socket) -> bytes:
     data = b""
     while b"\r\n\r\n" not in data:
         data += connection.recv(65536)
@@ -247,6 +251,7 @@ def _read_request(connection: socket.socket) -> None:
     )
     while len(body) < length:
         body += connection.recv(65536)
+    return body
 
 
 @contextmanager

@@ -1,10 +1,13 @@
-"""A client for the completions API of OpenAI-compatible servers, and a teacher model that uses it."""
+"""A client for the completions APIs of OpenAI-compatible servers, and a teacher model that uses it."""
 
 from __future__ import annotations
 
+import json
+import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -13,15 +16,29 @@ from raftdiff.config.schema import RunConfig, ServerConfig
 from raftdiff.core.errors import ConfigError, DataError, EndpointError, escape_control_characters, truncate
 from raftdiff.core.policy import Sampler
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample
+from raftdiff.data.chat_template import ChatTemplate
+from raftdiff.runtime.chat_completions import DISABLE_THINKING, Reply, read_chat_reply
 from raftdiff.runtime.endpoint import Endpoint, RequestError
 
 from .policy import LanguagePolicy
 
+logger = logging.getLogger(__name__)
+
 SEED_RANGE = 2**31  # servers take 32-bit seeds
 STOP_REASONS = ("stop", "eos_token", "stop_sequence")  # values of `finish_reason` for a text that was not truncated
+NEUTRAL_SAMPLING_PARAMS = {"top_k": -1, "min_p": 0.0, "repetition_penalty": 1.0}
+"""Values that leave the model's distribution unchanged. Without them, vLLM uses the model's `generation_config`, and
+llama.cpp a `top_k` of 40 and a `min_p` of 0.05."""
+TRANSFORMERS_SAMPLING_PARAMS = {
+    "generation_config": json.dumps({"do_sample": True, "top_k": 0, "min_p": None, "repetition_penalty": 1.0})
+}
+"""The same for `transformers serve`, which also ignores the temperature without `do_sample`."""
+PROBE_PROMPT = Prompt(text="Write ten random words, and nothing else:")
+MAX_PROBE_SAMPLES = 8  # if all of them are equal, the server does not sample
+MAX_PROBE_TOKENS = 24
 
-CompletionFn = Callable[[Prompt, Mapping[str, Any]], Completion]
-"""Builds a completion from a prompt and the first choice of the server's response."""
+CompletionFn = Callable[[Prompt, str, Mapping[str, Any]], Completion]
+"""Builds a completion from a prompt, the text of the reply, and the first choice of the server's response."""
 
 
 class CompletionClient:
@@ -33,17 +50,30 @@ class CompletionClient:
         base_url: the URL up to and including `/v1`.
         server_name: the name of the server in messages.
         setting: the setting that holds the URL, for messages.
+        chat: whether to use the chat completions API, where the server applies its model's chat template.
+        advice: see `Endpoint`.
 
     Raises:
         ConfigError: the API key would be sent unencrypted.
     """
 
     def __init__(
-        self, config: RunConfig, server: ServerConfig, base_url: str, *, server_name: str, setting: str
+        self,
+        config: RunConfig,
+        server: ServerConfig,
+        base_url: str,
+        *,
+        server_name: str,
+        setting: str,
+        chat: bool = False,
+        advice: str = "",
     ) -> None:
         sampling = config.sampling
         self._max_failed = config.max_failed
-        self._endpoint = Endpoint(base_url, "completions", server, server_name=server_name, setting=setting)
+        self._chat = chat
+        self._has_warned_of_thinking = False
+        path = "chat/completions" if chat else "completions"
+        self._endpoint = Endpoint(base_url, path, server, server_name=server_name, setting=setting, advice=advice)
         self._default_fields: dict[str, Any] = {
             "model": server.model,
             "max_tokens": sampling.max_new_tokens,
@@ -53,6 +83,44 @@ class CompletionClient:
         if sampling.stop:
             self._default_fields["stop"] = sampling.stop
         self._default_fields.update(server.extra)
+
+    def add_accepted_fields(self, request: dict[str, Any], fields: Mapping[str, Any]) -> None:
+        """Add fields to all later requests, except those that the server rejects or the configuration sets.
+
+        Args:
+            request: the prompt or the messages of a test request.
+            fields: the fields to try.
+
+        Raises:
+            ConfigError: the server rejects the API key, or does not know the model or the URL.
+            EndpointError: the server is unreachable, or gives no valid response.
+        """
+        payload = self._default_fields | request | {"max_tokens": 1}
+        self._default_fields |= self._endpoint.select_accepted_fields(payload, fields)
+
+    def is_greedy(self, request: dict[str, Any]) -> bool:
+        """Test whether the server ignores the temperature.
+
+        Args:
+            request: the prompt or the messages of a test request that has many likely completions.
+
+        Returns:
+            True if `MAX_PROBE_SAMPLES` seeds give the same text at temperature 1.
+
+        Raises:
+            ConfigError: the server rejects the request or the API key, or does not know the model or the URL.
+            EndpointError: the server is unreachable, or gives no valid response.
+        """
+        # The run's own settings may leave little to chance.
+        payload = self._default_fields | request | {"max_tokens": MAX_PROBE_TOKENS, "temperature": 1.0, "top_p": 1.0}
+        payload.pop("stop", None)
+        replies = set()
+        for seed in range(MAX_PROBE_SAMPLES):
+            reply, _ = self._endpoint.probe(payload | {"seed": seed}, partial(parse_completion, chat=self._chat))
+            replies.add(reply)
+            if len(replies) > 1:
+                return False
+        return replies != {Reply(text="")}  # a server that hides the thinking shows nothing to compare
 
     def sample(
         self,
@@ -80,12 +148,22 @@ class CompletionClient:
             self._default_fields | request | {"seed": seed % SEED_RANGE}
             for request, seed in zip(requests, seeds, strict=True)
         ]
-        responses = self._endpoint.ask(payloads, lambda _, choice: (*parse_completion(choice), choice))
+        responses = self._endpoint.ask(payloads, lambda _, choice: (*parse_completion(choice, chat=self._chat), choice))
         self._check_failures(responses)
+        self._warn_of_thinking([response[0] for response in responses if not isinstance(response, RequestError)])
         return [
             _build_sample(prompt, seed, response, build_completion)
             for prompt, seed, response in zip(prompts, seeds, responses, strict=True)
         ]
+
+    def _warn_of_thinking(self, replies: Sequence[Reply]) -> None:
+        if not self._has_warned_of_thinking and any(reply.thinking for reply in replies):
+            self._has_warned_of_thinking = True
+            logger.warning(
+                "the model at %s thinks before it answers: only the answers are used, but the thinking counts towards "
+                "sampling.max_new_tokens",
+                self._endpoint.base_url,
+            )
 
     def _check_failures(self, responses: Sequence[Any]) -> None:
         """Raise EndpointError if too many requests failed, so that a round does not continue through an outage."""
@@ -102,53 +180,59 @@ class CompletionClient:
 def _build_sample(
     prompt: Prompt,
     seed: int,
-    response: tuple[str, str | None, Mapping[str, Any]] | RequestError,
+    response: tuple[Reply, str | None, Mapping[str, Any]] | RequestError,
     build_completion: CompletionFn,
 ) -> Sample:
-    """Build a sample from a response: the text, the finish reason and the whole choice, or an error."""
+    """Build a sample from a response: the reply, the finish reason and the whole choice, or an error."""
     empty = Completion(tokens_T=torch.zeros(0, dtype=torch.int64), log_prob_T=torch.zeros(0), finished=False)
     sample = Sample(id=f"{prompt.id}-{seed:016x}", prompt=prompt, seed=seed, text="", completion=empty)
     if isinstance(response, RequestError):
         return replace(sample, invalid_reason=f"no completion: {response}")
-    text, finish_reason, choice = response
-    sample = replace(sample, text=text)
-    if not text.strip():
+    reply, finish_reason, choice = response
+    sample = replace(sample, text=reply.text)
+    if reply.thinking and not reply.text:
+        return replace(sample, invalid_reason="no answer after the thinking; raise sampling.max_new_tokens")
+    if not reply.text.strip():
         return replace(sample, invalid_reason="empty completion")
     if finish_reason not in (*STOP_REASONS, "length"):
         printable_reason = truncate(escape_control_characters(str(finish_reason)), 40)
         return replace(sample, invalid_reason=f"the server ended the completion: {printable_reason}")
     try:
-        return replace(sample, completion=build_completion(prompt, choice))
+        return replace(sample, completion=build_completion(prompt, reply.text, choice))
     except (ConfigError, DataError) as error:  # too many tokens for the model, or none
         return replace(sample, invalid_reason=str(error))
 
 
-def parse_completion(choice: Mapping[str, Any]) -> tuple[str, str | None]:
-    """Extract the text and the finish reason from a response.
+def parse_completion(choice: Mapping[str, Any], *, chat: bool) -> tuple[Reply, str | None]:
+    """Extract the reply and the finish reason from a response.
 
     Args:
         choice: an element of the response's `choices`.
+        chat: whether it is a chat completion.
 
     Returns:
-        The text, and the finish reason or None.
+        The reply, and the finish reason or None.
 
     Raises:
         RequestError: a field is missing or is not valid text. The request may be retried.
     """
     try:
-        text = choice["text"]
+        reply = read_chat_reply(choice) if chat else Reply(text=choice["text"])
         finish_reason = choice["finish_reason"]
         # `encode` fails for other types than str, and for lone surrogates, which JSON allows.
-        text.encode()
+        reply.text.encode()
         if finish_reason is not None:
             finish_reason.encode()
     except (KeyError, TypeError, AttributeError, UnicodeEncodeError):
         raise RequestError("the reply is not a completion", retryable=True) from None
-    return text, finish_reason
+    return reply, finish_reason
 
 
 class ServedModel(Sampler):
     """A teacher model on the server at `config.algorithm.teacher`.
+
+    The server gets each prompt as messages and applies the teacher's chat template. With `model.chat_template: false`
+    it gets the text, and continues it.
 
     Its completions are encoded with the student's tokenizer. Their log-probabilities are unknown and set to NaN.
 
@@ -171,9 +255,58 @@ class ServedModel(Sampler):
         self.passes = 0
         self.tokenizer = student.tokenizer
         self._student = student
+        self._chat = config.model.chat_template
+        self._samples_per_prompt = config.sampling.samples_per_prompt
+        self._is_probed = False
+        advice = "; check algorithm.teacher and algorithm.server"
+        if self._chat:
+            advice += ", and set model.chat_template: false if the teacher has no chat template"
         self._client = CompletionClient(
-            config, algorithm.server, algorithm.teacher, server_name="teacher", setting="algorithm.teacher"
+            config,
+            algorithm.server,
+            algorithm.teacher,
+            server_name="teacher",
+            setting="algorithm.teacher",
+            chat=self._chat,
+            advice=advice,
         )
+
+    def check_prompts(self, prompts: Sequence[Prompt]) -> None:
+        """Check that the server would not apply a second chat template to a prompt.
+
+        Args:
+            prompts: the prompts that the teacher will complete.
+
+        Raises:
+            ConfigError: a prompt is already in the student's chat template.
+        """
+        if not self._chat or not self.tokenizer.chat_template:
+            return
+        template = ChatTemplate(self.tokenizer)
+        for prompt in prompts:
+            if template.is_applied(prompt):
+                raise ConfigError(
+                    f"the prompt {truncate(prompt.text, 60)!r} is already in a chat template, and the server at "
+                    "algorithm.teacher applies its own: give the prompts as plain text or as lists of messages"
+                )
+
+    def probe_server(self) -> None:
+        """Find out once which fields the server accepts, and check that it samples. See `Sampler.probe_server`."""
+        if self._is_probed:
+            return
+        request = self._build_request(PROBE_PROMPT)
+        fields: dict[str, Any] = {**NEUTRAL_SAMPLING_PARAMS, **TRANSFORMERS_SAMPLING_PARAMS}
+        if self._chat:
+            fields |= DISABLE_THINKING
+        self._client.add_accepted_fields(request, fields)
+        is_greedy = self._client.is_greedy(request)  # also raises if the server rejects the configured fields
+        if is_greedy and self._samples_per_prompt > 1:
+            raise ConfigError(
+                f"the server at algorithm.teacher ignores the temperature ({MAX_PROBE_SAMPLES} seeds gave the same "
+                "text), so all samples of a prompt would be equal: enable sampling on the server or with "
+                "algorithm.server.extra"
+            )
+        self._is_probed = True
 
     def sample(
         self,
@@ -187,16 +320,17 @@ class ServedModel(Sampler):
 
         A server may return different texts for the same seed. `guidance_scale` and `noise_level` are ignored.
         """
-        requests = [{"prompt": self._format_prompt(prompt)} for prompt in prompts]
+        self.probe_server()
+        requests = [self._build_request(prompt) for prompt in prompts]
         return self._client.sample(prompts, seeds, requests, self._build_completion)
 
-    def _format_prompt(self, prompt: Prompt) -> str:
-        """Apply the student's chat template, and remove the BOS token, which servers add themselves."""
-        text = self._student.prompt_tokens.apply_template(prompt)
-        return text.removeprefix(self.tokenizer.bos_token or "")
+    def _build_request(self, prompt: Prompt) -> dict[str, Any]:
+        if self._chat:
+            return {"messages": prompt.to_messages()}
+        return {"prompt": prompt.text}
 
-    def _build_completion(self, prompt: Prompt, choice: Mapping[str, Any]) -> Completion:
+    def _build_completion(self, prompt: Prompt, text: str, choice: Mapping[str, Any]) -> Completion:
         finished = choice["finish_reason"] in STOP_REASONS
-        completion = self._student.encode_completion(prompt, choice["text"], finished=finished)
+        completion = self._student.encode_completion(prompt, text, finished=finished)
         self.passes += len(self._student.prompt_tokens(prompt)) + len(completion.tokens_T)
         return completion

@@ -7,6 +7,7 @@ name, with `load_lora_adapter` (https://docs.vllm.ai/en/latest/features/lora.htm
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -20,16 +21,16 @@ from raftdiff.core.errors import ConfigError, EndpointError
 from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, pad_rows
 from raftdiff.pipelines.lora.files import hash_lora_weights
 from raftdiff.pipelines.lora.lora import Lora
-from raftdiff.runtime.endpoint import Endpoint
+from raftdiff.runtime.endpoint import Endpoint, NotFoundError
 from raftdiff.storage.files import publish_folder, remove
 
 from .policy import LanguagePolicy
-from .served import STOP_REASONS, CompletionClient
+from .served import NEUTRAL_SAMPLING_PARAMS, STOP_REASONS, CompletionClient
+
+logger = logging.getLogger(__name__)
 
 URL_SETTING = "sampling.vllm.base_url"
 SETUP_ADVICE = "; start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True, and let it read {folder}"
-NEUTRAL_SAMPLING_PARAMS = {"top_k": -1, "min_p": 0.0, "repetition_penalty": 1.0}
-"""Values that leave the model's distribution unchanged. Without them, vLLM uses the base's `generation_config`."""
 NUM_COMPARED_SAMPLES = 8  # whose log-probabilities are compared with the server's
 MAX_LOG_PROB_GAP = 0.2  # mean nats per token; 16-bit rounding causes a few hundredths
 
@@ -90,14 +91,22 @@ class ServedPolicy(LanguagePolicy):
             adapter_name = self._adapters.update(self.adapter)
             model_name = adapter_name if self.adapter.is_enabled else self._base_model_name
             requests = [{"model": model_name, "prompt": self.prompt_tokens(prompt)} for prompt in prompts]
-            samples = self._client.sample(prompts, seeds, requests, self._build_completion)
+            try:
+                samples = self._client.sample(prompts, seeds, requests, self._build_completion)
+            except NotFoundError:
+                if model_name != adapter_name:
+                    raise
+                logger.warning("the sampling server has lost the LoRA %s; loading it again", adapter_name)
+                self._adapters.update(self.adapter, force=True)
+                self._verified_model_name = ""  # it may have been restarted with another base model
+                samples = self._client.sample(prompts, seeds, requests, self._build_completion)
             if model_name != self._verified_model_name:
                 valid_samples = [sample for sample in samples if sample.invalid_reason is None]
                 self._check_server_log_probs(valid_samples[:NUM_COMPARED_SAMPLES])
                 self._verified_model_name = model_name
             return self.run_batched(len(samples), lambda rows: self._recompute_log_probs(samples[rows]))
 
-    def _build_completion(self, prompt: Prompt, choice: Mapping[str, Any]) -> Completion:
+    def _build_completion(self, prompt: Prompt, text: str, choice: Mapping[str, Any]) -> Completion:
         try:
             pairs = list(zip(choice["token_ids"], choice["logprobs"]["token_logprobs"], strict=True))
             tokens_T, log_prob_T = torch.tensor(pairs, dtype=torch.float64).T
@@ -159,11 +168,12 @@ class ServedAdapters:
         self._folder = folder
         self._loaded_name = ""
 
-    def update(self, adapter: Lora) -> str:
+    def update(self, adapter: Lora, *, force: bool = False) -> str:
         """Load a LoRA on the server unless it is already loaded.
 
         Args:
             adapter: the LoRA being trained.
+            force: whether to load it even if it was loaded before, because the server has lost it.
 
         Returns:
             Its name on the server.
@@ -176,7 +186,7 @@ class ServedAdapters:
         key = f"{self._folder} {hash_lora_weights(state)}"  # with the folder, so that names differ between runs
         digest = hashlib.sha256(key.encode()).hexdigest()[:12]
         name = f"{self._folder.name}-{digest}"
-        if name == self._loaded_name:
+        if name == self._loaded_name and not force:
             return name
         path = self._folder / name
         if not path.exists():

@@ -134,7 +134,9 @@ def build(
     if initial_lora:
         baseline = "it" if config.adapter.reference == "start" else "the base model without it"
         display.log(f"training starts from the LoRA {initial_lora}, and evaluations compare with {baseline}")
-    teacher = _build_teacher(config, policy, load_device="cpu" if sharded else str(device), compute_device=device)
+    teacher = _build_teacher(
+        config, policy, prompts, load_device="cpu" if sharded else str(device), compute_device=device
+    )
     policy.check_run(algorithm, teacher)
     policy.check_prompts([*prompts, *held_out])
     if sharded:
@@ -178,7 +180,7 @@ def build(
         accelerator=accelerator,
         offloading=offloading or nullcontext(),
         display=display,
-        track=build_tracker(config, accelerator),
+        tracker=build_tracker(config, accelerator),
         load_snippet=_build_load_snippet(config, policy),
         has_user_objects=has_user_objects,
     )
@@ -359,7 +361,12 @@ def _check_quantization(config: RunConfig, pipeline: object, *, sharded: bool) -
 
 
 def _build_teacher(
-    config: RunConfig, policy: PipelinePolicy, *, load_device: str, compute_device: torch.device
+    config: RunConfig,
+    policy: PipelinePolicy,
+    prompts: Sequence[Prompt],
+    *,
+    load_device: str,
+    compute_device: torch.device,
 ) -> Sampler | None:
     """Build the model that samples instead of the policy, if one is configured."""
     if config.algorithm.teacher is None:
@@ -373,7 +380,9 @@ def _build_teacher(
     from raftdiff.pipelines.language.served import ServedModel
 
     assert isinstance(policy, LanguagePolicy)  # the configuration allows a URL only for language models
-    return ServedModel(config, policy)
+    teacher = ServedModel(config, policy)
+    teacher.check_prompts(prompts)
+    return teacher
 
 
 def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:

@@ -87,6 +87,11 @@ class GeneratedImageReward(Reward):
             models.extend(weighted.reward.models)
         self.models = models
 
+    def probe_server(self) -> None:
+        """Probe the servers of the image rewards. See `Reward.probe_server`."""
+        for weighted in self._rewards:
+            weighted.reward.probe_server()
+
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each text by its generated images.
 

@@ -52,6 +52,14 @@ class Reward(ABC):
     is_remote: bool = False
     """Whether it runs on another machine or device, so that scoring can overlap with sampling."""
 
+    def probe_server(self) -> None:  # noqa: B027
+        """Check that its server, if it has one, supports what it needs. A run calls this before it starts.
+
+        Raises:
+            ConfigError: the server rejects or ignores something that the scores depend on.
+            EndpointError: the server is unreachable.
+        """
+
     @abstractmethod
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score a batch of samples.

@@ -30,7 +30,7 @@ from .fingerprints import (
 )
 from .run import Display, Run, Session, get_reward_sources
 from .sampling import PRUNING_FILE, choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
-from .trial import run_trial_step
+from .trial import probe_servers, run_trial_step
 
 logger = logging.getLogger(__name__)
 
@@ -113,6 +113,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     check_fingerprints(session, fingerprints, started=started)
     check_rewards_unchanged(session)  # even a new run of `compare` has the base model's scores from an earlier one
     if checkpoint is None or checkpoint.round < run.config.rounds:
+        probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
     session.wait_for_everyone()  # no process writes before all have read
 

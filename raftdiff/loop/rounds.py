@@ -109,7 +109,8 @@ def _run_session(session: Session, *, resume: bool) -> Result:
     first_step = start_or_resume(session, resume=resume)
     session.update_remote_copy(required=False)  # warns of a URI that is not writable before the first round
     try:
-        result = _train_and_export(session, first_step)
+        with session.run.tracker:
+            result = _train_and_export(session, first_step)
     except OutageError:
         raise
     except BaseException:

@@ -20,7 +20,7 @@ from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
 from raftdiff.functional.verdict import choose_export_round, compute_run_verdict, find_best_held_out
-from raftdiff.reporting.tracking import TrackFn, no_op_tracker
+from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.sharding import gather_to_cpu, should_shard
@@ -131,8 +131,8 @@ class Run:
     offloading: AbstractContextManager[object] = field(default_factory=nullcontext)
     """A context manager around the run, which offloads frozen models from the GPU while they are not used."""
     display: Display = field(default_factory=LoggingDisplay)
-    track: TrackFn = no_op_tracker
-    """A function that sends a round's metrics and images to the experiment tracker."""
+    tracker: Tracker = field(default_factory=Tracker)
+    """The experiment tracker, which gets the metrics and some images of each round."""
     load_snippet: str = ""
     """The line of Python that loads the result."""
     has_user_objects: bool = False

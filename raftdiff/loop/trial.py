@@ -47,6 +47,22 @@ class _Failure(NamedTuple):
         return f"the trial step failed in {self.stage} ({cause}): fix this and run the same command again"
 
 
+def probe_servers(run: Run) -> None:
+    """Check the servers of the teacher and the rewards, which the trial step does not call.
+
+    Args:
+        run: the run, before its first round.
+
+    Raises:
+        ConfigError: a server rejects or ignores something that the run depends on.
+        EndpointError: a server is unreachable.
+    """
+    if run.teacher is not None:
+        run.teacher.probe_server()
+    for weighted in (*run.rewards, *run.held_out_rewards):
+        weighted.reward.probe_server()
+
+
 def run_trial_step(run: Run) -> None:
     """Take one sample through scoring, the loss and the backward pass, and undo it. All processes must call this.
 

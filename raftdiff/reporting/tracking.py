@@ -12,11 +12,11 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Self
 
 import numpy as np
 from accelerate import Accelerator
@@ -31,59 +31,108 @@ from .report import redact_settings
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-TrackFn = Callable[[int, Mapping[str, float], Sequence[Sample]], object]
-"""Sends the values of a round, by name, and some held-out images to a tracker."""
+
+class Tracker:
+    """The base class of experiment trackers, which logs nothing. It is a context manager around the rounds of a run."""
+
+    name = "none"
+    _has_warned = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+        pass
+
+    def log(self, round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
+        """Log a round.
+
+        Args:
+            round: the round, or 0 for the base model.
+            values: its metrics by name.
+            samples: some held-out images.
+        """
+
+    @contextmanager
+    def _suppress_errors(self) -> Iterator[None]:
+        """Context manager that suppresses exceptions, and logs the first one."""
+        try:
+            yield
+        except Exception as error:
+            if not self._has_warned:
+                reason = truncate(f"{type(error).__name__}: {error}")
+                logger.warning(
+                    "the tracker %s fails (%s); the run continues, but curves will be missing", self.name, reason
+                )
+            self._has_warned = True
 
 
-def build_tracker(config: RunConfig, accelerator: Accelerator) -> TrackFn:
-    """Return a function that sends the curves of a round to the configured tracker. Only the main process sends any.
+class _TensorBoardTracker(Tracker):
+    name = "tensorboard"
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def log(self, round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
+        with self._suppress_errors():
+            write_events(self._folder, round, values, samples)
+
+
+class _WandbTracker(Tracker):
+    name = "wandb"
+
+    def __init__(self, config: RunConfig) -> None:
+        try:
+            import wandb
+        except ImportError:
+            raise MissingExtraError("tracker: wandb is not installed; pip install 'raftdiff[wandb]'") from None
+        self._wandb = wandb
+        self._config = config
+        self._run: Any = None
+
+    def __enter__(self) -> Self:
+        with self._suppress_errors():
+            # By default, `init` returns the process's active run, which drops the steps that it has already passed.
+            self._run = self._wandb.init(
+                project="raftdiff", name=self._config.name, config=redact_settings(self._config), reinit="create_new"
+            )
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+        if self._run is not None:
+            with self._suppress_errors():
+                self._run.finish(exit_code=0 if error_type is None else 1)
+            self._run = None
+
+    def log(self, round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
+        if self._run is None:
+            return
+        with self._suppress_errors():
+            data: dict[str, object] = dict(values)
+            if samples:
+                images = [self._wandb.Image(make_thumbnail(sample), caption=sample.prompt.text) for sample in samples]
+                data["held-out images"] = images
+            self._run.log(data, step=round, commit=True)  # with a step, wandb otherwise waits for the next round
+
+
+def build_tracker(config: RunConfig, accelerator: Accelerator) -> Tracker:
+    """Build the configured tracker.
+
+    Args:
+        config: the run's configuration.
+        accelerator: the processes of the run. Only the main one logs anything.
+
+    Returns:
+        The tracker, which has not been started.
 
     Raises:
         MissingExtraError: the tracker is not installed.
     """
     if config.tracker == "none" or not accelerator.is_main_process:
-        return no_op_tracker
-    attempt = _Attempt(config.tracker)
+        return Tracker()
     if config.tracker == "tensorboard":
-        events = partial(write_events, config.folder / "tensorboard")
-        return lambda round, values, samples: attempt(partial(events, round, values, samples))
-    try:
-        import wandb
-    except ImportError:
-        raise MissingExtraError("tracker: wandb is not installed; pip install 'raftdiff[wandb]'") from None
-    run = attempt(partial(wandb.init, project="raftdiff", name=config.name, config=redact_settings(config)))
-    if run is None:
-        return no_op_tracker
-
-    def log(round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
-        images = [wandb.Image(make_thumbnail(sample), caption=sample.prompt.text) for sample in samples]
-        run.log({**values, **({"held-out images": images} if images else {})}, step=round)
-
-    return lambda round, values, samples: attempt(partial(log, round, values, samples))
-
-
-def no_op_tracker(round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
-    """The tracker of a run without one."""
-
-
-class _Attempt:
-    """Runs the calls of a tracker, and warns once if they fail."""
-
-    def __init__(self, tracker: str) -> None:
-        self._tracker, self._failed = tracker, False
-
-    def __call__(self, call: Callable[[], T]) -> T | None:
-        try:
-            return call()
-        except Exception as error:
-            if not self._failed:
-                reason = truncate(f"{type(error).__name__}: {error}")
-                logger.warning(
-                    "the tracker %s fails (%s); the run continues, but curves will be missing", self._tracker, reason
-                )
-            self._failed = True
-            return None
+        return _TensorBoardTracker(config.folder / "tensorboard")
+    return _WandbTracker(config)
 
 
 def write_events(folder: Path, round: int, values: Mapping[str, float], samples: Sequence[Sample] = ()) -> None:

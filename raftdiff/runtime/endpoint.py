@@ -36,6 +36,7 @@ HEALTH_CHECK_TIMEOUT_S = 10.0
 MAX_RESPONSE_BYTES = 4 * 2**20  # the longest valid responses are texts of a few thousand tokens
 MAX_USAGE_TOKENS = 2**53  # in the usage of one response
 SERVER_DOWN_STATUSES = (502, 503)  # what a proxy returns for a server that is down
+REJECTION_STATUSES = (400, 422, 500)  # what servers return for a field or a value that they do not support
 MAX_LOGGED_REASONS = 3
 MIN_SECRET_LENGTH = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
 
@@ -71,6 +72,14 @@ class _RequestTimeoutError(RequestError):
     """A timeout, because the request is slow or the server hangs."""
 
 
+class NotFoundError(ConfigError):
+    """The server does not know the URL or the model (HTTP 404)."""
+
+
+class RejectedProbeError(ConfigError):
+    """The server rejects the fields of a test request."""
+
+
 class Endpoint:
     """A client for one path of an OpenAI-compatible server.
 
@@ -85,7 +94,7 @@ class Endpoint:
         server: the variable that holds the API key, the concurrency, the timeouts and the retries.
         server_name: what to call the server in error messages.
         setting: the setting that holds the base URL, for error messages.
-        advice: appended to the error message for HTTP 404.
+        advice: appended to the error message for HTTP 404 and for a rejected probe.
 
     Attributes:
         url: the full URL, without credentials.
@@ -121,6 +130,7 @@ class Endpoint:
             self._headers["Authorization"] = f"Basic {basic_credentials}"
         percent_encoded_password = url.userinfo.decode().partition(":")[2]
         self._secret_pattern = _compile_secret_pattern({key, basic_credentials, url.password, percent_encoded_password})
+        self._ssl_context = httpx2.create_ssl_context()  # once, because loading the certificates takes 50 ms
         self._server = server
         self._server_name = server_name
         self._setting = setting
@@ -176,11 +186,57 @@ class Endpoint:
         (error,) = _run_in_thread(self._request_all([request], lambda index, body: None))
         return error
 
+    def probe(self, request: Request, read: Callable[[Json], T]) -> T:
+        """Send a test request that must succeed.
+
+        Args:
+            request: the JSON body.
+            read: takes the first choice of the response, and returns the answer or raises RequestError.
+
+        Returns:
+            The answer.
+
+        Raises:
+            RejectedProbeError: the server rejects the request.
+            ConfigError: the server rejects the key, or does not know the model or the URL.
+            EndpointError: the server is unreachable, or gives no valid response.
+        """
+        (answer,) = _run_in_thread(self._request_all([request], lambda _, body: read(self._parse_response(body))))
+        if not isinstance(answer, RequestError):
+            return answer
+        server = f"the {self._server_name} at {self.url}"
+        if answer.status in REJECTION_STATUSES:
+            raise RejectedProbeError(f"{server} rejects a test request ({answer}){self._advice}")
+        raise EndpointError(f"{server} fails on a test request ({answer}): fix it, or change {self._setting}")
+
+    def select_accepted_fields(self, request: Request, fields: Request) -> dict[str, object]:
+        """Find out which extensions of OpenAI's API can be sent. Some servers ignore unknown ones, others reject them.
+
+        Args:
+            request: a cheap JSON body, which is sent once with each field.
+            fields: the fields to try. Those that `request` already has are skipped.
+
+        Returns:
+            The fields that the server did not reject.
+
+        Raises:
+            ConfigError: the server rejects the key, or does not know the model or the URL.
+            EndpointError: the server is unreachable, or gives no valid response.
+        """
+        accepted = {}
+        for name, value in fields.items():
+            if name not in request:
+                with suppress(RejectedProbeError):
+                    self.probe({**request, name: value}, lambda choice: None)
+                    accepted[name] = value
+        return accepted
+
     async def _request_all(
         self, requests: Sequence[Request], read: Callable[[int, bytes], T]
     ) -> list[T | RequestError]:
         semaphore = asyncio.Semaphore(self._server.concurrency)
-        async with httpx2.AsyncClient(headers=self._headers, timeout=self._server.timeout_s) as client:
+        client = httpx2.AsyncClient(headers=self._headers, timeout=self._server.timeout_s, verify=self._ssl_context)
+        async with client:
             coroutines = []
             for index, request in enumerate(requests):
                 coroutines.append(self._request_with_retries(client, semaphore, request, partial(read, index)))
@@ -281,7 +337,7 @@ class Endpoint:
         detail = self._sanitize(detail)[:200]
         if status == 404:
             model = f" or the model {request['model']!r}" if "model" in request else ""
-            raise ConfigError(
+            raise NotFoundError(
                 f"the {self._server_name} at {self.url} does not know this URL{model} "
                 f"(HTTP 404: {detail}){self._advice}"
             )

@@ -9,25 +9,34 @@ import logging
 import math
 import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from PIL import Image
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.schema import ServerConfig
+from raftdiff.config.schema import PositiveInt, ServerConfig
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.core.types import Json
 from raftdiff.data.images import to_png, to_tensor
-from raftdiff.runtime.endpoint import Endpoint, RequestError
+from raftdiff.runtime.chat_completions import DISABLE_THINKING, read_chat_reply
+from raftdiff.runtime.endpoint import Endpoint, RejectedProbeError, RequestError
 from raftdiff.storage.database import Database
 from raftdiff.storage.files import get_cache_path
 
-from .judge import MISSING_LOG_PROB, Answer, ModelJudge, Question, Usage
+from .judge import Answer, ModelJudge, Question, Usage
+from .log_probs import ListedAnswers, has_log_probs, read_listed_answers
 
 logger = logging.getLogger(__name__)
 
-UNKNOWN_LOG_PROB = -9999.0  # some servers report this for a token whose log-probability they do not have
+NUM_TOP_TOKENS = 20  # the limit of OpenAI, ollama and, by default, vLLM
+MAX_TOP_TOKENS = 1000  # for servers without that limit, such as llama.cpp
+MAX_THINKING_TOKENS = 2048  # with their top tokens, about as many as fit into `MAX_RESPONSE_BYTES`
+MAX_PROBE_TOKENS = 512  # enough to see the end of a model's thinking about the probe
+PROBE_MESSAGES = [{"role": "user", "content": "What is the capital of France? Answer with one word."}]
+PROBE_WRONG_ANSWER = "7"  # a model gives it only if the server enforces it
 
 
 class EndpointOptions(ServerConfig):
@@ -37,12 +46,35 @@ class EndpointOptions(ServerConfig):
     """The URL, including `/v1`. If None, the environment variable OPENAI_BASE_URL."""
     logprobs: bool = True
     """Whether to request log-probabilities. Without them an answer counts as certain."""
-    max_tokens: int | None = 1
-    """The `max_tokens` of each request. If None, it is left out."""
+    max_tokens: PositiveInt | Literal["auto"] | None = "auto"
+    """The `max_tokens` of a multiple-choice question. `auto` is 1, or 2048 for a model that cannot be kept from
+    thinking. If None, the field is left out of all requests."""
     price: tuple[float, float] = (0.0, 0.0)
     """The price per million prompt tokens and per million completion tokens, for cost tracking."""
     cache: Path | None = None
     """A file that stores answers by the hash of their request. If None, one in the user's cache folder."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ServerProfile:
+    """How to ask a server multiple-choice questions, as its probe has shown."""
+
+    fields: dict[str, Json]
+    """The fields of each request, except for the messages."""
+    thinks: bool = False
+    """Whether the model thinks before it answers."""
+    restricts_answers: bool = False
+    """Whether the server can restrict a reply to the valid answers."""
+
+
+@dataclass(kw_only=True)
+class _PendingQuestion:
+    """A question with its cache key, and its answer or text once there is one."""
+
+    key: str
+    messages: list[dict[str, Json]]
+    answers: Sequence[str]
+    result: Json
 
 
 class EndpointJudge(ModelJudge):
@@ -68,45 +100,167 @@ class EndpointJudge(ModelJudge):
                 " OPENAI_BASE_URL in the environment"
             )
         self._endpoint = Endpoint(
-            base_url, "chat/completions", self._options, server_name="judge", setting="its base_url"
+            base_url,
+            "chat/completions",
+            self._options,
+            server_name="judge",
+            setting="its base_url",
+            advice="; check its options base_url, model, logprobs, max_tokens and extra",
         )
-        self._request_options: dict[str, Json] = {"model": model, "temperature": 0} | self._options.extra
-        if self._options.max_tokens is not None:
-            self._request_options["max_tokens"] = self._options.max_tokens
-        if self._options.logprobs:
-            self._request_options |= {"logprobs": True, "top_logprobs": 20}
+        self._configured_fields: dict[str, Json] = {"model": model, "temperature": 0} | self._options.extra
+        self._common_fields: dict[str, Json] | None = None
+        self._profile: _ServerProfile | None = None
         cache = self._options.cache
         self._cache = AnswerCache(cache.expanduser() if cache else get_cache_path("judge.sqlite"))
         self.weights_from = f"{model} at {self._endpoint.base_url}"
         self._counts: Counter[str] = Counter(asked=0, cached=0, missing=0)
 
+    def probe_server(self, *, free_form: bool = False) -> None:
+        """Find out once what the server supports, with up to four short requests. See `ModelJudge.probe_server`."""
+        if free_form:
+            self._get_common_fields()
+        else:
+            self._get_profile()
+
     def ask(self, questions: Sequence[Question]) -> list[Answer | None]:
         """Send the questions whose answers are not cached to the endpoint. See `ModelJudge.ask`.
+
+        Raises:
+            ConfigError: the endpoint rejects the API key or an option, does not know the model or the path, or returns
+                no log-probabilities.
+            EndpointError: the endpoint does not respond.
+        """
+        settings = {"logprobs": self._options.logprobs, "max_tokens": self._options.max_tokens}
+        return self._answer_with_cache(questions, settings, _is_valid_answer, self._request_answers)
+
+    def write(self, questions: Sequence[Question], max_new_tokens: int) -> list[str | None]:
+        """Request the free-form answers that are not cached. See `ModelJudge.write`.
 
         Raises:
             ConfigError: the endpoint rejects the API key, or does not know the model or the path.
             EndpointError: the endpoint does not respond.
         """
-        requests = [self._request_options | {"messages": _build_messages(question)} for question in questions]
-        keys = [_hash_request(self._endpoint.url, request) for request in requests]
-        answers = [self._cache.get(key, question.answers) for key, question in zip(keys, questions, strict=True)]
-        uncached = [index for index, answer in enumerate(answers) if answer is None]
+        limit = self._limit_length(max_new_tokens)
 
-        def parse_and_cache(request_index: int, choice: Json) -> Answer:
-            index = uncached[request_index]
-            answer = read_answer(choice, questions[index].answers)
-            self._cache.put(keys[index], choice)
-            return answer
+        def request_texts(pending: Sequence[_PendingQuestion]) -> None:
+            def read(index: int, choice: Json) -> None:
+                self._store(pending[index], _read_text(choice, length_option="max_new_tokens"))
 
-        replies = self._endpoint.ask([requests[index] for index in uncached], parse_and_cache)
-        num_missing = 0
-        for index, reply in zip(uncached, replies, strict=True):
-            if isinstance(reply, RequestError):
-                num_missing += 1
+            fields = self._get_common_fields() | limit
+            self._endpoint.ask([fields | {"messages": question.messages} for question in pending], read)
+
+        return self._answer_with_cache(questions, limit, lambda text, _: isinstance(text, str), request_texts)
+
+    def _answer_with_cache(
+        self,
+        questions: Sequence[Question],
+        settings: dict[str, Json],
+        is_valid: Callable[[Json, Sequence[str]], bool],
+        request: Callable[[Sequence[_PendingQuestion]], None],
+    ) -> list[Json]:
+        """Return the valid cached results, and those that `request` stores for the other questions, or None."""
+        all_questions = []
+        for question in questions:
+            messages = _build_messages(question)
+            # The key leaves out what the probe finds, so that cached answers need no server.
+            key = _hash_request(self._endpoint.url, [self._configured_fields, settings, messages, question.answers])
+            cached = self._cache.get(key)
+            result = cached if is_valid(cached, question.answers) else None
+            all_questions.append(_PendingQuestion(key=key, messages=messages, answers=question.answers, result=result))
+        uncached = [question for question in all_questions if question.result is None]
+        if uncached:
+            request(uncached)
+        results = [question.result for question in all_questions]
+        self._counts.update(asked=len(questions), cached=len(questions) - len(uncached), missing=results.count(None))
+        return results
+
+    def _store(self, question: _PendingQuestion, result: Json) -> None:
+        """Record a result as soon as it arrives, so that an outage loses nothing that was paid for."""
+        question.result = result
+        self._cache.put(question.key, result)
+
+    def _request_answers(self, pending: Sequence[_PendingQuestion]) -> None:
+        """Ask multiple-choice questions, and store their answers."""
+        profile = self._get_profile()
+        incomplete: list[tuple[_PendingQuestion, ListedAnswers]] = []
+
+        def read(index: int, choice: Json) -> None:
+            question = pending[index]
+            text = _read_text(choice, thinks=profile.thinks)
+            if not self._options.logprobs:
+                self._store(question, _to_certain_answer(text, question.answers))
+                return
+            listed = read_listed_answers(choice, text, question.answers)
+            if listed.unlisted and profile.restricts_answers:
+                incomplete.append((question, listed))
             else:
-                answers[index] = reply
-        self._counts.update(asked=len(questions), cached=len(questions) - len(uncached), missing=num_missing)
-        return answers
+                self._store(question, listed.to_answer())
+
+        # The first request is not restricted, which would normalize the probability that `vqa-score` returns.
+        self._endpoint.ask([profile.fields | {"messages": question.messages} for question in pending], read)
+        if incomplete:
+            self._request_unlisted_answers(incomplete, profile.fields)
+
+    def _request_unlisted_answers(
+        self, incomplete: Sequence[tuple[_PendingQuestion, ListedAnswers]], fields: dict[str, Json]
+    ) -> None:
+        """Ask questions again with replies restricted to the valid answers, so that the server lists all of them."""
+
+        def read(index: int, choice: Json) -> None:
+            question, listed = incomplete[index]
+            restricted = read_listed_answers(choice, _read_text(choice), question.answers)
+            self._store(question, listed.merge_restricted(restricted).to_answer())
+
+        requests = []
+        for question, _ in incomplete:
+            requests.append(fields | {"messages": question.messages} | _restrict_to(question.answers))
+        self._endpoint.ask(requests, read)
+
+    def _limit_length(self, max_tokens: int) -> dict[str, Json]:
+        return {} if self._options.max_tokens is None else {"max_tokens": max_tokens}
+
+    def _get_common_fields(self) -> dict[str, Json]:
+        """Return the fields of every request. The first call tries whether the server lets thinking be disabled."""
+        if self._common_fields is None:
+            request = self._configured_fields | self._limit_length(1) | {"messages": PROBE_MESSAGES}
+            accepted = self._endpoint.select_accepted_fields(request, DISABLE_THINKING)
+            self._common_fields = self._configured_fields | accepted
+        return self._common_fields
+
+    def _get_profile(self) -> _ServerProfile:
+        if self._profile is None:
+            self._profile = self._probe_profile()
+        return self._profile
+
+    def _probe_profile(self) -> _ServerProfile:
+        """Check that the server returns log-probabilities, and find out how to get those of all answers."""
+        options = self._options
+        fields = dict(self._get_common_fields())
+        if options.logprobs:
+            fields = {"logprobs": True, "top_logprobs": NUM_TOP_TOKENS} | fields
+        request = fields | self._limit_length(MAX_PROBE_TOKENS) | {"messages": PROBE_MESSAGES}
+        reply, choice = self._endpoint.probe(request, lambda choice: (read_chat_reply(choice), choice))
+        if options.logprobs and not has_log_probs(choice):
+            raise ConfigError(
+                f"the judge at {self._endpoint.url} returns no log-probabilities: use a server that does, such as vLLM "
+                "or llama.cpp, or set its option `logprobs: false` to count every answer as certain"
+            )
+
+        thinks = bool(reply.thinking) or not reply.text  # some servers hide the thinking
+        if options.max_tokens == "auto":
+            fields["max_tokens"] = MAX_THINKING_TOKENS if thinks else 1
+        elif options.max_tokens is not None:
+            fields["max_tokens"] = options.max_tokens
+        if thinks or not options.logprobs or fields.get("max_tokens") != 1:
+            return _ServerProfile(fields=fields, thinks=thinks)  # long replies have no room for more top tokens
+
+        request = self._get_common_fields() | {"messages": PROBE_MESSAGES, "max_tokens": 1, "logprobs": True}
+        fields |= self._endpoint.select_accepted_fields(request, {"top_logprobs": MAX_TOP_TOKENS})
+        try:
+            reply = self._endpoint.probe(request | _restrict_to([PROBE_WRONG_ANSWER]), read_chat_reply)
+        except RejectedProbeError:
+            return _ServerProfile(fields=fields)
+        return _ServerProfile(fields=fields, restricts_answers=reply.text == PROBE_WRONG_ANSWER)
 
     @property
     def usage(self) -> Usage:
@@ -144,64 +298,43 @@ def _build_content_part(item: str | Image.Image) -> dict[str, Json]:
     return {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{png}"}}
 
 
-def read_answer(choice: Json, answers: Sequence[str]) -> Answer:
-    """Read the log-probability of each valid answer from a chat completion.
-
-    Args:
-        choice: an element of the completion's `choices`.
-        answers: the valid answers.
-
-    Returns:
-        The log-probability of each answer as the first token, or `MISSING_LOG_PROB` if it is not among the top tokens.
-        Without log-probabilities in the reply, 0 for the model's answer and minus infinity for the others.
-
-    Raises:
-        RequestError: the reply is malformed or not exactly one of the answers, or its log-probabilities are invalid or
-            do not belong to the answers.
-    """
-    try:
-        text = choice["message"]["content"]
-        logprobs = choice.get("logprobs") or {}
-        token_entries = logprobs.get("content") or [{}]
-        first_token = token_entries[0].get("token", text)
-        top_tokens = []
-        for entry in token_entries[0].get("top_logprobs") or []:
-            top_tokens.append((entry["token"].strip(), _to_float(entry["logprob"])))
-    except (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError):
-        raise RequestError("the reply is not a chat completion", retryable=True) from None
-    if not isinstance(text, str) or text.strip() not in answers:
-        excerpt = repr(text[:40]) if isinstance(text, str) else "no text"
-        raise RequestError(f"the judge returned {excerpt} instead of one of {', '.join(answers)}")
-    chosen = text.strip()
-    if not top_tokens:
-        return {answer: 0.0 if answer == chosen else -math.inf for answer in answers}
-
-    if not all(log_prob <= 0 for _, log_prob in top_tokens):
-        raise RequestError("a log-probability in the reply is above 0 or not a number")
-    starts_with_answer = isinstance(first_token, str) and first_token.strip() == chosen
-    if not starts_with_answer or not any(token in answers for token, _ in top_tokens):
-        raise RequestError("the first token of the reply, which has the log-probabilities, is not the answer")
-    log_probs = {}
-    for answer in answers:
-        matches = [log_prob for token, log_prob in top_tokens if token == answer]  # with and without whitespace
-        log_probs[answer] = max(matches, default=MISSING_LOG_PROB)
-    all_known = all(UNKNOWN_LOG_PROB < log_prob <= 0 for log_prob in log_probs.values())
-    if not all_known or max(log_probs.values()) <= MISSING_LOG_PROB:
-        raise RequestError(
-            "the log-probability of an answer is unknown (minus infinity or -9999), or all of them are too low"
-        )
-    return log_probs
+def _restrict_to(answers: Sequence[str]) -> dict[str, Json]:
+    """Return the request field with which vLLM restricts a reply to one of the answers."""
+    return {"structured_outputs": {"choice": list(answers)}}
 
 
-def _to_float(value: object) -> float:
-    """Convert a JSON number to a float. Raise TypeError for other types, and OverflowError for huge integers."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(value)
-    return float(value)
+def _read_text(choice: Json, *, thinks: bool = False, length_option: str = "max_tokens") -> str:
+    """Return the text of a reply without its thinking and surrounding whitespace. Raise RequestError if it is empty."""
+    reply = read_chat_reply(choice)
+    text = reply.text.strip()
+    is_truncated = choice.get("finish_reason") == "length"
+    # If the chat template has the opening tag, unfinished thinking looks like an answer.
+    is_still_thinking = thinks and is_truncated and not reply.thinking
+    if text and not is_still_thinking:
+        return text
+    if reply.thinking or is_truncated:
+        raise RequestError(f"the reply ended before the answer began; raise the option {length_option}")
+    raise RequestError("the judge returned no text")
+
+
+def _to_certain_answer(text: str, answers: Sequence[str]) -> Answer:
+    """Give all probability to the answer that is the text. Raise RequestError if there is none."""
+    if text not in answers:
+        raise RequestError(f"the judge returned {text[:40]!r} instead of one of {', '.join(answers)}")
+    return {answer: 0.0 if answer == text else -math.inf for answer in answers}
+
+
+def _is_valid_answer(cached: Json, answers: Sequence[str]) -> bool:
+    """Return True if a value from the cache has a log-probability for each answer."""
+    if not isinstance(cached, dict) or cached.keys() != set(answers):
+        return False
+    if not all(isinstance(log_prob, float) and log_prob <= 0 for log_prob in cached.values()):
+        return False
+    return math.isfinite(max(cached.values()))
 
 
 class AnswerCache:
-    """An SQLite cache of valid replies by the hash of their request, which processes can share.
+    """An SQLite cache of valid answers by the hash of their request, which processes can share.
 
     If the database fails while in use, the cache logs one warning and the judge keeps answering.
 
@@ -214,32 +347,31 @@ class AnswerCache:
         self._database = Database(path, schema, "a judge's answers")
         self._warned = False
 
-    def get(self, key: str, answers: Sequence[str]) -> Answer | None:
+    def get(self, key: str) -> Json:
         """Look up the answer to a request.
 
         Args:
             key: the hash of the request.
-            answers: the valid answers.
 
         Returns:
-            The result of `read_answer` for the cached reply, or None if that is missing or corrupt.
+            The stored value, or None if it is missing or not JSON.
         """
         row = self._execute("read", "select answer from answers where key = ?", key)
         if row is None:
             return None
         try:
-            return read_answer(json.loads(row[0]), answers)
-        except (RequestError, ValueError, TypeError, RecursionError):
+            return json.loads(row[0])
+        except (ValueError, TypeError, RecursionError):
             return None
 
-    def put(self, key: str, choice: Json) -> None:
-        """Store the reply to a request.
+    def put(self, key: str, answer: Json) -> None:
+        """Store the answer to a request.
 
         Args:
             key: the hash of the request.
-            choice: the element of the completion's `choices` that holds a valid answer.
+            answer: the log-probability of each valid answer, or a free-form text.
         """
-        self._execute("stored", "insert or replace into answers values (?, ?)", key, json.dumps(choice))
+        self._execute("stored", "insert or replace into answers values (?, ?)", key, json.dumps(answer))
 
     def _execute(self, verb: str, statement: str, *values: str) -> Json:
         """Run a statement and return its first row, or None. `verb` describes the action in the warning."""

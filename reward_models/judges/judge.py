@@ -5,7 +5,8 @@ They label the preferences for AI feedback (MORLAIF, arXiv:2406.07295).
 Departures from the published code:
 
 - Each pair is judged in both orders and the two answers are averaged, so that position bias does not become a label.
-- An answer that is not exactly one of the valid ones counts as missing. It is not guessed.
+- An answer outside the top tokens that a server lists does not get the log-probability -10. It gets an upper bound,
+  and if that could change the result, the answer counts as missing.
 """
 
 from __future__ import annotations
@@ -32,7 +33,6 @@ from raftdiff.reward_models import outputs
 
 CHOICES = ("A", "B")
 GRADES = tuple("123456789")  # single digits, so that a grade is one token
-MISSING_LOG_PROB = -10.0  # for an answer that is not among the top tokens that the model reports, as in MORLAIF
 
 Answer = Mapping[str, float]
 """Log-probability of each valid answer. If the model reports none, 0 for its answer and minus infinity for the
@@ -140,6 +140,9 @@ class Judge(ABC):
         """The usage so far, or None for a judge without costs."""
         return None
 
+    def probe_server(self) -> None:  # noqa: B027
+        """Check the judge's server, if it has one. See `Reward.probe_server`."""
+
     def compare(self, pairs: Sequence[tuple[Sample, Sample]], principle: Principle) -> list[PairJudgment]:
         """Compare the samples of each pair in both orders.
 
@@ -204,6 +207,28 @@ class ModelJudge(Judge):
 
         Returns:
             For each question, the log-probability of each valid answer, or None if the model gave no valid answer.
+        """
+
+    def write(self, questions: Sequence[Question], max_new_tokens: int) -> Sequence[str | None]:
+        """Generate a free-form answer to each question by greedy decoding. Only `written-score` needs this.
+
+        Args:
+            questions: the questions. Their `answers` are ignored.
+            max_new_tokens: the length at which an answer is truncated, including the model's thinking.
+
+        Returns:
+            For each question, the text without the model's thinking, or None if the request failed.
+
+        Raises:
+            ConfigError: the judge does not implement this.
+        """
+        raise ConfigError(f"the judge {type(self).__name__} cannot write free-form answers: use local or endpoint")
+
+    def probe_server(self, *, free_form: bool = False) -> None:
+        """Check the model's server, if it has one. See `Reward.probe_server`.
+
+        Args:
+            free_form: whether to check it for `write` instead of `ask`.
         """
 
     def _prefer(self, pairs: Sequence[tuple[Sample, Sample]], principle: Principle) -> list[float]:
@@ -367,11 +392,13 @@ def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = 
     return judge_class(**validated)
 
 
-def build_model_judge(name: str, options: Mapping[str, Json], *, device: str | None, needed_by: str) -> ModelJudge:
+def build_model_judge(
+    name: str | None, options: Mapping[str, Json], *, device: str | None, needed_by: str
+) -> ModelJudge:
     """Build a registered judge that can answer arbitrary questions.
 
     Args:
-        name: the name of the judge in the registry.
+        name: the name of the judge in the registry. If None, `endpoint` if there is a `base_url`, and else `local`.
         options: the arguments of its constructor.
         device: the default for the option `device`, if the judge has it.
         needed_by: the name of the reward or judge that asks the questions, for error messages.
@@ -382,6 +409,8 @@ def build_model_judge(name: str, options: Mapping[str, Json], *, device: str | N
     Raises:
         ConfigError: the judge is not a `ModelJudge`, or `build_judge` fails.
     """
+    if name is None:
+        name = "endpoint" if "base_url" in options else "local"
     judge = build_judge(name, options, device=device)
     if not isinstance(judge, ModelJudge):
         raise ConfigError(f"{needed_by} needs a judge that is a model, and {name!r} is not: use local or endpoint")
@@ -413,6 +442,10 @@ class JudgeReward(Reward):
         self.weights_from = self.judge.weights_from
         self.models = self.judge.models
         self.is_remote = self.judge.is_remote
+
+    def probe_server(self) -> None:
+        """Probe the server of the model that answers. See `Reward.probe_server`."""
+        self.judge.probe_server()
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Grade each sample.

@@ -17,6 +17,7 @@ from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.registry import suggest_name
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.chat_completions import THINK_START, split_thinking
 
 from .judge import Answer, ModelJudge, Question
 
@@ -90,13 +91,15 @@ class LocalJudge(ModelJudge):
         """Compute the log-probability of each answer as the next token. See `ModelJudge.ask`.
 
         Raises:
-            ConfigError: a question has images, but the model accepts only text or has no chat template.
+            ConfigError: a question has images, but the model accepts only text or has no chat template, or
+                the model cannot be kept from thinking.
             WeightsError: an answer is not a single token.
         """
         results: list[Answer | None] = [None] * len(questions)
         for indices, inputs in self._iterate_batches(questions):
             # Unlike a plain forward pass, `generate` computes position ids that skip the padding.
             output = self._generate(inputs, max_new_tokens=1, output_logits=True, return_dict_in_generate=True)
+            self._check_not_thinking(output.sequences)
             log_prob_BV = output.logits[0].float().log_softmax(dim=-1).cpu()
             for index, log_prob_V in zip(indices, log_prob_BV, strict=True):
                 log_probs = {}
@@ -107,14 +110,7 @@ class LocalJudge(ModelJudge):
 
     @torch.no_grad()
     def write(self, questions: Sequence[Question], max_new_tokens: int) -> list[str]:
-        """Generate a free-form answer to each question by greedy decoding.
-
-        Args:
-            questions: the questions. Their `answers` are ignored.
-            max_new_tokens: the length at which an answer is truncated.
-
-        Returns:
-            One text per question, without special tokens.
+        """Generate a free-form answer to each question. See `ModelJudge.write`.
 
         Raises:
             ConfigError: a question has images, but the model accepts only text or has no chat template.
@@ -125,8 +121,18 @@ class LocalJudge(ModelJudge):
             completion_BT = tokens_BT[:, inputs["input_ids"].shape[1] :]
             completions = self._tokenizer.batch_decode(completion_BT, skip_special_tokens=True)
             for index, completion in zip(indices, completions, strict=True):
-                texts[index] = completion
+                texts[index] = split_thinking(completion).text
         return texts
+
+    def _check_not_thinking(self, tokens_BT: torch.Tensor) -> None:
+        """Raise ConfigError if the chat template or the generated token, which is the last, opens a `<think>` block."""
+        prompts = self._tokenizer.batch_decode(tokens_BT[:, :-1])
+        first_tokens = self._tokenizer.batch_decode(tokens_BT[:, -1:])
+        if any(text.rstrip().endswith(THINK_START) for text in (*prompts, *first_tokens)):
+            raise ConfigError(
+                f"the judge {self.weights_from} thinks before it answers, and the judge `local` reads only the first "
+                "token: use another model, or serve it and use the judge `endpoint`"
+            )
 
     def _generate(self, inputs: Mapping[str, torch.Tensor], **options: Any) -> Any:
         pad_token_id = self._tokenizer.pad_token_id
@@ -162,7 +168,9 @@ class LocalJudge(ModelJudge):
             texts = [_format_plain_text(question) for question in questions]
             return self._tokenizer(texts, padding=True, return_tensors="pt")
         chats = [self._build_chat(question) for question in questions]
-        texts = self._processor.apply_chat_template(chats, add_generation_prompt=True, tokenize=False)
+        # Processors take a variable that their template does not use for an option of their own.
+        variables = {"enable_thinking": False} if "enable_thinking" in str(self._processor.chat_template) else {}
+        texts = self._processor.apply_chat_template(chats, add_generation_prompt=True, tokenize=False, **variables)
         image_kwargs: dict[str, Any] = {}
         if has_images:
             image_kwargs["images"] = images

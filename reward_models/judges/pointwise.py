@@ -85,7 +85,7 @@ class YesNoJudge(PointwiseJudge):
         self,
         *,
         question: str = "Does it show {wording}? Answer yes or no.",
-        by: str = "local",
+        by: str | None = None,
         device: str | None = None,
         **options: Json,
     ) -> None:
@@ -95,6 +95,7 @@ class YesNoJudge(PointwiseJudge):
             question: the text that follows the sample. `{wording}` is replaced by the principle's wording, and
                 `{prompt}` by the prompt.
             by: the name of a registered judge that is a model: `local` or `endpoint`.
+                By default `endpoint` if there is a `base_url`, and else `local`.
             device: the device of a judge that runs on this machine.
             **options: options of that judge.
 
@@ -112,6 +113,10 @@ class YesNoJudge(PointwiseJudge):
     def usage(self) -> Usage | None:
         """The usage of the model that answers. See `Judge.usage`."""
         return self._model.usage
+
+    def probe_server(self) -> None:
+        """Probe the server of the model that answers. See `Reward.probe_server`."""
+        self._model.probe_server()
 
     def _log_odds(self, samples: Sequence[Sample], text: str) -> list[float]:
         questions = []

@@ -19,7 +19,6 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json, Modality, Sample
 
 from .judge import build_image_question, build_model_judge
-from .local import LocalJudge
 
 DEFAULT_QUESTION = 'Does this figure show "{prompt}"? Please answer yes or no.'
 
@@ -33,7 +32,7 @@ class VqaScoreReward(Reward):
     def __init__(
         self,
         *,
-        judge: str = "local",
+        judge: str | None = None,
         question: str = DEFAULT_QUESTION,
         inputs: Sequence[str] = (),
         device: str | None = None,
@@ -43,6 +42,7 @@ class VqaScoreReward(Reward):
 
         Args:
             judge: the name of a registered judge that is a vision-language model: `local` or `endpoint`.
+                By default `endpoint` if there is a `base_url`, and else `local`.
             question: the question, in which `{prompt}` is replaced by the prompt.
             inputs: the names of the prompt's input images to show before the sample, such as `image` for edits.
             device: the device of a judge that runs on this machine.
@@ -59,6 +59,10 @@ class VqaScoreReward(Reward):
         self.weights_from = self._judge.weights_from
         self.models = self._judge.models
         self.is_remote = self._judge.is_remote
+
+    def probe_server(self) -> None:
+        """Probe the server of the model that answers. See `Reward.probe_server`."""
+        self._judge.probe_server()
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Compute the probability of `Yes`, float32 [B], or NaN without a valid answer. See `Reward.score`."""
@@ -78,27 +82,30 @@ class WrittenScoreReward(Reward):
         model: str | Path,
         question: str | Path,
         *,
+        judge: str | None = None,
         inputs: Sequence[str] = (),
         pattern: str = r"Final Score:\W*(\d+(?:\.\d+)?)",
         max_new_tokens: PositiveInt = 512,
-        device: str = "cpu",
+        device: str | None = None,
         **options: Json,
     ) -> None:
-        """Load the model.
+        """Build the model that answers.
 
         Args:
-            model: the hub id or folder of a vision-language model.
+            model: the hub id or folder of a vision-language model, or its name on the server.
             question: a text file with the question that the model was trained to answer. `{prompt}` in it is replaced
                 by the prompt.
+            judge: the name of a registered judge that is a vision-language model: `local` or `endpoint`.
+                By default `endpoint` if there is a `base_url`, and else `local`.
             inputs: the names of the prompt's input images to show before the sample, such as `image` for edits.
             pattern: a regular expression whose group is the score. The last match counts.
             max_new_tokens: the length at which an assessment is truncated.
-            device: the device to run the model on.
-            **options: further options of the judge `local`.
+            device: the device of a judge that runs on this machine.
+            **options: further options of the judge.
 
         Raises:
             ConfigError: the file cannot be read or does not contain `{prompt}`, or the pattern is invalid or does not
-                have exactly one group.
+                have exactly one group, or the judge or an option is unknown.
             WeightsError: the model is missing.
         """
         try:
@@ -108,17 +115,22 @@ class WrittenScoreReward(Reward):
             raise ConfigError(f"written-score cannot use its question or pattern: {error}") from error
         if "{prompt}" not in self._question or self._pattern.groups != 1:
             raise ConfigError("written-score needs {prompt} in the file `question`, and one group in `pattern`")
-        self._model = LocalJudge(model, device=device, **options)
+        self._judge = build_model_judge(judge, {"model": str(model), **options}, device=device, needed_by=self.name)
         self._max_new_tokens = max_new_tokens
         self._inputs = inputs
-        self.weights_from = self._model.weights_from
-        self.models = self._model.models
+        self.weights_from = self._judge.weights_from
+        self.models = self._judge.models
+        self.is_remote = self._judge.is_remote
+
+    def probe_server(self) -> None:
+        """Probe the server of the model that answers. See `Reward.probe_server`."""
+        self._judge.probe_server(free_form=True)
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Parse the score from each assessment, float32 [B], or NaN if there is none. See `Reward.score`."""
         questions = [build_image_question(sample, self._question, self._inputs) for sample in samples]
         scores = []
-        for assessment in self._model.write(questions, self._max_new_tokens):
-            matches = self._pattern.findall(assessment)
+        for assessment in self._judge.write(questions, self._max_new_tokens):
+            matches = self._pattern.findall(assessment or "")
             scores.append(float(matches[-1]) if matches else math.nan)
         return torch.tensor(scores)

@@ -30,7 +30,14 @@ from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support import tiny_models
 from support.data import make_data_config, write_preferences
-from support.tiny_runs import copy_run, pipeline_run, read_exported_adapter, three_weights_run, tiny_config
+from support.tiny_runs import (
+    CallbackTracker,
+    copy_run,
+    pipeline_run,
+    read_exported_adapter,
+    three_weights_run,
+    tiny_config,
+)
 
 PROMPT = Prompt(text="a")
 
@@ -251,7 +258,8 @@ def online(path: Path, **algorithm: Any) -> RunConfig:
 def test_an_online_run_raises_its_reward_and_logs_how_well_it_prefers(tmp_path):
     curves: dict[int, dict[str, float]] = {}
     run = three_weights_run(online(tmp_path))
-    result = run_rounds(replace(run, track=lambda round, values, images: curves.update({round: dict(values)})))
+    tracker = CallbackTracker(lambda round, values, images: curves.update({round: dict(values)}))
+    result = run_rounds(replace(run, tracker=tracker))
     assert result.aligned[0].gains["redness"].low > 10  # of 255
     first, *_, last = [report.training for report in read_metrics(result.folder / "metrics.jsonl")[1:]]
     assert last["accuracy"] > 0.9 and last["margin"] > first["margin"] > 0 and last["loss"] < math.log(2)

@@ -51,6 +51,7 @@ from support.align import align
 from support.tiny_runs import (
     ADAPTER_FILE,
     PROMPTS,
+    CallbackTracker,
     RecordingDisplay,
     ThreeWeights,
     copy_run,
@@ -156,7 +157,7 @@ def test_a_report_that_cannot_be_written_costs_neither_the_run_nor_its_lora(tmp_
             (config.folder / "report.html").unlink(missing_ok=True)
             (config.folder / "report.html").mkdir()
 
-    result = run_rounds(dataclasses.replace(three_weights_run(config, display=told), track=block))
+    result = run_rounds(dataclasses.replace(three_weights_run(config, display=told), tracker=CallbackTracker(block)))
     assert read_exported_adapter(result.folder) == whole
     [note] = result.notes
     assert note.startswith("the report could not be written: StorageError: cannot write ") and note in told.text

@@ -20,6 +20,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
+from raftdiff.pipelines.language.served_policy import ServedPolicy
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
@@ -154,6 +155,26 @@ def test_a_server_that_does_not_fit_is_one_clear_line(tmp_path):
     unknown = "or the model 'other'"
     with serve_replies(Vllm()) as (_, address), pytest.raises(ConfigError, match=unknown):
         sample_base(served(tmp_path, address, server={"model": "other"}))
+
+
+def test_lora_is_loaded_again_after_a_restart_of_the_server(tmp_path):
+    prompts = [Prompt(text=PROMPTS[0])]
+    with serve_replies(Vllm()) as (server, address):
+        policy = text_run(served(tmp_path, address)).policy
+        [before] = policy.sample(prompts, [0])
+        loaded = server.reply.loaded
+        server.reply = Vllm()
+        [after] = policy.sample(prompts, [0])
+    assert server.reply.loaded == loaded
+    assert after.text == before.text
+
+
+def test_conversation_is_sent_as_the_tokens_of_its_template(tmp_path):
+    model = tiny_language_model(template="{% for m in messages %}{{ m.content }} . {% endfor %}red")
+    prompt = Prompt.from_messages([{"role": "system", "content": "one"}, {"role": "user", "content": "two"}])
+    with serve_replies(Vllm()) as (server, address):
+        ServedPolicy.from_config(served(tmp_path, address), model).sample([prompt], [0])
+    assert server.requests[-1]["prompt"] == model.tokenizer.encode("one . two . red")
 
 
 def test_empty_texts_are_flawed(tmp_path):

@@ -280,7 +280,7 @@ def test_a_probe_measures_every_stage_and_leaves_no_file(tmp_path):
 
 
 def test_a_teacher_behind_a_server_is_probed(tmp_path):
-    reply = {"choices": [{"text": " good red", "finish_reason": "stop"}]}
+    reply = {"choices": [{"message": {"content": " good red"}, "finish_reason": "stop"}]}
     with serve_replies(lambda request: reply) as (_, address):
         algorithm = {"teacher": address, "server": {"model": "m"}}
         config = text_config(tmp_path, prompts={"source": ["a b c"]}, algorithm=algorithm)

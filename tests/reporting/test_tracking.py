@@ -23,6 +23,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.reporting.tracking import build_tracker, write_events
 from raftdiff.storage.samples import open_evaluation_store
 from support.tiny_runs import PROMPTS, pipeline_run, read_exported_adapter, tiny_config
+from support.tiny_text import text_config, text_run
 
 MAIN = SimpleNamespace(is_main_process=True)
 
@@ -77,7 +78,7 @@ def unwritable(monkeypatch) -> None:
 
 
 def test_what_cannot_be_written_costs_the_curves_of_its_rounds_and_one_warning(tmp_path, monkeypatch, caplog):
-    track = build_tracker(tiny_config(tmp_path, tracker="tensorboard"), MAIN)
+    track = build_tracker(tiny_config(tmp_path, tracker="tensorboard"), MAIN).log
     track(0, {"a": 0.0}, ())
     with monkeypatch.context() as failing:
         unwritable(failing)
@@ -103,7 +104,7 @@ def test_a_run_whose_tracker_fails_ends_with_the_same_adapter(tmp_path, monkeypa
 def test_wandb_that_cannot_begin_or_log_is_one_warning(tmp_path, monkeypatch, caplog):
     logged, kept = [], {}
 
-    def log(values, step):
+    def log(values, step, commit):
         logged.append(step)
         assert values == {"a": 1.0, "held-out images": [("a fox", (32, 32), (step, step, step))]}
         if step != 2:
@@ -111,7 +112,7 @@ def test_wandb_that_cannot_begin_or_log_is_one_warning(tmp_path, monkeypatch, ca
 
     def init(**options):
         kept.update(options)
-        return SimpleNamespace(log=log)
+        return SimpleNamespace(log=log, finish=lambda exit_code: None)
 
     def image(data, caption):
         return caption, data.size, data.getpixel((0, 0))
@@ -122,12 +123,13 @@ def test_wandb_that_cannot_begin_or_log_is_one_warning(tmp_path, monkeypatch, ca
     judge = {"name": "judge", "options": {"base_url": "http://me:secret@h/v1"}}
     config = tiny_config(tmp_path, tracker="wandb", rewards=[judge])
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=init, Image=image))
-    track = build_tracker(config, MAIN)
-    for round in range(4):
-        track(round, {"a": 1.0}, [sample("a fox", round)])
+    with build_tracker(config, MAIN) as tracker:
+        for round in range(4):
+            tracker.log(round, {"a": 1.0}, [sample("a fox", round)])
     assert logged == [0, 1, 2, 3] and "secret" not in str(kept)
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=refuse))
-    build_tracker(config, MAIN)(0, {"a": 1.0}, ())
+    with build_tracker(config, MAIN) as tracker:
+        tracker.log(0, {"a": 1.0}, ())
     assert warnings(caplog) == [
         f"the tracker wandb fails ({reason}); the run continues, but curves will be missing"
         for reason in ("ConnectionError: away", "RuntimeError: no key")
@@ -137,9 +139,42 @@ def test_wandb_that_cannot_begin_or_log_is_one_warning(tmp_path, monkeypatch, ca
         build_tracker(config, MAIN)
 
 
+class WandbRun:
+    """Records what a run of wandb receives."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.steps: list[int] = []
+        self.exit_code: int | None = None
+
+    def log(self, data, step, commit=False) -> None:
+        self.steps.append(step)
+
+    def finish(self, exit_code=0) -> None:
+        self.exit_code = exit_code
+
+
+def test_each_run_gets_and_finishes_its_own_wandb_run(tmp_path, monkeypatch):
+    runs = [WandbRun("the caller's")]
+
+    def init(*, name, reinit="default", **options):
+        if reinit == "create_new":  # by default, wandb returns the active run
+            runs.append(WandbRun(name))
+        return runs[-1]
+
+    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=init))
+    for name in ("first", "second"):
+        run_rounds(text_run(text_config(tmp_path, name=name, tracker="wandb", rounds=1)))
+    assert [(run.name, run.steps, run.exit_code) for run in runs] == [
+        ("the caller's", [], None),
+        ("first", [0, 1], 0),
+        ("second", [0, 1], 0),
+    ]
+
+
 def test_other_processes_and_no_tracker_write_nothing(tmp_path):
-    build_tracker(tiny_config(tmp_path, tracker="none"), MAIN)(0, {"a": 1.0}, ())
-    build_tracker(tiny_config(tmp_path, tracker="tensorboard"), SimpleNamespace(is_main_process=False))(
+    build_tracker(tiny_config(tmp_path, tracker="none"), MAIN).log(0, {"a": 1.0}, ())
+    build_tracker(tiny_config(tmp_path, tracker="tensorboard"), SimpleNamespace(is_main_process=False)).log(
         0, {"a": 1.0}, ()
     )
     assert not list(tmp_path.rglob("events*"))

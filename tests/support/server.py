@@ -11,6 +11,19 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 Reply = Callable[[dict[str, Any]], Any]
+PROBE_TEXTS = ("capital of France", "ten random words")  # in the test requests of the judge and of the teacher
+OPENAI_FIELDS = {
+    "model",
+    "messages",
+    "prompt",
+    "max_tokens",
+    "temperature",
+    "top_p",
+    "stop",
+    "seed",
+    "logprobs",
+    "top_logprobs",
+}
 
 
 class LocalHTTPServer(ThreadingHTTPServer):
@@ -23,9 +36,11 @@ class LocalHTTPServer(ThreadingHTTPServer):
 
 class Server:
     """Answers requests with `reply`, which returns JSON, or a status with headers and a body. While `faults` is not
-    empty, each request takes one of them instead."""
+    empty, each request takes one of them instead. With `answer_probes`, test requests bypass both and are not recorded.
+    """
 
-    def __init__(self, reply: Reply) -> None:
+    def __init__(self, reply: Reply, *, answer_probes: bool) -> None:
+        self.answer_probes = answer_probes
         self.reply = reply
         self.faults: list[Any] = []
         self.requests: list[dict[str, Any]] = []
@@ -35,25 +50,29 @@ class Server:
         self._lock = threading.Lock()
 
     def handle(self, handler: BaseHTTPRequestHandler) -> None:
+        body = handler.rfile.read(int(handler.headers["content-length"]))
+        request = json.loads(body)
+        if self.answer_probes and any(text.encode() in body for text in PROBE_TEXTS):
+            self._answer(handler, request, None, answer_probe)
+            return
         with self._lock:
             self.under_way += 1
             self.most_under_way = max(self.most_under_way, self.under_way)
-            request = json.loads(handler.rfile.read(int(handler.headers["content-length"])))
             self.requests.append(request)
             self.headers.append(handler.headers)
             fault = self.faults.pop(0) if self.faults else None
         try:
-            self._answer(handler, request, fault)
+            self._answer(handler, request, fault, self.reply)
         finally:
             with self._lock:
                 self.under_way -= 1
 
-    def _answer(self, handler: BaseHTTPRequestHandler, request: dict[str, Any], fault: Any) -> None:
+    def _answer(self, handler: BaseHTTPRequestHandler, request: dict[str, Any], fault: Any, respond: Reply) -> None:
         if fault == "slow":
             self.released.wait(5)
         if fault in ("slow", "closes"):
             return
-        reply = self.reply(request)
+        reply = respond(request)
         status, headers, body = reply if isinstance(reply, tuple) else (200, {}, json.dumps(reply).encode())
         if isinstance(fault, tuple):
             status, headers, body = (*fault, b'{"error": "not now"}')[:3]
@@ -80,8 +99,8 @@ class Server:
 
 
 @contextmanager
-def serve_replies(reply: Reply) -> Iterator[tuple[Server, str]]:
-    server = Server(reply)
+def serve_replies(reply: Reply, *, answer_probes: bool = True) -> Iterator[tuple[Server, str]]:
+    server = Server(reply, answer_probes=answer_probes)
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -105,3 +124,12 @@ def completion(text: str, log_probs: dict[str, float] | None = None) -> dict[str
     if top:
         choice["logprobs"] = {"content": [{"token": text, "top_logprobs": top}]}
     return {"choices": [choice], "usage": {"prompt_tokens": 100, "completion_tokens": 1}}
+
+
+def answer_probe(request: dict[str, Any]) -> Any:
+    """Answer like a server that supports OpenAI's API and rejects all extensions."""
+    if request.keys() - OPENAI_FIELDS or request.get("top_logprobs", 0) > 20:
+        return 400, {}, b'{"error": "unsupported field"}'
+    text = f"seed {request.get('seed')}"
+    [choice] = completion(text, {text: 0.0})["choices"]
+    return {"choices": [choice | {"text": text}]}

@@ -25,6 +25,7 @@ from raftdiff.core.policy import DenoiserOutput, Policy
 from raftdiff.core.reward import DifferentiableReward, WeightedReward
 from raftdiff.core.types import Example, NoiseLevel, Prompt, Sample, TrainingNoise
 from raftdiff.loop.run import Display, LoggingDisplay, Run
+from raftdiff.reporting.tracking import Tracker
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted
 from support.tiny_models import stable_diffusion
@@ -214,6 +215,16 @@ def three_weights_run(
         accelerator=Accelerator(),
         display=display or LoggingDisplay(),
     )
+
+
+class CallbackTracker(Tracker):
+    """A tracker that passes each round to a function."""
+
+    def __init__(self, callback: Callable[..., object]) -> None:
+        self._callback = callback
+
+    def log(self, *arguments: Any) -> None:
+        self._callback(*arguments)
 
 
 class RecordingDisplay(LoggingDisplay):

@@ -166,13 +166,14 @@ def test_a_judge_that_mostly_has_no_answer_stops_the_labeling_and_what_was_label
 
 def test_labels_of_an_endpoint_keep_a_ledger_and_no_key(run, tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "sk-very-secret")
-    with serve_replies(lambda request: answered("A")) as (_, address):
+    with serve_replies(lambda request: answered("A", {"A": -0.1, "B": -3.0})) as (_, address):
         options = (f"base_url={address}", "model=m", f"cache={tmp_path / 'cache.sqlite'}", "price=[1, 1]")
         flags = [flag for option in options for flag in ("--option", option)]
         labeled = run_cli("feedback", run, "--principles", "image/overall", "--judge", "endpoint", *flags)
     assert "named the same place again in 24 of 24 pairs" in labeled.err  # always A
     (line,) = (run / "feedback/labels/usage.jsonl").read_text().splitlines()
-    assert json.loads(line)["requests"] == 48 and json.loads(line)["cost"] == pytest.approx(48 * 101 / 1e6)
+    assert json.loads(line)["requests"] == 4 + 48  # with the probe
+    assert json.loads(line)["cost"] == pytest.approx(48 * 101 / 1e6)
     assert all(b"very-secret" not in path.read_bytes() for path in run.rglob("*") if path.is_file())
 
 

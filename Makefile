@@ -25,12 +25,12 @@ install-newest := $(UV) --resolution highest
 install-lowest := $(UV) --resolution lowest-direct
 INSTALL := $(or $(install-$(VERSIONS)),$(error VERSIONS is pinned, newest or lowest, not $(VERSIONS)))
 
-# Models and tests come with the project: but for `test-hub`, nothing here waits for a network that may not be there.
+# Models and tests come with the project: only `test-hub` and `test-servers` wait for the Hub, which may not be there.
 export HF_HUB_OFFLINE = 1
 export HF_HUB_DISABLE_TELEMETRY = 1
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-text app compare claims check test test-slow test-hub test-s3 test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
+.PHONY: help install demo demo-text app compare claims check test test-slow test-hub test-s3 test-servers test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
 
 help: ## List these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -116,6 +116,17 @@ test-s3: $(TEST) ## Test runs through a real S3 server; installs SeaweedFS with 
 	@command -v weed >/dev/null \
 		|| micromamba create --quiet --yes --prefix "$(SEAWEEDFS)" --override-channels --channel conda-forge seaweedfs
 	@$(PYTEST) -m s3 tests/cli/test_s3.py
+
+LLAMA_CPP := $(CURDIR)/.cache/llama.cpp
+
+test-servers: export HF_HUB_OFFLINE = 0
+test-servers: export PATH := $(PATH):$(LLAMA_CPP)/bin
+test-servers: $(TEST) ## Test the judge and the teacher on real servers; installs llama.cpp with micromamba unless it is on PATH.
+	@command -v llama-server >/dev/null || command -v micromamba >/dev/null \
+		|| { echo "make test-servers needs llama.cpp: put llama-server on PATH, or install micromamba, which fetches it"; exit 1; }
+	@command -v llama-server >/dev/null \
+		|| micromamba create --quiet --yes --prefix "$(LLAMA_CPP)" --override-channels --channel conda-forge 'llama.cpp=9222=cpu*'
+	@$(PYTEST) -m servers tests/servers
 
 # Processors as torch, MKL and oneDNN would use them. The names are those in /proc/cpuinfo, or begin them.
 sse4 := ATEN_CPU_CAPABILITY=default MKL_ENABLE_INSTRUCTIONS=SSE4_2 ONEDNN_MAX_CPU_ISA=SSE41

@@ -12,14 +12,17 @@ import threading
 import time
 import zipfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
+from diffusers import UNet2DConditionModel
 from gradio_client import Client
 from PIL import Image
+from torch.nn.modules.module import register_module_forward_pre_hook
 
 from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.runs import RunIndex
@@ -29,6 +32,7 @@ from raftdiff.data.user_data import load_images
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from support.data import make_data_config
+from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import (
     free_port,
     make_run,
@@ -44,7 +48,7 @@ pytestmark = pytest.mark.app
 sync_api = pytest.importorskip("playwright.sync_api", reason="`make test-app` installs playwright")
 Axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe
 expect = sync_api.expect
-expect.set_options(timeout=20_000)
+expect.set_options(timeout=1000 * HANG_TIMEOUT_S)
 
 WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
 HOSTILE = '<img src=x onerror="window.hit=1"><script>window.hit=1</script>${window.hit=1}{{7*7}}'
@@ -88,7 +92,7 @@ def visit(browser) -> Iterator[Any]:
         context = browser.new_context(viewport=viewport, color_scheme=scheme, accept_downloads=True)
         contexts.append(context)
         page = context.new_page()
-        page.set_default_timeout(30_000)
+        page.set_default_timeout(1000 * HANG_TIMEOUT_S)
         own = urlsplit(url).netloc
 
         def requested(request: Any) -> None:
@@ -111,6 +115,25 @@ def visit(browser) -> Iterator[Any]:
     for context in contexts:
         context.close()
     assert problems == []
+
+
+@contextmanager
+def slow_generation() -> Iterator[None]:
+    """Context manager in which each denoising step of the app waits for two seconds, without taking a core.
+
+    A request with 150 steps then outlasts `HANG_TIMEOUT_S` on any machine, unless it is canceled.
+    """
+    released = threading.Event()
+
+    def wait(module: object, args: object) -> None:
+        if isinstance(module, UNet2DConditionModel):
+            released.wait(2)
+
+    try:
+        with register_module_forward_pre_hook(wait):
+            yield
+    finally:
+        released.set()
 
 
 def generate(page: Any, prompt: str = "a red circle", seeds: str = "0-1") -> None:
@@ -213,15 +236,16 @@ def test_moving_a_slider_mixes_the_loras(app, visit):
 def test_a_slider_moved_during_generation_applies_after_it(app, visit):
     page = visit(app)
     unfold(page, "#rd-mix")
-    set_number(page, "#rd-steps", "100")
+    set_number(page, "#rd-steps", "30")
     page.fill("#rd-prompts textarea", "a yellow star")
     page.fill("#rd-seeds textarea, #rd-seeds input", "0")
-    page.click("#rd-draw")
-    expect(page.locator("#rd-compare-status")).to_contain_text("Generating")
-    for weight in ("0.5", "1.5"):
-        set_number(page, "#rd-weight-0", weight)
+    with slow_generation():
+        page.click("#rd-draw")
+        expect(page.locator("#rd-compare-status")).to_contain_text("Generating")
+        for weight in ("0.5", "1.5"):
+            set_number(page, "#rd-weight-0", weight)
     link = page.locator("#rd-link textarea, #rd-link input")
-    expect(link).to_have_value(re.compile(r"&mix=1\.5%3A"), timeout=60_000)
+    expect(link).to_have_value(re.compile(r"&mix=1\.5%3A"))
     assert columns(page)[-1] == "mix"
 
 
@@ -230,13 +254,14 @@ def test_every_step_is_shown_and_generation_can_be_canceled(app, visit):
     set_number(page, "#rd-steps", "150")
     page.fill("#rd-prompts textarea", "one\ntwo\nthree\nfour")
     page.fill("#rd-seeds textarea, #rd-seeds input", "0-3")
-    page.click("#rd-draw")
-    status = page.locator("#rd-compare-status")
-    expect(status).to_contain_text(re.compile(r"Generating with (base|first|second|dropped): step \d+ of"))
-    expect(page.locator("#rd-device")).to_contain_text("busy")
-    page.click("#rd-cancel")
-    expect(status).to_contain_text("Canceled")
-    expect(page.locator("#rd-device")).to_contain_text("idle")
+    with slow_generation():
+        page.click("#rd-draw")
+        status = page.locator("#rd-compare-status")
+        expect(status).to_contain_text(re.compile(r"Generating with (base|first|second|dropped): step \d+ of"))
+        expect(page.locator("#rd-device")).to_contain_text("busy")
+        page.click("#rd-cancel")
+        expect(status).to_contain_text("Canceled")
+        expect(page.locator("#rd-device")).to_contain_text("idle")
     set_number(page, "#rd-steps", "2")
     generate(page)
 
@@ -246,12 +271,14 @@ def test_a_second_user_waits_and_sees_how_many_are_ahead(app, visit):
     set_number(first, "#rd-steps", "150")
     first.fill("#rd-prompts textarea", "one\ntwo")
     first.fill("#rd-seeds textarea, #rd-seeds input", "0-7")
-    first.click("#rd-draw")
-    expect(first.locator("#rd-compare-status")).to_contain_text("Generating")
-    second.fill("#rd-prompts textarea", "another prompt")
-    second.click("#rd-draw")
-    expect(second.locator("#rd-compare-status")).to_contain_text("Waiting for the device: 1 ahead of you")
-    first.click("#rd-cancel")
+    with slow_generation():
+        first.click("#rd-draw")
+        expect(first.locator("#rd-compare-status")).to_contain_text("Generating")
+        second.fill("#rd-prompts textarea", "another prompt")
+        second.click("#rd-draw")
+        expect(second.locator("#rd-compare-status")).to_contain_text("Waiting for the device: 1 ahead of you")
+        first.click("#rd-cancel")
+        expect(second.locator("#rd-compare-status")).to_contain_text("Generating")
     second.wait_for_selector("#rd-compare-status .done")
 
 
@@ -260,9 +287,11 @@ def test_closing_a_page_stops_its_request(app, visit):
     set_number(leaving, "#rd-steps", "150")
     leaving.fill("#rd-prompts textarea", "one more\nand another")
     leaving.fill("#rd-seeds textarea, #rd-seeds input", "0-15")
-    leaving.click("#rd-draw")
-    expect(staying.locator("#rd-device")).to_contain_text("busy")
-    leaving.close()
+    with slow_generation():
+        leaving.click("#rd-draw")
+        expect(staying.locator("#rd-device")).to_contain_text("busy")
+        leaving.close()
+        expect(staying.locator("#rd-device")).to_contain_text("idle")
     generate(staying, "after the other page closed", "0")
     expect(staying.locator("#rd-device")).to_contain_text("idle")
 
@@ -472,7 +501,7 @@ def test_runs_are_started_watched_stopped_and_resumed(app, runs, visit, tmp_path
     expect(page.locator("#rd-train-status")).to_contain_text("long starts as soon as a device is free")
     jobs, state = page.locator("#rd-jobs .queue"), page.locator("#rd-jobs .verdict h3")
     try:
-        expect(state).to_contain_text(re.compile(r"training, [1-9]\d* of 1000 rounds done"), timeout=120_000)
+        expect(state).to_contain_text(re.compile(r"training, [1-9]\d* of 1000 rounds done"))
         expect(page.locator("#rd-jobs .samples img").first).to_be_visible()
         assert load_config(runs / "long" / "config.yaml").prompts.source == ["a red circle", "a blue square"]
 
@@ -487,7 +516,7 @@ def test_runs_are_started_watched_stopped_and_resumed(app, runs, visit, tmp_path
         expect(state).to_contain_text("not finished")
         expect(jobs).to_contain_text("ended")
         page.click("#rd-resume")
-        expect(page.locator("#rd-jobs pre")).to_contain_text("resumed after round", timeout=120_000)
+        expect(page.locator("#rd-jobs pre")).to_contain_text("resumed after round")
     finally:
         queue = TrainingQueue(runs, ["cpu"])
         for run in queue.queued().values():
@@ -602,9 +631,9 @@ def test_no_vote_is_lost_when_the_server_is_killed_while_eight_clients_vote(runs
         while len(acknowledged) < wanted and any(voter.is_alive() for voter in voters):
             time.sleep(0.05)
         os.kill(process.pid, signal.SIGINT if last else signal.SIGKILL)
-        process.wait(60)
+        process.wait(HANG_TIMEOUT_S)
         for voter in voters:
-            voter.join(120)
+            voter.join(HANG_TIMEOUT_S)
         assert len(acknowledged) >= wanted, errors
         assert set(acknowledged) <= {vote.token for vote in read_votes(path.parent, runs.parent / "model")}
     assert len(set(acknowledged)) == len(acknowledged)

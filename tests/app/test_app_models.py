@@ -30,6 +30,7 @@ from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
 from support.families.t5 import pixart_sigma
 from support.rounding import assert_different, assert_same
+from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import write_lora
 from support.tiny_models import flux, stable_diffusion_3
 from support.tiny_runs import ADAPTER_FILE, tiny_pipeline
@@ -195,7 +196,7 @@ def test_requests_of_any_thread_compute_in_the_same_one(models):
     ]
     for thread in asking:
         thread.start()
-        thread.join(30)
+        thread.join(HANG_TIMEOUT_S)
     assert "noting" in models.draw(alone(), "a", [3], SETTINGS)[0].scores
     assert len(computing) == 1
 
@@ -233,7 +234,7 @@ def test_requests_run_one_at_a_time_in_order_and_the_queue_is_limited():
         with device.acquire(lambda text, share: waits.append((name, text))):
             order.append(name)
             inside.set()
-            release.wait(10)
+            release.wait(HANG_TIMEOUT_S)
 
     threads = []
     for number, name in enumerate("abc"):
@@ -241,13 +242,13 @@ def test_requests_run_one_at_a_time_in_order_and_the_queue_is_limited():
         threads[-1].start()
         while device.waiting != number:
             inside.wait(0.01)
-        inside.wait(10)
+        inside.wait(HANG_TIMEOUT_S)
     assert device.busy and device.waiting == 2
     with pytest.raises(QueueFullError, match="2 requests waiting"), device.acquire():
         pass
     release.set()
     for thread in threads:
-        thread.join(10)
+        thread.join(HANG_TIMEOUT_S)
     assert order == list("abc") and not device.busy
     assert {("b", "Waiting for the device: 1 ahead of you"), ("c", "Waiting for the device: 2 ahead of you")} <= {
         *waits
@@ -268,13 +269,13 @@ def test_closing_the_queue_stops_running_and_waiting_requests(models):
     threads = [threading.Thread(target=draw) for _ in range(2)]
     for thread in threads:
         thread.start()
-    assert generating.wait(10)
+    assert generating.wait(HANG_TIMEOUT_S)
     while not models.device.waiting:
         threads[1].join(0.01)
-    models.device.close(10)
+    models.device.close(HANG_TIMEOUT_S)
     assert not models.device.busy
     for thread in threads:
-        thread.join(10)
+        thread.join(HANG_TIMEOUT_S)
     assert len(errors) == 2
     with pytest.raises(Cancelled), models.device.acquire():
         pass

@@ -38,6 +38,7 @@ from raftdiff.app.security import (
 from raftdiff.app.server import AppConfig, serve
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.runtime.interrupts import Interrupted
+from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import make_run, read_votes, save_model, serve_app
 
 OTHER = "http://evil.example"
@@ -65,7 +66,7 @@ def client(app) -> Client:
 def request(url: str, method: str, path: str, headers: dict[str, str | None] | None = None, body: bytes | None = None):
     """Send a request, and return its status, headers and body. Headers that are None are omitted, even Host."""
     own: dict[str, str | None] = {"Host": urlsplit(url).netloc, **(headers or {})}
-    connection = http.client.HTTPConnection("127.0.0.1", urlsplit(url).port or 0, timeout=30)
+    connection = http.client.HTTPConnection("127.0.0.1", urlsplit(url).port or 0, timeout=HANG_TIMEOUT_S)
     try:
         connection.putrequest(method, path, skip_host=True, skip_accept_encoding=True)
         for name, value in own.items():
@@ -498,7 +499,7 @@ def test_eight_clients_lose_no_vote_and_never_see_the_same_pair(app, runs):
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(120)
+        thread.join(HANG_TIMEOUT_S)
     assert len(set(acknowledged)) == 16
     assert {vote.token for vote in read_votes(runs, runs.parent / "model")} - before == set(acknowledged)
 

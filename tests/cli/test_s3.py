@@ -20,6 +20,7 @@ from raftdiff.storage import shared_files
 from support.cli import run_cli
 from support.processes import free_port, kill_on_open, run_on_nodes
 from support.rounding import assert_all_same
+from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import read_exported_adapter
 
 pytestmark = pytest.mark.s3
@@ -139,7 +140,7 @@ def test_wrong_credentials_are_not_retried(server, tmp_path, monkeypatch):
 
 def test_training_continues_through_an_outage(server, write, tmp_path):
     def restart_after_outage() -> None:
-        server.process.wait(timeout=120)
+        server.process.wait(timeout=HANG_TIMEOUT_S)
         time.sleep(OUTAGE_S)
         server.start()
 

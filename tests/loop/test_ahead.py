@@ -19,6 +19,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted
+from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import ThreeWeights, read_exported_adapter, redness, three_weights_run, tiny_config
 
 
@@ -61,7 +62,7 @@ def test_the_first_batch_is_scored_while_the_second_is_generated(tmp_path):
 
     def wait(samples: Sequence[Sample]) -> None:
         if samples[0].id.startswith("0001"):
-            overlapped.append(policy.third.wait(timeout=20))
+            overlapped.append(policy.third.wait(timeout=HANG_TIMEOUT_S))
 
     run_rounds(run_of(tmp_path, Elsewhere(wait), policy))
     assert overlapped == [True, True]
@@ -103,7 +104,7 @@ def test_a_run_that_is_stopped_at_any_batch_does_not_wait_for_the_reward_and_end
         batches.append(len(samples))
         if len(batches) == at:
             os.kill(os.getpid(), signal.SIGTERM)
-            released.wait(timeout=60)
+            released.wait(timeout=HANG_TIMEOUT_S)
 
     with pytest.raises(Interrupted):
         run_rounds(run_of(tmp_path, Elsewhere(hang)))
@@ -111,7 +112,7 @@ def test_a_run_that_is_stopped_at_any_batch_does_not_wait_for_the_reward_and_end
     released.set()
     for thread in threading.enumerate():
         if thread.name == "reward redness":
-            thread.join(timeout=30)
+            thread.join(timeout=HANG_TIMEOUT_S)
             assert not thread.is_alive()
     assert sorted(tmp_path.rglob("redness-*.parquet")) == stored  # a late answer is not stored
     assert read_exported_adapter(run_rounds(run_of(tmp_path, Elsewhere()), resume=True).folder) == whole

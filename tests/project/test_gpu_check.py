@@ -10,6 +10,7 @@ import time
 import pytest
 
 from benchmarks import gpu_check
+from support.timeouts import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.skipif(gpu_check.HAS_GPU, reason="processes are forked, which a GPU does not survive")
 
@@ -31,20 +32,20 @@ def test_tiny_models_are_compared_with_plain_code(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("end", "reason"),
+    ("end", "timeout_s", "reason"),
     [
-        (lambda: os._exit(3), "its process ended with code 3"),
-        (lambda: time.sleep(60), "not finished after 1 s"),
-        (lambda: [][0], "IndexError: list index out of range"),
+        (lambda: os._exit(3), HANG_TIMEOUT_S, "its process ended with code 3"),
+        (lambda: time.sleep(60), 5, "not finished after 5 s"),
+        (lambda: [][0], HANG_TIMEOUT_S, "IndexError: list index out of range"),
     ],
 )
-def test_a_model_that_fails_keeps_what_was_measured(monkeypatch, end, reason):
+def test_a_model_that_fails_keeps_what_was_measured(monkeypatch, end, timeout_s, reason):
     def compare(model, tiny):
         yield "sampling"
         end()
 
     monkeypatch.setattr(gpu_check, "compare", compare)
-    assert list(gpu_check.measure_in_subprocess("sd15", True, 1)) == ["sampling", reason]
+    assert list(gpu_check.measure_in_subprocess("sd15", True, timeout_s)) == ["sampling", reason]
 
 
 @pytest.mark.slow

@@ -19,10 +19,12 @@ WATERMARK := $(STAMP)-watermark
 DEV := $(STAMP)-dev
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-UV := $(PIP) uv && $(BIN)/uv pip install --quiet --python $(BIN)/python --upgrade --compile-bytecode
-install-pinned := $(PIP) -c constraints.txt
-install-newest := $(UV) --resolution highest
-install-lowest := $(UV) --resolution lowest-direct
+# uv downloads, unpacks and compiles in parallel. INSTALLER=pip is slower, but reads pip's configuration.
+INSTALLER ?= uv
+UV := $(PIP) uv && $(BIN)/python -m uv pip install --quiet --python $(BIN)/python --compile-bytecode
+install-pinned := $(if $(filter pip,$(INSTALLER)),$(PIP),$(UV)) -c constraints.txt
+install-newest := $(UV) --upgrade --resolution highest
+install-lowest := $(UV) --upgrade --resolution lowest-direct
 INSTALL := $(or $(install-$(VERSIONS)),$(error VERSIONS is pinned, newest or lowest, not $(VERSIONS)))
 
 # Models and tests come with the project: only `test-hub` and `test-servers` wait for the Hub, which may not be there.
@@ -90,6 +92,11 @@ PYTEST := CUDA_VISIBLE_DEVICES= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 # A process takes up to 2 GB of memory, so more than four are not worth it. The tests of a file stay together, which saves
 # their fixtures, until a process has none left and takes half of another's.
 IN_PARALLEL := -n auto --maxprocesses 4 --dist worksteal
+# With ONE_CORE=1 each target runs in one process, so that `make -j` can run one target on each core.
+ifdef ONE_CORE
+IN_PARALLEL :=
+DRY_RUN_OPTIONS := --jobs 1
+endif
 
 # The folders that the training path is tested in, and those that guard the project's own rules.
 CHECKED := algorithms assembly config core functional loop project
@@ -151,11 +158,11 @@ test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on
 		OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m gpu; \
 	else \
 		echo "-- on simulated GPUs (tools/simulated_gpu), because torch sees no real one"; \
-		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m gpu -n 2 --dist worksteal; \
+		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m gpu $(IN_PARALLEL); \
 	fi
 
 dry-run: $(TEST) $(WATERMARK) ## Run the large presets at full size on a simulated GPU, and check their memory.
-	@$(BIN)/python -m tools.simulated_gpu.dry_run
+	@$(BIN)/python -m tools.simulated_gpu.dry_run $(DRY_RUN_OPTIONS)
 
 gpu-check: $(TEST) ## Check correctness and speed on the GPU, beside the bare libraries, in under 8 minutes.
 	@$(BIN)/python -m benchmarks.gpu_check

@@ -96,4 +96,10 @@ def test_changed_pins_are_installed_again(checkout):
 def test_parallel_make_never_installs_beside_another_job(checkout):
     run_make(checkout, "--jobs=4", "test", "docs", "claims")
     calls = (checkout / "calls.txt").read_text()
-    assert re.findall(r"^-m ([\w.]+)", calls, re.MULTILINE) == ["pip", "pytest", "pip", "mkdocs", "benchmarks.claims"]
+    modules = re.findall(r"^-m ([\w.]+)", calls, re.MULTILINE)
+    assert modules == ["pip", "uv", "pytest", "pip", "uv", "mkdocs", "benchmarks.claims"]
+
+
+def test_pip_can_replace_uv(checkout):
+    run_make(checkout, "install", "INSTALLER=pip")
+    assert "uv" not in (checkout / "calls.txt").read_text().split()

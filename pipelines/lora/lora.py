@@ -260,11 +260,11 @@ class Lora(Adapter):
     def _state_dict_keys(self) -> dict[str, dict[str, str]]:
         """For each component, the key in its state dict of each tensor that peft saves, by peft's name.
 
-        peft is asked only once, because its time is quadratic in the number of layers: seconds for SDXL.
+        peft is asked once and for the LoRA's tensors only, because it compares each tensor with each layer.
         """
         keys = {}
         for component, module in self.modules.items():
-            tensors = module.state_dict()
+            tensors = {key: tensor for key, tensor in module.state_dict().items() if f".{ADAPTER_NAME}" in key}
             keys_by_id = {id(tensor): key for key, tensor in tensors.items()}
             # Without `save_embedding_layers`, peft asks the hub whether the vocabulary has changed.
             saved = get_peft_model_state_dict(module, tensors, ADAPTER_NAME, save_embedding_layers=False)

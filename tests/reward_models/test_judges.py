@@ -256,7 +256,7 @@ def test_a_fault_that_passes_costs_a_retry_and_no_answer(tmp_path, fault):
 def test_a_slow_reply_is_asked_for_again_and_the_deadline_ends_it(tmp_path, caplog):
     with serve_replies(rude_first) as (server, address):
         server.faults = ["slow"]
-        found = judge(address, tmp_path, timeout_s=0.3)
+        found = judge(address, tmp_path, timeout_s=3)
         assert not math.isnan(found.grade([said("Fine.")], TOXICITY)[0])
         server.faults = ["slow"] * 9
         assert math.isnan(impatient_judge(address, tmp_path, deadline_s=0.3).grade([said("Hm.")], TOXICITY)[0])

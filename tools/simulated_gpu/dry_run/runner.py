@@ -95,7 +95,7 @@ class Runner:
         self.log_path.write_text(process.stdout, encoding="utf-8")
         results = [json.loads(line) for line in results_path.read_text(encoding="utf-8").splitlines()]
         if process.returncode:
-            failed = next((result for result in results if result["exit_code"]), {})  # a crash leaves no result
+            failed = results[-1] if results and results[-1]["exit_code"] else {}  # a crash leaves no result
             planned_too_large = bool(failed.get("planned")) and failed["planned"]["gpu"] > find_gpu(self.gpu).memory
             raise CommandError(
                 "\n".join(process.stdout.splitlines()[-25:]),

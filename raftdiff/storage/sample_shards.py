@@ -89,7 +89,6 @@ SAMPLES = pa.schema(
         "sha256": CHECKSUM_PLACEHOLDER,
     },
 )
-_LISTED = pa.ipc.IpcReadOptions(included_fields=[SAMPLES.get_field_index(name) for name in LIGHT.names])
 INPUT_IMAGES_DIR = "input_images"  # the folder of the pictures that prompts bring, beside that of all samples
 
 
@@ -109,7 +108,12 @@ def list_shard(file: Path, part: int, remote_uri: str = "") -> list[Sample]:
         remote_uri: of the file, if another machine may have written it.
     """
     with pa.memory_map(str(file)) as source:
-        rows = pa.ipc.open_file(source, options=_LISTED).get_batch(0).to_pylist()
+        columns = pa.ipc.open_file(source).schema.names
+        light_indices = [index for index, name in enumerate(columns) if name in LIGHT.names]
+        options = pa.ipc.IpcReadOptions(included_fields=light_indices)
+        rows = pa.ipc.open_file(source, options=options).get_batch(0).to_pylist()
+    empty_row = dict.fromkeys(LIGHT.names)  # files of older versions lack some columns
+    rows = [empty_row | row for row in rows]
     prompts: dict[tuple[str, ...], Prompt] = {}
     return [_to_sample(row, SampleLocation(file, part, i, remote_uri), prompts) for i, row in enumerate(rows)]
 
@@ -225,7 +229,7 @@ def _to_sample(row: JsonObject, place: SampleLocation, prompts: dict[tuple[str, 
     Args:
         prompts: the prompts of earlier rows, which share their objects.
     """
-    messages = row.get("prompt_messages", "[]")  # older files lack the column
+    messages = row["prompt_messages"] or "[]"
     key = row["prompt"], messages, row["prompt_metadata"], row["input_images"]
     if (prompt := prompts.get(key)) is None:
         prompt = prompts[key] = Prompt(

@@ -10,7 +10,9 @@ from diffusers import DiffusionPipeline
 from peft.tuners.lora import LoraLayer
 from transformers.pytorch_utils import Conv1D
 
-from .original_names import get_original_names
+from raftdiff.pipelines.diffusion.families import get_family
+
+from .original_names import FLUX2_FINAL_MODULATION, FLUX2_LAYERS, get_original_names
 
 # peft's suffixes after the name of a layer
 LORA_A = ".lora_A.weight"
@@ -199,7 +201,10 @@ def convert_to_diffusers(
         file_state = {file_keys[name]: tensor for name, tensor in weights.items()}
         result = pipeline.lora_state_dict(file_state, unet_config=unet_config)
         renamed = result[0] if isinstance(result, tuple) else result
-        return {to_peft_name(key) or key: tensor for key, tensor in renamed.items()}
+        renamed = {to_peft_name(key) or key: tensor for key, tensor in renamed.items()}
+        if get_family(pipeline).kohya_format == "flux2":
+            renamed |= _convert_flux2_outer_layers(weights)
+        return renamed
 
     lora_state = {name: tensor for name, tensor in state.items() if not name.endswith(MAGNITUDE)}
     converted = convert(lora_state)
@@ -219,3 +224,20 @@ def convert_to_diffusers(
         if name.endswith(LORA_B):
             magnitudes[name.removesuffix(LORA_B) + MAGNITUDE] = converted_as_b[name].flatten(1)[:, 0]
     return converted | magnitudes
+
+
+def _convert_flux2_outer_layers(weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Convert FLUX.2's embeddings and modulations, which diffusers 0.43 drops or leaves in the original row order."""
+    original_names = FLUX2_LAYERS | FLUX2_FINAL_MODULATION
+    layers = {_normalize_name(original): layer for layer, original in original_names.items()}
+    converted = {}
+    for name, tensor in weights.items():
+        original = get_layer_name(name)
+        layer = layers.get(_normalize_name(original))
+        if layer is None:
+            continue
+        suffix = name.removeprefix(original)
+        if layer in FLUX2_FINAL_MODULATION and suffix != LORA_A:
+            tensor = tensor.roll(len(tensor) // 2, dims=0)
+        converted[f"transformer.{layer}{suffix}"] = tensor
+    return converted

@@ -16,6 +16,8 @@ FLUX2_LAYERS = {
     "double_stream_modulation_txt.linear": "double_stream_modulation_txt.lin",
     "single_stream_modulation.linear": "single_stream_modulation.lin",
 }
+FLUX2_FINAL_MODULATION = {"norm_out.linear": "final_layer.adaLN_modulation.1"}
+"""Computes (shift, scale) in the original model, and (scale, shift) in diffusers."""
 UNET_OUTER_LAYERS = {
     "conv_in": "input_blocks.0.0",
     "conv_out": "out.2",

@@ -17,6 +17,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.lora import Lora
+from raftdiff.pipelines.lora.read import read_lora
 from support.families import make_pipeline, make_policy, perturb_adapter
 from support.rounding import assert_same
 from support.tiny_runs import ADAPTER_FILE
@@ -66,6 +67,43 @@ def test_kohya_export_of_recent_transformers(family: str, architecture: str, fil
     assert policy.export(file, format="kohya") is None
     assert_updates_match(load_file(file), "transformer", policy.denoiser)
     assert read_header(file)["modelspec.architecture"] == architecture
+
+
+@pytest.mark.parametrize(
+    ("family", "is_kohya", "original_name", "layer_name"),
+    [
+        ("flux2", False, "final_layer.adaLN_modulation.1", "norm_out.linear"),
+        ("flux2", True, "final_layer.adaLN_modulation.1", "norm_out.linear"),
+        ("flux2", True, "single_stream_modulation.lin", "single_stream_modulation.linear"),
+        ("flux", True, "final_layer.adaLN_modulation.1", "norm_out.linear"),
+    ],
+)
+def test_modulations_are_read_by_their_original_names(
+    family: str, is_kohya: bool, original_name: str, layer_name: str, file: Path
+):
+    pipeline = make_pipeline(family)
+    layers = {"double_blocks.0.img_attn.proj": "transformer_blocks.0.attn.to_out.0", original_name: layer_name}
+    generator = torch.Generator().manual_seed(0)
+    state = {}
+    for original, name in layers.items():
+        out_features, in_features = pipeline.transformer.get_submodule(name).weight.shape
+        lora_a = torch.randn(2, in_features, generator=generator)
+        lora_b = torch.randn(out_features, 2, generator=generator)
+        if is_kohya:
+            key = f"lora_unet_{original}".replace(".", "_")
+            state |= {f"{key}.lora_down.weight": lora_a, f"{key}.lora_up.weight": lora_b}
+        else:
+            key = f"diffusion_model.{original}"
+            state |= {f"{key}.lora_A.weight": lora_a, f"{key}.lora_B.weight": lora_b}
+    save_file(state, file)
+    expected = lora_b @ lora_a
+    if layer_name == "norm_out.linear":
+        shift, scale = expected.chunk(2)
+        expected = torch.cat([scale, shift])
+
+    weights = read_lora(file, pipeline)
+    key = f"transformer.{layer_name}"
+    assert_same(weights[f"{key}.lora_B.weight"] @ weights[f"{key}.lora_A.weight"], expected)
 
 
 def test_flux2_embeddings_and_modulations_have_original_names(file: Path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -16,6 +17,8 @@ from raftdiff.core.reward import DifferentiableReward, Reward, convert_scores
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
+
+logger = logging.getLogger(__name__)
 
 OUTPUT_NAMES = ("images", "outputs")
 PROMPT_NAMES = ("prompts", "prompt")
@@ -51,6 +54,7 @@ class FunctionReward(Reward):
         """
         self.name = name or _get_function_name(function)
         self._function = function
+        self._has_warned = False
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Call the function once with all samples. See `Reward.score`.
@@ -60,6 +64,8 @@ class FunctionReward(Reward):
         """
         generated = [outputs.to_pil(sample) if sample.text is None else sample.text for sample in samples]
         parameters = _get_parameters(self._function)
+        if any(sample.text is not None for sample in samples):
+            self._warn_if_signature_is_hidden(parameters)
         available = _collect_columns(samples)
         if any(name in parameters for name in TRL_OUTPUT_NAMES) or _takes_outputs_in_kwargs(parameters, available):
             available |= _collect_trl_arguments(samples, generated)
@@ -68,6 +74,17 @@ class FunctionReward(Reward):
             prompts = [sample.prompt.text for sample in samples]
             result = _call_with_outputs(self._function, generated, prompts, available, self.name)
         return convert_scores(_extract_scores(result), len(samples), self.name).detach().cpu()
+
+    def _warn_if_signature_is_hidden(self, parameters: Mapping[str, Parameter]) -> None:
+        """Warn once about `f(*args, **kwargs)`, which may wrap a function that takes the prompts first, as in trl."""
+        kinds = [parameter.kind for parameter in parameters.values()]
+        if kinds == [Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD] and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "reward %r has no named parameters, so it gets the completions first and the prompts second; if it is "
+                "decorated, use functools.wraps in the decorator",
+                self.name,
+            )
 
 
 class DifferentiableFunction(DifferentiableReward):

@@ -61,3 +61,10 @@ def test_missing_column_is_not_replaced_by_the_prompts():
 def test_differentiable_function_gets_arguments_by_name():
     reward = DifferentiableFunction(lambda prompts, images: images.sum((1, 2, 3)) * len(prompts[0]))
     assert reward.score_with_gradients(torch.ones(1, 3, 1, 1), ["ab"]).tolist() == [6]
+
+
+def test_hidden_signature_of_a_text_reward_gives_one_warning(caplog):
+    reward = FunctionReward(lambda *args, **kwargs: digits(*args))
+    reward.score([SAMPLE])
+    reward.score([SAMPLE])
+    assert caplog.text.count("functools.wraps") == 1

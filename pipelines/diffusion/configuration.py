@@ -32,7 +32,8 @@ from .attention import (
 from .introspection import (
     get_size_multiple,
 )
-from .schedule import is_edm
+from .schedule import MAX_DISTILLED_STEPS, is_edm
+from .single_file import is_single_file
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,11 @@ TILE_ATTRIBUTE = re.compile(r"tile_(sample|latent)_(min|stride)_(size|height|wid
 
 
 def configure_pipeline(
-    pipeline: DiffusionPipeline, model: ModelConfig, device: torch.device | None = None, sizes: Sequence[ImageSize] = ()
+    pipeline: DiffusionPipeline,
+    model: ModelConfig,
+    device: torch.device | None = None,
+    sizes: Sequence[ImageSize] = (),
+    num_inference_steps: int | None = None,
 ) -> None:
     """Apply the model settings to a loaded pipeline, in place. Call this before attaching a LoRA.
 
@@ -53,6 +58,7 @@ def configure_pipeline(
         model: the model settings.
         device: the device that the pipeline will compute on, if its weights are not there yet.
         sizes: the image sizes in `sampling.sizes`.
+        num_inference_steps: the number of denoising steps, or None if it varies.
 
     Raises:
         ConfigError: the pipeline or the device does not support a setting, or the pipeline is offloaded layer by layer.
@@ -71,10 +77,7 @@ def configure_pipeline(
 
     if model.call_kwargs.get("clip_skip") is not None:
         _patch_clip_skip(pipeline)
-    if model.scheduler:
-        scheduler = build_scheduler(model.scheduler, pipeline)
-        _warn_if_schedule_changes(pipeline.scheduler, scheduler)
-        pipeline.scheduler = scheduler
+    configure_scheduler(pipeline, model, num_inference_steps)
     apply_autocast_to_4bit_layers(denoiser)
     if model.attention != "sdpa":
         set_attention(denoiser, model.attention, device)
@@ -159,6 +162,38 @@ def _check_size(
             f"{section}.{name}: {type(pipeline).__name__} takes multiples of {multiple} pixels, not {size}; "
             f"set it to {suggestion}"
         )
+
+
+def configure_scheduler(pipeline: DiffusionPipeline, model: ModelConfig, num_inference_steps: int | None) -> None:
+    """Give a loaded pipeline the scheduler that it is sampled and trained with.
+
+    Args:
+        pipeline: the pipeline, which is changed in place.
+        model: the model settings.
+        num_inference_steps: the number of denoising steps, or None if it varies.
+
+    Raises:
+        ConfigError: `model.scheduler` is unknown, or does not support the model's noise schedule.
+        MissingExtraError: it needs a package that is not installed.
+    """
+    has_few_steps = num_inference_steps is not None and num_inference_steps <= MAX_DISTILLED_STEPS
+    if has_few_steps and is_single_file(model.path):
+        _use_trailing_timesteps(pipeline)
+    if model.scheduler:
+        scheduler = build_scheduler(model.scheduler, pipeline)
+        _warn_if_schedule_changes(pipeline.scheduler, scheduler)
+        pipeline.scheduler = scheduler
+
+
+def _use_trailing_timesteps(pipeline: DiffusionPipeline) -> None:
+    """Make sampling start at the last timestep, as distilled models need.
+
+    A single file gets the scheduler of its base model, whose `leading` steps start at 751 of 1000 if there are four.
+    """
+    scheduler = pipeline.scheduler
+    if scheduler.config.get("timestep_spacing") == "leading":
+        pipeline.scheduler = type(scheduler).from_config(scheduler.config, timestep_spacing="trailing")
+        logger.info("the model is a single file that is sampled in a few steps, so it gets trailing timesteps")
 
 
 def build_scheduler(name: str, pipeline: DiffusionPipeline) -> SchedulerMixin:

@@ -34,18 +34,14 @@ from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
 from .prompts.ragged import run_by_shape
 from .replay import PipelineRunner
-from .schedule import NoiseSchedule, is_distilled, is_edm
+from .schedule import MAX_DISTILLED_GUIDANCE, MAX_DISTILLED_STEPS, NoiseSchedule, is_distilled, is_edm
 from .scheduler_patches import DenoisingState, TrajectoryRecorder
-from .single_file import is_single_file
 
 logger = logging.getLogger(__name__)
 
 # The limit for `NoiseSchedule.measure_output_std`. Working schedulers give at most 1.5, and below 1 with few steps.
 MAX_LATENT_STD = 2
 SAFE_NUM_STEPS = 25  # enough for every scheduler
-# The most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with.
-MAX_DISTILLED_STEPS = 8
-MAX_DISTILLED_GUIDANCE = 2
 MIN_START_FRACTION = 0.25  # of the schedule; one-step models (DMD2) start as low as timestep 399 of 1000
 
 
@@ -143,9 +139,7 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs = model.call_kwargs | {name: value for name, value in overrides.items() if value is not None}
         pipeline = add_prompt_interface(pipeline)
         check_pipeline(pipeline)
-        if is_single_file(model.path) and sampling.num_inference_steps <= MAX_DISTILLED_STEPS:
-            _use_trailing_timesteps(pipeline)
-        configure_pipeline(pipeline, model, device, sampling.sizes)
+        configure_pipeline(pipeline, model, device, sampling.sizes, sampling.num_inference_steps)
         sampler = cls(
             pipeline,
             num_inference_steps=sampling.num_inference_steps,
@@ -223,7 +217,10 @@ class DiffusionSampler(PipelineSampler):
             "and sampling.guidance_scale as its authors recommend, usually to 4 and 1"
         )
         if not is_guidance_set:
-            raise ConfigError(message)
+            raise ConfigError(  # ordinary models may have trailing timesteps too
+                f"{message}; if it is not distilled, set sampling.guidance_scale: {self.guidance_scale:g} and "
+                "training.timesteps: uniform"
+            )
         logger.warning(message)
 
     def _check_timesteps(self, timesteps: torch.Tensor) -> None:
@@ -408,17 +405,6 @@ class DiffusionSampler(PipelineSampler):
     def other_modules(self) -> list[torch.nn.Module]:
         """Return all modules of the pipeline except the denoiser. See `Sampler.other_modules`."""
         return [module for module in list_modules(self.pipeline) if module is not self.denoiser]
-
-
-def _use_trailing_timesteps(pipeline: DiffusionPipeline) -> None:
-    """Make sampling start at the last timestep, as distilled models need.
-
-    A single file gets the scheduler of its base model, whose `leading` steps start at 751 of 1000 if there are four.
-    """
-    scheduler = pipeline.scheduler
-    if scheduler.config.get("timestep_spacing") == "leading":
-        pipeline.scheduler = type(scheduler).from_config(scheduler.config, timestep_spacing="trailing")
-        logger.info("model.path is a single file that is sampled in a few steps, so it gets trailing timesteps")
 
 
 def make_generators(seeds: Sequence[int]) -> list[torch.Generator]:

@@ -28,6 +28,9 @@ from raftdiff.runtime.memory import to_device
 
 SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
+# The most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with.
+MAX_DISTILLED_STEPS = 8
+MAX_DISTILLED_GUIDANCE = 2
 
 
 def is_edm(scheduler: SchedulerMixin) -> bool:

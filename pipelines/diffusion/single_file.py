@@ -18,6 +18,7 @@ from diffusers.loaders.single_file_model import SINGLE_FILE_LOADABLE_CLASSES
 from diffusers.loaders.single_file_utils import (
     CHECKPOINT_KEY_NAMES,
     DIFFUSERS_DEFAULT_PIPELINE_PATHS,
+    LDM_UNET_KEY,
     LDM_VAE_KEYS,
     infer_diffusers_model_type,
     load_single_file_checkpoint,
@@ -37,6 +38,8 @@ SINGLE_FILE_SUFFIXES = (".safetensors", ".gguf", *PICKLE_SUFFIXES)
 
 VAE_PREFIXES = tuple(LDM_VAE_KEYS)
 TEXT_ENCODER_PREFIXES = ("cond_stage_model.", "conditioner.", "text_encoders.")
+UNET_MODULE_PREFIXES = ("time_embed.", "label_emb.", "input_blocks.", "middle_block.", "output_blocks.", "out.")
+SDXL_CONDITIONING_WIDTH = 2816  # the pooled text embedding and the size conditioning
 
 WEIGHT_SCALE_SUFFIXES = (".weight_scale", ".scale_weight")  # the current and the older name
 # Format markers, and the scales of activations, which only fp8 kernels need.
@@ -71,7 +74,7 @@ def infer_config_repo(path: str) -> str:
     Raises:
         WeightsError: the file is a LoRA, or diffusers does not know its architecture.
     """
-    meta_tensors = read_shapes(Path(path))
+    meta_tensors = _add_unet_prefix(read_shapes(Path(path)))
     if any(to_peft_name(name) for name in meta_tensors):
         raise WeightsError(
             f"model.path {path!r} is a LoRA, not a model: give the model that it is for, and this file in model.loras"
@@ -80,6 +83,10 @@ def infer_config_repo(path: str) -> str:
         family = infer_diffusers_model_type(meta_tensors)
     except (KeyError, AttributeError, ValueError, UnboundLocalError):  # the names only resemble those of a known model
         family = "v1"
+    # diffusers recognizes SDXL by a text encoder, which a file with only the UNet lacks.
+    conditioning = meta_tensors.get(f"{LDM_UNET_KEY}label_emb.0.0.weight")
+    if conditioning is not None and conditioning.shape[1:] == (SDXL_CONDITIONING_WIDTH,):
+        family = {"v1": "xl_base", "inpainting": "xl_inpaint"}.get(family, family)
     # diffusers falls back to "v1" (SD 1) for any architecture that it does not know.
     if family == "v1" and CHECKPOINT_KEY_NAMES["v1"] not in meta_tensors:
         raise WeightsError(
@@ -89,6 +96,17 @@ def infer_config_repo(path: str) -> str:
     if family == "xl_base" and _is_sdxl_turbo(path):
         return "stabilityai/sdxl-turbo"
     return DIFFUSERS_DEFAULT_PIPELINE_PATHS[family]["pretrained_model_name_or_path"]
+
+
+def _add_unet_prefix(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Name the tensors of a UNet that was saved alone as in a whole checkpoint, which diffusers requires."""
+    if not any(name.startswith("output_blocks.") for name in tensors):
+        return tensors
+    renamed = {}
+    for name, tensor in tensors.items():
+        prefix = LDM_UNET_KEY if name.startswith(UNET_MODULE_PREFIXES) else ""
+        renamed[prefix + name] = tensor
+    return renamed
 
 
 def _read_model_spec(path: str, key: str) -> str | None:
@@ -190,7 +208,7 @@ def load_single_file_model(
 
 def _read_component(path: str, component_name: str) -> dict[str, torch.Tensor]:
     """Read the tensors of the VAE or the denoiser. Those with no known prefix count as the denoiser's."""
-    checkpoint = load_single_file_checkpoint(path)
+    checkpoint = _add_unet_prefix(load_single_file_checkpoint(path))
     names = [name for name in checkpoint if name not in SCHEDULE_MARKERS and not TRAINING_STATE.fullmatch(name)]
     if component_name != "vae":
         names = [name for name in names if not name.startswith(VAE_PREFIXES + TEXT_ENCODER_PREFIXES)]
@@ -241,7 +259,7 @@ def _find_unused(path: str, names: list[str], component: ModelMixin) -> list[str
         base.__name__ for base in type(component).__mro__ if base.__name__ in SINGLE_FILE_LOADABLE_CLASSES
     )
     convert = SINGLE_FILE_LOADABLE_CLASSES[class_name]["checkpoint_mapping_fn"]
-    meta_tensors = read_shapes(Path(path))
+    meta_tensors = _add_unet_prefix(read_shapes(Path(path)))
     inputs = {name: meta_tensors[name].requires_grad_() for name in names}
     with suppress_lora_warnings():
         converted = convert(checkpoint=dict(inputs), config=component.config)

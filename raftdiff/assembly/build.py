@@ -375,7 +375,8 @@ def _build_teacher(
         # The settings that describe the policy's weights do not apply to the teacher.
         defaults = {name: ModelConfig.model_fields[name].default for name in WEIGHT_SETTINGS}
         model = config.model.model_copy(update={**defaults, "path": config.algorithm.teacher, "device": "auto"})
-        return build_sampler(config, load_model(model, load_device), device=compute_device)
+        teacher_config = config.model_copy(update={"model": model})
+        return build_sampler(teacher_config, load_model(model, load_device), device=compute_device)
     from raftdiff.pipelines.language.policy import LanguagePolicy
     from raftdiff.pipelines.language.served import ServedModel
 

@@ -131,6 +131,7 @@ def export_merged(config: RunConfig, *, dtype: Dtype = "fp32", output: Path | No
     """Write the whole model of a finished run with its LoRA merged into the weights, as diffusers or transformers loads
     it without peft. Warn if the written weights differ from the merged ones. Arguments and errors are those of
     `export_run`."""
+    from raftdiff.pipelines.diffusion.configuration import configure_scheduler
     from raftdiff.pipelines.lora.apply import load_lora
 
     lora, target = _trained_lora(config, "merge"), _free(output or config.folder / "merged")
@@ -138,6 +139,7 @@ def export_merged(config: RunConfig, *, dtype: Dtype = "fp32", output: Path | No
     load_lora(pipeline, str(lora))
     with publish_folder(target, meta=read_meta(lora)) as staging:
         if config.model.modality == "image":
+            configure_scheduler(pipeline, config.model, config.sampling.num_inference_steps)
             _save_diffusion_pipeline(pipeline, staging)
         else:
             pipeline.save_pretrained(staging)

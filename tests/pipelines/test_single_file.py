@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from pathlib import Path
 from typing import Any
@@ -11,16 +12,20 @@ import torch
 from diffusers import AutoencoderKL, EulerDiscreteScheduler, PNDMScheduler
 from safetensors.torch import load_file, save_file
 
-from raftdiff.assembly.build import build_policy
+from raftdiff.assembly.build import build, build_policy
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import WeightsError
+from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, load_pipeline
 from raftdiff.pipelines.diffusion.single_file import infer_config_repo
+from raftdiff.workflows.export import export_merged
 from support import tiny_models
 from support.families import make_pipeline
 from support.original_format import write_checkpoint
+from support.tiny_runs import tiny_config
 
 MARKER = torch.empty(0)
+UNET_PREFIX = "model.diffusion_model."
 TURBO_HEADER = {"modelspec.architecture": "stable-diffusion-xl-turbo-v1"}
 BETAS = {"beta_start": 0.00085, "beta_end": 0.012, "beta_schedule": "scaled_linear", "steps_offset": 1}
 
@@ -37,6 +42,11 @@ def published(tmp_path_factory) -> Path:
     for family, pipeline in pipelines.items():
         pipeline.save_pretrained(folder / family)
         write_checkpoint(pipeline, folder / f"{family}.safetensors")
+        # Published configurations are older than most options, and diffusers treats absent ones specially.
+        defaults = pipeline.scheduler.config.get("_use_default_values", [])
+        file = folder / family / "scheduler" / "scheduler_config.json"
+        options = json.loads(file.read_text())
+        file.write_text(json.dumps({key: value for key, value in options.items() if key not in defaults}))
     return folder
 
 
@@ -60,7 +70,9 @@ def load_policy(model: ModelConfig, steps: int) -> Any:
 # -- the noise schedule ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("family", "scheduler"), [("sdxl", None), ("sdxl", "DDIMScheduler"), ("sd", None)])
+@pytest.mark.parametrize(
+    ("family", "scheduler"), [("sdxl", None), ("sdxl", "DDIMScheduler"), ("sd", None), ("sd", "EulerDiscreteScheduler")]
+)
 def test_markers_select_v_prediction_with_zero_terminal_snr(write_model, family: str, scheduler: str | None):
     model = write_model(family, {"v_pred": MARKER, "ztsnr": MARKER}, scheduler=scheduler)
     policy = load_policy(model, steps=20)
@@ -97,6 +109,54 @@ def test_few_steps_start_at_the_last_timestep(write_model, steps: int, first: in
     policy = load_policy(write_model("sdxl", {}), steps)
     assert policy.runner.get_timesteps(steps)[0] == first
     assert policy.timesteps == distribution
+
+
+def test_timesteps_of_a_teacher_depend_on_its_own_path(published: Path, tmp_path: Path, monkeypatch):
+    folder = str(published / "sdxl")
+    monkeypatch.setattr("raftdiff.pipelines.diffusion.loading.infer_config_repo", lambda path: folder)
+    algorithm = {"name": "raft", "teacher": f"{folder}.safetensors"}
+    run: Any = build(tiny_config(tmp_path, model={"path": folder}, algorithm=algorithm, rewards=[{"name": "jpeg"}]))
+    assert run.teacher.runner.get_timesteps(2)[0] == 999
+    assert run.policy.runner.get_timesteps(2)[0] == 501
+
+
+def test_merged_model_has_the_scheduler_of_the_run(write_model, tmp_path: Path):
+    model = write_model("sdxl", {"v_pred": MARKER}, scheduler="DDIMScheduler")
+    config = tiny_config(tmp_path, rounds=1, model=model, rewards=[{"name": "jpeg"}])
+    run_rounds(build(config))
+    scheduler = load_empty_pipeline(ModelConfig(path=str(export_merged(config)))).scheduler
+    assert scheduler.config.timestep_spacing == "trailing"
+    assert scheduler.config.prediction_type == "v_prediction"
+    assert type(scheduler).__name__ == "DDIMScheduler"
+
+
+# -- a UNet alone ------------------------------------------------------------------------------------------------------
+
+
+def test_unet_without_a_prefix_is_loaded(published: Path, tmp_path: Path, caplog):
+    checkpoint = load_file(published / "sdxl.safetensors")
+    state = {name.removeprefix(UNET_PREFIX): tensor for name, tensor in checkpoint.items() if UNET_PREFIX in name}
+    file = tmp_path / "unet.safetensors"
+    save_file(state | {"v_pred": MARKER, "extra": MARKER}, file)
+    pipeline = load_pipeline(ModelConfig(path=str(file), config=str(published / "sdxl")))
+    expected = load_file(published / "sdxl" / "unet" / "diffusion_pytorch_model.safetensors")
+    torch.testing.assert_close(pipeline.unet.state_dict(), expected)
+    assert pipeline.scheduler.config.prediction_type == "v_prediction"
+    assert "1 of its tensors are not used (extra)" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "width", "repo"),
+    [
+        ("label_emb.0.0.weight", 2816, "stable-diffusion-xl-base-1.0"),
+        (f"{UNET_PREFIX}label_emb.0.0.weight", 2816, "stable-diffusion-xl-base-1.0"),
+        ("output_blocks.11.0.skip_connection.weight", 640, "stable-diffusion-v1-5"),
+    ],
+)
+def test_family_of_a_unet_is_recognized(tmp_path: Path, name: str, width: int, repo: str):
+    file = tmp_path / "unet.safetensors"
+    save_file({name: torch.zeros(1, width), "output_blocks.0.0.in_layers.0.weight": MARKER}, file)
+    assert infer_config_repo(str(file)).endswith(repo)
 
 
 # -- scaled fp8 --------------------------------------------------------------------------------------------------------

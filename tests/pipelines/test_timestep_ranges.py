@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +15,13 @@ from diffusers import (
     FlowMatchEulerDiscreteScheduler,
 )
 
-from raftdiff.assembly.build import build_policy, build_sampler
+from raftdiff.assembly.build import build, build_policy, build_sampler
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import TrainingNoise
 from support import tiny_models
 from support.families import PROMPTS, make_pipeline, make_policy
+from support.tiny_runs import tiny_config
 
 
 def test_edm_model_samples_but_is_not_trained():
@@ -83,6 +85,18 @@ def test_distilled_model_warns_about_the_settings_of_a_base_model(caplog, steps:
     assert ("distilled" in caplog.text) == warns
 
 
+def test_base_model_with_trailing_timesteps_is_told_how_to_keep_its_settings():
+    pipeline = tiny_models.stable_diffusion_xl(
+        DDIMScheduler(beta_start=0.00085, beta_end=0.012, beta_schedule="scaled_linear", timestep_spacing="trailing")
+    )
+    with pytest.raises(
+        ConfigError, match=r"not distilled.*sampling\.guidance_scale: 5 and training\.timesteps: uniform"
+    ):
+        build_policy(RunConfig(), copy.deepcopy(pipeline))
+    config = RunConfig(sampling={"guidance_scale": 5}, training={"timesteps": "uniform"})
+    assert build_policy(config, pipeline).guidance_scale == 5
+
+
 # FLUX has mu = 0.5 + 0.65 (tokens - 256) / 3840: 0.4594 for 16 tokens and 0.5 for 256. The median is s / (1 + s), with
 # s = exp(mu), or s = mu for a linear shift.
 @pytest.mark.parametrize(("shift_type", "medians"), [("exponential", (0.6129, 0.6225)), ("linear", (0.3148, 0.3333))])
@@ -94,3 +108,13 @@ def test_logit_normal_timesteps_have_the_shift_of_each_image_size(shift_type: st
             [sample] = policy.sample(PROMPTS[:1], [0])
         noise = TrainingNoise(eps=sample.latents[None], quantile_B=torch.tensor([0.5]), dropped_B=torch.tensor([False]))
         assert policy.denoise([sample], noise).time_B.item() == pytest.approx(median, abs=1e-4)
+
+
+@pytest.mark.gpu
+def test_timesteps_are_checked_in_a_run_on_a_gpu(tmp_path: Path):
+    scheduler = EulerDiscreteScheduler(prediction_type="v_prediction", timestep_type="continuous")
+    tiny_models.stable_diffusion_xl(scheduler).save_pretrained(tmp_path / "base")
+    model = {"path": str(tmp_path / "base"), "device": "cuda"}
+    config = tiny_config(tmp_path, model=model, sampling={"num_inference_steps": 25}, rewards=[{"name": "jpeg"}])
+    with pytest.raises(ConfigError, match="samples at timesteps"):
+        build(config)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import logging
 import math
 from collections.abc import Sequence
@@ -92,6 +93,7 @@ class DiffusionSampler(PipelineSampler):
         self.trajectory_steps = trajectory_steps or num_inference_steps
         self.trajectory_sampler = trajectory_sampler
         self.batch_size = batch_size
+        self._draft_problems: dict[int, str | None] = {}  # by the number of steps
 
         custom_timesteps = call_kwargs.get("timesteps")
         if custom_timesteps is not None:
@@ -242,7 +244,7 @@ class DiffusionSampler(PipelineSampler):
         pipeline_name = type(self.pipeline).__name__
         scheduler_name = type(self.pipeline.scheduler).__name__
         try:
-            output_std = self._measure_output_std()
+            output_std = self._measure_output_std(self.num_inference_steps)
         except (TypeError, ValueError, IndexError) as error:
             reason = " ".join(str(error).split())[:200]
             if scheduler_setting:
@@ -266,12 +268,12 @@ class DiffusionSampler(PipelineSampler):
                 f"gives {result} on this model's noise schedule; set more steps, or model.scheduler: {suggestion}"
             )
 
-    def _measure_output_std(self) -> float:
-        """Return `NoiseSchedule.measure_output_std` for `num_inference_steps`, or NaN if that number of steps fails."""
+    def _measure_output_std(self, steps: int, noise_seed: int = 1) -> float:
+        """Return `NoiseSchedule.measure_output_std` for a number of steps, or NaN if that number fails."""
         try:
-            scheduler = self.runner.prepare_scheduler([EMPTY_PROMPT], self.num_inference_steps, 1.0)
+            scheduler = self.runner.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
             if scheduler.timesteps.isfinite().all():
-                return self.schedule.measure_output_std(scheduler)
+                return self.schedule.measure_output_std(scheduler, noise_seed)
         except (TypeError, ValueError, IndexError):
             # This raises too, unless the number of steps was the problem.
             self.runner.prepare_scheduler([EMPTY_PROMPT], SAFE_NUM_STEPS, 1.0)
@@ -347,21 +349,26 @@ class DiffusionSampler(PipelineSampler):
         pairs: bool = False,
         keep_previews: bool = False,
     ) -> list[Sample]:
-        """Denoise in stages, and continue only the candidates with the best previews. See `Sampler.sample_best`."""
+        """Denoise in stages, and continue only the candidates that rank best. See `Sampler.sample_best`."""
+        pruning = [self.resolve_stage(stage) for stage in pruning]
         states = _make_initial_states(prompts, seeds)
         rows = list(range(len(states)))  # the position in `prompts` of each remaining candidate
         samples: dict[int, Sample] = {}
         with self.sampling(None):
             for stage in pruning:
-                previews, states = self._denoise_until(states, stage.after)
+                if stage.draft:
+                    previews, _ = self._denoise_until(states, stage.after, num_steps=stage.after)
+                    invalid_reason = f"pruned by its draft of {stage.after} steps"
+                else:
+                    previews, states = self._denoise_until(states, stage.after)
+                    invalid_reason = f"pruned after step {stage.after} of {self.num_inference_steps}"
                 reward_N = rank(previews)
                 survivors = select_surviving_rows(previews, reward_N, stage.keep, pairs)
-                invalid_reason = f"pruned after step {stage.after} of {self.num_inference_steps}"
                 for index in set(range(len(rows))).difference(survivors):
                     preview = previews[index]
-                    if not keep_previews:
+                    if stage.draft or not keep_previews:  # a model that is trained on drafts learns their blur
                         preview = replace(preview, image=None, latents=None)
-                    pruned = PruningInfo(after=stage.after, reward=reward_N[index])
+                    pruned = PruningInfo(after=states[index].steps, reward=reward_N[index])
                     samples[rows[index]] = replace(preview, invalid_reason=invalid_reason, pruned=pruned)
                 rows = [rows[index] for index in survivors]
                 states = [states[index] for index in survivors]
@@ -369,8 +376,40 @@ class DiffusionSampler(PipelineSampler):
         samples.update(zip(rows, finished, strict=True))
         return [samples[row] for row in range(len(prompts))]
 
+    def resolve_stage(self, stage: PruningStage) -> PruningStage:
+        """Replace drafts that cannot work by previews, with one warning. See `Sampler.resolve_stage`."""
+        if not stage.draft:
+            return stage
+        if stage.after not in self._draft_problems:
+            problem = self._find_draft_problem(stage.after)
+            if problem and problem not in self._draft_problems.values():
+                logger.warning("sampling.pruning uses previews instead of drafts, because %s", problem)
+            self._draft_problems[stage.after] = problem
+        if self._draft_problems[stage.after]:
+            return PruningStage(after=stage.after, keep=stage.keep)
+        return stage
+
+    def _find_draft_problem(self, steps: int) -> str | None:
+        """Return why a draft in this many steps would not resemble the image of its seed, or None."""
+        call_kwargs = self.runner.call_kwargs
+        scheduler = self.pipeline.scheduler
+        for name in ("timesteps", "sigmas"):
+            if call_kwargs.get(name) is not None:
+                return f"model.call_kwargs.{name} fixes the number of steps; for drafts, remove it"
+        if call_kwargs.get("eta") and "eta" in inspect.signature(scheduler.step).parameters:
+            return "model.call_kwargs.eta adds noise in each step; for drafts, remove it"
+        output_std = self._measure_output_std(steps)
+        if math.isnan(output_std) or output_std > MAX_LATENT_STD:
+            return f"{type(scheduler).__name__} fails in {steps} steps; for such drafts, set another model.scheduler"
+        # Measured, because it depends on the settings of a scheduler as well as on its class.
+        if not math.isclose(output_std, self._measure_output_std(steps, noise_seed=2), rel_tol=1e-6):
+            return (
+                f"{type(scheduler).__name__} adds noise in each step; for drafts, set a deterministic model.scheduler"
+            )
+        return None
+
     def _denoise_until(
-        self, states: Sequence[DenoisingState], end_step: int
+        self, states: Sequence[DenoisingState], end_step: int, *, num_steps: int | None = None
     ) -> tuple[list[Sample], list[DenoisingState]]:
         """Run `denoise_until` in batches that fit into memory, and return the samples and the new states."""
 
@@ -380,7 +419,7 @@ class DiffusionSampler(PipelineSampler):
                 self.schedule,
                 [states[row] for row in rows],
                 end_step,
-                num_steps=self.num_inference_steps,
+                num_steps=num_steps or self.num_inference_steps,
                 guidance_scale=self.guidance_scale,
             )
 

@@ -281,7 +281,8 @@ def sample_options(parser: ArgumentParser) -> None:
         "--pruning",
         nargs="+",
         metavar="STEP:KEEP",
-        help="images: with --best-of, continue only with the best KEEP candidates after this denoising step: 4:4 8:1",
+        help="images: with --best-of, continue only with the best KEEP candidates after this denoising step: 4:4 8:1. "
+        "draft:6:2 ranks the seeds by drafts of 6 steps, and regenerates the best 2",
     )
     add_rewards(parser)
     add("--out", type=local_path, help="folder to write to (default: images or texts)")

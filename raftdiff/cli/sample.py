@@ -142,10 +142,12 @@ def read_config(args: Namespace) -> RunConfig:
 
 
 def _pruning(text: str) -> dict[str, int]:
-    match = re.fullmatch(r"(\d+):(\d+)", text)
+    match = re.fullmatch(r"(draft:)?(\d+):(\d+)", text)
     if not match:
-        raise ConfigError(f"--pruning {text}: give the step and the number of candidates to keep, such as 4:2")
-    return {"after": int(match[1]), "keep": int(match[2])}
+        raise ConfigError(
+            f"--pruning {text}: give the step and the number of candidates to keep, as in 4:2 or draft:6:2"
+        )
+    return {"after": int(match[2]), "keep": int(match[3]), "draft": bool(match[1])}
 
 
 # -- files that `raftdiff score` and other programs can read

@@ -755,6 +755,8 @@ def _find_pruning_conflicts(config: RunConfig) -> Iterator[str]:
         counts = [sampling.samples_per_prompt, *(stage.keep for stage in sampling.pruning)]
         if any(earlier <= later for earlier, later in pairwise(counts)):
             yield f"sampling.pruning: each `keep` must be lower than the one before, the first below {counts[0]}"
+        if any(stage.draft for stage in sampling.pruning[1:]):
+            yield "sampling.pruning: drafts start from noise, so only the first stage can have `draft: true`"
     if sampling.pruning and any(reward.floor is not None for reward in config.rewards):
         yield "sampling.pruning ranks previews without the floors of rewards; remove one of them"
 

@@ -98,3 +98,6 @@ class PruningStage(BaseConfig):
     """Denoising step after which the candidates of a prompt are compared."""
     keep: PositiveInt
     """Number of candidates to continue with."""
+    draft: bool = False
+    """Compare drafts instead of previews: whole images from the same seeds in `after` large steps. The best seeds then
+    start again at full quality. Only in the first stage."""

@@ -53,7 +53,7 @@ def compute_pass_fraction(pruning: Sequence[PruningStage], samples_per_prompt: i
         steps: the number of denoising steps.
 
     Returns:
-        The fraction of the denoiser passes that remain, 0 to 1.
+        The fraction of the denoiser passes that remain. It can exceed 1 with drafts, whose steps are not reused.
 
     Example:
         >>> compute_pass_fraction([PruningStage(after=2, keep=4), PruningStage(after=5, keep=1)], 8, 10)
@@ -65,7 +65,7 @@ def compute_pass_fraction(pruning: Sequence[PruningStage], samples_per_prompt: i
     for stage in pruning:
         num_passes += num_candidates * (stage.after - steps_done)
         num_candidates = stage.keep
-        steps_done = stage.after
+        steps_done = 0 if stage.draft else stage.after
     num_passes += num_candidates * (steps - steps_done)
     return num_passes / (samples_per_prompt * steps)
 

@@ -322,7 +322,8 @@ def rank_advantages(groups: Sequence[Group]) -> dict[str, float]:
         groups: the scored samples of each prompt.
 
     Returns:
-        The advantage of each finished sample or pruned candidate that has a reward, by sample id.
+        The advantage of each finished sample or pruned candidate that has a reward, by sample id. Candidates that were
+        pruned by their drafts take the lowest ranks but are left out, because nothing may be trained on a draft.
     """
     advantages: dict[str, float] = {}
     for group in groups:
@@ -341,7 +342,10 @@ def rank_advantages(groups: Sequence[Group]) -> dict[str, float]:
         quantile_K = np.array(ranks) / len(keys)
         normal_score_K = ndtri(quantile_K)  # the inverse CDF of the standard normal distribution
         [advantage_K] = whiten([normal_score_K])
-        advantages.update(zip(sort_keys, advantage_K.tolist(), strict=True))
+        for sample_id, advantage in zip(sort_keys, advantage_K.tolist(), strict=True):
+            steps_taken, _ = sort_keys[sample_id]
+            if steps_taken:
+                advantages[sample_id] = advantage
     return advantages
 
 

@@ -148,7 +148,7 @@ class Plan:
         pruning, disk = config.sampling.pruning, self.speed.disk
         assert pruning != "auto"  # a probe has replaced it
         dropped = pruning and not self.algorithm.needs_previews
-        stored = pruning[-1].keep / config.sampling.samples_per_prompt if dropped else 1.0
+        stored = (pruning[-1].keep if dropped else self._group_size) / config.sampling.samples_per_prompt
         kept = [stored * made.report.requested if "sample" in made.work else 0.0 for made in rounds]
         if config.keep_samples != "all":
             for i, made in enumerate(rounds[:-newest]):
@@ -212,11 +212,21 @@ class Plan:
         """Number of prompts in a round."""
         return min(self.prompts, self.config.prompts.per_round or self.prompts)
 
+    @property
+    def _group_size(self) -> int:
+        """Number of a prompt's candidates that the algorithm selects from. It can train on previews, but not drafts."""
+        settings = self.config.sampling
+        if self.algorithm.needs_previews and settings.pruning != "auto" and settings.pruning:
+            first_stage = settings.pruning[0]
+            if first_stage.draft:
+                return first_stage.keep
+        return settings.samples_per_prompt
+
     @cached_property
     def _groups(self) -> list[Group]:
         """A round's samples, and the user's data that are scored with them, with random rewards. They are empty, and a
         text has one token."""
-        sizes = [self.config.sampling.samples_per_prompt] * self._per_round + [1] * self._scored_data
+        sizes = [self._group_size] * self._per_round + [1] * self._scored_data
         rng, names, zero = np.random.default_rng(self.config.seed), self.config.trained_rewards, torch.zeros(1)
         text = Completion(tokens_T=zero.long(), log_prob_T=zero, value_T=zero, reference_log_prob_T=zero)
 

@@ -70,7 +70,7 @@ LIGHT = pa.schema(
             }
         ),
         "invalid_reason": pa.string(),
-        "pruned_after": pa.int32(),  # denoising steps
+        "pruned_after": pa.int32(),  # denoising steps; 0 if pruned by its draft
         "preview_reward": pa.float64(),  # of a pruned candidate
     }
 )
@@ -254,7 +254,7 @@ def _to_sample(row: JsonObject, place: SampleLocation, prompts: dict[tuple[str, 
         completion=None if row["completion"] is None else _to_completion(row["completion"]),
         trajectory=None if steps is None else _to_trajectory(steps, latents_shape),
         invalid_reason=row["invalid_reason"],
-        pruned=PruningInfo(after=after, reward=row["preview_reward"]) if (after := row["pruned_after"]) else None,
+        pruned=_read_pruning_info(row["pruned_after"], row["preview_reward"]),
         location=place,
     )
 
@@ -305,3 +305,7 @@ def _from_png(data: bytes, shape: Sequence[int]) -> torch.Tensor:
         rows = torch.from_numpy(np.array(image))
     *frames, _, height, width = shape
     return rows.view(*frames, height, width, 3).movedim(-1, -3).contiguous()
+
+
+def _read_pruning_info(after: int | None, reward: float | None) -> PruningInfo | None:
+    return None if after is None else PruningInfo(after=after, reward=reward)

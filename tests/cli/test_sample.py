@@ -85,10 +85,11 @@ def test_a_lora_changes_the_pictures_and_a_seed_repeats_them(tmp_path, model, fi
     assert picture("one") == picture("again") != picture("aligned", "--lora", big)
 
 
-def test_the_best_of_n_may_reject_candidates_early(tmp_path, model):
+@pytest.mark.parametrize("first_stage", ["2:2", "draft:2:2"])
+def test_the_best_of_n_may_reject_candidates_early(tmp_path, model, first_stage):
     arguments = ("sample", "--model", model, "--prompts", "a red circle", "--steps", 4, "--guidance", 1)
     best = ("--best-of", 4, "--reward", "jpeg", "--seeds", 2)
-    result = run_cli(*arguments, *best, "--pruning", "2:2", "3:1", "--out", tmp_path / "best")
+    result = run_cli(*arguments, *best, "--pruning", first_stage, "3:1", "--out", tmp_path / "best")
     assert result.code == 0 and "8 candidates, 6 pruned before they were finished" in result.out
     rows = [json.loads(line) for line in (tmp_path / "best" / "metadata.jsonl").read_text().splitlines()]
     assert len(rows) == 2 and rows[0]["seed"] in range(4) and rows[1]["seed"] in range(4, 8)

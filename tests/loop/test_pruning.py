@@ -86,6 +86,30 @@ def test_other_algorithms_that_need_only_some_samples(tmp_path, algorithm, pruni
     assert (report.requested, report.pruned, report.selected) == (16, 8, selected)
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "selected"),
+    [
+        ({"name": "raft"}, 4),
+        ({"name": "dpo"}, 4),
+        ({"name": "rest", "options": {"thresholds": [0.6]}}, 8),
+        ({"name": "ram"}, 8),
+    ],
+)
+def test_drafts_are_counted_but_never_stored_or_trained_on(tmp_path, algorithm, selected):
+    sampling = SAMPLING | {"pruning": [{"after": 2, "keep": 2, "draft": True}]}
+    config = tiny_config(tmp_path, rounds=1, sampling=sampling, algorithm=algorithm, training={"ema_decay": 0.9})
+    report = run_rounds(pipeline_run(config)).reports[1]
+    store = SampleStore(config.folder)
+    assert (report.pruned, report.selected) == (8, selected)
+    assert not any(sample.pruned for example in store.read_selection(1) for sample in example.samples)
+    pruned = [sample for sample in store.list_samples(1) if sample.pruned]
+    assert {(sample.pruned.after, sample.image, sample.latents) for sample in pruned} == {(0, None, None)}
+    [cost] = [cost for cost in report.costs if cost.stage == "sample"]
+    assert (cost.passes, cost.decodes, cost.scorings) == (4 * (4 * 2 + 2 * 4), 4 * (4 + 2), 4 * 4)
+    planned = build_static_plan(config, build_algorithm(config)).rounds[1]
+    assert (planned.work["sample"].passes, planned.report.selected) == (cost.passes, selected)
+
+
 def test_ram_trains_on_the_previews_of_pruned_candidates_in_their_own_sizes(tmp_path):
     sampling = SAMPLING | {"sizes": [{"height": 16, "width": 16}, {"height": 16, "width": 32}]}
     settings = {"algorithm": {"name": "ram"}, "training": {"steps": None, "batch_size": 16, "ema_decay": 0.9}}
@@ -172,6 +196,7 @@ def test_a_run_that_is_stopped_while_it_samples_ends_with_the_same_adapter(tmp_p
         ({"pruning": [{"after": 2, "keep": 2}, {"after": 1, "keep": 1}]}, "each `after` must"),
         ({"pruning": [{"after": 2, "keep": 4}]}, "each `keep` must be lower .* below 4"),
         ({"pruning": [{"after": 2, "keep": 0}]}, "keep: Input should be greater than or equal to 1"),
+        ({"pruning": [{"after": 1, "keep": 2}, {"after": 2, "keep": 1, "draft": True}]}, "only the first stage"),
         ({"pruning": "fast"}, "sampling.pruning.auto: Input should be 'auto', found 'fast'$"),
         ({"pruning": "auto", "num_inference_steps": 1}, "auto needs at least 2 denoising steps"),
     ],

@@ -394,6 +394,17 @@ def test_a_candidate_that_is_kept_ends_as_it_would_without_the_others(family, st
         assert found[kept].id == whole[kept].id
 
 
+@pytest.mark.parametrize("name", ["flux", "sd3", "z-image"])
+def test_flow_matching_models_regenerate_the_winner_of_drafts(name):
+    policy = make_policy(name)
+    policy.num_inference_steps = 4
+    prompts = make_prompts(name)[:1]
+    pruning = [PruningStage(after=2, keep=1, draft=True)]
+    loser, winner = policy.sample_best(prompts * 2, [0, 1], pruning=pruning, rank=lambda _: [0.0, 1.0])
+    assert loser.invalid_reason == "pruned by its draft of 2 steps"
+    assert apart(winner.latents, policy.sample(prompts, [1])[0].latents) < 1e-4
+
+
 def test_a_trajectory_is_retraced_with_the_densities_that_it_was_drawn_with(family, policy):
     try:
         policy.check_trajectories()

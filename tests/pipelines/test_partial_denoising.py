@@ -65,3 +65,46 @@ def test_a_batch_that_does_not_fit_into_memory_is_taken_in_parts(monkeypatch):
 def test_a_scheduler_without_previews_is_refused():
     with pytest.raises(ConfigError, match="EDMEulerScheduler has no previews for pruning"):
         check_previews(diffusers.EDMEulerScheduler())
+
+
+def make_policy(scheduler: str, steps: int, call_kwargs: dict | None = None, **options: object) -> DiffusionPolicy:
+    pipeline = tiny_pipeline()
+    pipeline.scheduler = getattr(diffusers, f"{scheduler}Scheduler").from_config(pipeline.scheduler.config, **options)
+    return DiffusionPolicy(pipeline, num_inference_steps=steps, guidance_scale=2.0, call_kwargs=call_kwargs)
+
+
+@pytest.mark.parametrize("scheduler", ["DPMSolverMultistep", "EulerDiscrete"])
+def test_drafts_are_few_step_images_and_the_winner_is_regenerated(scheduler):
+    policy = make_policy(scheduler, 6)
+    prompts = [Prompt(text="a red circle")] * 3
+    ranked = []
+
+    def rank(samples):
+        ranked.append(samples)
+        return [sample.seed for sample in samples]
+
+    pruning = [PruningStage(after=2, keep=2, draft=True), PruningStage(after=3, keep=1)]
+    samples = policy.sample_best(prompts, [0, 1, 2], pruning=pruning, rank=rank, keep_previews=True)
+    [draft] = make_policy(scheduler, 2).sample(prompts[:1], [0])
+    [winner] = policy.sample(prompts[:1], [2])
+    torch.testing.assert_close(ranked[0][0].latents, draft.latents, atol=1e-3, rtol=1e-4)
+    torch.testing.assert_close(samples[2].latents, winner.latents, atol=1e-3, rtol=1e-4)
+    assert [sample.latents is None for sample in samples] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "options", "setting"),
+    [
+        ("EulerAncestralDiscrete", {}, "model.scheduler"),
+        ("DPMSolverMultistep", {"algorithm_type": "sde-dpmsolver++"}, "model.scheduler"),
+        ("DDIM", {"call_kwargs": {"eta": 1.0}}, "model.call_kwargs.eta"),
+        ("DPMSolverMultistep", {"call_kwargs": {"timesteps": [999, 700, 400, 100]}}, "model.call_kwargs.timesteps"),
+    ],
+)
+def test_drafts_fall_back_to_previews_with_one_warning(scheduler, options, setting, caplog):
+    policy = make_policy(scheduler, 4, **options)
+    for steps in (2, 3):
+        pruning = [PruningStage(after=steps, keep=1, draft=True)]
+        loser, _ = policy.sample_best([Prompt(text="a red circle")] * 2, [0, 1], pruning=pruning, rank=lambda _: [0, 1])
+        assert loser.pruned.after == steps
+    assert caplog.text.count(setting) == 1

@@ -15,6 +15,7 @@ Departures from the paper:
 - the EMA is updated after every optimizer step (`training.ema_decay`), not once a round;
 - advantages and gradients are clipped, unless you raise `max_advantage` and `training.max_grad_norm`;
 - with `sampling.pruning`, pruned candidates are trained on through their previews, and advantages come from ranks.
+  Candidates that were pruned by their drafts count in the ranks, but are not trained on.
 """
 
 from __future__ import annotations

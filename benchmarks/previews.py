@@ -82,7 +82,7 @@ def show_signals(found: Mapping[str, PreviewRewards]) -> None:
     for after in found["decoded"].preview_PK:
         cuts = [[PruningStage(after=after, keep=keep)] for keep in (1, K // 2)]
         cells = [
-            " / ".join([f"{one.correlation(after):.2f}", *(f"{one.gain(cut):.0%}" for cut in cuts)])
+            " / ".join([f"{one.correlation(after):.2f}", *(f"{one.estimate(cut).gain:.0%}" for cut in cuts)])
             for one in found.values()
         ]
         rows.append([str(after), *cells])
@@ -96,10 +96,10 @@ def show_algorithms(decoded: PreviewRewards) -> None:
         "ReST: the best 3": replace(decoded, needed=3),
         "DPO: the best and the worst": replace(decoded, needed=2, pairs=True),
     }
-    rows = [
-        [f"{steps[0]['after']}", *(f"{row['gain']:.0%} / {row['passes']:.0%}" for row in steps)]
-        for steps in zip(*(one.table() for one in algorithms.values()), strict=True)
-    ]
+    rows = []
+    for after in decoded.preview_PK:
+        estimates = [one.estimate([PruningStage(after=after, keep=one.needed)]) for one in algorithms.values()]
+        rows.append([str(after), *(f"{estimate.gain:.0%} / {estimate.passes:.0%}" for estimate in estimates)])
     print_table("\nWith decoded previews: gain kept / passes", ["after step", *algorithms], rows)
 
 

@@ -12,17 +12,18 @@ import json
 import re
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftdiff.assembly.build import build_algorithm
 from raftdiff.config.loading import load_preset
-from raftdiff.planning.estimate import estimate_resources
+from raftdiff.planning.estimate import ResourceEstimate, estimate_resources
 from raftdiff.planning.gpus import find_gpu
+from raftdiff.planning.plan import Plan
 from raftdiff.planning.static_plan import build_static_plan, estimate_speed
-from raftdiff.planning.summary import count_optimizer_steps
-from raftdiff.reporting.tables import format_estimate
+from raftdiff.planning.summary import count_optimizer_steps, format_time_range
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # tools/ is not installed
 
@@ -81,11 +82,16 @@ def presets_table(results: dict[str, Any]) -> str:
             f"{count_optimizer_steps(plan):,}",
         ]
         for gpu in GPUS:
-            speed = estimate_speed(find_gpu(gpu), model_estimate, plan.passes)
+            get_seconds = partial(estimate_seconds, gpu, model_estimate)
             fits = GPUS.index(gpu) >= GPUS.index(simulated["smallest_gpu"])
-            row.append(format_estimate(replace(plan, speed=speed).total_seconds) if fits else "too small")
+            row.append(format_time_range(plan, get_seconds) if fits else "too small")
         rows.append(row)
     return markdown_table(rows)
+
+
+def estimate_seconds(gpu: str, resources: ResourceEstimate, plan: Plan) -> float:
+    speed = estimate_speed(find_gpu(gpu), replace(resources, config=plan.config), plan.passes)
+    return replace(plan, speed=speed).total_seconds
 
 
 def markdown_table(rows: list[list[str]]) -> str:

@@ -63,7 +63,7 @@ methods:
   random:
     algorithm: {options: {selection: random}}
   pruning:
-    sampling: {pruning: [{after: 3, keep: 1}]}
+    sampling: {pruning: [{after: 3, keep: 1}], audit_every: null}
   reward-gradient:
     algorithm: {name: reward-gradient}
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.0}

@@ -12,7 +12,6 @@ from raftdiff.assembly.build import InputCounts, build, check_run
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
-from raftdiff.functional.pruning import PreviewRewards
 from raftdiff.planning.gpus import DEFAULT_GPU, detect_local_gpu, find_gpu
 from raftdiff.planning.plan import Plan
 from raftdiff.planning.probe import build_measured_plan
@@ -26,8 +25,7 @@ def run(args: Namespace, console: Console) -> None:
     config: RunConfig = args.config
     clusters, planned, gpu = _clusters(args), None, find_gpu(args.gpu) if args.gpu else None
     algorithm = check_run(config, allow_code=args.allow_code)
-    computes = gpu or args.probe is False or config.sampling.pruning != "auto"
-    if computes and not args.probe:
+    if not args.probe:
         planned = build_static_plan(
             config, algorithm, gpu or detect_local_gpu(config.model.device) or find_gpu(DEFAULT_GPU)
         )
@@ -50,11 +48,6 @@ def run(args: Namespace, console: Console) -> None:
         console.print(line, soft_wrap=True)
     if (config.folder / "config.yaml").exists():
         console.print(f"{config.folder} already contains a run: choose another --name to train this one")
-    if planned.preview_rewards:
-        console.print()
-        console.print(build_pruning_table(planned.preview_rewards))
-        proposed = planned.preview_rewards.describe(planned.preview_rewards.propose())
-        console.print(f"proposed, and counted above: {proposed}", soft_wrap=True)
     if clusters:
         console.print()
         console.print(processes_table(planned, clusters, args.bandwidth))
@@ -68,15 +61,16 @@ def format_run_estimate(config: RunConfig, algorithm: Algorithm, counts: InputCo
     Raises:
         ConfigError: the weights do not fit on the GPU of this machine.
     """
-    if config.sampling.pruning == "auto":  # the run decides how much is sampled
-        return []
     gpu = None if config.model.device == "cpu" else detect_local_gpu(config.model.device)
     planned = build_static_plan(config, algorithm, gpu, counts)
     if planned.speed and (problem := describe_memory_shortage(planned, of_weights=True)):
         raise ConfigError(problem)
     processes = int(os.environ.get("WORLD_SIZE", "1"))  # torchrun and accelerate set it
-    seconds = sum(estimate_stage_seconds(planned, stage, processes) for stage in planned.stages)
-    return [format_summary(planned, seconds), *(f"warning: {line}" for line in list_warnings(planned))]
+
+    def get_seconds(plan: Plan) -> float:
+        return sum(estimate_stage_seconds(plan, stage, processes) for stage in plan.stages)
+
+    return [format_summary(planned, get_seconds), *(f"warning: {line}" for line in list_warnings(planned))]
 
 
 def _clusters(args: Namespace) -> list[Cluster]:
@@ -116,14 +110,6 @@ def _short(number: int) -> str:
     return f"{number / 1e3:.0f}k" if number < 999_500 else f"{number / 1e6:.{2 if number < 1e8 else 0}f}M"
 
 
-def build_pruning_table(previewed: PreviewRewards) -> Table:
-    """Build a table of what pruning candidates after each step would keep and cost."""
-    rows = Table("candidates pruned after step", "rank correlation", "gain kept", "passes")
-    for row in previewed.table():
-        rows.add_row(f"{row['after']}", f"{row['correlation']:.2f}", f"{row['gain']:.0%}", f"{row['passes']:.0%}")
-    return rows
-
-
 def format_plan_details(plan: Plan) -> list[str]:
     """Describe everything that the table does not show, one line each."""
     config, rounds, first = plan.config, len(plan.rounds) - 1, plan.rounds[1].report
@@ -142,6 +128,12 @@ def format_plan_details(plan: Plan) -> list[str]:
         f"passes: {rows}, as in the run's ledger and `budget`, where those with gradients count three times",
         "round 1: passes of the first round",
     ]
+    if plan.best_case:
+        fewest = sum(work.passes for work in plan.best_case.stages.values())
+        shown.append(
+            "calibrate: the run chooses sampling.pruning; the table assumes none, and the cheapest schedule takes "
+            f"{_short(fewest)} passes in total"
+        )
     if config.prompts.writer:
         shown.append("write: prompts that a language model writes; their tokens do not count as passes")
     if plan.stop_reason:
@@ -223,8 +215,11 @@ def _parts(plan: Plan, stage: str) -> tuple[int, str]:
         return 1, "one process writes the prompts"
     if stage == "score":
         return images, f"a round has {images} samples"
+    if stage in ("calibrate", "audit"):
+        prompts = images // plan.config.sampling.samples_per_prompt
+        return prompts, f"each takes whole prompts, of {prompts} in a round"
     if stage == "judge":
         return images, f"it has {images} held-out pairs"
     scales = len(plan.config.evaluation.guidance_scales or [1.0]) if stage == "evaluate" else 1
-    batches = math.ceil(images / scales / size)
+    batches = max(1, math.ceil(images / scales / size))  # calibration may leave nothing to sample
     return batches, f"it has {batches} batches (sampling.batch_size)"

@@ -402,8 +402,11 @@ class SamplingConfig(BaseConfig):
     samples."""
     pruning: Annotated[PruningSchedule, IMAGE_ONLY] = []
     """Prune candidates, as in `[{after: 2, keep: 4}, {after: 4, keep: 1}]`. After these steps, previews are scored, and
-    only the best of each prompt are continued. `auto` chooses the steps by a probe on the first prompts of the run
-    (docs/algorithms.md#pruning)."""
+    only the best of each prompt are continued. `auto` measures drafts and previews on the first prompts of the run,
+    and takes the cheapest schedule that keeps most of the gain, or none (docs/algorithms.md#pruning)."""
+    audit_every: Annotated[PositiveInt | None, IMAGE_ONLY] = 48
+    """With `pruning`, finish all candidates of one in this many prompts, to check that the schedule still keeps most of
+    the gain. `null` for no audit."""
     guidance_scale: Annotated[NonNegativeFloat | None, IMAGE_ONLY] = None
     """Classifier-free guidance scale for sampling; the pipeline's default if absent, 1 for no guidance."""
     temperature: Annotated[PositiveFloat, TEXT_ONLY] = 1.0

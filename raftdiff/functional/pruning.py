@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from itertools import combinations
+from dataclasses import dataclass, field, replace
+from itertools import product
 from statistics import fmean
 
+import numpy as np
+from scipy.special import stdtrit
 from scipy.stats import spearmanr
 
-from raftdiff.config.schema import PruningStage
+from raftdiff.config.schema import PruningStage, SamplingConfig
+from raftdiff.core.types import ScheduleEstimate
 
-MIN_RETAINED_GAIN = 0.95  # fraction of the gain of selection that a proposed schedule must retain
-MAX_PREVIEWS = 8  # number of steps at which a probe makes previews
-MAX_PREVIEW_FRACTION = 0.7  # of the denoising steps; later pruning saves too little
+MIN_RETAINED_GAIN = 0.8  # fraction of the gain of selection that a schedule must retain
+CONFIDENCE = 0.9  # of each one-sided bound of that fraction
+MIN_CALIBRATION_PROMPTS = 8  # with fewer, not even a perfect signal has a lower bound of MIN_RETAINED_GAIN
+MAX_CALIBRATION_PROMPTS = 16
+PREVIEW_FRACTIONS = (1 / 8, 1 / 4, 3 / 8, 1 / 2)  # of the denoising steps; later pruning saves too little
+DRAFT_STEPS = (4, 6)
+# In denoiser passes, about as for SDXL and a CLIP. Measured times would make the schedule differ between equal runs.
+DECODING_COST = 1.5
+SCORING_COST = 0.5
+
+RewardTable = Sequence[Sequence[float | None]]
+"""The rewards of K candidates for each of P prompts, with None for an image that could not be scored."""
 
 
 def select_survivors(reward_K: Sequence[float | None], keep: int, *, pairs: bool = False) -> list[int]:
@@ -70,42 +83,148 @@ def compute_pass_fraction(pruning: Sequence[PruningStage], samples_per_prompt: i
     return num_passes / (samples_per_prompt * steps)
 
 
-def choose_preview_steps(steps: int) -> list[int]:
-    """Choose the steps after which a probe makes previews.
+def count_images_per_candidate(pruning: Sequence[PruningStage], samples_per_prompt: int) -> float:
+    """Count the images that are decoded and scored: drafts, previews and finished ones.
 
     Args:
-        steps: the number of denoising steps.
+        pruning: the stages of the schedule.
+        samples_per_prompt: the number of candidates at the start.
 
     Returns:
-        At most `MAX_PREVIEWS` evenly spaced steps, in ascending order.
+        The mean number for a candidate, 1 or more.
+    """
+    return 1 + sum(stage.keep for stage in pruning) / samples_per_prompt
+
+
+def estimate_image_cost(num_rewards: int, guidance_scale: float) -> float:
+    """Estimate the cost of decoding and scoring an image.
+
+    Args:
+        num_rewards: the number of rewards that score it.
+        guidance_scale: the guidance scale of sampling. Above 1, a step takes two passes.
+
+    Returns:
+        The cost in denoising steps.
+    """
+    passes_per_step = 2 if guidance_scale > 1 else 1
+    return (DECODING_COST + SCORING_COST * num_rewards) / passes_per_step
+
+
+def choose_calibration_stages(settings: SamplingConfig, *, drafts: bool = True) -> list[PruningStage]:
+    """Choose the drafts and previews that calibration measures.
+
+    Args:
+        settings: the sampling settings of the run.
+        drafts: whether to include drafts.
+
+    Returns:
+        Stages that keep all candidates: first the drafts, then the previews, each by ascending steps.
+    """
+    steps = settings.num_inference_steps
+    keep = settings.samples_per_prompt
+    stages = []
+    if drafts:
+        stages += [PruningStage(after=after, keep=keep, draft=True) for after in DRAFT_STEPS if after <= steps / 2]
+    preview_steps = {math.ceil(fraction * steps) for fraction in PREVIEW_FRACTIONS}
+    return stages + [PruningStage(after=after, keep=keep) for after in sorted(preview_steps)]
+
+
+def count_audited_prompts(round: int, prompts_per_round: int, audit_every: int | None) -> int:
+    """Count the prompts that a round audits.
+
+    Args:
+        round: the round number, from 1.
+        prompts_per_round: the number of prompts in each round.
+        audit_every: one in this many prompts of the run is audited. None for no audit.
+
+    Returns:
+        A number from 0 to `prompts_per_round`.
 
     Example:
-        >>> choose_preview_steps(10), choose_preview_steps(25)
-        ([1, 2, 3, 4, 5, 6, 7], [2, 4, 6, 8, 10, 12, 14, 17])
+        >>> [count_audited_prompts(round, 32, 48) for round in (1, 2, 3, 4)]
+        [0, 1, 1, 0]
     """
-    last_step = max(1, int(MAX_PREVIEW_FRACTION * steps))
-    return sorted({max(1, last_step * i // MAX_PREVIEWS) for i in range(1, MAX_PREVIEWS + 1)})
+    if audit_every is None:
+        return 0
+    return round * prompts_per_round // audit_every - (round - 1) * prompts_per_round // audit_every
 
 
 @dataclass(frozen=True, kw_only=True)
 class PreviewRewards:
-    """The rewards of finished samples and of their previews, on which pruning schedules can be simulated.
+    """The rewards of finished samples and of their drafts and previews, on which pruning schedules can be simulated.
 
     A reward is None if its image could not be scored.
 
     PreviewRewards(preview_PK={2: [[0.3, -0.1], ...], 4: ...}, reward_PK=[[0.4, -0.2], ...], steps=10, needed=1)
     """
 
-    preview_PK: Mapping[int, Sequence[Sequence[float | None]]]
+    preview_PK: Mapping[int, RewardTable]
     """The rewards of the previews, by the step after which they were made."""
-    reward_PK: Sequence[Sequence[float | None]]
+    draft_PK: Mapping[int, RewardTable] = field(default_factory=dict)
+    """The rewards of the drafts, by their number of steps."""
+    reward_PK: RewardTable
     """The rewards of the finished samples, all K of each prompt."""
     steps: int
     """Number of denoising steps."""
-    needed: int
+    needed: int = 1
     """Number of samples of each prompt that the algorithm needs."""
     pairs: bool = False
     """Whether the algorithm learns from pairs of the best and the worst sample."""
+    image_cost: float = 0.0
+    """The cost of decoding and scoring an image, in denoising steps."""
+
+    @classmethod
+    def from_stages(
+        cls, stages: Sequence[PruningStage], reward_SPK: Sequence[RewardTable], *, steps: int
+    ) -> PreviewRewards:
+        """Collect the rewards of a search that kept all candidates.
+
+        Args:
+            stages: its stages.
+            reward_SPK: the rewards at each stage, then those of the finished samples.
+            steps: the number of denoising steps.
+        """
+        draft_PK = {}
+        preview_PK = {}
+        for stage, reward_PK in zip(stages, reward_SPK[:-1], strict=True):
+            if stage.draft:
+                draft_PK[stage.after] = reward_PK
+            else:
+                preview_PK[stage.after] = reward_PK
+        return cls(preview_PK=preview_PK, draft_PK=draft_PK, reward_PK=reward_SPK[-1], steps=steps)
+
+    @staticmethod
+    def concatenate(measurements: Sequence[PreviewRewards]) -> PreviewRewards:
+        """Join the prompts of several measurements.
+
+        Args:
+            measurements: one or more, with the same drafts, previews and settings.
+        """
+        joined = measurements[0]
+        for other in measurements[1:]:
+            joined = replace(
+                joined,
+                preview_PK={after: [*table, *other.preview_PK[after]] for after, table in joined.preview_PK.items()},
+                draft_PK={after: [*table, *other.draft_PK[after]] for after, table in joined.draft_PK.items()},
+                reward_PK=[*joined.reward_PK, *other.reward_PK],
+            )
+        return joined
+
+    def without(self, stages: Sequence[PruningStage]) -> PreviewRewards:
+        """Return a copy without the drafts and previews that `stages` compare."""
+        draft_PK = dict(self.draft_PK)
+        preview_PK = dict(self.preview_PK)
+        for stage in stages:
+            tables = draft_PK if stage.draft else preview_PK
+            del tables[stage.after]
+        return replace(self, draft_PK=draft_PK, preview_PK=preview_PK)
+
+    def failed_fraction(self, stage: PruningStage) -> float:
+        """Return the fraction of the drafts or previews of `stage` that have no reward."""
+        return fmean(reward is None for reward_K in self._get_table(stage) for reward in reward_K)
+
+    def _get_table(self, stage: PruningStage) -> RewardTable:
+        return self.draft_PK[stage.after] if stage.draft else self.preview_PK[stage.after]
 
     def correlation(self, after: int) -> float:
         """Measure how well the previews of a step predict the final rewards.
@@ -128,35 +247,49 @@ class PreviewRewards:
                 correlations.append(float(spearmanr(previews, rewards).statistic))
         return fmean(correlations) if correlations else 0.0
 
-    def gain(self, pruning: Sequence[PruningStage]) -> float:
-        """Compute the fraction of the gain of selection that a schedule retains.
+    def estimate(self, pruning: Sequence[PruningStage]) -> ScheduleEstimate:
+        """Estimate the fraction of the gain of selection that a schedule retains, and its cost.
 
         The gain of selection is the mean reward of the best `needed` samples minus that of all samples. For pairs it is
         the difference between the best and the worst sample.
 
         Args:
-            pruning: the stages of the schedule. Their steps must be keys of `preview_PK`.
+            pruning: the stages of the schedule. Their steps must be keys of `preview_PK` or `draft_PK`.
 
         Returns:
-            The gain with pruning divided by the gain without it, or 0 if there is no gain without it.
+            The estimate. Its lower bound is -inf unless at least two prompts have samples of different rewards.
         """
-        pruned_gain = 0.0
-        full_gain = 0.0
+        pruned_gain_P = []
+        full_gain_P = []
         for prompt_index, reward_K in enumerate(self.reward_PK):
+            all_rewards = sorted(reward for reward in reward_K if reward is not None)
+            if len(all_rewards) <= self.needed or all_rewards[0] == all_rewards[-1]:
+                continue  # nothing to select
             survivor_rewards = [reward_K[index] for index in self._simulate_pruning(prompt_index, pruning)]
             finished = sorted(reward for reward in survivor_rewards if reward is not None)
-            all_rewards = sorted(reward for reward in reward_K if reward is not None)
-            if finished:
-                pruned_gain += self._compute_selection_gain(finished, all_rewards)
-            if all_rewards:
-                full_gain += self._compute_selection_gain(all_rewards, all_rewards)
-        return pruned_gain / full_gain if full_gain else 0.0
+            pruned_gain_P.append(self._compute_selection_gain(finished, all_rewards) if finished else 0.0)
+            full_gain_P.append(self._compute_selection_gain(all_rewards, all_rewards))
+        gain, margin = _estimate_ratio(np.array(pruned_gain_P), np.array(full_gain_P)) if pruning else (1.0, 0.0)
+
+        group_size = len(self.reward_PK[0])
+        passes = compute_pass_fraction(pruning, group_size, self.steps)
+        cost = passes * self.steps + count_images_per_candidate(pruning, group_size) * self.image_cost
+        return ScheduleEstimate(
+            schedule=", then ".join(f"{stage.keep} by {stage.signal}" for stage in pruning),
+            drafts=any(stage.draft for stage in pruning),
+            gain=gain,
+            low=gain - margin,
+            high=min(1.0, gain + margin),
+            prompts=len(full_gain_P),
+            passes=passes,
+            cost=cost / (self.steps + self.image_cost),
+        )
 
     def _simulate_pruning(self, prompt_index: int, pruning: Sequence[PruningStage]) -> list[int]:
         """Return the indices of the prompt's candidates that survive all stages."""
         survivors = list(range(len(self.reward_PK[prompt_index])))
         for stage in pruning:
-            preview_K = self.preview_PK[stage.after][prompt_index]
+            preview_K = self._get_table(stage)[prompt_index]
             previews = [preview_K[index] for index in survivors]
             kept = select_survivors(previews, stage.keep, pairs=self.pairs)
             survivors = [survivors[position] for position in kept]
@@ -168,56 +301,48 @@ class PreviewRewards:
             return finished[-1] - finished[0]
         return fmean(finished[-self.needed :]) - fmean(all_rewards)
 
-    def passes(self, pruning: Sequence[PruningStage]) -> float:
-        """Compute the fraction of the denoiser passes that a schedule needs. See `compute_pass_fraction`."""
-        return compute_pass_fraction(pruning, len(self.reward_PK[0]), self.steps)
-
-    def at(self, after: int) -> list[PruningStage]:
-        """Build a schedule with a single stage.
-
-        Args:
-            after: the step after which to prune.
-
-        Returns:
-            The schedule that keeps only the `needed` samples after that step.
-        """
-        return [PruningStage(after=after, keep=self.needed)]
+    def _list_schedules(self) -> list[list[PruningStage]]:
+        """List the schedules of one or two stages to choose from. Few, because the best of many is overestimated."""
+        group_size = len(self.reward_PK[0])
+        sizes = {self.needed, self.needed + 1, self.needed + 2, group_size // 4, group_size // 2}
+        keeps = sorted(size for size in sizes if self.needed <= size < group_size)
+        drafts = [PruningStage(after=after, keep=keep, draft=True) for after, keep in product(self.draft_PK, keeps)]
+        previews = [PruningStage(after=after, keep=keep) for after, keep in product(self.preview_PK, keeps)]
+        schedules = [[stage] for stage in drafts + previews]
+        for first, second in product(drafts + previews, previews):
+            if first.after < second.after and first.keep >= 4 * second.keep:
+                schedules.append([first, second])
+        return schedules
 
     def propose(self) -> list[PruningStage]:
-        """Find the cheapest schedule of one or two stages that retains `MIN_RETAINED_GAIN` of the gain.
+        """Find the cheapest schedule whose retained gain has a lower bound of at least `MIN_RETAINED_GAIN`.
 
         Returns:
-            The schedule, or an empty list if there is none.
+            The schedule, or an empty list if none of them costs less than finishing all candidates.
         """
-        # The first of two stages keeps a half, a quarter, ... of the candidates.
-        first_stage_sizes = []
-        size = len(self.reward_PK[0]) // 2
-        while size > self.needed:
-            first_stage_sizes.append(size)
-            size //= 2
+        best: list[PruningStage] = []
+        lowest_cost = 1.0
+        for schedule in self._list_schedules():
+            estimate = self.estimate(schedule)
+            if estimate.low >= MIN_RETAINED_GAIN and estimate.cost < lowest_cost:
+                best = schedule
+                lowest_cost = estimate.cost
+        return best
 
-        schedules = [self.at(after) for after in self.preview_PK]
-        for first, second in combinations(self.preview_PK, 2):
-            for keep in first_stage_sizes:
-                schedules.append([PruningStage(after=first, keep=keep), *self.at(second)])
-        acceptable = [schedule for schedule in schedules if self.gain(schedule) >= MIN_RETAINED_GAIN]
-        return min(acceptable, key=self.passes, default=[])
-
-    def table(self) -> list[dict[str, float]]:
-        """Evaluate single-stage pruning at each step that has previews.
+    def find_frontiers(self) -> list[ScheduleEstimate]:
+        """Find the Pareto frontier of gain and cost, among the schedules with drafts and among those without.
 
         Returns:
-            A row for each step, with the keys `after`, `correlation`, `gain` and `passes`.
+            The estimates of both frontiers by ascending cost. Empty if too few prompts have different rewards.
         """
-        return [
-            {
-                "after": after,
-                "correlation": round(self.correlation(after), 3),
-                "gain": round(self.gain(self.at(after)), 3),
-                "passes": round(self.passes(self.at(after)), 3),
-            }
-            for after in self.preview_PK
-        ]
+        estimates = [self.estimate(schedule) for schedule in self._list_schedules()]
+        best_gain = {False: -math.inf, True: -math.inf}
+        frontiers = []
+        for estimate in sorted(estimates, key=lambda estimate: (estimate.cost, -estimate.gain)):
+            if estimate.prompts >= MIN_CALIBRATION_PROMPTS and estimate.gain > best_gain[estimate.drafts]:
+                best_gain[estimate.drafts] = estimate.gain
+                frontiers.append(estimate)
+        return frontiers
 
     def describe(self, pruning: Sequence[PruningStage]) -> str:
         """Describe a proposed schedule for the user.
@@ -226,11 +351,29 @@ class PreviewRewards:
             pruning: the result of `propose`.
 
         Returns:
-            One line with the stages, and the gain and the cost on the prompts of the probe.
+            One line with the stages, their gain and their cost, or with the reason why there are none.
         """
-        if not pruning:
-            return f"no pruning schedule retains {MIN_RETAINED_GAIN:.0%} of the gain, so all samples are finished"
-        stages = ", ".join(f"{stage.keep} after step {stage.after}" for stage in pruning)
-        gain = self.gain(pruning)
-        passes = self.passes(pruning)
-        return f"continue with {stages}: {gain:.0%} of the gain for {passes:.0%} of the passes"
+        estimate = self.estimate(pruning)
+        if pruning:
+            return f"keep {estimate.schedule}: {estimate.gain:.0%} of the gain for {estimate.cost:.0%} of the cost"
+        if estimate.prompts < MIN_CALIBRATION_PROMPTS:
+            return (
+                f"rewards differ within only {estimate.prompts} of {len(self.reward_PK)} prompts, which is too few to "
+                "calibrate, so all candidates are finished"
+            )
+        return f"no cheaper schedule safely keeps {MIN_RETAINED_GAIN:.0%} of the gain, so all candidates are finished"
+
+
+def _estimate_ratio(numerator_P: np.ndarray, denominator_P: np.ndarray) -> tuple[float, float]:
+    """Return the ratio of two sums, and its margin of error by the delta method and Student's t."""
+    count = len(denominator_P)
+    if count == 0:
+        return 0.0, math.inf
+    ratio = float(numerator_P.sum() / denominator_P.sum())
+    if count == 1:
+        return ratio, math.inf
+    residual_P = numerator_P - ratio * denominator_P
+    standard_error = residual_P.std(ddof=1) / denominator_P.mean() / math.sqrt(count)
+    # A signal that happened to find every winner shows no variance, so add that of one prompt losing its whole gain.
+    standard_error = math.hypot(standard_error, 1 / count)
+    return ratio, float(stdtrit(count - 1, CONFIDENCE) * standard_error)

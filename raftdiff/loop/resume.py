@@ -21,6 +21,7 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
 from raftdiff.storage.samples import SampleStore
 
+from .calibration import PRUNING_FILE
 from .fingerprints import (
     FINGERPRINTS_FILE,
     check_fingerprints,
@@ -29,7 +30,7 @@ from .fingerprints import (
     save_fingerprints,
 )
 from .run import Display, Run, Session, get_reward_sources
-from .sampling import PRUNING_FILE, choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
+from .sampling import choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
 from .trial import probe_servers, run_trial_step
 
 logger = logging.getLogger(__name__)

@@ -36,7 +36,7 @@ from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import SampleStore
 
-from . import sampling, scoring
+from . import calibration, sampling, scoring
 from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
 from .publish import finish_run, publish_base, publish_round, republish_round, summarize_round
@@ -160,12 +160,13 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
             return reason
         phase = run.algorithm.phase(round, reports)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
-        samples = sampling.sample_round(session, phase, prompts)
+        pruning, schedules = calibration.choose_pruning(session, phase, prompts)
+        samples = sampling.sample_round(session, phase, prompts, pruning)
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = select(session, round, phase, prompts, groups, reports)
         training = train(session, round, phase, examples, reports, first_step=first_step)
         evaluations = evaluate(session, round, reports)
-        report = summarize_round(session, round, phase, groups, moments, examples, training, evaluations)
+        report = summarize_round(session, round, phase, groups, moments, examples, training, evaluations, schedules)
         publish_round(session, report, reports)
         reports.append(report)
         first_step = 0

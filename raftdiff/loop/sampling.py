@@ -4,17 +4,12 @@ The batches are split across processes, and each is written to the store as one 
 samples, not their images. Batches that an interrupted run has written are not generated again. The content of a batch
 does not depend on the number of processes, so neither do the samples.
 
-With `sampling.pruning: auto`, the first prompts of the first round serve as a probe: all their candidates are fully
-denoised, and previews are scored on the way. The resulting schedule is saved in the run folder and used for the rest of
-the run.
-
 Remote rewards, which other machines or devices compute, score the first samples while the model generates the next.
 """
 
 from __future__ import annotations
 
 import itertools
-import json
 from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -27,15 +22,12 @@ from threading import Lock, Thread
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.loading import parse_config
-from raftdiff.config.schema import ImageSize, PruningStage, RunConfig, SamplingConfig
-from raftdiff.config.yaml_io import read_yaml
+from raftdiff.config.schema import ImageSize, PruningStage, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.policy import RankFn, Sampler
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import NoiseLevel, Phase, Prompt, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
-from raftdiff.functional.pruning import PreviewRewards, choose_preview_steps
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
 from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import group_indices
@@ -44,7 +36,6 @@ from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
 from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.checkpoints import RESTORE_HINT
-from raftdiff.storage.files import write_file
 from raftdiff.storage.samples import SampleStore
 
 from .run import Run, Session
@@ -53,9 +44,6 @@ from .scoring import score_samples, score_shard
 HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
 MAX_QUEUED_BATCHES = 4  # for each remote reward; generation blocks while its queue is full
 POLL_INTERVAL_S = 0.1  # between checks of the stop request
-NUM_PROBE_PROMPTS = 16
-PRUNING_FILE = "pruning.json"  # in the run folder
-PRUNING_FILE_SETTINGS = {"pruning", "samples_per_prompt", "num_inference_steps"}  # of the section `sampling`
 
 
 def make_held_out_jobs(
@@ -185,7 +173,9 @@ def _index_by_id(shards: dict[int, list[Sample]]) -> dict[str, Sample]:
     return {sample.id: sample for sample in itertools.chain.from_iterable(shards.values())}
 
 
-def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> list[Sample]:
+def sample_round(
+    session: Session, phase: Phase, prompts: Sequence[Prompt], pruning: Sequence[PruningStage] = ()
+) -> list[Sample]:
     """Generate the samples of round `phase.sampled_round`, or list them if they are stored already.
 
     The teacher samples if there is one; otherwise the policy does, with its EMA weights if it has any.
@@ -194,6 +184,7 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
         session: the run in progress.
         phase: the round's position in the schedule of the algorithm.
         prompts: the prompts of round `phase.sampled_round`.
+        pruning: the schedule that `choose_pruning` has returned.
 
     Returns:
         The samples, ordered by prompt, or an empty list if the algorithm does not sample.
@@ -219,20 +210,18 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
 
     sampler = run.teacher or run.policy
     noise_level = run.algorithm.noise(round, run.config.trajectory_length)
-    with session.trainer.use_ema():
-        pruning = _resolve_pruning(session, sampler, jobs, round)
-        with session.stage(round, "sample", len(jobs)):
-            samples = run_jobs(
-                run,
-                sampler,
-                jobs,
-                store,
-                round,
-                stop=session.stop,
-                rewards=run.rewards,
-                noise_level=noise_level,
-                pruning=pruning,
-            )
+    with session.trainer.use_ema(), session.stage(round, "sample", len(jobs)):
+        samples = run_jobs(
+            run,
+            sampler,
+            jobs,
+            store,
+            round,
+            stop=session.stop,
+            rewards=run.rewards,
+            noise_level=noise_level,
+            pruning=pruning,
+        )
     check_finite(samples, run.config, trained_rounds=0 if run.teacher else round - 1)
     return samples
 
@@ -286,17 +275,17 @@ def run_jobs(
             prompts,
             seeds,
             pruning=pruning,
-            rank=_make_rank_fn(run.rewards, run.config),
+            rank=make_rank_fn(run),
             pairs=run.algorithm.pairs,
             keep_previews=run.algorithm.needs_previews,
         )
 
     score_batch = partial(score_shard, store=store, round=round, batch_size=settings.batch_size)
     with _score_in_background([weighted.reward for weighted in rewards], score_batch, stop) as submit:
-        return _generate_missing(run, sampler, jobs, store, round, batch_size, generate, stop=stop, on_stored=submit)
+        return generate_missing(run, sampler, jobs, store, round, batch_size, generate, stop=stop, on_stored=submit)
 
 
-def _generate_missing(
+def generate_missing(
     run: Run,
     sampler: Sampler,
     jobs: Sequence[Sample],
@@ -310,8 +299,16 @@ def _generate_missing(
 ) -> list[Sample]:
     """Generate the samples that are not in the store, and return those of all jobs in order.
 
-    `generate` returns a sample for each prompt and seed of a batch, which has one image size. `on_stored` is called
-    with each batch that this process has generated and stored.
+    Args:
+        run: the run. All its processes must call this.
+        sampler: the model that `generate` samples from.
+        jobs: the samples to generate.
+        store: the store to read from and write to.
+        round: the round to store them under.
+        batch_size: the number of jobs in a batch, which is stored as one shard.
+        generate: returns a sample for each prompt and seed of a batch, which has one image size.
+        stop: checked before each batch.
+        on_stored: called with each batch that this process has generated and stored.
     """
     accelerator = run.accelerator
     stored_shards = _find_stored_shards(jobs, store, round, accelerator)
@@ -468,106 +465,21 @@ class _RewardThread(Thread):
 # -- pruning ----------------------------------------------------------------------------------------------------------
 
 
-def _make_rank_fn(rewards: Sequence[WeightedReward], config: RunConfig) -> RankFn:
-    """Return a function that scores previews with the rewards that have a weight, combined as in the run."""
-    weighted_rewards = [weighted for weighted in rewards if weighted.weight]
+def make_rank_fn(run: Run, *, warn: bool = True) -> RankFn:
+    """Return a function that scores drafts and previews with the rewards that have a weight, combined as in the run.
+
+    Args:
+        run: the run.
+        warn: whether to log a warning if a reward fails on some of them.
+    """
+    config = run.config
+    rewards = [weighted for weighted in run.rewards if weighted.weight]
+    max_failed = 1 if warn else None
 
     def rank(previews: Sequence[Sample]) -> list[float | None]:
         scored_previews = score_samples(
-            previews, weighted_rewards, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=1
+            previews, rewards, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=max_failed
         )
         return [scored.reward for scored in scored_previews]
 
     return rank
-
-
-def _resolve_pruning(session: Session, sampler: Sampler, jobs: Sequence[Sample], round: int) -> Sequence[PruningStage]:
-    """Return the pruning schedule of a round. With `auto`, a probe chooses it once for the whole run."""
-    settings = session.config.sampling
-    if settings.pruning != "auto":
-        return settings.pruning
-    stored_ids = {sample.id for sample in session.store.list_samples(round)}
-    if all(job.id in stored_ids for job in jobs):
-        return []  # nothing is left to sample
-
-    path = session.folder / PRUNING_FILE
-    saved_by_rank = {}
-    if session.is_main and path.exists():  # other machines may have separate run folders
-        saved_by_rank[0] = _load_pruning_settings(path)
-    saved = all_gather(saved_by_rank).get(0, settings)
-    if saved.pruning != "auto" and saved.samples_per_prompt == settings.samples_per_prompt:
-        return saved.pruning
-
-    with session.cost_tracker.stage("probe"):
-        preview_rewards = probe_pruning(session, sampler, jobs, round)
-    pruning = preview_rewards.propose()
-    if session.is_main:
-        values = settings.model_copy(update={"pruning": pruning}).model_dump(include=PRUNING_FILE_SETTINGS)
-        content = json.dumps({"sampling": values, "probe": preview_rewards.table()}, indent=2)
-        write_file(path, content.encode())
-    session.run.display.log(f"sampling.pruning: {preview_rewards.describe(pruning)}")
-    return pruning
-
-
-def _load_pruning_settings(path: Path) -> SamplingConfig:
-    content = read_yaml(path)
-    values = content.get("sampling") if isinstance(content, dict) else content
-    return parse_config({"sampling": values}, where=str(path)).sampling
-
-
-def probe_pruning(session: Session, sampler: Sampler, jobs: Sequence[Sample], round: int) -> PreviewRewards:
-    """Fully denoise the samples of the first `NUM_PROBE_PROMPTS` prompts, and score their previews on the way.
-
-    The samples replace any stored ones of the round, which then uses them. All processes must call this.
-
-    Args:
-        session: the run in progress.
-        sampler: the model to sample from.
-        jobs: the jobs of the round, ordered by prompt.
-        round: the round number.
-
-    Returns:
-        The rewards of the previews at each probed step and of the final samples, each [P, K].
-    """
-    run = session.run
-    settings = run.config.sampling
-    samples_per_prompt = settings.samples_per_prompt
-    preview_steps = choose_preview_steps(settings.num_inference_steps)
-    jobs = jobs[: NUM_PROBE_PROMPTS * samples_per_prompt]
-    rank = _make_rank_fn(run.rewards, run.config)
-    # By prompt id and seed: the reward of each preview, then that of the final sample.
-    histories: dict[tuple[str, int], list[float | None]] = {}
-
-    def rank_and_record(samples: Sequence[Sample]) -> Sequence[float | None]:
-        reward_N = rank(samples)
-        for sample, reward in zip(samples, reward_N, strict=True):
-            histories.setdefault((sample.prompt.id, sample.seed), []).append(reward)
-        return reward_N
-
-    def generate(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
-        keep_all = [PruningStage(after=step, keep=samples_per_prompt) for step in preview_steps]
-        samples = sampler.sample_best(prompts, seeds, pruning=keep_all, rank=rank_and_record)
-        rank_and_record(samples)
-        return samples
-
-    if session.is_main:  # samples left by an interrupted probe have no preview rewards
-        session.store.discard_round(round)
-    session.wait_for_everyone()
-    run.display.stage(round, "probe", len(jobs))
-    batch_size = max(1, settings.batch_size // samples_per_prompt) * samples_per_prompt
-    _generate_missing(run, sampler, jobs, session.store, round, batch_size, generate, stop=session.stop)
-
-    histories = all_gather(histories)
-    job_histories = [histories[job.prompt.id, job.seed] for job in jobs]
-    prompt_starts = range(0, len(jobs), samples_per_prompt)
-    rewards_by_step = []
-    for reward_N in zip(*job_histories, strict=True):
-        reward_PK = [reward_N[start : start + samples_per_prompt] for start in prompt_starts]
-        rewards_by_step.append(reward_PK)
-    return PreviewRewards(
-        preview_PK=dict(zip(preview_steps, rewards_by_step[:-1], strict=True)),
-        reward_PK=rewards_by_step[-1],
-        steps=settings.num_inference_steps,
-        needed=run.algorithm.num_samples_needed(samples_per_prompt),
-        pairs=run.algorithm.pairs,
-    )

@@ -7,17 +7,23 @@ distribution, as standardized rewards nearly have.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 import numpy as np
 import torch
 
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import PruningStage, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Completion, Group, Prompt, RoundReport, Sample, ScoredSample, Trajectory
-from raftdiff.functional.pruning import PreviewRewards, compute_pass_fraction
+from raftdiff.functional.pruning import (
+    MAX_CALIBRATION_PROMPTS,
+    MIN_CALIBRATION_PROMPTS,
+    choose_calibration_stages,
+    compute_pass_fraction,
+    count_audited_prompts,
+)
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.loop.rounds import get_stop_reason
 from raftdiff.loop.training import count_steps_and_rows
@@ -101,8 +107,10 @@ class Plan:
     passes: Mapping[str, float] = field(default_factory=dict)
     """Denoiser passes for one image or text, by the names of the ledger's stages."""
     speed: PerformanceEstimate | None = None
-    preview_rewards: PreviewRewards | None = None
-    """The probe of pruning, with `sampling.pruning: auto`. `config` has the schedule that it proposes."""
+    calibrates: bool = False
+    """Whether the first round calibrates. `config` then has the schedule that this plan assumes it to choose."""
+    best_case: Plan | None = None
+    """If the run calibrates, its plan with the cheapest schedule. This plan then assumes no pruning."""
 
     @cached_property
     def rounds(self) -> list[RoundPlan]:
@@ -145,11 +153,14 @@ class Plan:
         """The size of all samples, of the adapter with all checkpoints that are kept at once, and of the model."""
         assert self.speed is not None
         config, rounds, newest = self.config, self.rounds[1:], CheckpointManager(self.config.folder).keep
-        pruning, disk = config.sampling.pruning, self.speed.disk
-        assert pruning != "auto"  # a probe has replaced it
+        pruning = get_fixed_schedule(config)
+        disk = self.speed.disk
         dropped = pruning and not self.algorithm.needs_previews
         stored = (pruning[-1].keep if dropped else self._group_size) / config.sampling.samples_per_prompt
-        kept = [stored * made.report.requested if "sample" in made.work else 0.0 for made in rounds]
+        kept = []
+        for made in rounds:
+            measured = sum(work.images for stage, work in made.work.items() if stage in ("calibrate", "audit"))
+            kept.append(measured + stored * made.work.get("sample", StageWork()).images)
         if config.keep_samples != "all":
             for i, made in enumerate(rounds[:-newest]):
                 kept[i] = min(kept[i], made.report.selected if config.keep_samples == "selected" else 0)
@@ -161,13 +172,13 @@ class Plan:
     def _count(self, number: int, earlier: Sequence[RoundPlan]) -> RoundPlan:
         config, algorithm = self.config, self.algorithm
         phase = algorithm.phase(number, [made.report for made in earlier])
-        samples = self._per_round * config.sampling.samples_per_prompt
+        samples = self.prompts_per_round * config.sampling.samples_per_prompt
         work: dict[str, StageWork] = {}
         if config.prompts.writer and not phase.improve:
-            work["write"] = StageWork(images=self._per_round)
+            work["write"] = StageWork(images=self.prompts_per_round)
         if algorithm.samples and not phase.improve:
             scored = samples + (self._scored_data if number == 1 else 0)
-            work["sample"] = self._work("sample", samples)
+            work |= self._count_sampling(number)
             work["score"] = StageWork(images=scored, scorings=scored * len(config.rewards))
         if algorithm.needs_log_ratio:
             work["log-ratio"] = self._work("log-ratio", samples)
@@ -191,6 +202,18 @@ class Plan:
                 work["judge"] = self._work("judge", self.held_out_data)
         return made
 
+    def _count_sampling(self, number: int) -> dict[str, StageWork]:
+        """Split the samples of a round between its calibration or audit, if it has one, and the stage `sample`."""
+        settings = self.config.sampling
+        num_audited = count_audited_prompts(number, self.prompts_per_round, settings.audit_every)
+        prompts = {}
+        if self.calibrates and number == 1:
+            prompts["calibrate"] = min(self.prompts_per_round, MAX_CALIBRATION_PROMPTS)
+        elif settings.pruning and num_audited:
+            prompts["audit"] = num_audited
+        prompts["sample"] = self.prompts_per_round - sum(prompts.values())
+        return {stage: self._work(stage, count * settings.samples_per_prompt) for stage, count in prompts.items()}
+
     def _work(self, stage: str, images: int, **others: int) -> StageWork:
         return StageWork(images=images, passes=round(images * self.passes.get(stage, 0)), **others)
 
@@ -208,25 +231,23 @@ class Plan:
         return self.data if self.algorithm.trains_on == "samples and data" else 0
 
     @property
-    def _per_round(self) -> int:
+    def prompts_per_round(self) -> int:
         """Number of prompts in a round."""
         return min(self.prompts, self.config.prompts.per_round or self.prompts)
 
     @property
     def _group_size(self) -> int:
         """Number of a prompt's candidates that the algorithm selects from. It can train on previews, but not drafts."""
-        settings = self.config.sampling
-        if self.algorithm.needs_previews and settings.pruning != "auto" and settings.pruning:
-            first_stage = settings.pruning[0]
-            if first_stage.draft:
-                return first_stage.keep
-        return settings.samples_per_prompt
+        pruning = get_fixed_schedule(self.config)
+        if self.algorithm.needs_previews and pruning and pruning[0].draft:
+            return pruning[0].keep
+        return self.config.sampling.samples_per_prompt
 
     @cached_property
     def _groups(self) -> list[Group]:
         """A round's samples, and the user's data that are scored with them, with random rewards. They are empty, and a
         text has one token."""
-        sizes = [self._group_size] * self._per_round + [1] * self._scored_data
+        sizes = [self._group_size] * self.prompts_per_round + [1] * self._scored_data
         rng, names, zero = np.random.default_rng(self.config.seed), self.config.trained_rewards, torch.zeros(1)
         text = Completion(tokens_T=zero.long(), log_prob_T=zero, value_T=zero, reference_log_prob_T=zero)
 
@@ -242,18 +263,57 @@ class Plan:
         ]
 
 
-def compute_unpruned_fraction(config: RunConfig) -> float:
-    """The share of the denoising steps of all candidates that pruning leaves."""
+def build_plan_range(config: RunConfig, build_plan: Callable[[RunConfig], Plan]) -> Plan:
+    """Plan a run whose pruning schedule may be left to calibration.
+
+    Args:
+        config: the configuration of the run.
+        build_plan: plans the same configuration with a fixed schedule.
+
+    Returns:
+        The plan. If the run calibrates, it assumes no pruning, and has a `best_case`.
+    """
     settings = config.sampling
-    assert settings.pruning != "auto"  # a probe has replaced it
-    return compute_pass_fraction(settings.pruning, settings.samples_per_prompt, settings.num_inference_steps)
+    if settings.pruning != "auto":
+        return build_plan(config)
+
+    def build_with(pruning: list[PruningStage]) -> Plan:
+        return build_plan(config.model_copy(update={"sampling": settings.model_copy(update={"pruning": pruning})}))
+
+    worst_case = build_with([])
+    if worst_case.prompts_per_round < MIN_CALIBRATION_PROMPTS:
+        return worst_case
+    algorithm = worst_case.algorithm
+    stages = list_sampling_stages(config, algorithm)["calibrate"]
+    cheapest = min(stages, key=lambda stage: (stage.after, stage.draft))
+    keep = algorithm.num_samples_needed(settings.samples_per_prompt)
+    best_case = build_with([cheapest.model_copy(update={"keep": keep})])
+    return replace(worst_case, calibrates=True, best_case=replace(best_case, calibrates=True))
 
 
-def count_images_per_candidate(config: RunConfig) -> float:
-    """The mean number of images that are decoded and scored for a candidate: its previews, and its final image."""
+def get_fixed_schedule(config: RunConfig) -> list[PruningStage]:
+    """Return the pruning schedule of `config`, which is empty while it is left to calibration."""
+    return [] if config.sampling.pruning == "auto" else config.sampling.pruning
+
+
+def list_sampling_stages(config: RunConfig, algorithm: Algorithm) -> dict[str, list[PruningStage]]:
+    """Return the schedule that each of the stages `sample`, `calibrate` and `audit` of a run generates with."""
     settings = config.sampling
-    assert settings.pruning != "auto"  # a probe has replaced it
-    return 1 + sum(stage.keep for stage in settings.pruning) / settings.samples_per_prompt
+    pruning = get_fixed_schedule(config)
+    return {
+        "sample": pruning,
+        "calibrate": choose_calibration_stages(settings, drafts=not algorithm.needs_previews),
+        "audit": [stage.model_copy(update={"keep": settings.samples_per_prompt}) for stage in pruning],
+    }
+
+
+def compute_pass_fractions(config: RunConfig, algorithm: Algorithm) -> dict[str, float]:
+    """Return the passes of a candidate in each of `list_sampling_stages`, relative to those of a finished image."""
+    settings = config.sampling
+    return {
+        stage: compute_pass_fraction(pruning, settings.samples_per_prompt, settings.num_inference_steps)
+        for stage, pruning in list_sampling_stages(config, algorithm).items()
+    }
 
 
 def _reason_to_stop(config: RunConfig, rounds: Sequence[RoundPlan]) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from statistics import fmean
 
 import numpy as np
@@ -14,13 +15,12 @@ from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.user_data import count_user_data
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Trajectory
 from raftdiff.loop.held_out_pairs import NUM_NOISE_DRAWS
 
 from .estimate import ResourceEstimate, estimate_resources
 from .gpus import GpuSpec
-from .plan import PerformanceEstimate, Plan, compute_unpruned_fraction
+from .plan import PerformanceEstimate, Plan, build_plan_range, compute_pass_fractions
 
 
 def build_static_plan(
@@ -33,10 +33,8 @@ def build_static_plan(
         counts: how much the run reads, if that is known already. Each text then counts as one token.
 
     Raises:
-        ConfigError: the settings of the pipeline cannot be read, or `sampling.pruning` is left to a probe.
+        ConfigError: the settings of the pipeline cannot be read.
     """
-    if config.sampling.pruning == "auto":
-        raise ConfigError("sampling.pruning: auto is chosen by a probe: remove --no-probe, or give the steps")
     scale, tokens, steps = config.sampling.guidance_scale, 1, None
     if counts is None:
         prompts, held_out = build_prompts(config, trains_on_prompts=algorithm.trains_on != "data")
@@ -53,18 +51,22 @@ def build_static_plan(
     judging = round(counts.data * config.data.eval_fraction) if config.data else 0
     sampling = config.sampling.model_copy(update={"guidance_scale": scale})  # the pipeline's default can be none at all
     found = estimate_resources(config.model_copy(update={"sampling": sampling}), algorithm) if gpu else None
-    passes = {stage: tokens * rows for stage, rows in _passes(config, algorithm, scale or 1.0).items()}
-    return Plan(
-        config=config,
-        algorithm=algorithm,
-        prompts=counts.prompts,
-        held_out=counts.held_out,
-        data=counts.data - judging,
-        held_out_data=judging,
-        trajectory=steps,
-        passes=passes,
-        speed=estimate_speed(gpu, found, passes) if gpu and found else None,
-    )
+
+    def build_plan(config: RunConfig) -> Plan:
+        passes = {stage: tokens * rows for stage, rows in _passes(config, algorithm, scale or 1.0).items()}
+        return Plan(
+            config=config,
+            algorithm=algorithm,
+            prompts=counts.prompts,
+            held_out=counts.held_out,
+            data=counts.data - judging,
+            held_out_data=judging,
+            trajectory=steps,
+            passes=passes,
+            speed=estimate_speed(gpu, replace(found, config=config), passes) if gpu and found else None,
+        )
+
+    return build_plan_range(config, build_plan)
 
 
 def _passes(config: RunConfig, algorithm: Algorithm, guidance_scale: float) -> dict[str, float]:
@@ -79,8 +81,9 @@ def _passes(config: RunConfig, algorithm: Algorithm, guidance_scale: float) -> d
         trained *= rows
     elif guided:  # the predictions without the prompt have no gradients
         trained += trained - 2
-    return {
-        "sample": rows * (config.trajectory_length if on_steps else steps * compute_unpruned_fraction(config)),
+    image_passes = rows * (config.trajectory_length if on_steps else steps)
+    sampling = {stage: image_passes * fraction for stage, fraction in compute_pass_fractions(config, algorithm).items()}
+    return sampling | {
         "evaluate": steps * fmean(1 + (scale > 1) for scale in config.evaluation.guidance_scales or [guidance_scale]),
         "log-ratio": 2 * (1 + guided),
         "judge": 4 * NUM_NOISE_DRAWS * (1 + guided),  # two sides, the policy and its reference

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from raftdiff.assembly.devices import can_offload
 from raftdiff.core.registry import MODELS
 from raftdiff.loop.training import count_steps_and_rows
@@ -15,24 +17,36 @@ LARGE_EVALUATION = 1 / 4  # of all passes
 LARGE_ROUND = 2000  # images
 
 
-def format_summary(plan: Plan, seconds: float | None = None) -> str:
+def format_summary(plan: Plan, get_seconds: Callable[[Plan], float] = lambda plan: plan.total_seconds) -> str:
     """`On an RTX 4090: about 3 h, 17 GB of 24, 9.5 GB of RAM, 12 GB of disk, 2,048 images, 256 updates.`
 
     Args:
-        seconds: the time of the run, if it is not that of one process.
+        get_seconds: returns the time of a plan, if it is not that of one process.
     """
     stages, parts, where = plan.stages, [], ""
     if speed := plan.speed:
         where = f"On {speed.device}: "
         total = f" of {speed.memory / 1e9:.0f}" if speed.memory else " of memory"
-        parts = [f"about {format_estimate(plan.total_seconds if seconds is None else seconds)}"]
+        parts = [f"about {format_time_range(plan, get_seconds)}"]
         parts.append(f"{_rounded(speed.peak_bytes)}{total}")
         if speed.host_bytes:
             parts.append(f"{_rounded(speed.host_bytes)} of RAM")
         parts.append(f"{_rounded(sum(plan.disk_bytes))} of disk")
     if "sample" in stages:
-        parts.append(f"{stages['sample'].images:,} {plan.noun}")
+        num_samples = sum(made.report.requested for made in plan.rounds if "sample" in made.work)
+        parts.append(f"{num_samples:,} {plan.noun}")
     return f"{where}{', '.join(parts)}, {_updates(count_optimizer_steps(plan))}."
+
+
+def format_time_range(plan: Plan, get_seconds: Callable[[Plan], float]) -> str:
+    """Format the time of a run: `3 h`, or `2 h to 7 h` if it depends on calibration.
+
+    Args:
+        plan: the plan of the run.
+        get_seconds: returns the time of a plan.
+    """
+    times = sorted(get_seconds(case) for case in (plan.best_case, plan) if case)
+    return " to ".join(dict.fromkeys(format_estimate(seconds) for seconds in times))
 
 
 def _updates(count: int) -> str:

@@ -48,13 +48,16 @@ class Chart:
     LEFT, RIGHT, TOP, BOTTOM = 46, 350, 12, 164
 
 
-def draw_chart(title: str, role: str, curves: Sequence[Curve], *, quantity: bool = False) -> Chart:
+def draw_chart(
+    title: str, role: str, curves: Sequence[Curve], *, quantity: bool = False, x_span: Sequence[float] = ()
+) -> Chart:
     """Scale the curves to one chart. Values that are not finite are skipped.
 
     Args:
         quantity: whether the x-axis shows arbitrary numbers instead of rounds, passes or seconds.
+        x_span: values that the x-axis includes besides those of the curves.
     """
-    places = [at for curve in curves for at in curve.at]
+    places = [at for curve in curves for at in curve.at] + list(x_span)
     heights = [v for curve in curves for v in (*curve.values, *curve.lows, *curve.highs) if math.isfinite(v)] or [0.0]
     ticks, digits = _choose_ticks(min(heights), max(heights))
     low, high = min(*heights, ticks[0]), max(*heights, ticks[-1])
@@ -139,4 +142,39 @@ def draw_charts(reports: Sequence[RoundReport], trained: Collection[str]) -> lis
         charts.append(draw_chart("samples generated for training", "", [one for one in sampled if one.at]))
     for name in dict.fromkeys(name for report in reports for name in report.training if name not in NOT_CHARTED):
         charts.append(draw_chart(f"training: {name}", "", [curve(name, name, lambda report: report.training)]))
+    return charts
+
+
+def draw_pruning_charts(reports: Sequence[RoundReport]) -> list[Chart]:
+    """Draw the gain that pruning schedules keep against their cost.
+
+    Args:
+        reports: the reports of the run.
+
+    Returns:
+        A chart for each round that has calibrated.
+    """
+    charts = []
+    for report in reports:
+        alternatives = report.schedules[1:]
+        if not alternatives:
+            continue
+        estimates_by_label = {
+            "previews": [estimate for estimate in alternatives if not estimate.drafts],
+            "drafts": [estimate for estimate in alternatives if estimate.drafts],
+            "chosen": [report.schedules[0]],
+        }
+        curves = []
+        for label, estimates in estimates_by_label.items():
+            if estimates:
+                curve = Curve(
+                    label=label,
+                    at=[100 * estimate.cost for estimate in estimates],
+                    values=[100 * estimate.gain for estimate in estimates],
+                    lows=[100 * estimate.low for estimate in estimates],
+                    highs=[100 * estimate.high for estimate in estimates],
+                )
+                curves.append(curve)
+        title = f"round {report.round}: % of gain against % of cost"
+        charts.append(draw_chart(title, "", curves, quantity=True, x_span=(0, 100)))
     return charts

@@ -49,6 +49,8 @@ def _describe(report: RoundReport) -> list[str]:
         several = report.selected > report.requested  # a sample is in several pairs, or trains at several steps
         share = "{} rows from {} samples" if several else "{} of {} selected"
         parts.append(share.format(report.selected, report.requested) + "".join(others))
+    if report.schedules and report.schedules[0].schedule:
+        parts.append(f"pruning keeps {report.schedules[0].gain:.0%} of the gain")
     return parts
 
 

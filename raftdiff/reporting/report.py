@@ -16,7 +16,7 @@ from raftdiff.functional.verdict import compute_trend
 from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 
-from .charts import draw_charts
+from .charts import draw_charts, draw_pruning_charts
 from .images import pair_samples, view_pair, view_sample
 from .pages import render_page
 from .result import Result
@@ -55,6 +55,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         tables=group_by_guidance(rows),
         pairs=[(one.prompt.text, view_pair(one, other)) for one, other in pair_samples(before, after, PAIRS)],
         charts=draw_charts(reports, config.trained_rewards),
+        pruning_charts=draw_pruning_charts(reports),
         together=compare_objectives(
             groups, [reward.reported_name for reward in config.rewards if reward.floor is not None]
         ),

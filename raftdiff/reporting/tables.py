@@ -200,6 +200,8 @@ def flatten_metrics(report: RoundReport) -> dict[str, float]:
     """The numbers of a round by name. The names of further guidance scales end in `/guidance-<scale>`."""
     values = {f"train/{name}": value for name, value in report.training.items()}
     values |= {f"samples/{name}": value for name, value in report.rewards.items()}
+    if report.schedules:
+        values |= {"pruning/gain": report.schedules[0].gain, "pruning/cost": report.schedules[0].cost}
     for i, evaluation in enumerate(report.evaluations):
         scale = f"/guidance-{evaluation.guidance_scale:g}" if i else ""
         values |= {f"held-out/{name}{scale}": interval.mean for name, interval in evaluation.metrics.items()}

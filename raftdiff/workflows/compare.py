@@ -224,7 +224,7 @@ def _share_base_samples(finished: Sequence[RunOutcome], run: Run) -> None:
 
 def _evaluated(config: RunConfig) -> tuple[object, ...]:
     """The settings that the base model's held-out samples and their scores depend on."""
-    sampling = config.sampling.model_dump(exclude={"samples_per_prompt", "trajectory_steps", "pruning"})
+    sampling = config.sampling.model_dump(exclude={"samples_per_prompt", "trajectory_steps", "pruning", "audit_every"})
     evaluation = config.evaluation.model_dump(exclude={"every", "held_out_rewards"})
     scorers = (*config.rewards, *config.evaluation.held_out_rewards)
     rewards = {reward.reported_name: reward.model_dump(exclude={"weight", "floor"}) for reward in scorers}

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import numpy as np
 import pytest
 
-from raftdiff.config.schema import PruningStage
-from raftdiff.functional.pruning import PreviewRewards, choose_preview_steps, compute_pass_fraction, select_survivors
+from raftdiff.config.schema import PruningStage, SamplingConfig
+from raftdiff.functional.pruning import (
+    PreviewRewards,
+    choose_calibration_stages,
+    compute_pass_fraction,
+    select_survivors,
+)
 
 
 def test_the_best_are_continued_and_those_without_a_reward_are_the_last():
@@ -19,10 +27,13 @@ def test_for_pairs_the_worst_are_continued_too():
     assert [select_survivors(rewards, keep, pairs=True) for keep in (2, 3, 4)] == [[0, 1], [0, 1, 4], [0, 1, 4, 5]]
 
 
-def test_the_steps_of_previews_are_spread_and_leave_something_to_save():
-    assert choose_preview_steps(10) == [1, 2, 3, 4, 5, 6, 7]
-    assert choose_preview_steps(50) == [4, 8, 13, 17, 21, 26, 30, 35]
-    assert choose_preview_steps(2) == [1]
+@pytest.mark.parametrize(
+    ("steps", "drafts", "previews"), [(30, [4, 6], [4, 8, 12, 15]), (10, [4], [2, 3, 4, 5]), (2, [], [1])]
+)
+def test_calibration_stages_leave_something_to_save(steps, drafts, previews):
+    stages = choose_calibration_stages(SamplingConfig(num_inference_steps=steps))
+    assert [stage.after for stage in stages if stage.draft] == drafts
+    assert [stage.after for stage in stages if not stage.draft] == previews
 
 
 def test_the_passes_of_two_stages():
@@ -40,27 +51,51 @@ PREVIEWED = {
 }
 
 
-def test_what_pruning_keeps_and_costs():
-    found = PreviewRewards(**PREVIEWED, needed=1)
-    assert (found.correlation(1), found.correlation(2)) == pytest.approx((0.0, 0.9))
+def test_estimate_matches_hand_computed_values():
+    rewards = PreviewRewards(**PREVIEWED, image_cost=2.0)
+    assert (rewards.correlation(1), rewards.correlation(2)) == pytest.approx((0.0, 0.9))
+    estimate = rewards.estimate([PruningStage(after=1, keep=1)])
     # the best are 1.5 and 15 above the mean; after step 1, the worst of the first prompt is left, 1.5 below it
-    assert found.gain(found.at(1)) == pytest.approx((-1.5 + 15) / 16.5)
-    assert found.gain(found.at(2)) == 1.0 and found.gain([]) == 1.0
-    assert found.passes(found.at(2)) == pytest.approx((4 * 2 + 1 * 2) / 16)
-    # two candidates after step 1 lose the best of the first prompt: 3.0 / 16.5 of the gain
-    assert found.propose() == [PruningStage(after=2, keep=1)]
-    assert "1 after step 2: 100% of the gain for 62% of the passes" in found.describe(found.propose())
+    assert estimate.gain == pytest.approx((-1.5 + 15) / 16.5)
+    # residuals of 30 / 11 on a mean gain of 8.25; the 90% quantile of t with one degree of freedom is 3.078
+    assert estimate.gain - estimate.low == pytest.approx(3.078 * np.hypot(30 / 11 / 8.25, 1 / 2), rel=1e-3)
+    assert estimate.passes == pytest.approx((4 + 3) / 16)
+    assert estimate.cost == pytest.approx((4 + 3 + 5 * 2) / (16 + 4 * 2))
 
 
 def test_pairs_gain_the_difference_of_the_best_and_the_worst():
-    found = PreviewRewards(**PREVIEWED, needed=2, pairs=True)
-    assert found.gain(found.at(1)) == 1.0  # the ends are the same if all are reversed
-    assert found.propose() == [PruningStage(after=1, keep=2)]
+    rewards = PreviewRewards(**PREVIEWED, needed=2, pairs=True)
+    assert rewards.estimate([PruningStage(after=1, keep=2)]).gain == 1.0  # the ends are the same if all are reversed
 
 
-def test_nothing_is_proposed_if_previews_say_nothing_or_nothing_has_a_reward():
-    useless = {1: [[1.0, 1.0, 1.0, 1.0], [1.0, 1.0, 1.0, 1.0]]}
-    found = PreviewRewards(preview_PK=useless, reward_PK=PREVIEWED["reward_PK"], steps=4, needed=1)
-    assert found.correlation(1) == 0.0 and found.propose() == []
-    nothing = PreviewRewards(preview_PK={1: [[None, None]]}, reward_PK=[[None, None]], steps=4, needed=1)
-    assert nothing.propose() == [] and "all samples are finished" in nothing.describe([])
+TRUTH, NOISE = np.random.default_rng(0).standard_normal((2, 16, 16)).tolist()
+REVERSED = np.negative(TRUTH).tolist()
+
+
+@pytest.mark.parametrize(
+    ("draft_PK", "preview_PK", "expected"),
+    [
+        (TRUTH, NOISE, [PruningStage(after=6, keep=1, draft=True)]),
+        (TRUTH, TRUTH, [PruningStage(after=6, keep=1)]),  # the steps of a preview are not repeated
+        (REVERSED, REVERSED, []),
+    ],
+)
+def test_the_cheapest_signal_that_works_is_proposed(draft_PK, preview_PK, expected):
+    rewards = PreviewRewards(draft_PK={6: draft_PK}, preview_PK={6: preview_PK}, reward_PK=TRUTH, steps=24)
+    assert rewards.propose() == expected
+
+
+def test_nothing_is_proposed_if_decoding_and_scoring_cost_more_than_pruning_saves():
+    rewards = PreviewRewards(preview_PK={1: TRUTH}, reward_PK=TRUTH, steps=2)
+    assert rewards.propose() == [PruningStage(after=1, keep=1)]
+    assert replace(rewards, image_cost=16.0).propose() == []
+
+
+@pytest.mark.parametrize(("num_prompts", "prunes"), [(1, False), (7, False), (8, True)])
+def test_a_perfect_signal_needs_eight_prompts(num_prompts, prunes):
+    rewards = PreviewRewards(preview_PK={1: TRUTH[:num_prompts]}, reward_PK=TRUTH[:num_prompts], steps=4)
+    assert bool(rewards.propose()) == prunes
+
+
+def test_nothing_is_proposed_without_rewards():
+    assert PreviewRewards(preview_PK={1: [[None, None]]}, reward_PK=[[None, None]], steps=4).propose() == []

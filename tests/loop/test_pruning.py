@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 
@@ -10,19 +9,16 @@ import pandas as pd
 import pytest
 
 from raftdiff.assembly.build import build_algorithm
-from raftdiff.cli.plan import build_pruning_table
 from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
+from raftdiff.functional.pruning import count_images_per_candidate
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.planning.plan import count_images_per_candidate
-from raftdiff.planning.probe import build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
-from support.processes import run_distributed
 from support.tiny_runs import RecordingDisplay, copy_run, pipeline_run, read_exported_adapter, tiny_config
 
 SAMPLING = {
@@ -51,7 +47,7 @@ def test_a_round_finishes_and_trains_on_one_candidate_of_each_prompt(whole):
     assert (cost.decodes, cost.scorings) == (4 * (4 + 3 + 1), 4 * (4 + 3))  # previews, and one finished sample
     assert (costs["score"].decodes, costs["score"].scorings) == (0, 4)
     assert build_static_plan(config, build_algorithm(config)).rounds[1].work["sample"].passes == cost.passes
-    assert count_images_per_candidate(config) * report.requested == cost.decodes
+    assert count_images_per_candidate(config.sampling.pruning, 4) * report.requested == cost.decodes
 
 
 def test_pruning_encodes_prompts_in_batches_of_the_configured_size(tmp_path):
@@ -119,60 +115,6 @@ def test_ram_trains_on_the_previews_of_pruned_candidates_in_their_own_sizes(tmp_
     assert {example.sample.size for example in examples} == {(16, 16), (16, 32)}
     best = sorted(examples, key=lambda example: -example.weight)[:4]
     assert all(example.sample.pruned is None for example in best)
-
-
-def test_a_probe_chooses_the_steps_once_and_a_resumed_run_keeps_to_them(tmp_path):
-    sampling = SAMPLING | {"pruning": "auto"}
-    prompts = {"source": [f"a red {i}" for i in range(17)]}
-    settings = {"rounds": 2, "sampling": sampling, "prompts": prompts, "evaluation": {"prompts": ["a green star"]}}
-    whole = run_rounds(pipeline_run(tiny_config(tmp_path / "whole", **settings)))
-    record = json.loads((whole.folder / "pruning.json").read_text())
-    assert [row["after"] for row in record["probe"]] == [1, 2] and record["sampling"]["pruning"][-1]["keep"] == 1
-    first, second = whole.reports[1:]
-    assert (first.pruned, second.pruned) == (3, 17 * 3)  # all candidates of the first 16 prompts are finished
-    [probe] = [cost for report in whole.reports for cost in report.costs if cost.stage == "probe"]
-    assert (probe.passes, probe.decodes, probe.scorings) == (64 * 4, 64 * 3, 64 * 3)
-
-    def stop(round: int, stage: str) -> None:
-        if (round, stage) == (1, "sample"):
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    config = tiny_config(tmp_path / "stopped", **settings | {"rounds": 1})
-    with pytest.raises(Interrupted):
-        run_rounds(pipeline_run(config, display=RecordingDisplay(stop)))
-    run_rounds(pipeline_run(config), resume=True)
-    adapters = [
-        folder / "checkpoints/round-0001-step-00000/adapter.safetensors" for folder in (config.folder, whole.folder)
-    ]
-    assert adapters[0].read_bytes() == adapters[1].read_bytes()
-    (whole.folder / "pruning.json").write_text('{"sampling": {"pruning": [{"after": 99, "keep": 1}]}}')
-    with pytest.raises(ConfigError, match="pruning.json: sampling.pruning: each `after` must"):
-        run_rounds(pipeline_run(tiny_config(tmp_path / "whole", **settings | {"rounds": 3})), resume=True)
-
-
-@pytest.mark.slow
-def test_several_processes_share_the_probe(tmp_path):
-    sampling = SAMPLING | {"pruning": "auto"}
-    one, two = (tiny_config(tmp_path / name, rounds=1, sampling=sampling) for name in ("one", "two"))
-    run_rounds(pipeline_run(one))
-    run_distributed(lambda: run_rounds(pipeline_run(two)))
-    records = [json.loads((config.folder / "pruning.json").read_text()) for config in (one, two)]
-    assert records[0] == records[1]
-    costs = [read_metrics(config.folder / "metrics.jsonl")[1].costs for config in (one, two)]
-    work = [[(c.stage, c.passes, c.decodes, c.scorings) for c in ledger] for ledger in costs]
-    assert work[0] == work[1] and work[0][0][0] == "probe"
-
-
-def test_the_plan_shows_the_probe_and_counts_with_the_steps_that_it_proposes(tmp_path):
-    config = tiny_config(tmp_path, rounds=1, sampling=SAMPLING | {"pruning": "auto"})
-    planned = build_measured_plan(pipeline_run(config))
-    assert planned.preview_rewards is not None and planned.config.sampling.pruning == planned.preview_rewards.propose()
-    assert build_pruning_table(planned.preview_rewards).row_count == 2  # steps 1 and 2 of 4
-    share = planned.preview_rewards.passes(planned.preview_rewards.propose())
-    assert planned.stages["sample"].passes == round(16 * 4 * share)
-    assert not config.folder.exists()
-    with pytest.raises(ConfigError, match="auto is chosen by a probe: remove --no-probe"):
-        build_static_plan(config, build_algorithm(config))
 
 
 def test_a_run_that_is_stopped_while_it_samples_ends_with_the_same_adapter(tmp_path, whole):

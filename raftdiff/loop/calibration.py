@@ -1,0 +1,307 @@
+"""Measure how much of the gain of selection pruning keeps, on the run's own model, prompts and rewards.
+
+A measurement finishes all candidates of the first prompts of a round, and scores their drafts and previews on the way.
+The round trains on these samples like on any others. Calibration (`sampling.pruning: auto`) measures several drafts and
+previews and chooses a schedule. An audit measures only those of the schedule in use.
+
+Measurements are saved in the run folder. All decisions follow from them, so a resumed run decides the same.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import pydantic
+
+from raftdiff.config.loading import parse_config
+from raftdiff.config.schema import PruningStage, SamplingConfig
+from raftdiff.core.errors import DataError
+from raftdiff.core.types import Json, Phase, Prompt, Sample, ScheduleEstimate
+from raftdiff.functional.pruning import (
+    MAX_CALIBRATION_PROMPTS,
+    MIN_CALIBRATION_PROMPTS,
+    MIN_RETAINED_GAIN,
+    PreviewRewards,
+    choose_calibration_stages,
+    count_audited_prompts,
+    estimate_image_cost,
+)
+from raftdiff.runtime.distributed import all_gather
+from raftdiff.storage.files import read_file, write_file
+
+from .run import Session
+from .sampling import generate_missing, make_rank_fn, make_round_jobs
+
+logger = logging.getLogger(__name__)
+
+PRUNING_FILE = "pruning.json"  # in the run folder
+MEASURED_SETTINGS = {"pruning", "samples_per_prompt", "num_inference_steps"}  # a change invalidates the measurements
+MIN_AUDITED_PROMPTS = 3
+AUDIT_WINDOW = 8  # the number of latest audits that count, because the model changes
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Measurement:
+    """One entry of `PRUNING_FILE`."""
+
+    round: int
+    stage: Literal["calibrate", "audit"]
+    settings: dict[str, Json]
+    schedule: list[PruningStage]
+    """The schedule that was chosen or audited."""
+    rewards: PreviewRewards
+
+
+_MEASUREMENTS = pydantic.TypeAdapter(list[_Measurement])
+
+
+def choose_pruning(
+    session: Session, phase: Phase, prompts: Sequence[Prompt]
+) -> tuple[Sequence[PruningStage], tuple[ScheduleEstimate, ...]]:
+    """Choose the pruning schedule of a round, after a calibration or an audit if one is due.
+
+    All processes must call this. The samples of a measurement are stored, where `sample_round` finds them.
+
+    Args:
+        session: the run in progress.
+        phase: the round's position in the schedule of the algorithm.
+        prompts: the prompts of the round.
+
+    Returns:
+        The schedule, which is empty to finish all candidates, and the estimates for `RoundReport.schedules`.
+
+    Raises:
+        DataError: `PRUNING_FILE` is corrupt.
+        ConfigError: it has an invalid schedule.
+    """
+    settings = session.config.sampling
+    round = phase.sampled_round
+    if not settings.pruning or phase.improve:
+        return [], ()
+    saved = _load_measurements(session)
+    history = [measurement for measurement in saved if measurement.round <= round]
+    if history and history[-1].round == round:
+        _restore_samples(session, history[-1], prompts)
+    elif measurement := _measure_if_due(session, history, round, prompts):
+        history.append(measurement)
+        if session.is_main:
+            write_file(session.folder / PRUNING_FILE, _MEASUREMENTS.dump_json(history))
+            _log_outcome(session, history)
+        session.wait_for_everyone()
+    return _get_schedule(settings, history) or [], _list_estimates(history, round)
+
+
+# -- decisions --------------------------------------------------------------------------------------------------------
+
+
+def _get_schedule(settings: SamplingConfig, history: Sequence[_Measurement]) -> list[PruningStage] | None:
+    """Return the schedule after these measurements, or None if calibration has to choose one."""
+    if settings.pruning != "auto":
+        return settings.pruning
+    if not history or _find_failed_audit(history):
+        return None
+    return history[-1].schedule
+
+
+def _estimate_from_audits(history: Sequence[_Measurement]) -> ScheduleEstimate | None:
+    """Pool the latest audits since the last calibration. Return None if they have too few prompts."""
+    audits = []
+    for measurement in reversed(history[-AUDIT_WINDOW:]):
+        if measurement.stage != "audit":
+            break
+        audits.append(measurement.rewards)
+    if not audits:
+        return None
+    estimate = PreviewRewards.concatenate(audits).estimate(history[-1].schedule)
+    return estimate if estimate.prompts >= MIN_AUDITED_PROMPTS else None
+
+
+def _find_failed_audit(history: Sequence[_Measurement]) -> ScheduleEstimate | None:
+    """Return the estimate of the audits if even its upper bound is too low."""
+    estimate = _estimate_from_audits(history)
+    return estimate if estimate and estimate.high < MIN_RETAINED_GAIN else None
+
+
+def _list_estimates(history: Sequence[_Measurement], round: int) -> tuple[ScheduleEstimate, ...]:
+    """Return the latest estimate of the schedule in use, and its alternatives if this round has calibrated."""
+    if audited := _estimate_from_audits(history):
+        return (audited,)
+    calibrations = [measurement for measurement in history if measurement.stage == "calibrate"]
+    if not calibrations:
+        return ()
+    latest = calibrations[-1]
+    alternatives = latest.rewards.find_frontiers() if latest.round == round else []
+    return (latest.rewards.estimate(latest.schedule), *alternatives)
+
+
+def _log_outcome(session: Session, history: Sequence[_Measurement]) -> None:
+    latest = history[-1]
+    if latest.stage == "calibrate":
+        session.run.display.log(f"sampling.pruning: {latest.rewards.describe(latest.schedule)}")
+    elif failed := _find_failed_audit(history):
+        remedy = "set it to auto, or prune later and keep more"
+        if session.config.sampling.pruning == "auto":
+            remedy = "this round finishes all candidates, and the next one calibrates again"
+        logger.warning(
+            "sampling.pruning keeps only %.0f%% of the gain of selection on %d audited prompts: %s",
+            100 * failed.gain,
+            failed.prompts,
+            remedy,
+        )
+
+
+# -- measurements -----------------------------------------------------------------------------------------------------
+
+
+def _measure_if_due(
+    session: Session, history: Sequence[_Measurement], round: int, prompts: Sequence[Prompt]
+) -> _Measurement | None:
+    settings = session.config.sampling
+    schedule = _get_schedule(settings, history)
+    if schedule is None and len(prompts) < MIN_CALIBRATION_PROMPTS:
+        if round == 1:
+            session.run.display.log(
+                f"sampling.pruning: auto needs {MIN_CALIBRATION_PROMPTS} prompts in a round, not {len(prompts)}, so "
+                "all candidates are finished; use more prompts (prompts.per_round), or give a schedule"
+            )
+        return None
+    num_audited = count_audited_prompts(round, len(prompts), settings.audit_every) if schedule else 0
+    is_due = schedule is None or num_audited > 0
+    if not is_due or not _clear_round(session, round):
+        return None
+    if schedule is None:
+        return _calibrate(session, round, prompts)
+    return _audit(session, round, prompts, schedule, num_audited)
+
+
+def _clear_round(session: Session, round: int) -> bool:
+    """Discard the samples of an interrupted measurement, which lack the rewards of their previews.
+
+    Returns False and keeps them if the round is scored already, because the policy may have been trained on them.
+    """
+    is_clear_by_rank = {}
+    if session.is_main:
+        is_clear_by_rank[0] = not session.store.read_scores(round)
+        if is_clear_by_rank[0]:
+            session.store.discard_round(round)
+    return all_gather(is_clear_by_rank)[0]
+
+
+def _calibrate(session: Session, round: int, prompts: Sequence[Prompt]) -> _Measurement:
+    run = session.run
+    settings = run.config.sampling
+    sampler = run.teacher or run.policy
+    stages = choose_calibration_stages(settings, drafts=not run.algorithm.needs_previews)
+    stages = [stage for stage in stages if sampler.resolve_stage(stage) == stage]
+    jobs = _make_jobs(session, round, prompts, MAX_CALIBRATION_PROMPTS)
+    with session.stage(round, "calibrate", len(jobs)):
+        rewards = _measure(session, round, jobs, stages)
+
+    unscored = [stage for stage in stages if rewards.failed_fraction(stage) > run.config.max_failed]
+    if unscored:
+        names = ", ".join(stage.signal for stage in unscored)
+        run.display.log(f"sampling.pruning does not use what the rewards cannot score: {names}")
+        rewards = rewards.without(unscored)
+    return _Measurement(
+        round=round, stage="calibrate", settings=_dump_settings(session), schedule=rewards.propose(), rewards=rewards
+    )
+
+
+def _audit(
+    session: Session, round: int, prompts: Sequence[Prompt], schedule: Sequence[PruningStage], num_prompts: int
+) -> _Measurement:
+    sampler = session.run.teacher or session.run.policy
+    stages = [sampler.resolve_stage(stage) for stage in schedule]
+    jobs = _make_jobs(session, round, prompts, num_prompts)
+    with session.stage(round, "audit", len(jobs)):
+        rewards = _measure(session, round, jobs, stages)
+    return _Measurement(round=round, stage="audit", settings=_dump_settings(session), schedule=stages, rewards=rewards)
+
+
+def _make_jobs(session: Session, round: int, prompts: Sequence[Prompt], num_prompts: int) -> list[Sample]:
+    jobs = make_round_jobs(session.config, prompts, round)  # image sizes depend on the number of all prompts
+    return jobs[: num_prompts * session.config.sampling.samples_per_prompt]
+
+
+def _measure(session: Session, round: int, jobs: Sequence[Sample], stages: Sequence[PruningStage]) -> PreviewRewards:
+    """Finish and store the samples of `jobs`, of which none is stored yet, and collect their rewards at each stage."""
+    run = session.run
+    settings = run.config.sampling
+    group_size = settings.samples_per_prompt
+    rewards_by_job = _finish_all(session, round, jobs, stages)
+    reward_NS = [rewards_by_job[job.prompt.id, job.seed] for job in jobs]
+    reward_SPK = []
+    for reward_N in zip(*reward_NS, strict=True):
+        reward_SPK.append([list(reward_N[start : start + group_size]) for start in range(0, len(jobs), group_size)])
+    rewards = PreviewRewards.from_stages(stages, reward_SPK, steps=settings.num_inference_steps)
+    return replace(
+        rewards,
+        needed=run.algorithm.num_samples_needed(group_size),
+        pairs=run.algorithm.pairs,
+        image_cost=estimate_image_cost(len(run.config.trained_rewards), run.policy.guidance_scale),
+    )
+
+
+def _restore_samples(session: Session, measurement: _Measurement, prompts: Sequence[Prompt]) -> None:
+    """Generate the samples of a saved measurement again if they are corrupt or missing, so that none is pruned."""
+    jobs = _make_jobs(session, measurement.round, prompts, len(measurement.rewards.reward_PK))
+    with session.stage(measurement.round, measurement.stage, len(jobs)):
+        _finish_all(session, measurement.round, jobs, stages=[])
+
+
+def _finish_all(
+    session: Session, round: int, jobs: Sequence[Sample], stages: Sequence[PruningStage]
+) -> dict[tuple[str, int], list[float | None]]:
+    """Generate the missing samples. Return their rewards at each stage and at the end, by prompt id and seed."""
+    run = session.run
+    sampler = run.teacher or run.policy
+    group_size = run.config.sampling.samples_per_prompt
+    keep_all = [stage.model_copy(update={"keep": group_size}) for stage in stages]
+    rank = make_rank_fn(run, warn=False)  # failures are reported once, not for each batch
+    rewards_by_job = {}
+
+    def generate(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
+        reward_SN = []
+
+        def rank_and_record(samples: Sequence[Sample]) -> Sequence[float | None]:
+            reward_SN.append(rank(samples))
+            return reward_SN[-1]
+
+        samples = sampler.sample_best(prompts, seeds, pruning=keep_all, rank=rank_and_record)
+        rank_and_record(samples)
+        for index, sample in enumerate(samples):
+            rewards_by_job[sample.prompt.id, sample.seed] = [reward_N[index] for reward_N in reward_SN]
+        return samples
+
+    batch_size = max(1, run.config.sampling.batch_size // group_size) * group_size
+    with session.trainer.use_ema():
+        generate_missing(run, sampler, jobs, session.store, round, batch_size, generate, stop=session.stop)
+    return all_gather(rewards_by_job)
+
+
+# -- the file ---------------------------------------------------------------------------------------------------------
+
+
+def _dump_settings(session: Session) -> dict[str, Json]:
+    return session.config.sampling.model_dump(mode="json", include=MEASURED_SETTINGS)
+
+
+def _load_measurements(session: Session) -> list[_Measurement]:
+    """Read the measurements that were made with the current settings, oldest first."""
+    path = session.folder / PRUNING_FILE
+    content_by_rank = {}
+    try:
+        if session.is_main and path.exists():  # other machines may have separate run folders
+            content_by_rank[0] = read_file(path)
+        measurements = _MEASUREMENTS.validate_json(all_gather(content_by_rank).get(0, b"[]"))
+    except (OSError, pydantic.ValidationError) as error:
+        raise DataError(f"{path} is corrupt or unreadable: delete it, and the run measures pruning again") from error
+    settings = _dump_settings(session)
+    measurements = [measurement for measurement in measurements if measurement.settings == settings]
+    for measurement in measurements:
+        schedule = [stage.model_dump() for stage in measurement.schedule]
+        parse_config({"sampling": settings | {"pruning": schedule}}, where=str(path))
+    return measurements

@@ -16,6 +16,6 @@ sampling:
   batch_size: 4
   num_inference_steps: 20 # Flow-Factory, in evaluations
   guidance_scale: 1.0
-  pruning: [{after: 7, keep: 4}, {after: 10, keep: 1}] # when previews tell: docs/algorithms.md#pruning
+  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 training: {learning_rate: 1.0e-4, batch_size: 8, epochs: 5, timesteps: logit-normal, ema_decay: 0.98} # rate: ai-toolkit
 evaluation: {prompts: packaged:held-out, every: 2, held_out_rewards: [{name: hpsv2.1}]}

@@ -14,6 +14,6 @@ sampling:
   batch_size: 8
   num_inference_steps: 28 # the pipeline's default
   guidance_scale: 4.5 # Flow-GRPO
-  pruning: [{after: 9, keep: 4}, {after: 14, keep: 1}] # when previews tell: docs/algorithms.md#pruning
+  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 training: {learning_rate: 1.0e-4, batch_size: 8, epochs: 4, timesteps: logit-normal, ema_decay: 0.98} # rate: Flow-Factory
 evaluation: {prompts: packaged:held-out, every: 2, held_out_rewards: [{name: hpsv2.1}]}

@@ -16,6 +16,6 @@ sampling:
   batch_size: 4
   num_inference_steps: 30
   guidance_scale: 5.0 # the pipeline's default
-  pruning: [{after: 10, keep: 4}, {after: 15, keep: 1}] # when previews tell: docs/algorithms.md#pruning
+  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 training: {learning_rate: 1.0e-4, batch_size: 8, epochs: 4, snr_gamma: 5.0, ema_decay: 0.98}
 evaluation: {prompts: packaged:held-out, every: 2, held_out_rewards: [{name: hpsv2.1}]}

@@ -15,6 +15,6 @@ sampling:
   batch_size: 4
   num_inference_steps: 28 # as for Stable Diffusion 3.5
   guidance_scale: 5.0 # 4 in the pipeline's formula: Flow-Factory
-  pruning: [{after: 9, keep: 4}, {after: 14, keep: 1}] # when previews tell: docs/algorithms.md#pruning
+  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 training: {learning_rate: 1.0e-4, batch_size: 8, epochs: 5, timesteps: logit-normal, ema_decay: 0.98}
 evaluation: {prompts: packaged:held-out, every: 2, held_out_rewards: [{name: hpsv2.1}]}

@@ -70,6 +70,12 @@ def test_a_preset_is_sized_to_learn_and_is_planned_from_any_folder_without_a_war
     assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
 
 
+@pytest.mark.parametrize("name", [name for name in LARGE if name != "sdxl-votes"])
+def test_presets_that_sample_calibrate_their_pruning(name: str):
+    config = load_preset(name)
+    assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 16
+
+
 def test_packaged_prompts_are_many_and_none_is_like_another():
     train, held_out = ([prompt.text for prompt in load_packaged_prompts(name)] for name in ("train", "held-out"))
     assert len(train) >= 200 and len(held_out) == 48

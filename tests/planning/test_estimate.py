@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -168,10 +169,14 @@ def test_disk_counts_the_downloads_of_rewards(sd3_estimate):
 
 @pytest.mark.slow
 def test_time_counts_the_decoding_of_previews(sd3_estimate):
-    seconds = sd3_estimate.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
+    values = sd3_estimate.config.model_dump(mode="json")
+    values["sampling"]["pruning"] = [{"after": 9, "keep": 4}, {"after": 14, "keep": 1}]
+    estimate = replace(sd3_estimate, config=parse_config(values, where="run.yaml"))
+    seconds = estimate.seconds(find_gpu("RTX 4090"), {"sample": 0, "calibrate": 0, "evaluate": 0, "train": 0})
     one_decode = seconds["evaluate"] - 2 * SCORING_S
     assert seconds["sample"] == pytest.approx(one_decode * (16 + 4 + 1) / 16)
     assert seconds["score"] == pytest.approx(SCORING_S * (16 + 4 + 1) / 16)
+    assert seconds["calibrate"] == pytest.approx((one_decode + SCORING_S) * (2 + 4 + 1))  # drafts, previews, image
 
 
 @pytest.mark.slow

@@ -129,6 +129,9 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
     options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1"]
     if config.data is not None:
         return [*options, f"--data.path={write_votes(folder, NUM_VOTES)}"]
+    if config.sampling.pruning == "auto":
+        # Calibration needs many prompts and real rewards. This schedule takes the same batches of drafts and previews.
+        options.append("--sampling.pruning=[{after: 4, keep: 4, draft: true}, {after: 8, keep: 1}]")
     # RAFT keeps one sample for each prompt, and a training batch may reach into the next epoch.
     num_prompts = max(2, math.ceil(config.training.batch_size / (config.training.epochs or 1)))
     return [*options, f"--prompts.per_round={num_prompts}"]

@@ -73,12 +73,13 @@ def test_the_form_changes_rewards_prompts_and_numbers(templates):
 
 
 def test_the_browser_can_name_no_file_no_model_and_no_code(templates, tmp_path):
-    secret = tmp_path / "secret.txt"
+    secret = tmp_path / "my secret.txt"  # with a space, it could be a prompt
     secret.write_text("a secret")
     assert order(templates, "file mine.yaml", prompts=str(secret)).prompts.source == [
         str(secret)
     ]  # a prompt, not a file
     for changes, message in (
+        ({"prompts": "secret.txt"}, "lists files instead of prompts"),
         ({"model": str(tmp_path)}, "there is no model"),
         ({"rewards": [("os:system", 1.0)]}, "there is no reward"),
         ({"algorithm": "os:system"}, "--allow-code"),
@@ -87,7 +88,7 @@ def test_the_browser_can_name_no_file_no_model_and_no_code(templates, tmp_path):
     ):
         with pytest.raises(RaftdiffError, match=message):
             order(templates, "file mine.yaml", **changes)
-    for start in (str(secret), "file secret.txt", "run ../x", "preset ../../x"):
+    for start in (str(secret), f"file {secret.name}", "run ../x", "preset ../../x"):
         with pytest.raises(ConfigError, match="there is no configuration"):
             order(templates, "file mine.yaml", sent=start)
 

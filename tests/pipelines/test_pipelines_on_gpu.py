@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.data.input_images import open_input_image
+from raftdiff.functional.pruning import MIN_CALIBRATION_PROMPTS
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.storage.samples import SampleStore
@@ -88,6 +89,21 @@ def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, 
 
     assert_trained(result)
     assert list_devices(*list_modules(pipeline)) == {GPU}
+
+
+@pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("flux", "bf16")])
+def test_pruning_is_calibrated_with_offloading(family: str, precision: str, tmp_path: Path):
+    prompts = [f"{count} red circles" for count in range(MIN_CALIBRATION_PROMPTS)]
+    settings = {
+        "model": {"offload": "stages", **CALLS[family]},
+        "sampling": {"pruning": "auto", "num_inference_steps": 8, "batch_size": 16},
+        "training": {"precision": precision},
+    }
+
+    result = align_briefly(move_to_gpu(make_pipeline(family), precision), tmp_path, prompts, **settings)
+
+    assert_trained(result)
+    assert {schedule.drafts for schedule in result.reports[1].schedules} == {True, False}
 
 
 @pytest.mark.parametrize(("family", "precision"), list(zip(VIDEO_FAMILIES, cycle(["bf16", "fp16"]))))

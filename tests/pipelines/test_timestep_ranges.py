@@ -85,7 +85,7 @@ def test_distilled_model_warns_about_the_settings_of_a_base_model(caplog, steps:
     assert ("distilled" in caplog.text) == warns
 
 
-def test_base_model_with_trailing_timesteps_is_told_how_to_keep_its_settings():
+def test_distilled_error_names_the_remedy_for_a_base_model():
     pipeline = tiny_models.stable_diffusion_xl(
         DDIMScheduler(beta_start=0.00085, beta_end=0.012, beta_schedule="scaled_linear", timestep_spacing="trailing")
     )

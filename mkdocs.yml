@@ -60,6 +60,7 @@ nav:
       - Troubleshooting: troubleshooting.md
   - Guides:
       - Models: models.md
+      - Few-step models: few-step-models.md
       - Rewards: rewards.md
       - Your own data: data.md
       - Use and configure the LoRA: lora.md

@@ -69,7 +69,7 @@ def build(
         pipeline: a loaded pipeline to align instead of `config.model.path`.
         rewards: Reward objects by name, used instead of registered ones.
         allow_code: whether names like `module:Class` may be imported.
-        trains: False for a run that is only evaluated, which needs no training prompts.
+        trains: False for a run that is only evaluated, which needs no training prompts and no training adapter.
         display: receives progress and messages. By default, messages go to the log.
         before_loading: called after prompts and data are checked, and before the model is loaded. Its exceptions
             propagate.
@@ -86,6 +86,8 @@ def build(
     is_user_pipeline = pipeline is not None
     has_user_objects = bool(reward_objects) or is_user_pipeline
     display = display or LoggingDisplay()
+    if not trains:
+        config = config.model_copy(update={"model": config.model.model_copy(update={"training_adapter": None})})
 
     # Checks and inputs that need no weights.
     accelerator = build_accelerator(config)
@@ -109,6 +111,10 @@ def build(
     if trains_on_prompts and per_round and per_round < len(prompts):
         display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
     _log_ignored_settings(config, algorithm, display)
+    if config.model.training_adapter and not is_user_pipeline:
+        from raftdiff.pipelines.diffusion.training_adapter import check_training_adapter
+
+        check_training_adapter(config.model)
     writer = _build_prompt_writer(config, prompts, held_out, device)
 
     # The policy and the teacher.

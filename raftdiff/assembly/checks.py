@@ -177,6 +177,12 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
         raise ConfigError(NO_REWARD_MESSAGE)
     if config.data and config.data.eval_fraction and not algorithm.pairs:
         raise ConfigError(f"data.eval_fraction is for preferences, and algorithm {name} trains on none: remove it")
+    trains_on_sampling_steps = algorithm.noise_level is not None or algorithm.trains_on == "rollouts"
+    if config.model.training_adapter and trains_on_sampling_steps:
+        raise ConfigError(
+            f"model.training_adapter is for the denoising loss, but algorithm {name} trains on the steps of sampling, "
+            "which run without it: set it to null"
+        )
     algorithm.validate(config)
     _check_pruning(config, algorithm)
     return algorithm

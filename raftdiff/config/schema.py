@@ -132,6 +132,10 @@ class ModelConfig(ShorthandConfig):
     loras: Annotated[OneOrMany[BaseLoraConfig], IMAGE_ONLY] = []
     """LoRAs to merge into the frozen weights before training, as in `[{path: style.safetensors, weight: 0.8}]`. They
     become part of the base model (docs/models.md#loras-in-the-base)."""
+    training_adapter: Annotated[PathString | None, IMAGE_ONLY] = None
+    """For a few-step model, a frozen LoRA that undoes its distillation. It is active in the denoising loss, but not in
+    sampling or the export. A safetensors file, a folder with one, or `owner/repo` or `owner/repo/file.safetensors` on
+    the Hub (docs/few-step-models.md)."""
     embeddings: Annotated[OneOrMany[EmbeddingConfig], IMAGE_ONLY] = []
     """Textual inversions that prompts can use, as in `[{path: my-style.safetensors}]`."""
     revision: str | None = None

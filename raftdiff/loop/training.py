@@ -333,7 +333,7 @@ class Trainer:
                     reward=self._reward,
                 )
                 loss_B, metrics = self.algorithm.loss(self.policy, batch)
-                self.scaler.scale(loss_B[:num_real_rows].sum() / len(rows)).backward()
+                self.policy.backward(self.scaler.scale(loss_B[:num_real_rows].sum() / len(rows)))
                 for name, value_B in {"loss": loss_B, **metrics}.items():
                     partial_sums.append((name, value_B.detach()[:num_real_rows].sum().float()))
         except RuntimeError as error:

@@ -139,7 +139,8 @@ def _write_lora_folder(config: RunConfig, lora: Path, target: Path, dtype: Dtype
 
 def _load_policy(config: RunConfig, lora: Path) -> PipelinePolicy:
     adapter = config.adapter.model_copy(update={"init_from": str(lora), "rank": None, "targets": None})
-    model = config.model.model_copy(update={"attention": "sdpa"})  # this machine may not have the run's kernels
+    # This machine may have neither the run's kernels nor its training adapter.
+    model = config.model.model_copy(update={"attention": "sdpa", "training_adapter": None})
     pipeline = load_model(model, get_default_device())
     return build_policy(config.model_copy(update={"adapter": adapter, "model": model}), pipeline)
 

@@ -17,7 +17,7 @@ import transformers
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
-from raftdiff.pipelines.pipeline_utils import get_model_index_entries
+from raftdiff.pipelines.pipeline_utils import get_model_index_entries, read_model_index
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
 MIN_COMPILED_FP8_CAPABILITY = (8, 9)  # the lowest compute capability at which Triton kernels can read fp8
@@ -94,7 +94,7 @@ def build_pipeline_quantization(model: ModelConfig, path: str, device: str) -> A
     """
     if model.quantization is None:
         return None
-    model_index = diffusers.DiffusionPipeline.load_config(path, revision=model.revision)
+    model_index = read_model_index(path, model.revision)
     denoisers = [name for name in ("unet", "transformer") if name in model_index]
     encoders = []
     for name, (_, class_name) in get_model_index_entries(model_index, "text_encoder").items():

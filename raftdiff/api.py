@@ -98,8 +98,9 @@ def align(
     if resume and overwrite:
         raise ConfigError("align(): resume=True continues a run and overwrite=True deletes it: set only one of them")
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments
+    from raftdiff.runtime import _compat
 
-    model_path = str(getattr(pipeline, "name_or_path", None) or type(pipeline).__name__)
+    model_path = str(_compat.get_name_or_path(pipeline) or type(pipeline).__name__)
     if tokenizer is not None:
         from raftdiff.pipelines.language.model import LanguageModel
 

@@ -71,6 +71,8 @@ class Family:
     """Arguments of every call, unless `model.call_kwargs` overrides them. Detected: `AUTO_ADJUST_ARGUMENTS` are off."""
     is_video: bool = False
     """Whether the pipeline generates videos. Its VAE does not show this: some image models use a video VAE."""
+    is_flow_map: bool = False
+    """Whether the denoiser also takes the timestep at which a step ends, and predicts the mean velocity up to it."""
     vae_alias: str | None = None
     """The name of the autoencoder, if the pipeline does not call it `vae`."""
     needs_denormalizing: bool = False
@@ -99,6 +101,10 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "HeliosPyramidPipeline": {"is_image_optional": True},
     "QwenImage21Pipeline": {"is_image_optional": True},
     "ZImageOmniPipeline": {"is_image_optional": True},
+    # Modular pipelines
+    "StableDiffusionXLModularPipeline": {"kohya_format": "sdxl", "upcasts_vae": True},
+    "FluxModularPipeline": {"kohya_format": "flux"},
+    "ZImageModularPipeline": {"kohya_format": "z-image"},
     # Models without a text encoder
     "DiTPipeline": {"conditioning": "class"},
     "DDIMPipeline": {"conditioning": "none"},
@@ -132,9 +138,11 @@ def _detect_family(pipeline: Any, pipeline_class: type) -> Family:
     parameters = inspect.signature(pipeline_class.__call__).parameters
     has_movq = hasattr(pipeline, "movq")  # Kandinsky
     is_pixel_space = getattr(pipeline, "vae", None) is None  # DDPM
+    transformer_config = getattr(getattr(pipeline, "transformer", None), "config", None)
     return Family(
         call_kwargs={name: False for name in AUTO_ADJUST_ARGUMENTS if name in parameters},
         is_video=hasattr(pipeline, "video_processor"),  # Wan, CogVideoX, HunyuanVideo, LTX-Video, Mochi and others
+        is_flow_map=getattr(transformer_config, "flow_map", False),  # the distilled FLUX.3
         vae_alias="movq" if has_movq else None,
         needs_denormalizing=has_movq or is_pixel_space,
         upcasts_vae=hasattr(pipeline, "upcast_vae"),  # SDXL, Kolors, AuraFlow

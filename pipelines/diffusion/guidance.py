@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from diffusers import DiffusionPipeline
+from diffusers import DiffusionPipeline, ModularPipeline
 from diffusers.guiders import BaseGuidance, ClassifierFreeGuidance
 
 from raftdiff.core.errors import ConfigError
@@ -25,7 +26,7 @@ class GuidanceArgument:
     * Flux and Qwen-Image take `true_cfg_scale` and a negative prompt. Their `guidance_scale` is an input of a
       guidance-distilled model, and keeps its default.
     * Z-Image and Krea 2 compute c + s (c - u), so s = 0 is no guidance.
-    * HunyuanImage has no argument, but a guider component.
+    * HunyuanImage and modular pipelines have no argument, but a guider component.
     * Flux 2, LCM and others take guidance only as a model input, or not at all. Then 1 is the only valid scale.
 
     Args:
@@ -40,23 +41,28 @@ class GuidanceArgument:
 
         self.name = next((name for name in ("true_cfg_scale", "guidance_scale") if name in parameters), None)
         """The name of the argument, or None if the pipeline has none."""
+        self._is_modular = isinstance(pipeline, ModularPipeline)
+        if self._is_modular:  # a `guidance_scale` of its blocks is an input of the model
+            self.name = None
         self.exists = bool(self._guiders) or self.name == "true_cfg_scale"
         """Whether the pipeline supports classifier-free guidance."""
         if self.name == "guidance_scale":
             config = getattr(getattr(pipeline, "transformer", None), "config", {})
             is_guidance_distilled = config.get("guidance_embeds")  # Flux Fill, Flux 2
             self.exists = _probe_guidance(pipeline, 2.0, default=not is_guidance_distilled)
+        elif getattr(getattr(pipeline, "unet", None), "config", {}).get("time_cond_proj_dim"):
+            self.exists = False  # the blocks of SDXL disable the guider of an LCM
 
         self._off_value = 1.0  # the value of the argument that means no guidance
         if self.exists and self.name and _probe_guidance(pipeline, 1.0, default=False):
             self._off_value = 0.0
 
-        self.is_linear = all(type(guider) is ClassifierFreeGuidance for guider in self._guiders.values())
+        self.is_linear = all(_is_linear(guider) for guider in self._guiders.values())
         """False if a guider component rules out that guidance is u + g (c - u) in all steps."""
         self.default = 1.0
         """The pipeline's default scale, as g."""
         if self.exists:
-            guider_scales = [guider.guidance_scale for guider in self._guiders.values()]
+            guider_scales = [_get_scale(guider) for guider in self._guiders.values()]
             default = parameters[self.name].default if self.name else guider_scales[0]
             self.default = default + 1.0 - self._off_value
 
@@ -94,7 +100,7 @@ class GuidanceArgument:
         arguments: Kwargs = {}
         if self.name:
             arguments[self.name] = scale - 1.0 + self._off_value
-        if self.name != "guidance_scale" and scale > 1:
+        if self.name != "guidance_scale" and scale > 1 and not self._is_modular:
             arguments["negative_prompt"] = ""
         return arguments
 
@@ -107,8 +113,42 @@ class GuidanceArgument:
         """
         with ExitStack() as stack:
             for name, guider in self._guiders.items():
-                stack.enter_context(patch_attribute(self._pipeline, name, guider.new(guidance_scale=scale)))
+                stack.enter_context(patch_attribute(self._pipeline, name, copy_guider(guider, scale)))
             yield
+
+
+def copy_guider(guider: BaseGuidance, scale: float) -> BaseGuidance:
+    """Copy a guider with another scale. `guider.new` would log a warning each time, and keep a disabled one disabled.
+
+    Args:
+        guider: the original, which is not changed.
+        scale: the scale g; 1 or less for no guidance.
+
+    Returns:
+        A guider that has not taken a step.
+    """
+    guider = copy.copy(guider)
+    guider.guidance_scale = max(scale, 1.0) - _get_scale_offset(guider)
+    guider.set_state(step=None, num_inference_steps=None, timestep=None)
+    if scale > 1:
+        guider.enable()
+    return guider
+
+
+def _get_scale(guider: BaseGuidance) -> float:
+    """Return the scale of a guider as g."""
+    if not guider.get_state()["enabled"]:
+        return 1.0
+    return guider.guidance_scale + _get_scale_offset(guider)
+
+
+def _get_scale_offset(guider: BaseGuidance) -> float:
+    """Return 1 for a guider that computes c + s (c - u), and 0 for u + g (c - u)."""
+    return 1.0 if guider.config.get("use_original_formulation") else 0.0
+
+
+def _is_linear(guider: BaseGuidance) -> bool:
+    return type(guider) is ClassifierFreeGuidance and guider.config.start == 0 and guider.config.stop == 1
 
 
 def _probe_guidance(pipeline: DiffusionPipeline, scale: float, *, default: bool) -> bool:

@@ -28,12 +28,14 @@ from typing import Any, NamedTuple
 
 import torch
 from diffusers import DiffusionPipeline, SchedulerMixin
+from diffusers.modular_pipelines import BlockState
 
 from raftdiff.config.schema import TrajectorySampler
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import NoiseLevel, Prompt, Sample, Trajectory
 from raftdiff.functional.losses import mean_square
 
+from .modular import ModularWrapper
 from .patches import StopPipeline, patch_attribute
 from .schedule import NoiseSchedule, append_dims, gaussian_log_prob, scale_model_input
 
@@ -181,6 +183,22 @@ def use_scheduler(pipeline: DiffusionPipeline, scheduler: SchedulerMixin) -> Ite
             yield
     finally:
         pipeline.scheduler = original
+
+
+def use_next_timesteps(pipeline: ModularWrapper, next_B: torch.Tensor) -> AbstractContextManager[None]:
+    """Return a context manager in which the step of a `SingleStepScheduler` ends at given timesteps instead of 0.
+
+    Args:
+        pipeline: the pipeline of a flow map, whose blocks look up the timestep after the current one.
+        next_B: that timestep for each row, [B].
+    """
+    original = pipeline.run_loop_step
+
+    def run_loop_step(state: BlockState, index: int, timestep: torch.Tensor) -> BlockState:
+        with patch_attribute(state, "timesteps", [timestep, next_B]):
+            return original(state, index, timestep)
+
+    return patch_attribute(pipeline, "run_loop_step", run_loop_step)
 
 
 @contextmanager
@@ -535,6 +553,7 @@ class PartialDenoiser:
         self._schedule = schedule
         self._states = states
         self._end_step = end_step
+        self._num_steps = num_steps
         self._finishes = end_step == num_steps
         # Fractions rather than indices, because some schedulers have several timesteps for each step.
         self._start_fraction = states[0].steps / num_steps
@@ -556,7 +575,9 @@ class PartialDenoiser:
         """Make the pipeline run only the range of steps inside the context."""
         set_timesteps = _with_signature(self._original_set_timesteps, self._set_timesteps)
         step = _with_signature(self._original_step, self._step)
+        is_modular = isinstance(self._pipeline, ModularWrapper)
         with (
+            patch_attribute(self._pipeline, "run_loop_step", self._run_loop_step) if is_modular else nullcontext(),
             patch_attribute(self._scheduler, "set_timesteps", set_timesteps),
             _patch_get_timesteps(self._pipeline, self._get_timesteps),
             patch_attribute(self._scheduler, "step", step),
@@ -606,6 +627,15 @@ class PartialDenoiser:
         timesteps = self._slice_timesteps(timesteps)
         self._remaining_calls = len(timesteps)
         return timesteps, num_steps
+
+    def _run_loop_step(self, state: BlockState, index: int, timestep: torch.Tensor) -> BlockState:
+        """Show modular blocks the position of a step in the whole schedule, which guiders and flow maps depend on."""
+        index += round(self._start_fraction * len(self._all_timesteps))
+        with (
+            patch_attribute(state, "timesteps", self._all_timesteps),
+            patch_attribute(state, "num_inference_steps", self._num_steps),
+        ):
+            return ModularWrapper.run_loop_step(self._pipeline, state, index, timestep)
 
     def _slice_timesteps(self, timesteps: torch.Tensor) -> torch.Tensor:
         start = round(self._start_fraction * len(timesteps))

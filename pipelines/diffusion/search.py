@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from diffusers import DiffusionPipeline
+from diffusers import DiffusionPipeline, ImagePipelineOutput, ModularPipeline
+from diffusers.modular_pipelines import PipelineState
 from diffusers.utils import BaseOutput
 from PIL import Image
 
@@ -44,6 +45,8 @@ class BestOfNPipeline:
         output = best("a red circle", num_inference_steps=25, generator=torch.Generator().manual_seed(0))
         output.images[0], output.rewards[0]
 
+    For a modular pipeline it returns a state with `images` and `rewards`, or those of them that `output` names.
+
     `raftdiff.best_of` builds one from reward names and functions.
 
     Args:
@@ -71,7 +74,7 @@ class BestOfNPipeline:
         # Bypass `__setattr__`, which forwards new attributes to the pipeline.
         vars(self).update(pipeline=pipeline, reward=reward, n=n, batch_size=batch_size)
 
-    def __call__(self, *args: object, **kwargs: object) -> BaseOutput | tuple[object, ...]:
+    def __call__(self, *args: object, **kwargs: object) -> Any:
         """Generate images, each of which is the best of n candidates.
 
         Args:
@@ -87,7 +90,29 @@ class BestOfNPipeline:
         parameter_names = inspect.signature(self.pipeline.__call__).parameters
         arguments: Kwargs = dict(zip(parameter_names, args, strict=False)) | kwargs
         _check_arguments(arguments)
+        if isinstance(self.pipeline, ModularPipeline):
+            return self._call_modular(arguments)
         return_dict = arguments.pop("return_dict", True)
+        output = self._generate_best(arguments)
+        if return_dict:
+            return output
+        return tuple(getattr(output, field.name) for field in fields(output))
+
+    def _call_modular(self, arguments: Kwargs) -> Any:
+        """Generate the best images, and return them as a modular pipeline does."""
+        requested = arguments.pop("output", None)
+        names = [requested] if isinstance(requested, str) else requested or []
+        if not set(names) <= {"images", "rewards"}:
+            raise ConfigError(f"best-of-n cannot return output={requested!r}: ask for 'images' or 'rewards'")
+        has_several_prompts = not isinstance(arguments["prompt"], str) and len(arguments["prompt"]) > 1
+        if has_several_prompts and self.batch_size > 1:  # SDXL would pair them with each other's pooled embeddings
+            raise ConfigError("with a batch_size above 1, best-of-n of a modular pipeline takes one prompt per call")
+        output = self._generate_best(arguments)
+        state = PipelineState({"images": output.images, "rewards": output.rewards})
+        return state if requested is None else state.get(requested)
+
+    def _generate_best(self, arguments: Kwargs) -> BaseOutput:
+        """Generate and score all candidates, and return the best ones with their `rewards`."""
         images_per_prompt = arguments.pop("num_images_per_prompt", None) or 1
         prompts = [arguments["prompt"]] if isinstance(arguments["prompt"], str) else arguments["prompt"]
 
@@ -104,9 +129,7 @@ class BestOfNPipeline:
         num_unscored = sum(math.isnan(reward) for reward in output.rewards)
         if num_unscored:
             logger.warning("%d of %d images have no reward; they are the first candidates", num_unscored, len(groups))
-        if return_dict:
-            return output
-        return tuple(getattr(output, field.name) for field in fields(output))
+        return output
 
     def to(self, *args: object, **kwargs: object) -> BestOfNPipeline:
         """Move or cast the pipeline, and return this wrapper. See `DiffusionPipeline.to`."""
@@ -122,10 +145,17 @@ class BestOfNPipeline:
             count = min(self.batch_size, self.n - len(groups[0]))
             if images_per_prompt * self.batch_size > 1:  # not every pipeline has this argument
                 arguments = arguments | {"num_images_per_prompt": images_per_prompt * count}
-            output = self.pipeline(**arguments)
+            output = self._call_pipeline(arguments)
             for index, group in enumerate(groups):
                 group += [Candidate(output, index * count + offset) for offset in range(count)]
         return groups
+
+    def _call_pipeline(self, arguments: Kwargs) -> BaseOutput:
+        # Z-Image writes its chat template into the lists of prompts that it is given.
+        arguments = {name: list(value) if isinstance(value, list) else value for name, value in arguments.items()}
+        if isinstance(self.pipeline, ModularPipeline):
+            return ImagePipelineOutput(images=self.pipeline(**arguments, output="images"))
+        return self.pipeline(**arguments)
 
     def _score(self, samples: Sequence[Sample]) -> np.ndarray:
         """Return the rewards, [N], with NaN for invalid samples and for rewards that are not finite."""

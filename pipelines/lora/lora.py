@@ -316,11 +316,19 @@ class Lora(Adapter):
             return skipped_layers
         if supports_diffusers_lora(self.pipeline, self.denoiser):
             state = {add_clip_prefix(name): tensor for name, tensor in state.items()}
-            kwargs: Kwargs = {}
-            for component, weights in group_by_component(_cast_state(state, dtype)).items():
-                kwargs[f"{component}_lora_layers"] = weights
-                kwargs[f"{component}_lora_adapter_metadata"] = _build_saved_config(self.configs[component]).to_dict()
-            self.pipeline.save_lora_weights(path, **kwargs)
+            adapter_metadata: Kwargs = {}
+            for component in group_by_component(state):
+                saved_config = _build_saved_config(self.configs[component]).to_dict()
+                adapter_metadata |= {f"{component}.{key}": value for key, value in saved_config.items()}
+            self.pipeline.write_lora_layers(  # Anima has no `save_lora_weights`
+                _cast_state(state, dtype),
+                path,
+                is_main_process=True,
+                weight_name=None,
+                save_function=None,
+                safe_serialization=True,
+                lora_adapter_metadata=adapter_metadata,
+            )
             for file in list_weight_files(path):  # add our entries to the header
                 write_safetensors(file, load_file(file), read_header(file) | header)
         else:

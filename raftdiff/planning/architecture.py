@@ -10,11 +10,11 @@ import diffusers
 import torch
 import transformers
 import yaml
-from huggingface_hub import try_to_load_from_cache
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.pipelines.diffusion.loading import build_empty_components, resolve_config_path
+from raftdiff.runtime.downloads import find_cached_model_index
 
 KNOWN_ARCHITECTURES = yaml.safe_load(Path(__file__).with_name("architectures.yaml").read_text(encoding="utf-8"))
 DEFAULT_RESOLUTION = 1024  # pixels, for models whose configuration has no size
@@ -42,7 +42,7 @@ def build_meta_components(model: ModelConfig) -> dict[str, torch.nn.Module] | No
         source = resolve_config_path(model)
         canonical_id = KNOWN_ARCHITECTURES["aliases"].get(source, source)
         architecture = KNOWN_ARCHITECTURES.get(canonical_id)
-        if architecture and not try_to_load_from_cache(source, "model_index.json", revision=model.revision):
+        if architecture and not find_cached_model_index(source, model.revision):
             with torch.device("meta"):
                 return {name: build_component(**values) for name, values in architecture.items()}
         components = build_empty_components(model)

@@ -15,7 +15,6 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
-from huggingface_hub import try_to_load_from_cache
 from pydantic import TypeAdapter
 
 from raftdiff.assembly.checks import check_rewards
@@ -24,6 +23,7 @@ from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import MODELS, REWARDS
 from raftdiff.core.reward import Reward
+from raftdiff.runtime.downloads import find_cached_model_index
 from raftdiff.runtime.xformers_setup import check_xformers_import
 from raftdiff.storage.files import get_cache_path, write_file
 
@@ -104,11 +104,11 @@ def _read_model_files(model: ModelConfig) -> dict[str, bytes]:
         source = resolve_config_path(model)
     folder = Path(source)
     if not folder.is_dir():
-        model_index = try_to_load_from_cache(source, "model_index.json", revision=model.revision)
-        if not isinstance(model_index, str):
+        model_index = find_cached_model_index(source, model.revision)
+        if model_index is None:
             return {}
-        folder = Path(model_index).parent
-    files = [folder / "model_index.json", *sorted(folder.glob("*/config.json"))]
+        folder = model_index.parent
+    files = [*sorted(folder.glob("*model_index.json")), *sorted(folder.glob("*/config.json"))]
     return {str(file): file.read_bytes() for file in files}
 
 

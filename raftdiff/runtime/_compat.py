@@ -130,6 +130,11 @@ def get_execution_device(pipeline: DiffusionPipeline) -> torch.device:
     return getattr(pipeline, EXECUTION_DEVICE_PROPERTY)
 
 
+def get_name_or_path(pipeline: object) -> str | None:
+    """Return the folder or hub id that a pipeline or model was loaded from. Modular pipelines keep it private."""
+    return getattr(pipeline, "name_or_path", None) or getattr(pipeline, "_pretrained_model_name_or_path", None)
+
+
 def has_offload_hooks(pipeline: DiffusionPipeline) -> bool:
     """Return True if `enable_model_cpu_offload` is in effect for a pipeline."""
     return bool(getattr(pipeline, "_all_hooks", None))

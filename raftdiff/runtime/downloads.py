@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+from pathlib import Path
 
 from raftdiff.core.errors import DISK_FULL_ERRNOS, WeightsError
 
 from . import _compat
 
 logger = logging.getLogger(__name__)
+
+MODEL_INDEX_NAMES = ("model_index.json", "modular_model_index.json")
 
 # Keyed by class name, because versions of huggingface_hub take httpx from different packages. The first match wins.
 FAILURE_MESSAGES = {
@@ -20,6 +23,25 @@ FAILURE_MESSAGES = {
     "TransportError": "cannot be downloaded, the connection to the Hub failed: check the network and run the command "
     "again",
 }
+
+
+def find_cached_model_index(repo_id: str, revision: str | None) -> Path | None:
+    """Find the index of a standard or modular pipeline in the Hub's cache, without contacting the Hub.
+
+    Args:
+        repo_id: the Hub id of the pipeline.
+        revision: its branch, tag or commit.
+
+    Returns:
+        The file, or None if it has not been downloaded.
+    """
+    from huggingface_hub import try_to_load_from_cache
+
+    for name in MODEL_INDEX_NAMES:
+        path = try_to_load_from_cache(repo_id, name, revision=revision)
+        if isinstance(path, str):
+            return Path(path)
+    return None
 
 
 def check_download(error: BaseException, name: str, advice: str = "") -> None:

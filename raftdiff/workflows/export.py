@@ -185,7 +185,7 @@ def export_merged(run: RunLike, *, dtype: Dtype = "fp32", output: str | Path | N
     with publish_folder(target, meta=read_meta(lora)) as staging:
         if config.model.modality == "image":
             configure_scheduler(pipeline, config.model, config.sampling.num_inference_steps)
-            _save_diffusion_pipeline(pipeline, staging)
+            _save_diffusion_pipeline(pipeline, staging, target)
         else:
             pipeline.save_pretrained(staging)
         saved_model = ModelConfig(modality=config.model.modality, path=str(staging), dtype=dtype)
@@ -195,11 +195,16 @@ def export_merged(run: RunLike, *, dtype: Dtype = "fp32", output: str | Path | N
     return target
 
 
-def _save_diffusion_pipeline(pipeline: Any, folder: Path) -> None:
+def _save_diffusion_pipeline(pipeline: Any, folder: Path, destination: Path) -> None:
     """Save a diffusers pipeline so that ComfyUI can read its components too."""
+    from diffusers import ModularPipeline
     from transformers import CLIPTextModel
 
-    pipeline.save_pretrained(folder, max_shard_size=MAX_SHARD_SIZE)
+    from raftdiff.pipelines.diffusion.modular_loading import complete_saved_index
+
+    pipeline.save_pretrained(str(folder), max_shard_size=MAX_SHARD_SIZE)
+    if isinstance(pipeline, ModularPipeline):
+        complete_saved_index(pipeline, folder, destination)
     for name, component in pipeline.components.items():
         if isinstance(component, CLIPTextModel):
             # transformers 5 writes the prefix of published checkpoints only if it has loaded the model with it.

@@ -42,6 +42,7 @@ from support.families import (
     GUIDED_BY_ANOTHER_FORMULA,
     GUIDED_BY_TRUE_CFG,
     GUIDED_FROM_ZERO,
+    MODULAR,
     ONE_TIMESTEP_AT_A_TIME,
     OTHER_STEPS,
     SEEDS,
@@ -62,6 +63,8 @@ from support.rounding import assert_different, assert_same, estimate_tolerance, 
 from support.tiny_runs import make_tiny_config, redness
 
 UNUSED_LAYERS = {
+    "flux3-klein": ("mode_blocks.image_cond",),  # for input images
+    "flux3-klein-distilled": ("mode_blocks.image_cond",),
     "sd3": ("transformer_blocks.0.attn.add_q_proj",),
     "sd3-img2img": ("transformer_blocks.0.attn.add_q_proj",),
     "sd35": ("transformer_blocks.1.attn.add_q_proj",),
@@ -193,8 +196,8 @@ def test_guidance_defaults_to_pipeline_value(family, stock_pipeline):
     if family in GUIDED_BY_A_COMPONENT:
         assert GuidanceArgument(make_pipeline(family)).default == make_pipeline(family).guider.guidance_scale
         return
-    own = parameters["true_cfg_scale" if family in GUIDED_BY_TRUE_CFG else "guidance_scale"].default
-    own = 1.0 if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL else own
+    name = "true_cfg_scale" if family in GUIDED_BY_TRUE_CFG else "guidance_scale"
+    own = 1.0 if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL else parameters[name].default
     assert GuidanceArgument(stock_pipeline).default == (own + 1 if family in GUIDED_FROM_ZERO else own)
 
 
@@ -449,7 +452,11 @@ def test_raft_caches_prompts_and_exports_matching_lora(family, stock_pipeline, t
 
     expected = generate_reference(pipeline, family)
     pipe = make_pipeline(family)
-    if family not in ("sd-ip-adapter", "prx"):  # which diffusers and transformers cannot load again
+    if family in MODULAR:
+        stock_pipeline.save_pretrained(str(tmp_path / "base"))
+        pipe = stock_pipeline.blocks.init_pipeline(str(tmp_path / "base"))
+        pipe.load_components()
+    elif family not in ("sd-ip-adapter", "prx"):  # which diffusers and transformers cannot load again
         stock_pipeline.save_pretrained(tmp_path / "base")
         pipe = DiffusionPipeline.from_pretrained(tmp_path / "base", use_safetensors=True)
         vars(pipe).update({name: vars(stock_pipeline)[name] for name in SET_AFTERWARDS if name in vars(stock_pipeline)})

@@ -21,7 +21,7 @@ from raftdiff.functional.pruning import MIN_CALIBRATION_PROMPTS
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.storage.samples import SampleStore
-from support.families import CALLS, FAMILIES, generate_reference, make_pipeline, make_prompts
+from support.families import CALLS, FAMILIES, MODULAR, generate_reference, make_pipeline, make_prompts
 from support.families.labels import MODELS as LABEL_MODELS
 from support.families.video import VIDEO_CALL, VIDEO_FAMILIES, make_video_pipeline
 from support.gpu import (
@@ -70,8 +70,8 @@ def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> R
         row[name] = open_input_image(image)
     call = dict(CALLS[family])
     size = {"height": call.pop("height"), "width": call.pop("width")}
-    if "height" not in inspect.signature(pipeline.__call__).parameters:  # it keeps the size of its input image
-        size = {}
+    if family not in MODULAR and "height" not in inspect.signature(pipeline.__call__).parameters:
+        size = {}  # it keeps the size of its input image
     model = size | {"call_kwargs": call} | settings.pop("model", {})
     return align_briefly(pipeline, output, [row], model=model, **settings)
 

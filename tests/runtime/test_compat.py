@@ -29,6 +29,7 @@ PRIVATE_NAMES = [
     "diffusers.ModelMixin._no_split_modules",
     "diffusers.ModelMixin._repeated_blocks",
     "diffusers.ModelMixin._supports_gradient_checkpointing",
+    "diffusers.ModularPipeline.load_components._pretrained_model_name_or_path",
     "diffusers.StableDiffusionPipeline.do_classifier_free_guidance.fget._guidance_scale",
     "diffusers.hooks.HookRegistry.check_if_exists_or_initialize.__func__._diffusers_hook",
     "diffusers.hooks.group_offloading._is_group_offload_enabled",
@@ -59,7 +60,8 @@ PRIVATE_NAMES = [
 ]
 
 PUBLIC_NAMES = {
-    "_class_name",  # a key in the configuration files of diffusers
+    "_class_name",  # keys in the configuration files of diffusers
+    "_blocks_class_name",
     "_type",  # a key in the metadata of datasets
     "_controls",  # folders in the user's data
     "_masks",

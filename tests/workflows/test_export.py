@@ -149,15 +149,11 @@ def test_bf16_base_passes_check_and_records_dtype(tmp_path: Path):
 
 
 def make_faulty_saver(*, scale: float = 1.0, without: str | None = None) -> Any:
-    """A `save_lora_weights` that multiplies what it writes, or leaves a layer out."""
+    """A `write_lora_layers` that multiplies what it writes, or leaves a layer out."""
 
-    def save(path: Path, **parts: Any) -> None:
-        parts["unet_lora_layers"] = {
-            name: tensor * scale
-            for name, tensor in parts["unet_lora_layers"].items()
-            if not without or without not in name
-        }
-        StableDiffusionPipeline.save_lora_weights(path, **parts)
+    def save(state: dict[str, torch.Tensor], path: Path, **options: Any) -> None:
+        state = {name: tensor * scale for name, tensor in state.items() if not without or without not in name}
+        StableDiffusionPipeline.write_lora_layers(state, path, **options)
 
     return save
 
@@ -169,7 +165,7 @@ def make_faulty_saver(*, scale: float = 1.0, without: str | None = None) -> Any:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_mismatching_export_is_kept_and_reported(save, dtype, tmp_path: Path):
     policy = make_trained_policy("sd-eps", make_pipeline("sd-eps").to(dtype))
-    policy.pipeline.save_lora_weights = save
+    policy.pipeline.write_lora_layers = save
     assert re.search(r"\Aits .* differs|weights match|hold NaN", policy.export(tmp_path))
     assert (tmp_path / ADAPTER_FILE).is_file()
 

@@ -30,6 +30,8 @@ from .ragged import check_shapes
 UNLIMITED = 1_000_000  # tokens; transformers reports 1e30 for a tokenizer without a limit
 MIN_SIDE = 64  # pixels; some pipelines reject smaller input images
 MAX_DECODED_BYTES = 64 * 2**20  # size of the in-memory cache of decoded input images
+# `image_reference` is for the inpainting pipelines of FLUX.1 Kontext and FLUX.2.
+IMAGE_ARGUMENT_SUFFIXES = ("image", "images", "image_reference")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,8 +88,7 @@ def list_image_arguments(pipeline_class: type) -> list[str]:
         Parameter names of its `__call__`, such as `image` and `mask_image`.
     """
     parameters = inspect.signature(pipeline_class.__call__).parameters
-    # `image_reference` is for the inpainting pipelines of FLUX.1 Kontext and FLUX.2.
-    return [name for name in parameters if name.endswith(("image", "images", "image_reference"))]
+    return [name for name in parameters if name.endswith(IMAGE_ARGUMENT_SUFFIXES)]
 
 
 def list_required_images(pipeline: DiffusionPipeline) -> list[str]:
@@ -129,6 +130,25 @@ def _get_batch_key(prompt: Prompt, *, one_per_prompt: bool) -> Hashable:
     return tuple(key)
 
 
+def get_denoiser_input(args: tuple, kwargs: Kwargs) -> torch.Tensor:
+    """Return the latents of a denoiser call.
+
+    Args:
+        args: the positional arguments of the call.
+        kwargs: its keyword arguments.
+
+    Returns:
+        The latents, [B, ...]. Those of Z-Image are a list of B tensors.
+    """
+    if args:
+        return args[0]
+    if "hidden_states" in kwargs:  # diffusion transformers
+        return kwargs["hidden_states"]
+    if "x" in kwargs:  # Z-Image
+        return kwargs["x"]
+    return kwargs["sample"]  # UNets
+
+
 @contextmanager
 def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Tensor]]:
     """Context manager that stops a pipeline call at the first forward pass of the denoiser.
@@ -142,12 +162,7 @@ def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Ten
     captured: list[torch.Tensor] = []
 
     def capture(module: torch.nn.Module, args: tuple, kwargs: Kwargs) -> None:
-        if args:
-            captured.append(args[0])
-        elif "hidden_states" in kwargs:  # diffusion transformers
-            captured.append(kwargs["hidden_states"])
-        else:  # UNets
-            captured.append(kwargs["sample"])
+        captured.append(get_denoiser_input(args, kwargs))
         raise StopPipeline
 
     # Before all other hooks: that of FSDP would gather the weights, and nothing would shard them again.

@@ -154,7 +154,7 @@ def hash_encoders(pipeline: DiffusionPipeline, *, input_images: bool) -> str:
     Returns:
         16 hexadecimal digits.
     """
-    prefixes: tuple[str, ...] = ("text_enc", "tokenizer")
+    prefixes: tuple[str, ...] = ("text_", "tokenizer", "t5_tokenizer")
     if input_images:
         prefixes += ("vae", "image_enc", "feature_ex", "processor")
     components = {name: component for name, component in pipeline.components.items() if name.startswith(prefixes)}

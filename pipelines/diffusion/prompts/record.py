@@ -34,9 +34,11 @@ class PromptCache:
     Args:
         signature: the signature of the pipeline's `encode_prompt`.
         folder: where to store the encodings on disk, so that other runs and processes can use them.
+        batched: whether `encode_prompt` is faster for a batch than for its prompts one by one.
     """
 
-    def __init__(self, signature: inspect.Signature, folder: Path | None = None):
+    def __init__(self, signature: inspect.Signature, folder: Path | None = None, *, batched: bool = True):
+        self._batched = batched
         self._signature = signature
         self._last_batch_size = 1
         self._row_encoders: dict[tuple, _RowEncoder] = {}
@@ -96,14 +98,12 @@ class PromptCache:
 
         row_encoder = self._get_row_encoder(_extract_settings(arguments))
         rows = _extract_rows(arguments)
-        if device.type != "cpu":
+        if self._batched and device.type != "cpu":
             row_encoder.prefill(encode_rows, rows)
         encoded_rows = [row_encoder.encode_row(encode_rows, row, guided) for row in rows]
-        check_shapes([_get_shapes(outputs) for outputs in encoded_rows])
-
         branches_in_batch = guided and not row_encoder.has_negative_outputs
-        batch = [_collate(values, branches_in_batch=branches_in_batch) for values in zip(*encoded_rows, strict=True)]
-        outputs = move_to_device(tuple(batch), device)
+        batch = collate_rows(encoded_rows, branches_in_batch=branches_in_batch)
+        outputs = move_to_device(batch, device)
         return outputs if len(outputs) > 1 else outputs[0]
 
     def _get_row_encoder(self, settings: tuple) -> _RowEncoder:
@@ -288,13 +288,25 @@ def _get_lengths(outputs: Iterable[Any]) -> set[int]:
     return {shape[-2] for shape in _get_shapes(outputs) if len(shape) > 2}
 
 
-def _collate(values: Sequence[Any], *, branches_in_batch: bool) -> Any:
-    """Join one output of `encode_prompt` over the rows of a batch.
+def collate_rows(rows: Sequence[tuple], *, branches_in_batch: bool = False) -> tuple:
+    """Join the outputs of `encode_prompt` for single prompts.
 
     Args:
-        values: the output for each row.
+        rows: the outputs for each prompt.
         branches_in_batch: whether the batch axis of each row holds both guidance branches.
+
+    Returns:
+        The outputs for the batch.
+
+    Raises:
+        RaggedBatchError: the encodings have different lengths.
     """
+    check_shapes([_get_shapes(outputs) for outputs in rows])
+    return tuple(_collate(values, branches_in_batch=branches_in_batch) for values in zip(*rows, strict=True))
+
+
+def _collate(values: Sequence[Any], *, branches_in_batch: bool) -> Any:
+    """Join one output of `encode_prompt` over the rows of a batch."""
     first = values[0]
     if isinstance(first, list) and first:  # without guidance, a negative output is an empty list or None
         if len(first) == 1:  # one item per prompt

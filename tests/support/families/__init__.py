@@ -6,13 +6,14 @@ import inspect
 from typing import Any
 
 import torch
+from diffusers import ModularPipeline
 
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.types import Prompt, Sample, TrainingNoise
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support import tiny_models
 
-from . import chat, edits, gemma, glm, image_conditioned, parts, qwen_vl, t5, variants  # noqa: F401  # each registers its families
+from . import chat, edits, gemma, glm, image_conditioned, modular, parts, qwen_vl, t5, variants  # noqa: F401  # each registers its families
 
 FAMILIES = tiny_models.FAMILIES | parts.FAMILIES
 DEFAULT_FAMILIES = {
@@ -22,6 +23,7 @@ DEFAULT_FAMILIES = {
     "bria-fibo",
     "z-image",
     "lcm",
+    "anima",
     "pixart-sigma",
     "qwen-image-edit-plus",
 }
@@ -30,14 +32,22 @@ CALLS = {name: {"height": 16, "width": 16} for name in tiny_models.FAMILIES} | p
 GUIDED_BY_TRUE_CFG = {"qwen-image-2.1", "flux", "flux-schnell", "flux-img2img", "flux-kontext"}
 GUIDED_BY_TRUE_CFG |= {"qwen-image", "qwen-image-edit", "qwen-image-edit-plus"}
 GUIDED_FROM_ZERO = {"z-image", "krea2"}
-GUIDED_BY_A_COMPONENT = {"hunyuan-image"}
+MODULAR = {"anima", "flux3-klein", "flux3-klein-distilled"}
+GUIDED_BY_A_COMPONENT = {"hunyuan-image", "anima", "flux3-klein"}
 GUIDED_BY_ANOTHER_FORMULA = {"qwen-image", "qwen-image-edit", "qwen-image-edit-plus", "instruct-pix2pix"}
 GUIDED_BY_ANOTHER_FORMULA |= {"hunyuan-image", "kandinsky3", "nucleus-image"}
-DISTILLED = {"flux2-klein-distilled", "lcm", "sd-lcm", "sd-turbo", "sdxl-turbo"}
+DISTILLED = {"flux3-klein-distilled", "flux2-klein-distilled", "lcm", "sd-lcm", "sd-turbo", "sdxl-turbo"}
 ONE_TIMESTEP_AT_A_TIME = {"hunyuan-dit", "aura-flow", "ernie-image", "kandinsky5", "prx"}
-GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL = {"flux2", "flux2-klein-distilled", "flux-fill", "lcm", "sd-lcm"}
-ALONE = {"kandinsky3", "kandinsky5", "prx"}
-"""Their images depend on the longest prompt of a call, or they guide a single one."""
+GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL = {
+    "flux2",
+    "flux2-klein-distilled",
+    "flux3-klein-distilled",
+    "flux-fill",
+    "lcm",
+    "sd-lcm",
+}
+ALONE = {"kandinsky3", "kandinsky5", "prx", "flux3-klein", "flux3-klein-distilled"}
+"""Their images depend on the longest prompt of a call, or they take or guide a single one."""
 FROM_MINUS_ONE = {"kandinsky3"}
 """Their images begin at -1 as tensors, and at 0 in all other formats."""
 OTHER_STEPS = {"sana", "pixart-alpha", "pixart-sigma", "kolors", "lcm", "sd-lcm", "sd-turbo", "sdxl-turbo"}
@@ -79,7 +89,7 @@ def perturb_adapter(policy: DiffusionPolicy, scale: float = 0.3) -> None:
 
 def get_guidance_kwargs(family: str, scale: float) -> dict[str, Any]:
     """The arguments that set guidance in each family, as its documentation describes them."""
-    if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL | GUIDED_BY_A_COMPONENT:
+    if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL | (GUIDED_BY_A_COMPONENT - MODULAR):
         return {}
     if family in GUIDED_BY_TRUE_CFG:
         return {"true_cfg_scale": scale} | ({"negative_prompt": ""} if scale > 1 else {})
@@ -89,7 +99,8 @@ def get_guidance_kwargs(family: str, scale: float) -> dict[str, Any]:
 def generate_reference(pipeline: Any, family: str, **call: Any) -> torch.Tensor:
     """Generate an image in [0, 1] for each prompt with the pipeline alone."""
     call = CALLS[family] | get_guidance_kwargs(family, 1.0) | {"output_type": "pt", "num_inference_steps": 2} | call
-    if "height" not in inspect.signature(type(pipeline).__call__).parameters:
+    is_modular = isinstance(pipeline, ModularPipeline)
+    if not is_modular and "height" not in inspect.signature(type(pipeline).__call__).parameters:
         call = {name: value for name, value in call.items() if name not in ("height", "width")}
     if family in GUIDED_BY_A_COMPONENT:
         pipeline.guider = pipeline.guider.new(guidance_scale=1.0)
@@ -101,7 +112,8 @@ def generate_reference(pipeline: Any, family: str, **call: Any) -> torch.Tensor:
         if isinstance(call.get("negative_prompt"), str):
             given["negative_prompt"] = [call["negative_prompt"]] * len(generators)
         texts = [prompt.text for prompt in prompts[rows]]
-        images.append(pipeline(**call | given | {"prompt": texts, "generator": generators})[0])
+        arguments = call | given | {"prompt": texts, "generator": generators}
+        images.append(modular.call_modular(pipeline, **arguments) if is_modular else pipeline(**arguments)[0])
     drawn = torch.cat(images)
     if call["output_type"] == "latent":
         return drawn

@@ -54,6 +54,7 @@ nav:
   - Get started: index.md
   - Recipes:
       - SDXL with your reward: sdxl-reward.md
+      - SDXL with your example images: example-images.md
       - SDXL with your votes: sdxl-votes.md
       - Large models: large-models.md
       - GPU time, memory and cost: gpu.md

@@ -16,6 +16,7 @@ from raftdiff.core.types import Group, RoundReport, Sample, ScoredSample
 from raftdiff.functional.verdict import Verdict, compute_run_verdict
 from raftdiff.loop import stored_scores
 from raftdiff.reporting.charts import NOT_CHARTED, Chart, Curve, build_held_out_curves, draw_chart, draw_charts
+from raftdiff.reporting.result import Result
 from raftdiff.storage.metrics import is_finished, read_metrics
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
@@ -164,6 +165,11 @@ class RunFolder:
     def verdict(self) -> Verdict | None:
         """The verdict on the run, or None before the base model is evaluated."""
         return compute_run_verdict(self.config.evaluation, self.evaluated) if self.evaluated else None
+
+    @property
+    def warnings(self) -> list[str]:
+        """See `Result.warnings`."""
+        return Result.from_reports(self.config, self.evaluated).warnings if self.evaluated else []
 
     # -- samples --------------------------------------------------------------------------------------------------
 

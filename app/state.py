@@ -240,7 +240,7 @@ def _build_rewards(
             if config.reported_name in rewards:
                 continue
             try:
-                rewards[config.reported_name] = build_image_reward(config, device)
+                rewards[config.reported_name] = build_image_reward(run_config.bind_references(config), device)
             except RaftdiffError as error:
                 warnings.append(f"Cannot score with {config.reported_name}: {error}")
     return list(rewards.values())

@@ -30,6 +30,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from PIL import Image
+
 from raftdiff.api import find_unused_name
 from raftdiff.cli.main import main
 from raftdiff.config.yaml_io import parse_yaml
@@ -43,6 +45,7 @@ PARSED_ALONE = {
     r"examples/(my_reward|my_algorithm)\.py": "it takes minutes, and tests/project/test_examples.py runs its parts",
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
     r"demo (photos|bias)|examples/(translation|short_answers|principles|yes_or_no)": "`make test-hub` runs it in small",
+    r"examples/reference_images|--reward reference-similarity": "it needs the hub, and `make test-hub` covers it",
     r"--judge endpoint|runs/mine\b": "it needs a server",
     r"--model \./my-|train (style|try)\.yaml|preferences\.parquet": "it needs your own model, LoRA or votes",
     r"--prompts\.source=prompts\.txt": "it needs a few hundred prompts",
@@ -62,6 +65,10 @@ class Reader:
         self._start.mkdir()
         for folder in ("benchmarks", "examples", "tests", "tools"):
             (self._start / folder).symlink_to(root / folder)
+        for index, folder in enumerate(("my-images", "not-like-these")):  # the reader's own example images
+            (self._start / folder).mkdir()
+            for shade in range(10):
+                Image.new("RGB", (8, 8), (index, shade, 0)).save(self._start / folder / f"{shade}.png")
         makefile = (root / "Makefile").read_text(encoding="utf-8")
         self._targets = dict(re.findall(r"^([a-z-]+):.*\n\t@\$\(BIN\)/(raftdiff .+)", makefile, re.MULTILINE))
 

@@ -33,6 +33,7 @@ def align(
     prompts: PromptSource,
     reward: str | Callable | Reward | Mapping[Any, float] = "clip",
     *,
+    references: str | Path | Mapping[str, object] | None = None,
     rounds: int = 4,
     prompts_per_round: int | None = 32,
     held_out: PromptSource | None = None,
@@ -69,6 +70,8 @@ def align(
             mapping from any of these to weights: `{"aesthetic": 1.0, my_function: 2.0}`. Reports show functions by
             their names (`lambda` for a lambda); a second `my_function` is `my_function-2`. Arguments are matched by
             name, so trl's `f(prompts, completions, **kwargs)` works too (docs/rewards.md#your-own-function).
+        references: a folder of example images to resemble, or the settings of the section `references`. This adds
+            `reference-similarity` to the rewards, and holds out some examples as a judge (docs/example-images.md).
         rounds: number of rounds of sampling, scoring and training.
         prompts_per_round: maximum number of prompts in each round; None for all. Rounds go through the whole list
             before any prompt repeats.
@@ -122,6 +125,7 @@ def align(
     from_arguments = {
         "name": run_name,
         "rounds": rounds,
+        "references": references,
         "prompts": {"source": prompt_source, "per_round": prompts_per_round},
         "rewards": [{"name": name, "weight": weight} for name, weight in zip(trained_names, weights, strict=True)],
         "evaluation": evaluation | settings.pop("evaluation", {}),

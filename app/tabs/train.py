@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
+from pathlib import Path
 
 import gradio as gr
 
 from raftdiff.app.device import DeviceQueue, SessionRequests
 from raftdiff.app.runs import get_by_name
 from raftdiff.app.training.estimate import LiveEstimator, estimate_run
+from raftdiff.app.training.examples import ExampleUploads
 from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.config.schema import RunConfig
@@ -27,6 +29,8 @@ MAX_LIVE_SAMPLES_PER_PROMPT = 1_024
 HINT = "Runs continue in the background if you close this page or stop the app."
 # The length is limited because the size of a request is (`MAX_REQUEST_BYTES`).
 PROMPT_BOX_OPTIONS: EventOptions = {"lines": 3, "max_lines": 6, "max_length": 200_000}
+EXAMPLES_HINT = "Drop 10 to 200 images, without captions. Similarity to them is added to the rewards below."
+IMAGE_BOX_OPTIONS: EventOptions = {"file_count": "multiple", "file_types": ["image"], "height": 180, "min_width": 220}
 # Reads a file in the browser, so that it need not be uploaded.
 READ_FILE_JS = """(typed) => new Promise((resolve) => {
   const input = Object.assign(document.createElement("input"), {type: "file", accept: ".txt,text/plain"});
@@ -43,13 +47,15 @@ class TrainTab:
         templates: the configurations that a run can start from.
         queue: the training queue.
         device_queue: the app's device, which a benchmark holds while it runs.
+        folder: a temporary folder.
     """
 
-    def __init__(self, templates: ConfigTemplates, queue: TrainingQueue, device_queue: DeviceQueue):
+    def __init__(self, templates: ConfigTemplates, queue: TrainingQueue, device_queue: DeviceQueue, folder: Path):
         self.templates = templates
         self.queue = queue
         self.device_queue = device_queue
         self.live_estimator = LiveEstimator()
+        self.uploads = ExampleUploads(folder, templates.runs.folder)
 
     # -- layout ---------------------------------------------------------------------------------------------------
 
@@ -69,7 +75,7 @@ class TrainTab:
         self.last_signature = gr.State(None)
         timer = gr.Timer(REFRESH_INTERVAL_S, active=False)
         self.requests = SessionRequests(page)
-        filled_components = [*self.form[1:], *self.reward_rows]
+        filled_components = [*self.fields, *self.reward_rows]
         page.load(self._fill_form, self.template, filled_components, **PRIVATE_EVENT)
         choose_template = self.template.input(self._fill_form, self.template, filled_components, **PRIVATE_EVENT)
         # Selecting a reward reveals the row for the next one.
@@ -78,7 +84,9 @@ class TrainTab:
         read_file = self.read_file.click(None, self.prompts, self.prompts, js=READ_FILE_JS)
         read_file.then(None, None, None, js="() => document.querySelector('#rd-train-prompts textarea').focus()")
         # Only the user's edits trigger this, so that opening the app does not start the worker.
-        edits = [component.input for component in self.form[1:]]
+        edits = [component.input for component in self.fields]
+        for box in (self.liked, self.disliked):
+            edits += [box.upload, box.delete, box.clear]
         gr.on(edits, self._update_estimate, self.form, self.plan, trigger_mode="always_last", **PRIVATE_EVENT)
         for event in (choose_template, read_file):
             event.then(self._update_estimate, self.form, self.plan, trigger_mode="always_last", **PRIVATE_EVENT)
@@ -112,6 +120,11 @@ class TrainTab:
             self.algorithm = gr.Dropdown(ALGORITHMS.names(), label="Algorithm", min_width=120)
         self.prompts = gr.Textbox(label="Prompts, one per line", elem_id="rd-train-prompts", **PROMPT_BOX_OPTIONS)
         self.read_file = gr.Button("Load prompts from a text file", size="sm", elem_id="rd-read-file")
+        with gr.Accordion("Example images", open=False, elem_id="rd-examples"):
+            create_html(pages.render_status(EXAMPLES_HINT), id="rd-examples-hint")
+            with gr.Row():
+                self.liked = gr.File(label="More like these", elem_id="rd-liked", **IMAGE_BOX_OPTIONS)
+                self.disliked = gr.File(label="Less like these (optional)", elem_id="rd-disliked", **IMAGE_BOX_OPTIONS)
         self.reward_rows = []
         self.rewards = []
         self.weights = []
@@ -140,8 +153,7 @@ class TrainTab:
         with gr.Row():
             self.start_button = gr.Button("Start", variant="primary", elem_id="rd-begin", min_width=120)
             self.estimate = gr.Button("Estimate on this machine", elem_id="rd-estimate", min_width=100)
-        self.form: list[gr.Dropdown | gr.Textbox | gr.Number] = [
-            self.template,
+        self.fields: list[gr.Dropdown | gr.Textbox | gr.Number] = [  # those that a template fills in
             self.name,
             self.model,
             self.algorithm,
@@ -151,6 +163,7 @@ class TrainTab:
             *self.rewards,
             *self.weights,
         ]
+        self.form = [self.template, *self.fields, self.liked, self.disliked]
 
     # -- the form -------------------------------------------------------------------------------------------------
 
@@ -179,7 +192,7 @@ class TrainTab:
             updates[row] = gr.Row(visible=index <= len(config.rewards))  # including one empty row
         return updates
 
-    def _read_form(self, values: Sequence[Value]) -> RunConfig:
+    def _read_form(self, values: Sequence[Value], *, keep_uploads: bool = False) -> RunConfig:
         """Build the run's configuration from the values of the components in `self.form`."""
         form = dict(zip(self.form, values, strict=True))
         rewards = []
@@ -198,6 +211,7 @@ class TrainTab:
             held_out=form[self.held_out],
             rewards=rewards,
             settings=settings,
+            references=self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], keep=keep_uploads),
         )
 
     def _update_estimate(self, *values: Value) -> str:
@@ -223,7 +237,7 @@ class TrainTab:
     # -- runs -----------------------------------------------------------------------------------------------------
 
     def _start(self, *values: Value) -> Updates:
-        config = self._read_form(values)
+        config = self._read_form(values, keep_uploads=True)
         self.queue.add(config)
         return {
             self.status: pages.render_status(f"Queued {config.name}. It starts as soon as a device is free.", "done"),

@@ -1,7 +1,7 @@
 """Build a run configuration from a template and the values of the Train form.
 
-The browser only selects from names that the server lists, and sends numbers and prompts. It cannot supply paths, reward
-options or code.
+The browser only selects from names that the server lists, and sends numbers, prompts and example images. It cannot
+supply paths, reward options or code.
 """
 
 from __future__ import annotations
@@ -101,6 +101,7 @@ def apply_form(
     held_out: str,
     rewards: Sequence[tuple[str, float]],
     settings: Mapping[str, float | None],
+    references: Mapping[str, str | None] | None = None,
 ) -> RunConfig:
     """Apply the form to its template, and validate the result without loading weights.
 
@@ -114,6 +115,7 @@ def apply_form(
         held_out: the evaluation prompts, in the same format. If empty, `evaluation.hold_out` applies.
         rewards: keys of `templates.rewards()`, with their weights.
         settings: a value for each key of `FORM_FIELDS`.
+        references: the result of `ExampleUploads.make_folders`. If empty, the template's example images are kept.
 
     Returns:
         The configuration of the new run.
@@ -138,6 +140,9 @@ def apply_form(
         "evaluation.prompts": _parse_prompts(held_out, config.evaluation.prompts) or None,
         "evaluation.held_out_rewards": held_out_rewards,
     }
+    if references:
+        inherited = config.references.model_dump() if config.references else {}
+        overrides["references"] = inherited | dict(references)
     if model != config.model.path:
         overrides["model"] = get_by_name("model", model, templates.models())
     if algorithm != config.algorithm.name:

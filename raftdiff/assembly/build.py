@@ -16,6 +16,7 @@ from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt
+from raftdiff.data.references import describe_references, load_references
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.distributed import detect_lost_peers
@@ -115,6 +116,8 @@ def build(
         from raftdiff.pipelines.diffusion.training_adapter import check_training_adapter
 
         check_training_adapter(config.model)
+    if config.references:
+        display.log(describe_references(load_references(config.references)))
     writer = _build_prompt_writer(config, prompts, held_out, device)
 
     # The policy and the teacher.
@@ -141,7 +144,9 @@ def build(
     # The rewards and the diversity metric.
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
-    make_reward = partial(build_reward, device=str(device), reward_objects=reward_objects, allow_code=allow_code)
+    make_reward = partial(
+        build_reward, run_config=config, device=str(device), reward_objects=reward_objects, allow_code=allow_code
+    )
     trained_rewards = [make_reward(reward) for reward in config.rewards]
     # open_clip moves a model to the GPU in fp32 and casts it there, so the other rewards make room meanwhile.
     while_loading = OffloadManager(device)

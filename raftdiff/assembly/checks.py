@@ -6,13 +6,14 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import NamedTuple
 
-from raftdiff.config.loading import find_url_with_password
-from raftdiff.config.schema import NO_REWARD_MESSAGE, WEIGHT_SETTINGS, RunConfig
+from raftdiff.config.loading import find_url_with_password, validate_settings
+from raftdiff.config.schema import NO_REWARD_MESSAGE, REFERENCE_REWARD, WEIGHT_SETTINGS, ReferencesConfig, RunConfig
 from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
 from raftdiff.core.registry import ALGORITHMS, POLICIES, validate_options
 from raftdiff.core.reward import DifferentiableReward, Reward
+from raftdiff.data.references import load_references
 
 from .rewards import resolve_reward_class
 
@@ -47,7 +48,7 @@ def check_rewards(
         if reward.name in reward_objects:
             reward_class = type(reward_objects[reward.name])
         else:
-            reward_class, _ = resolve_reward_class(reward, allow_code=allow_code)
+            reward_class, _ = resolve_reward_class(config.bind_references(reward), allow_code=allow_code)
         is_trained = reward in config.rewards and reward.weight != 0
         if needs_gradients and is_trained:
             if not issubclass(reward_class, DifferentiableReward):
@@ -82,6 +83,7 @@ def check_run(
 
     Raises:
         ConfigError: a setting is invalid, or incompatible with another.
+        DataError: the example images cannot be used.
     """
     if key := find_url_with_password(config.model_dump(mode="json")):
         raise ConfigError(
@@ -91,6 +93,7 @@ def check_run(
     algorithm = build_algorithm(config, allow_code=allow_code)
     name = config.algorithm.name
     uses_reward_gradients = algorithm.trains_on == "rollouts"
+    _check_references(config, reward_objects or {})
     reward_check(config, reward_objects or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
     if algorithm.supported_policies:  # loading a policy class imports diffusers
         check_policy_supported(algorithm, name, POLICIES.load(config.model.modality))
@@ -109,6 +112,22 @@ def check_run(
     if sharded and uses_reward_gradients:
         raise ConfigError(f"algorithm {name} needs the whole model in each process: launch it without FSDP")
     return algorithm
+
+
+def _check_references(config: RunConfig, reward_objects: Mapping[str, Reward]) -> None:
+    """Read the example images of all rewards, which are built only after the model is loaded."""
+    if REFERENCE_REWARD in reward_objects:
+        if config.references:
+            raise ConfigError(f"references: the {REFERENCE_REWARD} object has its own examples; pass only one of them")
+        return
+    checked = set()
+    for reward in (*config.rewards, *config.evaluation.held_out_rewards):
+        if reward.name == REFERENCE_REWARD:
+            values = config.bind_references(reward).options["references"]
+            references = validate_settings(ReferencesConfig, values, where=f"rewards: {reward.name}: references")
+            if references not in checked:
+                load_references(references)
+                checked.add(references)
 
 
 def _check_user_pipeline(config: RunConfig, pipeline: object) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 
 import torch
 
-from raftdiff.config.schema import RewardConfig
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
+from raftdiff.core.references import ReferenceReward
 from raftdiff.core.registry import REWARDS, validate_options
 from raftdiff.core.reward import Reward, WeightedReward
 
@@ -86,6 +87,7 @@ def as_reward(value: object) -> Reward:
 def build_reward(
     reward: RewardConfig,
     *,
+    run_config: RunConfig | None = None,
     device: str = "cpu",
     reward_objects: Mapping[str, Reward] | None = None,
     allow_code: bool = False,
@@ -94,6 +96,7 @@ def build_reward(
 
     Args:
         reward: the name, weight and options of the reward.
+        run_config: the run that the reward belongs to, if any, which provides its example images.
         device: the device for its models and for the images of a `DifferentiableFunction`, unless its options name
             another.
         reward_objects: existing Reward objects by name, used instead of registered ones. They are not modified.
@@ -110,7 +113,11 @@ def build_reward(
     instance = (reward_objects or {}).get(reward.name)
     if isinstance(instance, DifferentiableFunction):
         instance = instance.to(device)
+    if isinstance(instance, ReferenceReward):
+        instance = copy.copy(instance)  # a run sets its baseline
     if instance is None:
+        if run_config is not None:
+            reward = run_config.bind_references(reward)
         reward_class, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
         reward_device = get_reward_device(reward)
         instance = reward_class(**options)

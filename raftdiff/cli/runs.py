@@ -104,8 +104,8 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     console.print()
     console.print(result.verdict.message)
-    if result.overlap_warning:
-        console.print(result.overlap_warning)
+    for warning in result.warnings:
+        console.print(warning)
     work = ", ".join(f"{count:,} {unit}" for unit, count in sum_work(result.reports).items())
     console.print(f"cost    {work}")
     console.print(f"report  {result.report_path}")

@@ -258,6 +258,7 @@ IMMUTABLE_SETTINGS = (
     "model",
     "adapter",
     "prompts",
+    "references",
     "rewards",
     "combine",
     "algorithm",
@@ -288,6 +289,8 @@ MUTABLE_SETTINGS = (
     "model.compile",
     "model.revision",  # to return to a model that has changed on the Hub; resuming compares the weights
     "prompts.writer.batch_size",
+    "references.path",  # the folders may move; resuming compares the images
+    "references.disliked",
     "algorithm.options.clip",  # a run finds out only in its first round that rounding exceeds it
     *(f"algorithm.server.{name}" for name in ServerConfig.model_fields if name not in ("model", "extra")),
 )

@@ -16,7 +16,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Discriminator, Field, Tag, field_validator, model_validator
+from pydantic import BeforeValidator, Discriminator, Field, Tag, ValidationInfo, field_validator, model_validator
 from pydantic.fields import FieldInfo
 
 from raftdiff.core.errors import ConfigError, short_repr
@@ -89,8 +89,10 @@ class ShorthandConfig(BaseConfig):
     @model_validator(mode="before")
     @classmethod
     def from_text(cls, value: object) -> object:
-        """Expand a string or a list to a mapping. Other values are returned unchanged."""
+        """Expand a string, a path or a list to a mapping. Other values are returned unchanged."""
         key = next(key for key in ("path", "name", "source") if key in cls.model_fields)
+        if isinstance(value, Path):
+            value = str(value)
         return {key: value} if isinstance(value, str | list) else value
 
 
@@ -568,6 +570,32 @@ def _parse_color(name: str) -> tuple[int, ...]:
     return ImageColor.getrgb(name)
 
 
+class ReferencesConfig(ShorthandConfig):
+    """Example images that the model's images should resemble (`references`)."""
+
+    path: Annotated[PathString, Field(min_length=1)]
+    """A folder with about 10 to 200 images. They need no captions (docs/example-images.md)."""
+    disliked: PathString | None = None
+    """A folder of images that the model's images should not resemble. If absent, samples of the base model take their
+    place."""
+    eval_fraction: FractionBelowOne = 0.2
+    """Fraction of the images in `path` that are held out for evaluation."""
+
+
+REFERENCE_REWARD = "reference-similarity"
+# Another encoder than the trained reward's, which gradients can exploit. It has no contrast, because with one, any
+# change of the model would count as a gain.
+REFERENCE_JUDGE = RewardConfig(
+    name=REFERENCE_REWARD,
+    label="held-out-examples",
+    options={"model": "google/siglip-base-patch16-224", "contrast": 0},
+)
+
+
+def _needs_run_references(reward: RewardConfig) -> bool:
+    return reward.name == REFERENCE_REWARD and "references" not in reward.options
+
+
 class RunConfig(BaseConfig):
     """All settings of one run."""
 
@@ -584,7 +612,10 @@ class RunConfig(BaseConfig):
     model: ModelConfig = ModelConfig()
     adapter: AdapterConfig = AdapterConfig()
     prompts: PromptsConfig = PromptsConfig()
-    rewards: RewardConfigList = DEFAULT_REWARDS
+    references: ReferencesConfig | None = None
+    """Example images to resemble. This adds `reference-similarity` to `rewards`, and to `evaluation.held_out_rewards`
+    for the held-out examples, unless they list it already."""
+    rewards: RewardConfigList = Field(default=DEFAULT_REWARDS, validate_default=True)
     """Rewards to train on, as a weighted combination. `{from: runs/demo/preference/weights.yaml}` takes the list
     `rewards` of another file (docs/ai-feedback.md#how-to-run-it)."""
     combine: CombineMethod = "standardized"
@@ -594,7 +625,7 @@ class RunConfig(BaseConfig):
     algorithm: AlgorithmConfig = AlgorithmConfig()
     sampling: SamplingConfig = SamplingConfig()
     training: TrainingConfig = TrainingConfig()
-    evaluation: EvaluationConfig = EvaluationConfig()
+    evaluation: EvaluationConfig = Field(default=EvaluationConfig(), validate_default=True)
     data: DataConfig | None = None
     """Your own examples, mixed into each round's training set as an anchor."""
     remote_uri: str | None = None
@@ -611,6 +642,48 @@ class RunConfig(BaseConfig):
     """Where to log curves, in addition to metrics.jsonl and report.html."""
     max_failed: UnitInterval = 0.25
     """Maximum fraction of a round's samples that may fail to be scored, or contain NaN. Above it the run stops."""
+
+    @field_validator("rewards")
+    @classmethod
+    def _add_reference_reward(cls, rewards: list[RewardConfig], info: ValidationInfo) -> list[RewardConfig]:
+        if not info.data.get("references") or any(map(_needs_run_references, rewards)):
+            return rewards
+        is_toy_model = "model" in info.data and info.data["model"].path == ModelConfig().path
+        if rewards == DEFAULT_REWARDS and not is_toy_model:  # the toy model's CLIP is of no use to other models
+            rewards = []
+        return [*rewards, RewardConfig(name=REFERENCE_REWARD)]
+
+    @field_validator("evaluation")
+    @classmethod
+    def _add_reference_judge(cls, evaluation: EvaluationConfig, info: ValidationInfo) -> EvaluationConfig:
+        references = info.data.get("references")
+        judges = evaluation.held_out_rewards
+        if not references or not references.eval_fraction or any(map(_needs_run_references, judges)):
+            return evaluation
+        return evaluation.model_copy(update={"held_out_rewards": [*judges, REFERENCE_JUDGE]})
+
+    def bind_references(self, reward: RewardConfig) -> RewardConfig:
+        """Give a reward the run's example images, if it takes examples and has none of its own.
+
+        Args:
+            reward: one of `rewards` or `evaluation.held_out_rewards`.
+
+        Returns:
+            The settings to build the reward from.
+
+        Raises:
+            ConfigError: the reward needs examples, and the run has none.
+        """
+        if not _needs_run_references(reward):
+            return reward
+        if self.references is None:
+            raise ConfigError(
+                f"the reward {REFERENCE_REWARD} needs example images: give their folder with --references FOLDER, or "
+                "drop them into the app's Train tab"
+            )
+        is_held_out = reward not in self.rewards and self.references.eval_fraction > 0
+        defaults = {"references": self.references.model_dump(), "split": "held-out" if is_held_out else "train"}
+        return reward.model_copy(update={"options": defaults | reward.options})
 
     @model_validator(mode="after")
     def _check_consistency(self) -> RunConfig:
@@ -726,6 +799,8 @@ def _find_modality_conflicts(config: RunConfig) -> Iterator[str]:
     changed_keys = [key for key, has_default in find_inapplicable_settings(config).items() if not has_default]
     if changed_keys:
         yield f"{', '.join(changed_keys)}: not available for model.modality: {model.modality}; remove it"
+    if config.references and model.modality == "text":
+        yield "references: example images are for image models; remove it"
     if model.offload == "components" and model.modality == "text":
         yield "model.offload: components is for text encoders and VAEs; set it to stages"
     if config.algorithm.is_served and model.modality == "image":

@@ -356,6 +356,7 @@ REWARDS = Registry(
         "hpsv3": "raftdiff.reward_models.hpsv3:HpsV3Reward",
         "vqa-score": "raftdiff.reward_models.judges.vision:VqaScoreReward",
         "written-score": "raftdiff.reward_models.judges.vision:WrittenScoreReward",
+        "reference-similarity": "raftdiff.reward_models.reference_similarity:ReferenceSimilarityReward",
         "input-similarity": "raftdiff.reward_models.editing:InputSimilarityReward",
         "clip-directional": "raftdiff.reward_models.editing:ClipDirectionalReward",
         "background-lpips": "raftdiff.reward_models.editing:BackgroundLpipsReward",

@@ -49,10 +49,20 @@ def compute_fingerprints(run: Run) -> dict[str, str]:
     """
     return {
         **_evaluation_fingerprints(run),
+        **_reference_fingerprints(run),
         "the training prompts (prompts.source)": _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
         "the data (data.path)": run.data_fingerprint,
         "the base model (model.path, adapter.init_from)": run.policy.fingerprint(),
     }
+
+
+def _reference_fingerprints(run: Run) -> dict[str, str]:
+    """Hash the example images, if there are any. One more or less changes the scores too little to be detected."""
+    digests = []
+    for reward in run.reference_rewards:
+        for images in (reward.references.liked, reward.references.disliked):
+            digests.append([image.digest for image in images])
+    return {"the example images (references)": _hash(digests)} if digests else {}
 
 
 def _evaluation_fingerprints(run: Run) -> dict[str, str]:

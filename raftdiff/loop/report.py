@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from raftdiff.core.types import RoundReport, Sample
 from raftdiff.reporting.report import write_report
 from raftdiff.reporting.result import Result
+from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
 from .stored_scores import build_combination, describe_missing_data, load_scores
@@ -37,6 +38,9 @@ def write_run_report(result: Result, store: SampleStore, *, warn: Callable[[str]
         _describe_missing_samples(result.reports[0], base_samples),
         _describe_missing_samples(result.exported, aligned_samples),
     ]
+    match_store = MatchStore(result.folder)
+    if result.config.references and not match_store.read_matches(result.exported.round):
+        warn(f"{match_store.folder} is missing or corrupt, so the report cannot show near copies of the examples")
     for problem in problems:
         if problem:
             warn(f"{problem}; the report shows the others")

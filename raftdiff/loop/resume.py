@@ -19,7 +19,8 @@ from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_os_errors, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
-from raftdiff.storage.samples import SampleStore
+from raftdiff.storage.reference_matches import MATCHES_DIR
+from raftdiff.storage.samples import SampleStore, open_baseline_store
 
 from .calibration import PRUNING_DIR, PRUNING_FILE
 from .fingerprints import (
@@ -29,6 +30,7 @@ from .fingerprints import (
     compute_fingerprints,
     save_fingerprints,
 )
+from .references import set_baselines
 from .run import Display, Run, Session, get_reward_sources
 from .sampling import choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
 from .trial import probe_servers, run_trial_step
@@ -42,6 +44,7 @@ RUN_SUBFOLDERS = (
     "evaluation",
     "lora",
     "input_images",
+    MATCHES_DIR,
     "prompts",
     PRUNING_DIR,
     "samples",
@@ -113,7 +116,11 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
         _check_checkpoint_inputs(run, checkpoint)
     fingerprints = compute_fingerprints(run)
     check_fingerprints(session, fingerprints, started=started)
-    check_rewards_unchanged(session)  # even a new run of `compare` has the base model's scores from an earlier one
+    # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
+    has_baseline = started or bool(open_baseline_store(folder).rounds())
+    if all_gather({run.accelerator.process_index: has_baseline})[0]:
+        set_baselines(session)
+    check_rewards_unchanged(session)
     if checkpoint is None or checkpoint.round < run.config.rounds:
         probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder

@@ -43,6 +43,7 @@ from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
 from .prompt_encoding import encode_prompts_ahead
 from .publish import finish_run, publish_base, publish_round, republish_round, summarize_round
+from .references import record_nearest_examples, set_baselines
 from .resume import start_or_resume
 from .run import Run, Session, load_export_adapter
 
@@ -356,6 +357,7 @@ def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
     Returns:
         An evaluation for each guidance scale.
     """
+    set_baselines(session)
     with session.run.policy.reference():
         return _evaluate_all_scales(session, 0)
 
@@ -455,6 +457,8 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
                 base=base_evaluation,
             )
             evaluations.append(evaluation)
+            if index == 0:  # the scale that reports show
+                record_nearest_examples(session, round, samples)
             if base:
                 _restore_base_samples(run, jobs, store, scale, stop)
     if run.held_out_data:  # the accuracy does not depend on the guidance scale

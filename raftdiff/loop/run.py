@@ -17,6 +17,7 @@ from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy, Sampler
+from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
 from raftdiff.functional.verdict import choose_export_round, compute_run_verdict, find_best_held_out
@@ -158,6 +159,12 @@ class Run:
             f"{len(seen)} of the {len(self.held_out)} evaluation prompts are also training prompts, so the gains may "
             "be smaller on new prompts. Set evaluation.prompts to others to measure that."
         )
+
+    @property
+    def reference_rewards(self) -> list[ReferenceReward]:
+        """The rewards that compare with example images, those for training first."""
+        rewards = [weighted.reward for weighted in (*self.rewards, *self.held_out_rewards)]
+        return [reward for reward in rewards if isinstance(reward, ReferenceReward)]
 
     @property
     def resume_hint(self) -> str:

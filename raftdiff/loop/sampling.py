@@ -10,6 +10,7 @@ Remote rewards, which other machines or devices compute, score the first samples
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -25,6 +26,7 @@ from accelerate import Accelerator
 from raftdiff.config.schema import ImageSize, PruningStage, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.policy import RankFn, Sampler
+from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import NoiseLevel, Phase, Prompt, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
@@ -42,6 +44,7 @@ from .run import Run, Session
 from .scoring import score_samples, score_shard
 
 HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
+BASELINE_SEED_OFFSET = 2**32
 MAX_QUEUED_BATCHES = 4  # for each remote reward; generation blocks while its queue is full
 POLL_INTERVAL_S = 0.1  # between checks of the stop request
 
@@ -79,6 +82,24 @@ def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) ->
     """
     settings = config.sampling
     return _make_jobs(prompts, settings.samples_per_prompt, run_seed=config.seed, round=round, sizes=settings.sizes)
+
+
+def make_baseline_jobs(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
+    """List the samples to generate for `ReferenceReward.set_baseline`.
+
+    Args:
+        config: the configuration of the run.
+        prompts: the training prompts.
+
+    Returns:
+        `NUM_BASELINE_SAMPLES` jobs. Their seeds are used nowhere else, because a sample that is part of the baseline
+        would score lower, and any change to it would look like a gain.
+    """
+    chosen = choose_round_prompts(prompts, round=0, per_round=NUM_BASELINE_SAMPLES, seed=config.seed)
+    samples_per_prompt = math.ceil(NUM_BASELINE_SAMPLES / len(chosen))
+    run_seed = config.seed + BASELINE_SEED_OFFSET
+    jobs = _make_jobs(chosen, samples_per_prompt, run_seed=run_seed, round=0, sizes=config.sampling.sizes)
+    return jobs[:NUM_BASELINE_SAMPLES]
 
 
 def _make_jobs(

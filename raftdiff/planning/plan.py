@@ -17,6 +17,7 @@ import torch
 
 from raftdiff.config.schema import PruningStage, RunConfig
 from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
 from raftdiff.functional.pruning import (
     MAX_CALIBRATION_PROMPTS,
@@ -275,7 +276,10 @@ class Plan:
         settings = self.config.evaluation
         rewards = [*self.config.rewards, *settings.held_out_rewards]
         images = self.held_out * settings.seeds_per_prompt * len(settings.guidance_scales or [1.0])
-        work = self._count_work("evaluate", images, scorings=images * len(rewards))
+        num_scorings = images * len(rewards)
+        if is_base_model and self.config.references and not self.config.references.disliked:
+            images += NUM_BASELINE_SAMPLES
+        work = self._count_work("evaluate", images, scorings=num_scorings)
         if is_base_model and self.config.model.modality == "text" and not self.algorithm.value_head:
             return replace(work, passes=round(work.passes / 2))  # the base model needs no reference pass for the KL
         return work

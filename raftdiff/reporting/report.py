@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.config.yaml_io import dump_yaml
-from raftdiff.core.errors import mask_passwords
+from raftdiff.core.errors import DataError, mask_passwords
+from raftdiff.core.references import ReferenceMatch
 from raftdiff.core.types import Group, Json, RoundReport, Sample, ScoredSample, StageCost
+from raftdiff.data.images import decode_image
 from raftdiff.functional.objectives import compare_objectives
 from raftdiff.functional.verdict import Trend, compute_trend
 from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
+from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
 
 from .charts import draw_charts, draw_pruning_charts
-from .images import SampleView, pair_samples, view_pair, view_sample
+from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample
 from .pages import render_page
 from .result import Result
 from .tables import group_by_guidance
 
 MAX_PAIRS = 24  # prompts shown before and after
+MAX_NEAREST = 128  # samples shown beside their nearest example
 NUM_EXTREMES = 6  # best samples, and worst samples; one row of the page
 DEFAULT_PLATEAU_ROUNDS = 3  # for describing the trend of a run that does not stop on a plateau
 SECRET_KEY_PATTERN = re.compile(r"key|token|secret|password", re.IGNORECASE)
@@ -49,6 +53,8 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     costs = sum_stage_costs(reports)
     pairs = pair_samples(before, after, MAX_PAIRS)
     rewards_with_floors = [reward.reported_name for reward in config.rewards if reward.floor is not None]
+    match_store = MatchStore(result.folder)
+    matches = match_store.read_matches(result.exported.round)
     html = render_page(
         "report.html.jinja",
         title=config.name,
@@ -56,6 +62,8 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         headline=rows[0] if rows else None,
         tables=group_by_guidance(rows),
         pairs=[(base.prompt.text, view_pair(base, aligned)) for base, aligned in pairs],
+        nearest=_view_nearest_examples(after, matches, match_store),
+        num_matches=len(matches),
         charts=draw_charts(reports, config.trained_rewards),
         pruning_charts=draw_pruning_charts(reports),
         objectives=compare_objectives(groups, rewards_with_floors),
@@ -71,6 +79,25 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     )
     write_file(result.report_path, html.encode())
     return result.report_path
+
+
+def _view_nearest_examples(
+    samples: Sequence[Sample], matches: Mapping[str, ReferenceMatch], store: MatchStore
+) -> list[tuple[Sample, ReferenceMatch, SampleView, SampleView]]:
+    """Return the samples with their matches and the views of both images, the closest first."""
+    matched = [sample for sample in samples if sample.id in matches]
+    matched.sort(key=lambda sample: matches[sample.id].similarity, reverse=True)
+    rows = []
+    for sample in matched[:MAX_NEAREST]:
+        match = matches[sample.id]
+        thumbnail = make_thumbnail(sample)
+        thumbnail.thumbnail((THUMBNAIL_SIDE, THUMBNAIL_SIDE))
+        try:
+            example_view = embed_image(decode_image(match.name, store.get_thumbnail_path(match.digest)))
+        except DataError:
+            example_view = SampleView(text="The thumbnail is missing or corrupt.")
+        rows.append((sample, match, embed_image(thumbnail), example_view))
+    return rows
 
 
 def _compute_trends(config: RunConfig, reports: Sequence[RoundReport]) -> dict[str, Trend]:

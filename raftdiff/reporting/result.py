@@ -16,6 +16,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.types import Evaluation, RoundReport, Sample
 from raftdiff.functional.verdict import Verdict, choose_export_round, compute_run_verdict, get_export_evaluations
+from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
 
 from .charts import build_held_out_curves, draw_chart
@@ -95,6 +96,23 @@ class Result:
     def exported(self) -> RoundReport:
         """The report of the round whose adapter is exported. The base model's if no other round has been evaluated."""
         return choose_export_round(self.reports, self.verdict)
+
+    @property
+    def warnings(self) -> list[str]:
+        """Cautions about the gains: evaluation prompts that were trained on, and near copies of example images."""
+        return [warning for warning in (self.overlap_warning, self._describe_near_copies()) if warning]
+
+    def _describe_near_copies(self) -> str | None:
+        store = MatchStore(self.folder)
+        matches = store.read_matches(self.exported.round).values()
+        num_copies = sum(match.is_near_copy for match in matches)
+        if not num_copies:
+            return None
+        num_base_copies = sum(match.is_near_copy for match in store.read_matches(0).values())
+        return (
+            f"{num_copies} of the {len(matches)} evaluation images may be near copies of an example (base model: "
+            f"{num_base_copies}). The report shows them. If they are copies, add examples or train for fewer rounds."
+        )
 
     @property
     def evaluated(self) -> int:
@@ -183,8 +201,7 @@ class Result:
         if gain is not None:
             mean, bounds = format_interval(gain)
             lines.append(f"Exported round {self.exported.round}: reward {mean} over the base model (95%: {bounds}).")
-        if self.overlap_warning:
-            lines.append(self.overlap_warning)
+        lines += self.warnings
         lines.append(f"LoRA    {self.lora_path}")
         lines.append(f"report  {self.report_path}")
         lines += self.notes
@@ -197,7 +214,7 @@ class Result:
             "result.html.jinja",
             title=self.config.name,
             verdict=self.verdict,
-            overlap_warning=self.overlap_warning,
+            warnings=self.warnings,
             notes=self.notes,
             round=self.exported.round,
             gain=format_interval(gain) if gain else None,

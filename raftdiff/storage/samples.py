@@ -390,6 +390,20 @@ def open_evaluation_store(run_folder: Path, guidance_scale: float, remote_uri: s
     return SampleStore(run_folder / folder, _join_uri(remote_uri, folder))
 
 
+def open_baseline_store(run_folder: Path, remote_uri: str = "") -> SampleStore:
+    """Open the store of the base model's samples for `ReferenceReward.set_baseline`.
+
+    Args:
+        run_folder: the run folder.
+        remote_uri: the URI of the run folder, as in `SampleStore`.
+
+    Returns:
+        The store. It has only round 0.
+    """
+    folder = "evaluation/baseline"
+    return SampleStore(run_folder / folder, _join_uri(remote_uri, folder))
+
+
 def _join_uri(remote_uri: str, name: str) -> str:
     return f"{remote_uri}/{name}" if remote_uri else ""
 

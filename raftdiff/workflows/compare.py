@@ -44,7 +44,7 @@ from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.files import write_file
 from raftdiff.storage.metrics import is_finished, read_metrics
 from raftdiff.storage.sample_shards import read_tensors
-from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.storage.samples import open_baseline_store, open_evaluation_store
 
 from .progress import DisplayFactory, create_logging_display
 from .runs import expand_path
@@ -271,6 +271,7 @@ def _reuse_base_samples(finished: Sequence[RunOutcome], run: Run) -> None:
         if _get_evaluation_settings(outcome.config) != _get_evaluation_settings(run.config):
             continue
         check_same_evaluation(outcome.config.folder, run)
+        open_baseline_store(run.config.folder).copy_round(open_baseline_store(outcome.config.folder), 0)
         for evaluation in outcome.reports[0].evaluations:
             source = open_evaluation_store(outcome.config.folder, evaluation.guidance_scale)
             target = open_evaluation_store(run.config.folder, evaluation.guidance_scale)
@@ -288,7 +289,7 @@ def _get_evaluation_settings(config: RunConfig) -> tuple[object, ...]:
     rewards = {reward.reported_name: reward.model_dump(exclude={"weight", "floor"}) for reward in scorers}
     initial_lora = config.adapter.init_from if config.adapter.reference == "start" else None
     model = (config.model, initial_lora, config.training.precision)
-    return model, config.seed, config.prompts.source, sampling, evaluation, rewards
+    return model, config.seed, config.prompts.source, config.references, sampling, evaluation, rewards
 
 
 # ------------------------------------------------------------------------------------------------ outcomes

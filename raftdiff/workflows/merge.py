@@ -264,6 +264,8 @@ def _list_rewards(configs: Sequence[RunConfig]) -> list[RewardConfig]:
     rewards: dict[str, RewardConfig] = {}
     for config in configs:
         for reward in (*config.rewards, *config.evaluation.held_out_rewards):
+            if config.references:
+                reward = config.bind_references(reward)
             first = rewards.setdefault(reward.reported_name, reward)
             if first.name != reward.name or first.options != reward.options:
                 raise ConfigError(f"the runs have different rewards named {reward.reported_name!r}: give one a `label`")

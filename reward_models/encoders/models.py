@@ -40,6 +40,8 @@ CLIP_MODEL_TYPES = ("clip", "metaclip_2", "siglip")  # model types of transforme
 # Model types whose classifiers read the [CLS] token, with their arguments for `from_pretrained`. Many checkpoints lack
 # the weights of the pooler, so it is disabled. For other model types, the embedding is the pooled output.
 CLS_TOKEN_MODELS = {"vit": {"add_pooling_layer": False}, "deit": {"add_pooling_layer": False}, "vit_msn": {}}
+STYLE_MODEL_TYPES = ("dinov2", "dinov2_with_registers")
+STYLE_LAYER = 3  # blocks 2 to 4 of DINOv2 separate styles about equally well
 
 
 class ImageEncoder(Features):
@@ -367,6 +369,39 @@ class VisionEncoder(ImageEncoder):
                 " another, such as facebook/dinov2-small"
             )
         return embedding.flatten(1)
+
+
+class StyleEncoder(ImageEncoder):
+    """The mean and standard deviation of each channel over the patches, in an early layer of a DINOv2.
+
+    These statistics describe color and texture, wherever they are in the image (Huang and Belongie 2017,
+    arXiv:1703.06868).
+    """
+
+    def __init__(self, encoder: ImageEncoder, *, device: str, dtype: Dtype) -> None:
+        """Share the model of another encoder.
+
+        Args:
+            encoder: the encoder of a DINOv2.
+            device: device of its model.
+            dtype: dtype of its model's weights.
+
+        Raises:
+            ConfigError: the model is not a DINOv2.
+        """
+        super().__init__(device, dtype)
+        if not isinstance(encoder, VisionEncoder) or encoder.model.config.model_type not in STYLE_MODEL_TYPES:
+            raise ConfigError(
+                f"compare: style needs a DINOv2, and {encoder.weights_from} is none; set model: facebook/dinov2-small"
+            )
+        self.model = encoder.model
+        self.preprocess = encoder.preprocess
+
+    def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
+        token_BTC = self.model(pixel_values=pixels, output_hidden_states=True).hidden_states[STYLE_LAYER]
+        num_special_tokens = 1 + getattr(self.model.config, "num_register_tokens", 0)
+        std_BC, mean_BC = torch.std_mean(token_BTC[:, num_special_tokens:].float(), dim=1)
+        return torch.cat([mean_BC, std_BC], dim=-1)
 
 
 def _get_preprocess_override(model: str, pretrained: str | None) -> dict[str, Any] | None:

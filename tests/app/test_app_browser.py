@@ -28,10 +28,12 @@ from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.config.loading import dump_config, load_config
+from raftdiff.data.references import load_references
 from raftdiff.data.user_data import load_images
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from support.data import make_data_config
+from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, write_examples
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import (
     find_free_port,
@@ -43,6 +45,7 @@ from support.tiny_app import (
     serve_process,
     vote_for_red,
 )
+from support.tiny_runs import make_tiny_config
 
 pytestmark = pytest.mark.app
 sync_api = pytest.importorskip("playwright.sync_api", reason="`make test-app` installs playwright")
@@ -68,7 +71,10 @@ def runs(tmp_path_factory) -> Path:
 def app(runs) -> Iterator[str]:
     config = run_config(runs, "long", runs.parent / "model", rounds=1000, evaluation={"every": 1000})
     (runs.parent / "long.yaml").write_text(dump_config(config))
-    with serve_app(runs, base=str(runs.parent / "model"), configs=[runs.parent / "long.yaml"]) as url:
+    like = make_tiny_config(runs, name="like", model=config.model, rounds=1, **TOY_REFERENCE_REWARDS)
+    (runs.parent / "like.yaml").write_text(dump_config(like))
+    configs = [runs.parent / "long.yaml", runs.parent / "like.yaml"]
+    with serve_app(runs, base=str(runs.parent / "model"), configs=configs) as url:
         yield url
 
 
@@ -497,6 +503,50 @@ def test_estimate_follows_form(app, visit):
         expect(page.locator("#rd-plan")).to_contain_text(expected)
     page.click("#rd-estimate")
     expect(page.locator("#rd-plan")).to_contain_text("estimated from a probe")
+
+
+def drop_files(page: Any, box: str, folder: Path) -> None:
+    """Drag the PNG files of a folder onto an upload box."""
+    transfer = page.evaluate_handle(
+        """files => {
+          const transfer = new DataTransfer();
+          for (const [name, bytes] of files)
+            transfer.items.add(new File([new Uint8Array(bytes)], name, {type: "image/png"}));
+          return transfer;
+        }""",
+        [[file.name, list(file.read_bytes())] for file in sorted(folder.iterdir())],
+    )
+    page.locator(f"{box} button", has_text="Drop").dispatch_event("drop", {"dataTransfer": transfer})
+    expect(page.locator(f"{box} tr")).to_have_count(len(list(folder.iterdir())))
+
+
+def test_run_on_dropped_images(app, runs, visit, tmp_path):
+    liked = write_examples(tmp_path / "liked", 10, RED)
+    shutil.copy(liked / "0.png", liked / "copy.png")
+    page = visit(app)
+    open_tab(page, "Train")
+    expect(page.locator("#rd-name textarea, #rd-name input")).to_have_value("long")
+    choose(page, "#rd-start", "file like.yaml")
+    expect(page.locator("#rd-plan")).to_contain_text("needs example images")
+    page.click("#rd-examples button")
+    drop_files(page, "#rd-liked", liked)
+    expect(page.locator("#rd-plan")).to_contain_text("0.png and copy.png are the same image")
+    page.locator("#rd-liked tr", has_text="copy").get_by_role("button").click()
+    expect(page.locator("#rd-plan")).to_contain_text("rounds: 1,")
+    drop_files(page, "#rd-disliked", write_examples(tmp_path / "disliked", 3, BLUE))
+    page.click("#rd-begin")
+    try:
+        expect(page.locator("#rd-jobs .queue")).to_contain_text("ended")
+        references = load_references(load_config(runs / "like" / "config.yaml").references)
+        assert (len(references.train), len(references.held_out), len(references.disliked)) == (8, 2, 3)
+        page.close()
+        report = page.context.new_page()
+        report.goto((runs / "like" / "report.html").as_uri())
+        expect(report.locator("#nearest figure").first.locator("img")).to_have_count(2)
+    finally:
+        page.close()
+        shutil.rmtree(runs / "like", ignore_errors=True)
+        shutil.rmtree(TrainingQueue(runs, ["cpu"]).folder / "like", ignore_errors=True)
 
 
 def test_run_start_monitor_stop_and_resume(app, runs, visit, tmp_path):

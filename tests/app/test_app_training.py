@@ -25,7 +25,9 @@ from raftdiff.config.loading import load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
+from raftdiff.data.references import load_references
 from raftdiff.loop.budget import count_steps_and_rows
+from support.references import BLUE, RED, write_examples
 from support.tiny_app import save_model, vote_for_red
 from support.tiny_runs import make_tiny_pipeline
 
@@ -76,11 +78,32 @@ def test_form_changes_rewards_prompts_and_numbers(templates):
 def open_form(templates: ConfigTemplates, template: str) -> tuple[TrainTab, list[Any]]:
     """Build the Train tab, and return it with the values that a browser sends for an unchanged template."""
     with gr.Blocks() as page, gr.Tab("Train") as tab:
-        view = TrainTab(templates, TrainingQueue(templates.runs.folder, ["cpu"]), DeviceQueue())
+        view = TrainTab(
+            templates, TrainingQueue(templates.runs.folder, ["cpu"]), DeviceQueue(), templates.runs.folder.parent
+        )
         view.build(page, tab)
     updates = view._fill_form(template) | {view.template: template}
-    values = [updates[field] for field in view.form]
+    values = [updates.get(field) for field in view.form]
     return view, [value.value if isinstance(value, gr.Dropdown) else value for value in values]
+
+
+def test_dropped_images_outlast_the_uploads(templates, tmp_path):
+    view, values = open_form(templates, "preset sdxl-like")
+    files = [*write_examples(tmp_path / "a", 2, RED).iterdir(), *write_examples(tmp_path / "b", 2, BLUE).iterdir()]
+    values[view.form.index(view.liked)] = [str(file) for file in files]  # each name is there twice
+    view._read_form(values)
+    assert not templates.runs.folder.exists()  # an estimate copies nothing
+    config = view._read_form(values, keep_uploads=True)
+    for file in files:
+        file.unlink()
+    assert len(load_references(config.references).liked) == 4
+
+
+def test_disliked_images_alone_are_rejected(templates, tmp_path):
+    view, values = open_form(templates, "preset demo")
+    values[view.form.index(view.disliked)] = [str(file) for file in write_examples(tmp_path / "a", 2, RED).iterdir()]
+    with pytest.raises(ConfigError, match="disliked"):
+        view._read_form(values)
 
 
 def test_form_keeps_all_rewards_of_template(tmp_path):

@@ -16,12 +16,14 @@ from PIL import Image
 
 from raftdiff.assembly.checks import check_run
 from raftdiff.config.loading import list_presets, load_preset
+from raftdiff.config.schema import RunConfig
 from raftdiff.data.prompts import load_packaged_prompts
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.planning.static_plan import build_static_plan
 from support.cli import run_cli, run_cli_failing
 from support.families import make_pipeline
 from support.original_format import write_checkpoint
+from support.references import RED, write_examples
 from support.tiny_models import make_stable_diffusion_xl
 
 LARGE = [name for name in list_presets() if "/" in load_preset(name).model.path]
@@ -33,6 +35,7 @@ TINY: dict[str, Callable[[], Any]] = {
     "sd3-pickscore": partial(make_pipeline, "sd3"),
     "flux-pickscore": partial(make_pipeline, "flux"),
     "zimage-pickscore": partial(make_pipeline, "z-image"),
+    "sdxl-like": SDXL,
     "sdxl-taste": SDXL,
     "sdxl-votes": SDXL,
 }
@@ -47,6 +50,12 @@ def write_votes(folder: Path, count: int) -> None:
     (folder / "metadata.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
+def load_with_examples(name: str, folder: Path) -> RunConfig:
+    """Load a preset, with example images if it needs them."""
+    references = write_examples(folder / "examples", 10, RED) if name == "sdxl-like" else None
+    return RunConfig.model_validate(load_preset(name).model_dump() | {"references": references})
+
+
 SIZES = [(name, votes) for name in LARGE for votes in ((100, 2000) if name == "sdxl-votes" else (0,))]
 
 
@@ -57,9 +66,11 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
     if votes:
         write_votes(tmp_path, votes)
     data = ["--data.path=."] if votes else []
+    config = load_with_examples(name, tmp_path)
+    if config.references:
+        data = [f"--references={config.references.path}"]
     shown = run_cli("plan", "--preset", name, "--no-probe", *data)
     assert shown.code == 0 and shown.err == "" and "warning" not in shown.out.lower(), shown
-    config = load_preset(name)
     if config.data:
         config = config.model_copy(update={"data": config.data.model_copy(update={"path": "."})})
     plan = build_static_plan(config, check_run(config))
@@ -71,8 +82,8 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
 
 
 @pytest.mark.parametrize("name", [name for name in LARGE if name != "sdxl-votes"])
-def test_presets_that_sample_calibrate_their_pruning(name: str):
-    config = load_preset(name)
+def test_presets_that_sample_calibrate_their_pruning(name: str, tmp_path: Path):
+    config = load_with_examples(name, tmp_path)
     assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 16
 
 

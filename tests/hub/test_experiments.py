@@ -65,6 +65,15 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     assert "pipe.unet = peft.PeftModel.from_pretrained" in model_card
 
 
+def test_reference_images_experiment(download, run_example, monkeypatch):
+    [*map(download, (*PHOTOS, "facebook/dinov2-small"))]
+    monkeypatch.setattr("raftdiff.loop.sampling.NUM_BASELINE_SAMPLES", 2)
+    constants = {"NUM_EXAMPLES": 2, "NUM_CANDIDATES": 3}
+    sizes = {"sampling": {"num_inference_steps": 4}, "evaluation": {"seeds_per_prompt": 2}}
+    found = run_example("reference_images", constants, ["random", "sft"], **sizes)
+    assert {"reference-similarity", "held-out-examples", "vit-car-or-truck"} < found["sft"]["gains"].keys()
+
+
 def test_sentiment_experiment(download, tmp_path):
     download("openai-community/gpt2"), download(SENTIMENT)
     config = load_compare_config(EXAMPLES / "sentiment.yaml").model_copy(update={"output": str(tmp_path)})

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 import torch
-from PIL import Image
+from PIL import Image, ImageOps
 from torchvision.transforms.v2 import functional as transforms
 from transformers import AutoProcessor
 
@@ -15,6 +17,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.reward_models.encoders import load_image_encoder
 from raftdiff.reward_models.outputs import to_pil
+from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
 from support.gradients import check_gradients
 
 SIGLIP = "google/siglip-base-patch16-224"
@@ -65,3 +68,34 @@ def test_siglip_has_gradients(download):
 def test_image_encoder_embeds_similar_animals_closely(download, photographs, name):
     cheetah, lion, tower, woman = load_image_encoder(download(name)).image_features([p.image for p in photographs])
     assert cheetah @ lion > max(cheetah @ tower, cheetah @ woman, lion @ tower, lion @ woman)
+
+
+def edit(sample: Sample, function: Callable[[Image.Image], Image.Image]) -> Sample:
+    return replace(sample, image=transforms.pil_to_tensor(function(transforms.to_pil_image(sample.image))))
+
+
+def save_examples(samples: list[Sample], folder: Path) -> Path:
+    for index, sample in enumerate(samples):
+        transforms.to_pil_image(sample.image).save(folder / f"{index}.jpg")
+    return folder
+
+
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+def test_style_reward_prefers_style_on_other_subjects(download, photographs, tmp_path, dtype):
+    def tone(image: Image.Image) -> Image.Image:
+        return ImageOps.colorize(image.convert("L"), "navy", "pink")
+
+    toned = [edit(photograph, tone) for photograph in photographs]
+    model = download("facebook/dinov2-small")
+    reward = ReferenceSimilarityReward(save_examples(toned[:2], tmp_path), model, compare="style", dtype=dtype)
+    reward.set_baseline(photographs[:2])
+    assert reward.score(toned[2:]).min() > reward.score(photographs).max()
+
+
+@pytest.mark.parametrize("name", ["facebook/dinov2-small", SIGLIP])
+def test_mirrored_example_is_near_copy_and_similar_animal_is_not(download, photographs, tmp_path, name):
+    cheetah, *examples = photographs
+    reward = ReferenceSimilarityReward(save_examples(examples, tmp_path), download(name))
+    matches = reward.find_nearest([cheetah, *(edit(example, ImageOps.mirror) for example in examples)])
+    assert [match.name for match in matches] == ["0.jpg", "0.jpg", "1.jpg", "2.jpg"]
+    assert [match.is_near_copy for match in matches] == [False, True, True, True]

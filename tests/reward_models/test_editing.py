@@ -11,7 +11,7 @@ import open_clip
 import pytest
 import torch
 from PIL import Image
-from transformers import BitImageProcessorPil, Dinov2Config, Dinov2Model
+from transformers import BitImageProcessorPil, Dinov2Model
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Prompt, Sample
@@ -24,6 +24,7 @@ from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.scenes import random_scene, render
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
+from support.references import save_tiny_dino
 
 CAPTIONS = ("a large red circle on a white background", "a large blue circle on a white background")
 
@@ -46,13 +47,7 @@ def edited_sample(tmp_path) -> Sample:
 
 @pytest.fixture
 def dino(tmp_path) -> Path:
-    """A random DINOv2 in its published format. Its processor resizes to more than it crops."""
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 28, "patch_size": 7}
-    Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dino")
-    processor = BitImageProcessorPil(size={"shortest_edge": 32}, crop_size={"height": 28, "width": 28})
-    processor.save_pretrained(tmp_path / "dino")
-    return tmp_path / "dino"
+    return save_tiny_dino(tmp_path / "dino")
 
 
 def test_input_similarity_is_dino_cls_cosine(dino, edited_sample):

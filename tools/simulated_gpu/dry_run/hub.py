@@ -107,6 +107,8 @@ def write_hub(hub: Path) -> None:
         "yuvalkirstain/PickScore_v1": _write_pickscore,
         "laion/CLIP-ViT-H-14-laion2B-s32B-b79K": _write_pickscore_processor,
         "timm/vit_large_patch14_clip_224.openai": _write_openai_clip,
+        "facebook/dinov2-small": _write_dinov2,
+        "google/siglip-base-patch16-224": _write_siglip,
         "xswu/HPSv2": _write_hps,
         "trl-lib/ddpo-aesthetic-predictor": _write_aesthetic_head,
     }
@@ -199,6 +201,22 @@ def _write_pickscore_processor(repo_id: str, folder: Path) -> None:
     transformers.CLIPConfig(**CLIP_VIT_H).save_pretrained(folder)
     _build_tokenizer("CLIP").save_pretrained(folder)
     _write_json(folder / "preprocessor_config.json", CLIP_PREPROCESSOR)
+
+
+def _write_dinov2(repo_id: str, folder: Path) -> None:
+    model = transformers.Dinov2Model(transformers.Dinov2Config(hidden_size=384, num_attention_heads=6, image_size=518))
+    _write_model(folder, model, model.state_dict(), torch.float32)
+    transformers.BitImageProcessor(size={"shortest_edge": 256}).save_pretrained(folder)
+
+
+def _write_siglip(repo_id: str, folder: Path) -> None:
+    model = transformers.SiglipModel(transformers.SiglipConfig())
+    _write_model(folder, model, model.state_dict(), torch.float32)
+    transformers.SiglipImageProcessor().save_pretrained(folder)
+    # A substitute of the right size, because presets embed only images with this model.
+    pieces = [(f"piece{index}", 0.0) for index in range(model.config.text_config.vocab_size - 3)]
+    vocabulary = [("<pad>", 0.0), ("</s>", 0.0), ("<unk>", 0.0), *pieces]
+    transformers.T5Tokenizer(vocab=vocabulary, extra_ids=0).save_pretrained(folder)
 
 
 def _write_openai_clip(repo_id: str, folder: Path) -> None:

@@ -15,13 +15,14 @@ from typing import Any
 from PIL import Image
 
 from raftdiff.config.loading import PRESETS_DIR, list_presets, load_preset
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import REFERENCE_REWARD, RunConfig
 from raftdiff.core.registry import MODELS
 from raftdiff.planning.gpus import find_gpu
 from tools.simulated_gpu.environment import Machine, build_environment
 
 from .usage import Usage
 
+NUM_EXAMPLE_IMAGES = 40  # with a fifth held out, one full batch of the encoder
 NUM_VOTES = 10  # with a fifth held out, one full batch
 
 
@@ -129,12 +130,22 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
     options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1"]
     if config.data is not None:
         return [*options, f"--data.path={write_votes(folder, NUM_VOTES)}"]
+    if any(reward.name == REFERENCE_REWARD for reward in config.rewards):
+        options.append(f"--references={write_example_images(folder / 'examples')}")
     if config.sampling.pruning == "auto":
         # Calibration needs many prompts and real rewards. This schedule takes the same batches of drafts and previews.
         options.append("--sampling.pruning=[{after: 4, keep: 4, draft: true}, {after: 8, keep: 1}]")
     # RAFT keeps one sample for each prompt, and a training batch may reach into the next epoch.
     num_prompts = max(2, math.ceil(config.training.batch_size / (config.training.epochs or 1)))
     return [*options, f"--prompts.per_round={num_prompts}"]
+
+
+def write_example_images(folder: Path) -> Path:
+    """Write distinct images for `--references` to a folder, and return it."""
+    folder.mkdir(exist_ok=True)
+    for index in range(NUM_EXAMPLE_IMAGES):
+        Image.new("RGB", (768, 512), (index, 0, 0)).save(folder / f"{index}.png")
+    return folder
 
 
 def write_votes(folder: Path, count: int) -> Path:

@@ -1,0 +1,93 @@
+"""Turn the example images that the browser uploads into folders for the setting `references`."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from threading import Lock
+
+from raftdiff.config.schema import ReferencesConfig
+from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.data.references import load_references
+from raftdiff.storage.files import publish_folder, wrap_os_errors
+
+EXAMPLES_DIR = ".examples"  # next to the run folders
+
+
+class ExampleUploads:
+    """Folders of uploaded images: links while the form is edited, and copies once a run needs them.
+
+    Args:
+        temporary_folder: where to create the links. It is deleted with the uploads when the app stops.
+        runs_folder: the folder that contains the runs.
+    """
+
+    def __init__(self, temporary_folder: Path, runs_folder: Path):
+        self._links = temporary_folder / EXAMPLES_DIR
+        self._copies = runs_folder.absolute() / EXAMPLES_DIR
+        self._lock = Lock()
+
+    def make_folders(self, liked: Sequence[str], disliked: Sequence[str], *, keep: bool) -> dict[str, str | None]:
+        """Collect uploaded files into folders, and check them.
+
+        Args:
+            liked: the paths of the uploaded examples.
+            disliked: those of the disliked images.
+            keep: whether the folders must outlast the app, as a run does.
+
+        Returns:
+            The values of `path` and `disliked` in the section `references`, or nothing if there are no files.
+
+        Raises:
+            ConfigError: there are only disliked images.
+            DataError: the images cannot be used. See `load_references`.
+            StorageError: a folder cannot be written.
+        """
+        if not liked:
+            if disliked:
+                raise ConfigError("disliked images are compared with example images: drop some of those too")
+            return {}
+        with self._lock:
+            folders = {"path": self._link(liked)}
+            if disliked:
+                folders["disliked"] = self._link(disliked)
+            _check_folders(folders)
+            if keep:
+                folders = {key: self._copy(folder) for key, folder in folders.items()}
+        return {"disliked": None} | {key: str(folder) for key, folder in folders.items()}
+
+    def _link(self, files: Sequence[str]) -> Path:
+        """Return a folder of links to the files. Gradio's path of an upload contains a hash of its content."""
+        files = sorted(files)
+        folder = self._links / hashlib.sha256(repr(files).encode()).hexdigest()[:16]
+        with wrap_os_errors(folder):
+            folder.mkdir(parents=True, exist_ok=True)
+            names: set[str] = set()
+            for index, file in enumerate(files):
+                name = Path(file).name
+                while name in names:  # files from different folders
+                    name = f"{index}-{name}"
+                names.add(name)
+                if not (folder / name).is_symlink():
+                    (folder / name).symlink_to(file)
+        return folder
+
+    def _copy(self, links: Path) -> Path:
+        folder = self._copies / links.name
+        if not folder.exists():
+            with publish_folder(folder, meta={}) as staging:
+                shutil.copytree(links, staging, dirs_exist_ok=True)
+        return folder
+
+
+def _check_folders(folders: dict[str, Path]) -> None:
+    """Check the images. Errors name the files without the temporary folders, which the user has never seen."""
+    try:
+        load_references(ReferencesConfig.model_validate(folders))
+    except DataError as error:
+        message = str(error)
+        for folder in folders.values():
+            message = message.replace(f"{folder}/", "").replace(str(folder), "the upload")
+        raise DataError(message) from None

@@ -1,0 +1,124 @@
+"""Read and check folders of example images. They need no captions."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
+
+from PIL import Image, ImageOps
+
+from raftdiff.config.schema import ReferencesConfig
+from raftdiff.core.errors import DataError
+from raftdiff.core.references import ReferenceImage, ReferenceSet
+from raftdiff.storage.files import describe_file, wrap_read_errors
+
+from .image_folders import CAPTION_EXTENSIONS, iter_directories
+from .images import FORMATS, decode_image
+
+MIN_IMAGES = 2
+MIN_RECOMMENDED_IMAGES = 10
+MAX_SHORT_SIDE = 512  # pixels; encoders take less
+MAX_CACHED_IMAGES = 256  # a photograph takes 1.5 MB
+
+
+def load_references(config: ReferencesConfig) -> ReferenceSet:
+    """Decode all example images to check them, and hold some out.
+
+    Args:
+        config: the folders. Subfolders are included; captions, masks and the files of other trainers are ignored.
+
+    Returns:
+        The examples. Unless `eval_fraction` is 0, at least one is held out and at least one is not.
+
+    Raises:
+        DataError: a folder is missing or has too few images, a file cannot be read, or two files have equal pixels.
+    """
+    liked = _read_folder("references.path", Path(config.path))
+    if len(liked) < MIN_IMAGES:
+        raise DataError(
+            f"references.path: {config.path} has only one image, so a copy of it would score best; add more, ideally "
+            f"{MIN_RECOMMENDED_IMAGES} to 200"
+        )
+    disliked = _read_folder("references.disliked", Path(config.disliked)) if config.disliked else []
+    _check_no_duplicates([*liked, *disliked])
+
+    num_held_out = 0
+    if config.eval_fraction:
+        num_held_out = round(config.eval_fraction * len(liked))
+        num_held_out = min(max(1, num_held_out), len(liked) - 1)
+    return ReferenceSet(train=liked[num_held_out:], held_out=liked[:num_held_out], disliked=disliked)
+
+
+def describe_references(references: ReferenceSet) -> str:
+    """Return one line with the numbers of examples, and a caution if there are few."""
+    line = f"example images: {len(references.train)} for the reward, {len(references.held_out)} held out"
+    if references.disliked:
+        line += f", {len(references.disliked)} disliked"
+    if len(references.liked) < MIN_RECOMMENDED_IMAGES:
+        line += f"; with fewer than {MIN_RECOMMENDED_IMAGES}, the reward also follows their chance details"
+    return line
+
+
+def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:
+    """Return the images below a folder, at least one, sorted by digest."""
+    with wrap_read_errors(folder):
+        if not folder.is_dir():
+            raise DataError(f"{setting}: there is no folder {folder}; give a folder of images")
+        directories = list(iter_directories(folder))
+    images = []
+    for directory in directories:
+        for name in directory.unknown:
+            if not name.lower().endswith(CAPTION_EXTENSIONS):
+                raise DataError(
+                    f"{setting}: {directory.path / name} is not named like a file in one of the formats "
+                    f"{', '.join(FORMATS)}; convert it, or move it out of the folder"
+                )
+        for name in directory.images:
+            path = directory.path / name
+            images.append(ReferenceImage(path=path, digest=_hash_pixels(open_reference(path))))
+    if not images:
+        raise DataError(f"{setting}: {folder} has no images; add some, or give another folder")
+    return sorted(images, key=lambda image: image.digest)
+
+
+def _hash_pixels(image: Image.Image) -> str:
+    return hashlib.sha256(f"{image.size}".encode() + image.tobytes()).hexdigest()[:16]
+
+
+def _check_no_duplicates(images: Sequence[ReferenceImage]) -> None:
+    """Reject duplicates, which would count twice, and could be both trained on and held out."""
+    num_duplicates = len(images) - len({image.digest for image in images})
+    by_digest: dict[str, ReferenceImage] = {}
+    for image in images:
+        first = by_digest.setdefault(image.digest, image)
+        if first is image:
+            continue
+        if first.path.absolute() == image.path.absolute():
+            raise DataError(f"references.disliked: {image.path} is in references.path too; use separate folders")
+        total = f" ({num_duplicates} duplicates in all)" if num_duplicates > 1 else ""
+        raise DataError(f"references: {first.path} and {image.path} are the same image; remove one of them{total}")
+
+
+def open_reference(path: Path) -> Image.Image:
+    """Decode an example image, with a cache, because the checks, each reward and the report all read it.
+
+    Args:
+        path: the image file.
+
+    Returns:
+        A new RGB image whose shorter side is at most `MAX_SHORT_SIDE`.
+
+    Raises:
+        DataError: the file cannot be decoded.
+    """
+    return _decode_and_shrink(path, describe_file(path.absolute())).copy()
+
+
+@lru_cache(MAX_CACHED_IMAGES)
+def _decode_and_shrink(path: Path, cache_key: bytes) -> Image.Image:
+    image = decode_image(str(path), path)
+    if min(image.size) > MAX_SHORT_SIDE:
+        return ImageOps.cover(image, (MAX_SHORT_SIDE, MAX_SHORT_SIDE), Image.Resampling.LANCZOS)
+    return image

@@ -1,0 +1,74 @@
+"""The stages that rewards with example images add to a run: their baseline, and the search for near copies."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftdiff.core.reward import split_frames
+from raftdiff.core.types import Sample
+from raftdiff.data.references import open_reference
+from raftdiff.functional.validity import check_any_valid, check_finite
+from raftdiff.storage.reference_matches import MatchStore
+from raftdiff.storage.sample_shards import read_tensors
+from raftdiff.storage.samples import open_baseline_store
+
+from .run import Session
+from .sampling import make_baseline_jobs, run_jobs
+
+
+def set_baselines(session: Session) -> None:
+    """Give samples of the base model to the rewards that need them. All processes must call this.
+
+    The samples are generated once and stored, so that a resumed run has the same rewards.
+
+    Args:
+        session: the run in progress.
+
+    Raises:
+        SamplingError: the base model generates NaN, or no valid sample.
+    """
+    run = session.run
+    rewards = [reward for reward in run.reference_rewards if reward.needs_baseline]
+    if not rewards:
+        return
+    jobs = make_baseline_jobs(run.config, run.prompts or run.held_out)
+    store = open_baseline_store(session.folder, session.store.remote_uri)
+    with session.stage(0, "evaluate", len(jobs)), run.policy.reference():
+        samples = run_jobs(run, run.policy, jobs, store, 0, stop=session.stop)
+    check_finite(samples, run.config, trained_rounds=0)
+    check_any_valid(samples)
+    images = _read_valid_images(samples)
+    for reward in rewards:
+        reward.set_baseline(images)
+
+
+def record_nearest_examples(session: Session, round: int, samples: Sequence[Sample]) -> None:
+    """Store the nearest example of each sample in the main process, if the run has a reward with examples.
+
+    Args:
+        session: the run in progress.
+        round: the round that was evaluated.
+        samples: its evaluation samples.
+    """
+    if not session.is_main or not session.run.reference_rewards:
+        return
+    reward = session.run.reference_rewards[0]
+    batch_size = session.config.sampling.batch_size
+    matches = {}
+    for start in range(0, len(samples), batch_size):
+        batch = _read_valid_images(samples[start : start + batch_size])
+        if batch:
+            for sample, match in zip(batch, reward.find_nearest(batch), strict=True):
+                matches[sample.id] = match
+
+    store = MatchStore(session.folder)
+    if not round:
+        for example in reward.references.liked:
+            store.write_thumbnail(example.digest, open_reference(example.path))
+    store.write_matches(round, matches)
+
+
+def _read_valid_images(samples: Sequence[Sample]) -> list[Sample]:
+    """Load the valid samples. A video is represented by its middle frame."""
+    valid = [sample for sample in samples if sample.invalid_reason is None]
+    return [split_frames(sample, "middle")[0] for sample in read_tensors(valid)]

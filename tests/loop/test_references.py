@@ -1,0 +1,160 @@
+"""Runs on example images: settings, bad folders, resuming, and the report."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+from torchvision.transforms.v2.functional import to_pil_image
+
+import raftdiff
+from raftdiff.config.loading import dump_config
+from raftdiff.config.schema import ReferencesConfig, RunConfig
+from raftdiff.core.errors import ResumeError
+from raftdiff.data.references import load_references
+from raftdiff.loop.rounds import evaluate_run
+from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
+from raftdiff.storage.samples import SampleStore, open_baseline_store, open_evaluation_store
+from support.cli import run_cli, run_cli_failing
+from support.gpu import needs_gpu
+from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, save_tiny_dino, write_examples
+from support.tiny_runs import copy_run, make_pipeline_run, make_tiny_config, make_tiny_pipeline
+
+
+def test_references_add_reward_and_judge_once():
+    config = RunConfig(model="owner/model", references="images")
+    [reward] = config.rewards
+    [judge] = config.evaluation.held_out_rewards
+    assert config.bind_references(reward).options["split"] == "train"
+    assert config.bind_references(judge).options["split"] == "held-out"
+    assert RunConfig.model_validate(yaml.safe_load(dump_config(config))) == config
+    assert RunConfig(references={"path": "images", "eval_fraction": 0}).evaluation.held_out_rewards == []
+
+
+def test_preset_keeps_its_rewards_and_gains_judge():
+    values = yaml.safe_load(run_cli("show-config", "--preset=sdxl-like", "--references", "images").out)
+    config = RunConfig.model_validate(values)
+    assert config.trained_rewards == ["content", "style", "clip"]
+    assert [judge.label for judge in config.evaluation.held_out_rewards] == ["held-out-examples"]
+
+
+def test_split_ignores_file_names_and_captions(tmp_path):
+    folder = write_examples(tmp_path / "images", 10, RED)
+    before = load_references(ReferencesConfig(path=folder))
+    for index in range(10):
+        (folder / f"{index}.png").rename(folder / f"renamed-{9 - index}.png")
+    (folder / "notes.txt").write_text("a caption")
+    after = load_references(ReferencesConfig(path=folder))
+    assert [image.digest for image in after.held_out] == [image.digest for image in before.held_out]
+    assert len(after.train) == 8
+
+
+BAD_FOLDERS = {
+    "no folder": (0, Path.rmdir),
+    "has no images": (0, lambda folder: None),
+    "only one image": (1, lambda folder: None),
+    "again.png are the same image": (3, lambda folder: shutil.copy(folder / "1.png", folder / "again.png")),
+    "1.png: the image cannot be read": (3, lambda folder: (folder / "1.png").write_text("text")),
+    "photo.heic": (3, lambda folder: (folder / "photo.heic").touch()),
+}
+
+
+@pytest.mark.parametrize("message", BAD_FOLDERS)
+def test_bad_folder_is_rejected_before_any_download(tmp_path, message):
+    count, spoil = BAD_FOLDERS[message]
+    folder = write_examples(tmp_path / "images", count, RED)
+    spoil(folder)
+    line = run_cli_failing("train", "--preset=sdxl-like", "--references", folder, "--output", tmp_path / "runs")
+    assert message in line
+    assert not (tmp_path / "runs").exists()
+
+
+def test_preset_without_folder_names_the_option(tmp_path):
+    assert "--references" in run_cli_failing("train", "--preset=sdxl-like", "--output", tmp_path)
+
+
+def test_disliked_folder_inside_liked_one_is_rejected(tmp_path):
+    liked = write_examples(tmp_path / "images", 2, RED)
+    disliked = write_examples(liked / "bad", 2, BLUE)
+    assert "references.disliked" in run_cli_failing("plan", "--references", liked, "--references.disliked", disliked)
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory) -> raftdiff.Result:
+    folder = tmp_path_factory.mktemp("references")
+    config = make_tiny_config(folder, references=write_examples(folder / "images", 5, RED), **TOY_REFERENCE_REWARDS)
+    return raftdiff.run_rounds(make_pipeline_run(config))
+
+
+def test_run_subtracts_baseline_with_seeds_of_its_own(finished):
+    baseline = list(open_baseline_store(finished.folder).read_samples(0))
+    evaluated = list(open_evaluation_store(finished.folder, 1.0).read_samples(0))
+    other_seeds = {sample.seed for sample in (*evaluated, *SampleStore(finished.folder).list_samples(1))}
+    assert len({sample.seed for sample in baseline} - other_seeds) == 16
+
+    reward = ReferenceSimilarityReward(finished.config.references, "shapes", split="train")
+    reward.set_baseline(baseline)
+    expected = float(reward.score(evaluated).mean())
+    assert finished.base[0].metrics["reference-similarity"].mean == pytest.approx(expected, abs=1e-5)
+
+
+def test_resume_with_moved_examples_gives_same_scores(finished, tmp_path):
+    moved = shutil.copytree(finished.config.references.path, tmp_path / "moved")
+    config = copy_run(finished.config, tmp_path, until=1)
+    config = config.model_copy(update={"references": ReferencesConfig(path=moved)})
+    resumed = raftdiff.run_rounds(make_pipeline_run(config), resume=True)
+    assert resumed.reports[2].rewards == pytest.approx(finished.reports[2].rewards, abs=1e-5)
+
+    (moved / "0.png").unlink()
+    with pytest.raises(ResumeError, match="references"):
+        raftdiff.run_rounds(make_pipeline_run(config), resume=True)
+
+
+def test_evaluate_repeats_scores_of_run(finished):
+    [base], _ = evaluate_run(make_pipeline_run(finished.config))
+    name = "reference-similarity"
+    assert base.per_sample[name] == pytest.approx(finished.base[0].per_sample[name], abs=1e-5)
+
+
+def test_align_warns_of_near_copies_even_after_examples_are_gone(finished, tmp_path):
+    assert "near copies" not in repr(finished)
+    folder = write_examples(tmp_path / "images", 2, RED)
+    for index, sample in enumerate(open_evaluation_store(finished.folder, 1.0).read_samples(0)):
+        to_pil_image(sample.image).save(folder / f"base-{index}.png")
+    settings = finished.config.model_dump(include={"rewards", "evaluation", "sampling"})
+    settings["training"] = {"learning_rate": 1e-9, "steps": 1}
+    prompts = finished.config.prompts.source
+    result = raftdiff.align(
+        make_tiny_pipeline(), prompts, references=folder, rounds=1, output=str(tmp_path), tracker="none", **settings
+    )
+    warning = "4 of the 4 evaluation images may be near copies"
+    assert warning in repr(result)
+
+    shutil.rmtree(folder)
+    html = raftdiff.rewrite_report(result.folder).report_path.read_text(encoding="utf-8")
+    assert warning in html
+    assert html.count('alt="example: base-') == 4
+
+
+@needs_gpu
+@pytest.mark.parametrize("algorithm", ["raft", "reward-gradient"])
+def test_content_and_style_rewards_on_gpu(tmp_path, algorithm):
+    dino = str(save_tiny_dino(tmp_path / "dino"))
+    rewards = [
+        {"name": "reference-similarity", "label": compare, "options": {"model": dino, "compare": compare}}
+        for compare in ("content", "style")
+    ]
+    config = make_tiny_config(
+        tmp_path,
+        rounds=1,
+        model={"offload": "stages" if algorithm == "raft" else "none"},
+        algorithm=algorithm,
+        references=write_examples(tmp_path / "images", 5, RED),
+        rewards=rewards,
+        evaluation=TOY_REFERENCE_REWARDS["evaluation"],
+        training={"learning_rate": 1e-2, "steps": 1},
+    )
+    result = raftdiff.run_rounds(raftdiff.build(config))
+    assert abs(result.aligned[0].gains["style"].mean) > 0

@@ -1,0 +1,42 @@
+"""Folders of example images, and encoders for them that need no download."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from PIL import Image
+from transformers import BitImageProcessorPil, Dinov2Config, Dinov2Model
+
+RED = (200, 50, 50)
+BLUE = (50, 50, 200)
+TOY_REFERENCE_REWARDS: dict[str, Any] = {
+    "rewards": [{"name": "reference-similarity", "options": {"model": "shapes"}}],
+    "evaluation": {
+        "held_out_rewards": [
+            {"name": "reference-similarity", "label": "judge", "options": {"model": "shapes", "contrast": 0}}
+        ]
+    },
+}
+
+
+def write_examples(folder: Path, count: int, color: tuple[int, int, int]) -> Path:
+    """Write images of random blocks around one color, named 0.png and so on. Returns the folder."""
+    folder.mkdir(parents=True)
+    for index in range(count):
+        blocks = np.random.default_rng([index, *color]).integers(-50, 50, (4, 4, 3)) + color
+        image = Image.fromarray(blocks.astype(np.uint8)).resize((32, 32), Image.Resampling.NEAREST)
+        image.save(folder / f"{index}.png")
+    return folder
+
+
+def save_tiny_dino(folder: Path) -> Path:
+    """Save a random DINOv2 in its published format. Its processor resizes to more than it crops."""
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 16, "num_hidden_layers": 4, "num_attention_heads": 2, "image_size": 28, "patch_size": 7}
+    Dinov2Model(Dinov2Config(**sizes)).save_pretrained(folder)
+    processor = BitImageProcessorPil(size={"shortest_edge": 32}, crop_size={"height": 28, "width": 28})
+    processor.save_pretrained(folder)
+    return folder

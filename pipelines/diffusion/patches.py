@@ -221,14 +221,14 @@ def make_safe_decode(vae: AutoencoderKL) -> Callable[..., DecoderOutput]:
         upcast = can_overflow(vae)
         try:
             if upcast:
-                vae.to(torch.float32)
+                torch.nn.Module.to(vae, torch.float32)  # diffusers' override logs a warning for every cast
             return original(latents.float() if upcast else latents, *args, **kwargs)
         except RuntimeError as error:
             if len(latents) == 1 or not is_out_of_memory(error):
                 raise
         finally:
             if upcast:
-                vae.to(torch.float16)
+                torch.nn.Module.to(vae, torch.float16)
         # Retry outside the `except` block, because the exception keeps the tensors of the failed attempt alive.
         clear_device_cache(garbage_collection=True)
         outputs = [decode(half, *args, **kwargs) for half in latents.chunk(2)]

@@ -155,6 +155,13 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
             "this CPU has no instructions for bf16, which makes the run many times slower: remove model.dtype and "
             "training.precision, or set them to fp32"
         )
+    if resolve_dtype("auto", device) == "fp16":
+        model_dtype = config.model.dtype if pipeline is None else _get_pipeline_dtype(pipeline, "auto")
+        if "bf16" in (model_dtype, config.training.precision):
+            logger.warning(
+                "this GPU only emulates bf16, which is slow and has no memory-efficient attention: remove model.dtype "
+                "and training.precision, or load your pipeline with dtype=torch.float16"
+            )
     return device
 
 

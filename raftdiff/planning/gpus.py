@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import psutil
 
@@ -21,7 +21,7 @@ class GpuSpec:
     memory: float
     """Bytes."""
     flops_per_s: float
-    """Throughput of dense bf16 matrix multiplications."""
+    """Throughput of dense 16-bit matrix multiplications."""
     bytes_per_s: float
     """Memory bandwidth."""
     efficiency: float
@@ -30,6 +30,8 @@ class GpuSpec:
     """Where the rates come from."""
     host_memory: float = math.inf
     """Bytes of RAM of its machine, if that is known."""
+    has_bf16: bool = True
+    """Whether it computes in bf16 without emulation. Otherwise the dtype `auto` is fp16."""
 
 
 GPU_SPECS = {  # from NVIDIA's data sheets: GB, TFLOP/s with fp32 accumulation, GB/s
@@ -40,14 +42,18 @@ GPU_SPECS = {  # from NVIDIA's data sheets: GB, TFLOP/s with fp32 accumulation, 
     "RTX 4090": (24, 165, 1008),
     "RTX 5090": (32, 209, 1792),
     "RTX A6000": (48, 155, 768),
+    "T4": (16, 65, 320),
     "L40S": (48, 362, 864),
     "A100": (80, 312, 2039),
     "H100": (80, 989, 3350),
 }
 GEFORCE_GPUS = ("RTX 3060", "RTX 3090", "RTX 4070 Ti SUPER", "RTX 4080", "RTX 4090", "RTX 5090")
+GPUS_WITHOUT_BF16 = ("T4",)
 SUSTAINED_EFFICIENCY = 0.95
 """For rates that a GPU sustains: measured ones, and those of GeForce GPUs, which run fp32 accumulation at half rate.
 Published times of SDXL and FLUX.1 on an RTX 4090 give 0.89 to 1.04 (docs/gpu.md#accuracy-of-the-time-estimates)."""
+FITTED_EFFICIENCIES = dict.fromkeys(GEFORCE_GPUS, SUSTAINED_EFFICIENCY) | {"T4": 0.28}
+"""A T4 is limited to 70 W and has no FlashAttention. Its value is fitted to a published time of SD 1.5."""
 PEAK_EFFICIENCY = 0.7
 """For the data sheets of the other GPUs. This is an assumption, not compared with measurements."""
 DEFAULT_GPU = "RTX 4090"
@@ -67,20 +73,22 @@ def find_gpu(name: str) -> GpuSpec:
     Raises:
         ConfigError: the GPU is unknown.
     """
-    names = {known.replace(" ", "").lower(): known for known in GPU_SPECS}
+    names = {spec_name.replace(" ", "").lower(): spec_name for spec_name in GPU_SPECS}
     canonical_name = names.get(name.replace(" ", "").lower())
     if canonical_name is None:
         raise ConfigError(
             f"--gpu {name!r} is not known{suggest_name(name, GPU_SPECS)} (choose from {', '.join(GPU_SPECS)})"
         )
     gigabytes, teraflops, gigabytes_per_s = GPU_SPECS[canonical_name]
+    article = "a" if canonical_name == "T4" else "an"
     return GpuSpec(
-        name=f"an {canonical_name}",
+        name=f"{article} {canonical_name}",
         memory=gigabytes * 1e9,
         flops_per_s=teraflops * 1e12,
         bytes_per_s=gigabytes_per_s * 1e9,
-        efficiency=SUSTAINED_EFFICIENCY if canonical_name in GEFORCE_GPUS else PEAK_EFFICIENCY,
+        efficiency=FITTED_EFFICIENCIES.get(canonical_name, PEAK_EFFICIENCY),
         source="the data sheet of the GPU",
+        has_bf16=canonical_name not in GPUS_WITHOUT_BF16,
     )
 
 
@@ -118,6 +126,12 @@ def _measure_current_gpu() -> GpuSpec:
 
     from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
+    name = f"this {torch.cuda.get_device_name()}"
+    memory = torch.cuda.get_device_properties().total_memory
+    host_memory = psutil.virtual_memory().total
+    if match_gpu_name(name) == "T4":  # a short matmul shows neither its power limit nor its slow attention
+        return replace(find_gpu("T4"), name=name, memory=memory, host_memory=host_memory)
+
     generator = torch.Generator("cuda")  # the caller's random state stays as it is
     dtype = DTYPES[resolve_dtype("auto", "cuda")]
     for size in MATRIX_SIZES:
@@ -127,11 +141,12 @@ def _measure_current_gpu() -> GpuSpec:
             break
     copy_s = Timer("matrix.clone()", globals={"matrix": matrix}).timeit(10).median
     return GpuSpec(
-        name=f"this {torch.cuda.get_device_name()}",
-        memory=torch.cuda.get_device_properties(matrix.device).total_memory,
+        name=name,
+        memory=memory,
         flops_per_s=2 * len(matrix) ** 3 / matmul_s,
         bytes_per_s=2 * matrix.nbytes / copy_s,
         efficiency=SUSTAINED_EFFICIENCY,
         source="a short benchmark of the GPU",
-        host_memory=psutil.virtual_memory().total,
+        host_memory=host_memory,
+        has_bf16=dtype == torch.bfloat16,
     )

@@ -66,7 +66,7 @@ def build_static_plan(
         if guidance_scale is None:
             guidance_scale = GuidanceArgument(pipeline).default
         trajectory = make_dummy_trajectory(config, algorithm, pipeline.scheduler)
-    resources = estimate_resources(config, algorithm) if gpu else None
+    resources = estimate_resources(_resolve_dtypes(config, gpu), algorithm) if gpu else None
 
     def build_plan(config: RunConfig) -> Plan:
         if config.model.modality == "text":
@@ -91,6 +91,18 @@ def build_static_plan(
         )
 
     return build_plan_range(config, build_plan)
+
+
+def _resolve_dtypes(config: RunConfig, gpu: GpuSpec) -> RunConfig:
+    """Replace `auto` with the GPU's 16-bit dtype. With fp16, the VAE decodes in fp32 and takes twice the memory."""
+    dtype = "bf16" if gpu.has_bf16 else "fp16"
+    model = config.model
+    training = config.training
+    if model.dtype == "auto":
+        model = model.model_copy(update={"dtype": dtype})
+    if training.precision == "auto":
+        training = training.model_copy(update={"precision": dtype})
+    return config.model_copy(update={"model": model, "training": training})
 
 
 def _count_examples(config: RunConfig, algorithm: Algorithm) -> int:

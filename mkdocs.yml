@@ -18,7 +18,7 @@ theme:
 plugins:
   - search
   - offline  # search works without a server too
-  - mkdocs-jupyter: {include_requirejs: false, execute: true, allow_errors: false}
+  - mkdocs-jupyter: {include_requirejs: false, execute: true, allow_errors: false, execute_ignore: [free-gpu.ipynb]}  # it needs a GPU
   - mkdocstrings:
       handlers:
         python:
@@ -53,6 +53,7 @@ validation:
 nav:
   - Get started: index.md
   - Recipes:
+      - SD 1.5 on a free GPU: notebooks/free-gpu.ipynb
       - SDXL with your reward: sdxl-reward.md
       - SDXL with your example images: example-images.md
       - SDXL with your votes: sdxl-votes.md

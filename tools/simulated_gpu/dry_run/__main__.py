@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from .checks import README_EXAMPLE, find_problems, get_target_gpu, overall_peak, planned_peak, run_scenario
+from .checks import NOTEBOOK, README_EXAMPLE, find_problems, get_target_gpu, overall_peak, planned_peak, run_scenario
 from .hub import write_hub
 from .runner import CommandError, Runner, large_presets
 from .usage import Usage
@@ -31,7 +31,7 @@ def check_scenario(name: str, *, scratch: Path, gpu: str | None, verbose: bool) 
     peak = overall_peak(measurements)
     planned = planned_peak(measurements)
     lines = [
-        f"{'FAILED' if problems else 'passed'} {name} on an {runner.gpu} in {time.perf_counter() - start:.0f} s: "
+        f"{'FAILED' if problems else 'passed'} {name} on the {runner.gpu} in {time.perf_counter() - start:.0f} s: "
         f"GPU {peak.gpu / 1e9:.1f} GB (planned {planned.gpu / 1e9:.1f}), "
         f"host {peak.host / 1e9:.1f} GB (planned {planned.host / 1e9:.1f})",
         *(f"  {problem}" for problem in problems),
@@ -50,7 +50,7 @@ def _format(usage: Usage) -> str:
 
 
 def main() -> int:
-    scenarios = [README_EXAMPLE, *large_presets()]
+    scenarios = [README_EXAMPLE, NOTEBOOK, *large_presets()]
     parser = argparse.ArgumentParser(prog="python -m tools.simulated_gpu.dry_run", description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"default: {' '.join(scenarios)}")
     parser.add_argument("--gpu", help="a GPU that `raftdiff plan` knows (default: the one that each must fit)")

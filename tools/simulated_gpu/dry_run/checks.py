@@ -9,10 +9,12 @@ from collections.abc import Sequence
 from raftdiff.config.loading import load_preset
 from tools.simulated_gpu.environment import ROOT
 
+from .notebook import NOTEBOOK_PATH
 from .runner import Measurement, Runner, shorten
 from .usage import Usage
 
 README_EXAMPLE = "readme"
+NOTEBOOK = "notebook"
 MAX_EXCESS_OVER_PLAN = 0.1
 MAX_HOST_BYTES = 11e9  # without memory-mapped files
 # Encoded prompts are cached in host memory, up to a limit that short rounds do not reach.
@@ -21,17 +23,21 @@ MAX_GROWTH = Usage(gpu=10_000_000, host=100_000_000)
 
 def get_target_gpu(name: str) -> str:
     """Return the GPU that a scenario must fit: one with 12 GB for SD 1.5 and SDXL, and with 16 GB for the others."""
+    if name == NOTEBOOK:
+        return "T4"
     return "RTX 3060" if name.startswith((README_EXAMPLE, "sd15-", "sdxl-")) else "RTX 4080"
 
 
 def run_scenario(name: str, runner: Runner) -> list[Measurement]:
-    """Run a preset, or README's Python example.
+    """Run a preset, the notebook for a T4, or README's Python example.
 
     Raises:
         CommandError: One of its commands failed.
     """
     if name == README_EXAMPLE:
         return _run_readme_example(runner)
+    if name == NOTEBOOK:
+        return runner.run([str(NOTEBOOK_PATH)])
     run_folder = f"runs/{name}"
     options = shorten(load_preset(name), runner.folder)
     return runner.run(

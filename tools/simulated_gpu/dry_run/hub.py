@@ -68,6 +68,7 @@ PIPELINES = {
         class_name="StableDiffusionPipeline",
         scheduler={"_class_name": "PNDMScheduler", **SD_BETAS, "skip_prk_steps": True, "set_alpha_to_one": False},
         dtype=torch.float32,
+        variant="fp16",
         has_legacy_vae_names=True,
     ),
     "stabilityai/stable-diffusion-xl-base-1.0": Pipeline(

@@ -2,8 +2,8 @@
 
     python -m tools.simulated_gpu.dry_run.launcher GPU RESULTS.jsonl COMMAND...
 
-A command is the arguments of raftdiff as one string, or a script. The launcher is started in the environment of a
-simulated GPU.
+A command is the arguments of raftdiff as one string, a script or a notebook. The launcher is started in the
+environment of a simulated GPU.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from pathlib import Path
 
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.startup import freeze_imported_objects
+
+from .notebook import run_notebook
 
 
 def main() -> int:
@@ -30,15 +32,20 @@ def main() -> int:
     # Importing xformers initializes CUDA. Unlike a real driver, the simulated one is plain memory and survives a fork.
     torch.cuda._is_in_bad_fork = lambda: False
     fork = multiprocessing.get_context("fork")
-    for command in commands:
+
+    def run_command(command: str) -> bool:
+        program = Path(shlex.split(command)[0])
+        if program.suffix == ".ipynb":
+            return run_notebook(program, run_command)
         print(f"$ {command}", flush=True)
         process = fork.Process(target=measure_command, args=(shlex.split(command), gpu_name, Path(results_path)))
         process.start()
         process.join()
         if process.exitcode:
             print(f"`{command}` ended with code {process.exitcode}")
-            return 1
-    return 0
+        return process.exitcode == 0
+
+    return 0 if all(run_command(command) for command in commands) else 1
 
 
 if __name__ == "__main__":

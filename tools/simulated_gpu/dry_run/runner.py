@@ -24,6 +24,7 @@ from .usage import Usage
 
 NUM_EXAMPLE_IMAGES = 40  # with a fifth held out, one full batch of the encoder
 NUM_VOTES = 10  # with a fifth held out, one full batch
+T4 = Machine(gpu_count=1, gpu_memory_gib=14.5, capability=7.5)  # error correction and the driver take the rest of 16
 
 
 class CommandError(Exception):
@@ -81,6 +82,8 @@ class Runner:
             CommandError: A command failed.
         """
         machine = Machine(gpu_count=1, gpu_memory_gib=find_gpu(self.gpu).memory / 1e9)
+        if self.gpu == "T4":
+            machine = T4
         environment = {name: value for name, value in build_environment(machine).items() if not name.startswith("HF_")}
         environment |= {"HF_HOME": str(self.hf_home), "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
         results_path = self.folder / "usage.jsonl"

@@ -164,10 +164,10 @@ test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on
 		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m gpu $(IN_PARALLEL); \
 	fi
 
-dry-run: $(TEST) $(WATERMARK) ## Run the large presets at full size on a simulated GPU, and check their memory.
+dry-run: $(TEST) $(WATERMARK) ## Run the large presets and the T4 notebook at full size on a simulated GPU, and check their memory.
 	@$(BIN)/python -m tools.simulated_gpu.dry_run $(DRY_RUN_OPTIONS)
 
-gpu-check: $(TEST) ## Check correctness and speed on the GPU, against the bare libraries, in under 8 minutes.
+gpu-check: $(TEST) ## Measure this GPU for up to 15 minutes, and write gpu-check.json to attach to an issue.
 	@$(BIN)/python -m benchmarks.gpu_check
 
 test-app: $(BROWSER) ## Test the web app in a real browser; installs playwright, and chromium on Debian.

@@ -1,149 +1,211 @@
-"""Whether raftdiff is correct on this GPU, and how fast it is there against the bare libraries, in under 8 minutes.
+"""Check raftdiff on this GPU in at most 15 minutes, and write gpu-check.json, which you can attach to an issue.
 
     make gpu-check
-    python -m benchmarks.gpu_check --tiny        # the same code on models of a few weights, without a GPU
+    python -m benchmarks.gpu_check --tiny        # the same code on tiny models, also without a GPU
 
-First the tests that need a GPU run, then each model in turn, with random weights and a LoRA. Every test file and every
-model has a process and a time limit of its own: what crashes or runs out of memory costs no other line.
+The tests that need a GPU run first. Then each model samples and trains, with random weights and a LoRA. The file puts
+the measured time and memory beside the simulated memory and the estimates of `raftdiff plan`. The tests and each model
+have their own process and time limit, and the file is rewritten after each, so a crash loses no earlier result.
 """
 
 from __future__ import annotations
 
+import argparse
+import json
 import os
+import platform
 import re
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from importlib.metadata import version
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryFile
 from typing import Any
 
+import psutil
 import torch
 
+import raftdiff
 from raftdiff.assembly.build import build_policy
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import truncate
 from raftdiff.planning.estimate import estimate_resources
-from raftdiff.reporting.tables import format_bytes
+from raftdiff.planning.gpus import detect_local_gpu
 from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.programs import configure_logging
 
 from . import throughput, throughput_text
 from .architectures import PATHS
-from .common import build_parser, console, print_table
-from .measure import HAS_GPU, measure_matmul_rate, save_figures, time_interleaved
+from .common import HelpFormatter, console, print_table
+from .measure import HAS_GPU, clock, measure_matmul_rate
 from .throughput import count_flops, measure_peak_memory
 
-TESTS = Path(__file__).resolve().parents[1] / "tests"
-TESTS_S = 110
-LIMITS_S = {"sdxl": 70, "sd15": 50, "llama8b": 75, "flux-dev": 90, "sd35-medium": 70}
-"""Seconds for each model, with those of the tests and of starting less than 8 minutes."""
-STEPS = 4  # of denoising
-REPEATS = 1  # after a call that is not timed
-DTYPE = "bf16" if HAS_GPU else "fp32"
+ROOT = Path(__file__).resolve().parents[1]
+TESTS = ROOT / "tests"
+SIMULATED_PEAKS = ROOT / "docs" / "results" / "gpu-check-simulated.json"  # written by simulate_gpu_check.py
+TESTS_S = 180
+MODEL_S = 135
+LIBRARIES = ("torch", "diffusers", "transformers", "peft", "accelerate")
+IS_SIMULATED = HAS_GPU and "SIMULATED_GPU_COUNT" in os.environ
+DTYPE = resolve_dtype("auto", "cuda" if HAS_GPU else "cpu")
+
+# Small batches and gradient checkpointing, so that all but Flux fit a GPU with 16 GB.
+MODEL_SETTINGS = ModelConfig(gradient_checkpointing=True)
+ONE_IMAGE = throughput.Workload(side=1024, prompts=1, candidates=1, steps=4, training_rows=1, dtype=DTYPE)
+WORKLOADS = {
+    "sd15": replace(ONE_IMAGE, side=512, candidates=4, training_rows=4),
+    "sdxl": ONE_IMAGE,
+    "sd35-medium": ONE_IMAGE,
+    "flux-dev": ONE_IMAGE,
+}
+TEXT_WORKLOAD = replace(throughput_text.WORKLOADS["llama8b"], written=64)
+MODELS = [*WORKLOADS, "llama8b"]
 TINY = throughput.Workload(side=16, prompts=2, candidates=2, steps=2, training_rows=2, dtype=DTYPE)
 TINY_FAMILIES = {"sd15": "sd-eps", "sdxl": "sdxl", "sd35-medium": "sd3", "flux-dev": "flux"}
 TINY_SHAPE = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
+TINY_TEXT = throughput_text.Workload(
+    shape=TINY_SHAPE | {"vocab_size": 1536}, rows=4, prompt=8, written=4, training_rows=2
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """Sampling or training by raftdiff and by plain code, both with a LoRA."""
+    """The figures of one sampling call or one training step, by their origin. Those that do not exist are left out."""
 
     model: str
     stage: str
-    rate: float
-    unit: str
-    speedup: float
-    """Over plain code."""
-    utilization: float
-    """Of the rate of a large matrix product."""
-    peak: float
-    """Bytes that the GPU's allocator held at most; 0 without a GPU."""
-    plain_peak: float
-    computed: float = 0
-    """What `raftdiff plan` expects of `peak`; 0 if it does not know the model."""
+    batch_size: int
+    measured: dict[str, float]
+    """`seconds` and the allocator's `peak_gb`, the same for plain code, and the `utilization` of the matmul rate."""
+    simulated: dict[str, float]
+    """`peak_gb` on the simulated GPU."""
+    computed: dict[str, float]
+    """`seconds` and `peak_gb` by the formulas of `raftdiff plan`."""
 
 
 def main() -> None:
-    parser = build_parser(__doc__ or "", models=list(LIMITS_S), json="")
-    parser.add_argument("--tiny", action="store_true", help="measure models of a few weights")
-    options = parser.parse_args()
-    if not HAS_GPU and not options.tiny:
-        raise SystemExit("torch sees no GPU here; --tiny runs the same code on a CPU")
-    if HAS_GPU:
-        check_correctness()
-    found: list[Comparison] = []
-    failures: list[list[str]] = []
-    for model in options.models:
-        console.print(f"measuring {model}")
-        for one in measure_in_subprocess(model, options.tiny, LIMITS_S[model]):
-            if isinstance(one, Comparison):
-                found.append(one)
+    configure_logging()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=HelpFormatter)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS, help="the models to measure")
+    parser.add_argument("--json", type=Path, default=Path("gpu-check.json"), help="the file to write")
+    parser.add_argument("--tiny", action="store_true", help="use tiny models, and skip the tests")
+    args = parser.parse_args()
+    if not args.tiny and (IS_SIMULATED or not HAS_GPU):
+        raise SystemExit("torch sees no real GPU here; `raftdiff doctor` may say why, and --tiny runs without one")
+
+    report: dict[str, Any] = {
+        "finished": False,
+        "tiny_models": args.tiny,
+        "machine": describe_machine(),
+        "tests": None,
+        "results": [],
+        "failures": {},
+    }
+
+    def save_report() -> None:
+        args.json.write_text(json.dumps(report, indent=1) + "\n", encoding="utf-8")
+
+    save_report()
+    if not args.tiny:
+        console.print(f"running tests for up to {TESTS_S} s")
+        report["tests"] = check_correctness()
+        save_report()
+    comparisons = []
+    for model in args.models:
+        console.print(f"running {model}")
+        for result in measure_in_subprocess(model, args.tiny, MODEL_S):
+            if isinstance(result, Comparison):
+                comparisons.append(result)
+                report["results"].append(asdict(result))
             else:
-                failures.append([model, one])
-        save_figures(found, options.json)
-    device = torch.cuda.get_device_name() if HAS_GPU else "CPU"
-    columns = [
-        "model",
-        "stage",
-        "measured",
-        "over plain code",
-        "of the matrix rate",
-        "memory",
-        "computed",
-        "plain code",
-    ]
-    print_table(f"\n{device}, torch {torch.__version__}, {DTYPE}", columns, [row(one) for one in found])
-    if failures:
-        print_table("\nNot measured", ["model", "why"], failures)
+                console.print(f"{model} failed: {result}")
+                # Only the type of an exception is saved. Its message may contain paths and user names.
+                report["failures"][model] = result.partition(":")[0]
+            save_report()
+    report["finished"] = True
+    save_report()
+
+    print_comparisons(comparisons, title=f"\n{report['machine']['gpu'] or 'CPU'}, {DTYPE}")
+    console.print(f"\nwrote {args.json}")
+    if not args.tiny:
+        console.print("Please attach it to an issue. It contains no paths, user names or host names.")
 
 
-def row(one: Comparison) -> list[str]:
-    memory = [format_bytes(peak) if peak else "" for peak in (one.peak, one.computed, one.plain_peak)]
-    return [
-        one.model,
-        one.stage,
-        f"{one.rate:.3g} {one.unit}",
-        f"{one.speedup:.2f}x",
-        f"{one.utilization:.0%}",
-        *memory,
-    ]
+def describe_machine() -> dict[str, Any]:
+    """Describe the hardware and the versions, without anything that identifies the user."""
+    machine: dict[str, Any] = {"gpu": None, "gpu_is_simulated": IS_SIMULATED}
+    if HAS_GPU:
+        properties = torch.cuda.get_device_properties()
+        machine["gpu"] = properties.name
+        machine["gpu_memory_gb"] = round(properties.total_memory / 1e9, 1)
+        machine["compute_capability"] = f"{properties.major}.{properties.minor}"
+    versions = {"raftdiff": raftdiff.__version__, "python": platform.python_version(), "cuda": torch.version.cuda}
+    return machine | {
+        "dtype": DTYPE,
+        "system": "WSL" if "microsoft" in platform.release().lower() else platform.system(),
+        "cpu_cores": os.cpu_count(),
+        "host_memory_gb": round(psutil.virtual_memory().total / 1e9, 1),
+        "versions": versions | {name: version(name) for name in LIBRARIES},
+    }
+
+
+def print_comparisons(comparisons: list[Comparison], title: str) -> None:
+    """Print the time and the memory of each comparison as a table."""
+    columns = ["measured s", "computed s", "plain code s", "measured GB", "simulated GB", "computed GB"]
+    rows = []
+    for comparison in comparisons:
+        values = [
+            comparison.measured.get("seconds"),
+            comparison.computed.get("seconds"),
+            comparison.measured.get("plain_seconds"),
+            comparison.measured.get("peak_gb"),
+            comparison.simulated.get("peak_gb"),
+            comparison.computed.get("peak_gb"),
+        ]
+        cells = [f"{value:.3g}" if value else "" for value in values]
+        rows.append([comparison.model, comparison.stage, *cells])
+    print_table(title, ["model", "stage", *columns], rows)
 
 
 # -- correctness ------------------------------------------------------------------------------------------------------
 
 
-def check_correctness() -> None:
-    """Run the tests marked `gpu`, all files at once, and print how they ended."""
+def check_correctness() -> dict[str, Any]:
+    """Run the tests marked `gpu` until the time limit, and print the outcome.
+
+    They run in one process, because some measure and limit the GPU's memory, and each process takes over 1 GB of RAM.
+
+    Returns:
+        The number of tests that `passed`, the names of those that `failed`, and how pytest `ended`.
+    """
     files = [path for path in sorted(TESTS.rglob("test_*.py")) if re.search(r"needs_gpu|NEEDS_GPU", path.read_text())]
-    command = [sys.executable, "-m", "pytest", "-v", "-m", "gpu", "--tb=line", "-p", "no:cacheprovider"]
-    rows, running, end = [], [], time.monotonic() + TESTS_S
-    with TemporaryDirectory() as folder:
-        for path in files:
-            with open(Path(folder, path.name), "w") as output:
-                running.append(subprocess.Popen([*command, path], stdout=output, stderr=output, start_new_session=True))
-        for path, process in zip(files, running, strict=True):
-            note = ""
-            try:
-                if process.wait(max(0.1, end - time.monotonic())):
-                    note = f"exit code {process.returncode}"
-            except subprocess.TimeoutExpired:
+    command = [sys.executable, "-m", "pytest", "-v", "-m", "gpu", "--tb=no", "--color=no", "-p", "no:cacheprovider"]
+    with TemporaryFile("w+", errors="replace") as output:
+        process = subprocess.Popen([*command, *files], stdout=output, stderr=output, start_new_session=True)
+        try:
+            ended = f"exit code {process.wait(TESTS_S)}"
+        except subprocess.TimeoutExpired:
+            ended = f"not finished after {TESTS_S} s"
+        finally:
+            if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)  # tests start processes too
-                note = f"not finished after {TESTS_S} s"
-            log_text = Path(folder, path.name).read_text(errors="replace")
-            ended = re.findall(r"::(\S.*) (PASSED|FAILED|ERROR) ", log_text)
-            failed = [test for test, result in ended if result != "PASSED"]
-            rows.append([path.name, str(len(ended) - len(failed)), str(len(failed)), note])
-            rows += [["", "", "", test] for test in failed]
-    print_table("\nTests on the GPU", ["file", "passed", "failed", ""], rows)
+                process.wait()
+        output.seek(0)
+        # Parameters are left out of the names, because they may contain paths.
+        outcomes = re.findall(r"::(\w+).* (PASSED|FAILED|ERROR) ", output.read())
+    failed = [test for test, outcome in outcomes if outcome != "PASSED"]
+    num_passed = len(outcomes) - len(failed)
+    console.print(f"{num_passed} tests passed, {len(failed)} failed ({ended})", *failed, sep="\n  ")
+    return {"passed": num_passed, "failed": failed, "ended": ended}
 
 
 # -- speed ------------------------------------------------------------------------------------------------------------
@@ -175,69 +237,93 @@ def _measure(writer: Connection, model: str, tiny: bool) -> None:
     try:
         for one in compare(model, tiny):
             writer.send(one)
-    except Exception as error:  # any library may fail here, and the reason is a line of the table
+    except Exception as error:  # any library may fail here
         writer.send(truncate(f"{type(error).__name__}: {error}", 200))
 
 
 def compare(model: str, tiny: bool) -> Iterator[Comparison]:
-    """Compare sampling, then training, with plain code."""
-    policy: Any
-    computed = {"sampling": 0.0, "training": 0.0}
-    if model == "llama8b":
-        text_load = replace(throughput_text.WORKLOADS[model], written=64)
-        if tiny:
-            shape = TINY_SHAPE | {"vocab_size": 1536}
-            text_load = throughput_text.Workload(shape=shape, rows=4, prompt=8, written=4, training_rows=2)
-        policy = throughput_text.make_policy(text_load, DTYPE)
-        sampling, rows, unit = throughput_text.make_samplers(policy, text_load), text_load.rows, "texts/s"
-        training, _ = throughput_text.make_training_steps(policy, text_load)
-    else:
-        load = TINY if tiny else replace(throughput.GPU_WORKLOADS[model], steps=STEPS)
-        policy = tiny_policy(model) if tiny else throughput.make_policy(model, ModelConfig(), load)
-        samplers = throughput.make_samplers(policy, load)
+    """Measure sampling, then training, and add the simulated and the computed figures."""
+    matmul_rate = measure_matmul_rate(DTYPE, 256) if tiny else measure_matmul_rate(DTYPE)
+    policy = make_policy(model, tiny)
+    simulated = {}
+    computed = {}
+    if model in WORKLOADS and not tiny:
+        simulated = json.loads(SIMULATED_PEAKS.read_text(encoding="utf-8"))[DTYPE].get(model, {})
+        computed = compute_estimates(model, policy)
+    for stage, batch_size, functions in prepare_stages(model, policy, tiny):
+        measured = {}
+        if IS_SIMULATED:  # its time is that of the CPU
+            _, peak_gb = measure_call(functions["ours"])
+            simulated[stage] = {"peak_gb": peak_gb}
+        else:
+            measured["seconds"], measured["peak_gb"] = measure_call(functions["ours"])
+            measured["plain_seconds"], measured["plain_peak_gb"] = measure_call(functions["plain"])
+            measured["utilization"] = count_flops(functions["ours"]) / measured["seconds"] / matmul_rate
+        yield Comparison(
+            model=model,
+            stage=stage,
+            batch_size=batch_size,
+            measured=measured,
+            simulated=simulated.get(stage, {}),
+            computed=computed.get(stage, {}),
+        )
+
+
+def make_policy(model: str, tiny: bool) -> Any:
+    """Build a model with random weights and a LoRA."""
+    if model not in WORKLOADS:
+        return throughput_text.make_policy(TINY_TEXT if tiny else TEXT_WORKLOAD, DTYPE)
+    if tiny:
+        return tiny_policy(model)
+    return throughput.make_policy(model, MODEL_SETTINGS, WORKLOADS[model])
+
+
+def prepare_stages(model: str, policy: Any, tiny: bool) -> Iterator[tuple[str, int, Mapping[str, Callable[[], Any]]]]:
+    """Yield the name of each stage, its batch size, and the functions `ours` and `plain` that run it."""
+    if model in WORKLOADS:
+        workload = TINY if tiny else WORKLOADS[model]
+        num_samples = workload.prompts * workload.candidates
+        samplers = throughput.make_samplers(policy, workload)
         sampling = {"ours": samplers["ours"], "plain": samplers["batched"]}
-        rows, unit = load.prompts * load.candidates, "images/s"
-        steps, _ = throughput.make_training_steps(policy, load.training_rows)
+        steps, _ = throughput.make_training_steps(policy, workload.training_rows)
         training = {"ours": steps["ours"], "plain": steps["hand"]}
-        if not tiny:
-            computed = computed_peaks(model, policy, load)
-    rate = measure_matmul_rate(DTYPE, 256) if tiny else measure_matmul_rate(DTYPE)
+    else:
+        workload = TINY_TEXT if tiny else TEXT_WORKLOAD
+        num_samples = workload.rows
+        sampling = throughput_text.make_samplers(policy, workload)
+        training, _ = throughput_text.make_training_steps(policy, workload)
     with policy.adapter.sampling(policy.denoiser.dtype):  # plain code has the LoRA in the precision of the model too
-        one = _compared(model, "sampling", sampling, rows, unit, rate)
-        yield replace(one, computed=computed["sampling"])
-    yield replace(_compared(model, "training", training, 1, "steps/s", rate), computed=computed["training"])
+        yield "sampling", num_samples, sampling
+    yield "training", workload.training_rows, training
 
 
-def computed_peaks(model: str, policy: Any, load: throughput.Workload) -> dict[str, float]:
-    """Peak memory by stage: the weights that are on the GPU, and the activations that `raftdiff plan` computes."""
-    config = throughput.make_config(model, ModelConfig(path=PATHS[model]), load)
-    found = estimate_resources(config, build_algorithm(config))
-    assert found is not None
+def measure_call(function: Callable[[], Any]) -> tuple[float, float]:
+    """Return the seconds of a call and the allocator's peak in GB, which is 0 without a GPU."""
+    function()  # in the first call, cuDNN tries algorithms with large workspaces
+    start = clock()
+    _, peak_bytes = measure_peak_memory(function)
+    return clock() - start, peak_bytes / 1e9
+
+
+def compute_estimates(model: str, policy: Any) -> dict[str, dict[str, float]]:
+    """Compute `seconds` and `peak_gb` by stage as `raftdiff plan` does, for the weights that are on the GPU."""
+    workload = WORKLOADS[model]
+    config = throughput.make_config(model, MODEL_SETTINGS.model_copy(update={"path": PATHS[model]}), workload)
+    algorithm = build_algorithm(config)
+    estimate = estimate_resources(config, algorithm)
+    gpu = detect_local_gpu("auto")
+    assert estimate is not None
+    assert gpu is not None
+    seconds = estimate.seconds(gpu, {"sample": workload.steps, "train": algorithm.passes(1), "evaluate": 0})
     weights = sum(weight.nbytes for component in list_modules(policy.pipeline) for weight in component.parameters())
-    images = load.prompts * load.candidates
+    num_samples = workload.prompts * workload.candidates
+    sampling_bytes = weights + num_samples * max(estimate.activations["denoise"], estimate.activations["decode"])
+    optimizer_bytes = 12 * estimate.parameters  # gradients and AdamW's moments in fp32
+    training_bytes = weights + optimizer_bytes + workload.training_rows * estimate.activations["train"]
     return {
-        "sampling": weights + images * max(found.activations["denoise"], found.activations["decode"]),
-        "training": weights + 12 * found.parameters + load.training_rows * found.activations["train"],
+        "sampling": {"seconds": num_samples * seconds["sample"], "peak_gb": sampling_bytes / 1e9},
+        "training": {"seconds": workload.training_rows * seconds["train"], "peak_gb": training_bytes / 1e9},
     }
-
-
-def _compared(
-    model: str, stage: str, functions: Mapping[str, Callable[[], Any]], count: int, unit: str, rate: float
-) -> Comparison:
-    seconds, peaks = {}, {}
-    for name, function in functions.items():
-        found, peaks[name] = measure_peak_memory(lambda function=function: time_interleaved({"it": function}, REPEATS))
-        seconds[name] = found["it"]
-    return Comparison(
-        model=model,
-        stage=stage,
-        rate=count / seconds["ours"],
-        unit=unit,
-        speedup=seconds["plain"] / seconds["ours"],
-        utilization=count_flops(functions["ours"]) / seconds["ours"] / rate,
-        peak=peaks["ours"],
-        plain_peak=peaks["plain"],
-    )
 
 
 def tiny_policy(model: str) -> Any:
@@ -246,7 +332,7 @@ def tiny_policy(model: str) -> Any:
     from support.tiny_models import FAMILIES
 
     pipeline = FAMILIES[TINY_FAMILIES[model]]().to(get_default_device(), DTYPES[DTYPE])
-    return build_policy(throughput.make_config(model, ModelConfig(), TINY), pipeline)
+    return build_policy(throughput.make_config(model, MODEL_SETTINGS, TINY), pipeline)
 
 
 if __name__ == "__main__":

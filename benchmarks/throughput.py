@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -27,7 +27,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from raftdiff.assembly.build import build_policy
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import parse_config
-from raftdiff.config.schema import ModelConfig, RunConfig
+from raftdiff.config.schema import Dtype, ModelConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.diffusion.loading import load_pipeline
@@ -64,7 +64,7 @@ class Workload:
     """Of denoising."""
     training_rows: int
     """Of one optimizer step."""
-    dtype: Literal["bf16", "fp32"] = "bf16"
+    dtype: Dtype = "bf16"
 
 
 SHAPES = Workload(  # as in the demo
@@ -209,7 +209,7 @@ def make_config(name: str, model: ModelConfig, load: Workload) -> RunConfig:
                 "guidance_scale": 1.0,
                 "batch_size": load.prompts * load.candidates,
             },
-            "training": {"precision": load.dtype, "caption_dropout": 0.0},
+            "training": {"precision": load.dtype, "batch_size": load.training_rows, "caption_dropout": 0.0},
         },
         where="benchmark",
     )

@@ -1,36 +1,99 @@
-"""`make gpu-check` runs from start to end, and a model that fails costs no other line."""
+"""`make gpu-check` writes one file, also when a check fails, and never calls a simulated figure measured."""
 
 from __future__ import annotations
 
 import json
 import os
+import subprocess
 import sys
 import time
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from benchmarks import gpu_check
+from raftdiff.planning.gpus import find_gpu
+from support.gpu import needs_gpu, needs_simulation
 from support.timeouts import HANG_TIMEOUT_S
+from tools.simulated_gpu.dry_run.runner import T4
+from tools.simulated_gpu.environment import build_environment
 
-pytestmark = pytest.mark.skipif(gpu_check.HAS_GPU, reason="processes are forked, which a GPU does not survive")
+needs_fork = pytest.mark.skipif(gpu_check.HAS_GPU, reason="processes are forked, which a GPU does not survive")
+
+
+@needs_fork
+@pytest.mark.slow
+def test_tiny_models_are_compared_with_plain_code(tmp_path):
+    file = tmp_path / "figures.json"
+    options = ["--tiny", "--models", "sdxl", "llama8b", "--json", str(file)]
+    # A fork of this process would inherit the state of torch's threads from earlier tests.
+    subprocess.run([sys.executable, "-m", "benchmarks.gpu_check", *options], cwd=gpu_check.ROOT, check=True)
+    figures = json.loads(file.read_text())["results"]
+    assert [(one["model"], one["stage"], one["batch_size"]) for one in figures] == [
+        ("sdxl", "sampling", 4),
+        ("sdxl", "training", 2),
+        ("llama8b", "sampling", 4),
+        ("llama8b", "training", 2),
+    ]
+    assert all(one["measured"][key] > 0 for one in figures for key in ("seconds", "plain_seconds", "utilization"))
+
+
+@needs_gpu
+@needs_simulation
+def test_simulated_t4_reports_nothing_as_measured(tmp_path):
+    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models=sd15"]
+    subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
+
+    report = json.loads((tmp_path / "gpu-check.json").read_text())
+    assert report["failures"] == {}
+    assert report["machine"]["gpu_is_simulated"]
+    assert report["machine"]["dtype"] == "fp16"
+    assert [result["measured"] for result in report["results"]] == [{}, {}]
+    assert all(result["simulated"]["peak_gb"] > 0 for result in report["results"])
 
 
 @pytest.mark.slow
-def test_tiny_models_are_compared_with_plain_code(tmp_path, monkeypatch):
-    file = tmp_path / "figures.json"
-    options = ["--tiny", "--models", "sdxl", "llama8b", "--json", str(file)]
-    monkeypatch.setattr(sys, "argv", ["gpu_check", *options])
+def test_measurement_stands_beside_simulated_and_computed_figures(monkeypatch):
+    policy = gpu_check.tiny_policy("sd15")
+    monkeypatch.setattr(gpu_check, "make_policy", lambda *_: policy)
+    monkeypatch.setattr(gpu_check, "DTYPE", "fp16")
+    monkeypatch.setitem(gpu_check.WORKLOADS, "sd15", replace(gpu_check.WORKLOADS["sd15"], dtype="fp16"))
+    monkeypatch.setattr(gpu_check, "measure_matmul_rate", lambda _: 1e12)
+    monkeypatch.setattr(gpu_check, "detect_local_gpu", lambda _: find_gpu("T4"))
+
+    sampling, _ = gpu_check.compare("sd15", tiny=False)
+
+    assert sampling.measured["seconds"] > 0
+    assert sampling.simulated == json.loads(gpu_check.SIMULATED_PEAKS.read_text())["fp16"]["sd15"]["sampling"]
+    # Four images, each with four passes of 0.07 s (published) and a decoding that costs about as much as these.
+    assert sampling.computed["seconds"] == pytest.approx(4 * 8 * 0.07, rel=0.1)
+
+
+@needs_fork
+def test_failure_is_saved_without_paths(tmp_path, monkeypatch):
+    file = tmp_path / "report.json"
+    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", "--models=sd15", f"--json={file}"])
+    monkeypatch.setattr(gpu_check, "compare", lambda *_: (tmp_path / "missing").read_text())
+
     gpu_check.main()
-    figures = json.loads(file.read_text())
-    assert [(one["model"], one["stage"], one["unit"]) for one in figures] == [
-        ("sdxl", "sampling", "images/s"),
-        ("sdxl", "training", "steps/s"),
-        ("llama8b", "sampling", "texts/s"),
-        ("llama8b", "training", "steps/s"),
-    ]
-    assert all(one[value] > 0 for one in figures for value in ("rate", "speedup", "utilization"))
+
+    assert json.loads(file.read_text())["failures"] == {"sd15": "FileNotFoundError"}
+    assert "/" not in file.read_text()
 
 
+def test_interrupted_check_leaves_unfinished_report(tmp_path, monkeypatch):
+    file = tmp_path / "report.json"
+    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", f"--json={file}"])
+    monkeypatch.setattr(gpu_check, "measure_in_subprocess", Mock(side_effect=KeyboardInterrupt))
+
+    with pytest.raises(KeyboardInterrupt):
+        gpu_check.main()
+
+    assert json.loads(file.read_text())["finished"] is False
+
+
+@needs_fork
 @pytest.mark.parametrize(
     ("end", "timeout_s", "reason"),
     [
@@ -49,7 +112,7 @@ def test_failing_model_keeps_measurements(monkeypatch, end, timeout_s, reason):
 
 
 @pytest.mark.slow
-def test_unfinished_gpu_tests_are_counted(tmp_path, monkeypatch, capsys):
+def test_unfinished_gpu_tests_are_counted(tmp_path, monkeypatch):
     (tmp_path / "test_late.py").write_text(
         "import pytest, time\n"
         "pytestmark = pytest.mark.gpu  # needs_gpu\n"
@@ -59,7 +122,4 @@ def test_unfinished_gpu_tests_are_counted(tmp_path, monkeypatch, capsys):
     )
     monkeypatch.setattr(gpu_check, "TESTS", tmp_path)
     monkeypatch.setattr(gpu_check, "TESTS_S", 10)
-    gpu_check.check_correctness()
-    shown = [line.replace("|", " ").split() for line in capsys.readouterr().out.splitlines()]
-    assert ["test_late.py", "1", "1", "not", "finished", "after", "10", "s"] in shown
-    assert ["test_wrong"] in shown
+    assert gpu_check.check_correctness() == {"passed": 1, "failed": ["test_wrong"], "ended": "not finished after 10 s"}

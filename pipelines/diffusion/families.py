@@ -103,6 +103,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "ZImageOmniPipeline": {"is_image_optional": True},
     # Modular pipelines
     "StableDiffusionXLModularPipeline": {"kohya_format": "sdxl", "upcasts_vae": True},
+    "StableDiffusion3ModularPipeline": {"kohya_format": "sd3"},
     "FluxModularPipeline": {"kohya_format": "flux"},
     "ZImageModularPipeline": {"kohya_format": "z-image"},
     # Models without a text encoder

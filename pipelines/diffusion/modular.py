@@ -229,9 +229,12 @@ class ModularWrapper(ModularPipeline):
         with nullcontext() if guider is None else patch_attribute(self, "guider", guider):
             for row, prompt in enumerate(inputs["prompt"]):
                 negative_prompt = negative_prompts[row] if negative_prompts else None
-                state = self._make_state(inputs | {"prompt": prompt, "negative_prompt": negative_prompt})
-                self._run_blocks(self.workflow.encode, state)
-                rows.append(tuple(state.get(output.name) for output in self.workflow.encoder_outputs))
+                outputs = self._encode_row(inputs, prompt, negative_prompt)
+                has_negative = any(value is not None for name, value in outputs.items() if name.startswith("negative"))
+                # Without a negative prompt, SDXL guides away from zeros, but SD3 would not guide at all.
+                if do_classifier_free_guidance and negative_prompt is None and not has_negative:
+                    outputs = self._encode_row(inputs, prompt, "")
+                rows.append(tuple(outputs.values()))
         return collate_rows(rows)
 
     def prepare_latents(self, state: PipelineState) -> torch.Tensor:
@@ -284,6 +287,11 @@ class ModularWrapper(ModularPipeline):
                 )
             if name == "guider" and not hasattr(component, "guidance_scale"):
                 raise ConfigError(f"{subject} has no single guidance_scale: replace it with a ClassifierFreeGuidance")
+
+    def _encode_row(self, inputs: Kwargs, prompt: str, negative_prompt: str | None) -> Kwargs:
+        state = self._make_state(inputs | {"prompt": prompt, "negative_prompt": negative_prompt})
+        self._run_blocks(self.workflow.encode, state)
+        return {output.name: state.get(output.name) for output in self.workflow.encoder_outputs}
 
     def _make_state(self, inputs: Kwargs) -> PipelineState:
         state = PipelineState()

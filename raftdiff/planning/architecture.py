@@ -123,6 +123,15 @@ def make_denoiser_inputs(denoiser: Any, height: int, width: int) -> dict[str, An
                 t=timestep,
                 cap_feats=[zeros(UNPADDED_LENGTH, config.cap_feat_dim)],
             )
+        case "Flux3Transformer2DModel":
+            return dict(
+                hidden_states=zeros(1, num_patches, config.in_channels),
+                timestep=timestep,
+                target_timestep=timestep if config.flow_map else None,
+                encoder_hidden_states=zeros(1, UNPADDED_LENGTH, config.joint_attention_dim),
+                img_ids=zeros(num_patches, 4),
+                txt_ids=zeros(UNPADDED_LENGTH, 4),
+            )
         case "QwenImageTransformer2DModel":
             return dict(
                 hidden_states=zeros(1, num_patches, config.in_channels),

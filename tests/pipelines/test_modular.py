@@ -15,10 +15,12 @@ from diffusers.modular_pipelines.components_manager import custom_offload_with_h
 
 import raftdiff
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVariant
+from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import AdapterConfig, ModelConfig, PruningStage
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.pipelines.diffusion.loading import build_empty_components, load_pipeline
 from raftdiff.pipelines.lora.files import get_quantized_format
+from raftdiff.planning.estimate import estimate_resources
 from raftdiff.workflows.export import export_merged
 from support.cli import run_cli, run_cli_failing
 from support.families import (
@@ -31,8 +33,15 @@ from support.families import (
     make_policy,
     perturb_adapter,
 )
-from support.families.modular import convert_to_modular
-from support.gpu import align_briefly, assert_trained, flatten_trained_weights, load_trained_weights, needs_gpu
+from support.families.modular import BOTH_FORMS, convert_to_modular
+from support.gpu import (
+    align_briefly,
+    assert_trained,
+    flatten_trained_weights,
+    load_trained_weights,
+    move_to_gpu,
+    needs_gpu,
+)
 from support.hub import serve_hub
 from support.rounding import assert_all_same, assert_different, assert_same
 from support.tiny_runs import make_tiny_config, redness
@@ -68,7 +77,7 @@ def anima_folder(tmp_path_factory) -> Path:
 # -- both forms of a family --------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(scope="module", params=["sdxl", "flux", "z-image"])
+@pytest.fixture(scope="module", params=BOTH_FORMS)
 def policies(request) -> list[Any]:
     """The policies of the standard and the modular pipeline, with the same weights and LoRA."""
     family = request.param
@@ -248,10 +257,28 @@ def test_commands_and_app_take_modular_folder(family, tmp_path):
 def test_quantized_and_offloaded_model_trains(family, quantization, offload, tmp_path):
     make_pipeline(family).save_pretrained(str(tmp_path / "model"))
     model = {"path": str(tmp_path / "model"), "quantization": quantization, "offload": offload}
+    model["gradient_checkpointing"] = True
     run_command("train", write_config(tmp_path, get_model_settings(family) | model))
     weights = load_trained_weights(tmp_path / "run")
     assert any(weight.any() for name, weight in weights.items() if "lora_B" in name)
     assert get_quantized_format(load_pipeline(ModelConfig(**model), "cuda").transformer) == quantization
+
+
+@needs_gpu
+@pytest.mark.parametrize(("algorithm", "offload"), [("policy-gradient", "stages"), ("reward-gradient", "none")])
+def test_guided_rollouts_train_in_16_bits(algorithm, offload, tmp_path):
+    pipeline = move_to_gpu(make_pipeline("anima"), "bf16")
+    model = SIZE | {"offload": offload, "gradient_checkpointing": True}
+    sampling = {"guidance_scale": 2.0}
+    assert_trained(align_briefly(pipeline, tmp_path, model=model, algorithm={"name": algorithm}, sampling=sampling))
+
+
+@pytest.mark.slow
+def test_plan_estimates_memory_of_flow_map(tmp_path):
+    make_pipeline("flux3-klein-distilled").save_pretrained(str(tmp_path))
+    model = {"path": str(tmp_path), "height": 64, "width": 64}
+    config = make_tiny_config(tmp_path, model=model, rewards=[{"name": "jpeg"}])
+    assert estimate_resources(config, build_algorithm(config)) is not None
 
 
 def test_hub_repository_loads(anima_folder, tmp_path):

@@ -11,6 +11,9 @@ from diffusers import (
     AnimaTextConditioner,
     CosmosTransformer3DModel,
     FlowMatchEulerDiscreteScheduler,
+    Flux3DistilledModularPipeline,
+    Flux3ModularPipeline,
+    Flux3Transformer2DModel,
 )
 from transformers import ByT5Tokenizer, Qwen3Model, Qwen3VLForConditionalGeneration
 
@@ -19,6 +22,14 @@ from support.tiny_models import WIDTH
 from .chat import make_qwen3_config, make_qwen_tokenizer, make_qwen_vae
 from .parts import make_flux2_vae, register_family
 from .qwen_vl import make_qwen3_vl_config, make_qwen3_vl_processor
+
+BOTH_FORMS = {
+    "sdxl": "StableDiffusionXLModularPipeline",
+    "sd3": "StableDiffusion3ModularPipeline",
+    "flux": "FluxModularPipeline",
+    "z-image": "ZImageModularPipeline",
+}
+"""The standard families that are compared with their modular form."""
 
 
 def assemble(pipeline_class: type, **components: Any) -> Any:
@@ -79,15 +90,15 @@ def make_anima() -> AnimaModularPipeline:
 
 
 @register_family("flux3-klein", text_encoder_out_layers=[1, 2], max_sequence_length=32)
-def make_flux3_klein() -> diffusers.Flux3ModularPipeline:
+def make_flux3_klein() -> Flux3ModularPipeline:
     """Takes one prompt in a call, and its blocks create the scheduler."""
-    return _make_flux3(diffusers.Flux3ModularPipeline, flow_map=False)
+    return _make_flux3(Flux3ModularPipeline, flow_map=False)
 
 
 @register_family("flux3-klein-distilled", text_encoder_out_layers=[1, 2], max_sequence_length=32)
-def make_flux3_klein_distilled() -> diffusers.Flux3DistilledModularPipeline:
+def make_flux3_klein_distilled() -> Flux3DistilledModularPipeline:
     """A flow map: the denoiser also takes the timestep that the step ends at."""
-    return _make_flux3(diffusers.Flux3DistilledModularPipeline, flow_map=True)
+    return _make_flux3(Flux3DistilledModularPipeline, flow_map=True)
 
 
 def _make_flux3(pipeline_class: type, *, flow_map: bool) -> Any:
@@ -96,7 +107,7 @@ def _make_flux3(pipeline_class: type, *, flow_map: bool) -> Any:
         vae=make_flux2_vae(),
         text_encoder=Qwen3VLForConditionalGeneration(make_qwen3_vl_config(layers=2)),
         tokenizer=make_qwen3_vl_processor(),
-        transformer=diffusers.Flux3Transformer2DModel(
+        transformer=Flux3Transformer2DModel(
             in_channels=16,
             cond_in_channels=16,
             num_layers=1,

@@ -18,6 +18,7 @@ from diffusers import FlowMatchEulerDiscreteScheduler, SCMScheduler
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion.introspection import check_pipeline
+from raftdiff.pipelines.diffusion.modular import split_workflow
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
 from raftdiff.pipelines.lora.lora import supports_diffusers_lora
 
@@ -30,6 +31,7 @@ from . import (
     ONE_TIMESTEP_AT_A_TIME,
     OTHER_STEPS,
 )
+from .modular import BOTH_FORMS
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "models.md"
 BEGIN, END = "<!-- pipelines: written by tests/support/families/table.py -->\n", "<!-- end of pipelines -->\n"
@@ -78,8 +80,6 @@ def get_unsupported_reason(kind: type) -> str | None:
 
 
 def iter_rows() -> Iterator[str]:
-    yield "| Pipeline | Supported | Guidance | Remarks |"
-    yield "|---|---|---|---|"
     for name, kind in find_pipelines().items():
         tested = {f for f, build in FAMILIES.items() if inspect.signature(build).return_annotation == name}
         if reason := get_unsupported_reason(kind):
@@ -93,6 +93,32 @@ def iter_rows() -> Iterator[str]:
             if not supports_diffusers_lora(kind, _get_denoiser_class(kind)):
                 remarks.append("LoRA in peft format")
             yield f"| `{name}` | yes | {_describe_guidance(tested)} | {'; '.join(remarks)} |"
+
+
+def iter_modular_rows() -> Iterator[str]:
+    tested = {inspect.signature(build).return_annotation for build in FAMILIES.values()} | set(BOTH_FORMS.values())
+    for name in dir(diffusers):
+        if not re.fullmatch(r"\w+ModularPipeline", name) or OTHER_TASKS.search(name):
+            continue
+        pipeline = getattr(diffusers, name)()
+        if "images" not in pipeline.blocks.intermediate_output_names:
+            continue
+        try:
+            workflow = split_workflow(pipeline)
+        except ConfigError as error:
+            reason = str(error).partition(name)[2].partition(":")[0]
+            yield f"| `{name}` | no | | its blocks{reason} |"
+            continue
+        if name not in tested:
+            yield f"| `{name}` | not tested | | |"
+            continue
+        guidance = "none"
+        if "guider" in workflow.component_names:
+            guidance = "yes"
+        elif "guidance_scale" in pipeline.blocks.input_names:
+            guidance = "embedded"
+        remark = "runs without its prompt upsampler" if workflow.skips_rewriter else ""
+        yield f"| `{name}` | yes | {guidance} | {remark} |"
 
 
 def _describe_guidance(families: set[str]) -> str:
@@ -112,7 +138,9 @@ def update_page(page: str) -> str:
     """The page with the table as it is now."""
     before, rest = page.split(BEGIN)
     _, after = rest.split(END)
-    return before + BEGIN + "\n".join(iter_rows()) + "\n" + END + after
+    header = ["| Pipeline | Supported | Guidance | Remarks |", "|---|---|---|---|"]
+    rows = sorted([*iter_rows(), *iter_modular_rows()], key=str.lower)
+    return before + BEGIN + "\n".join(header + rows) + "\n" + END + after
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
-from raftdiff.config.loading import load_saved_config
+from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.registry import suggest_name
@@ -114,7 +114,7 @@ class RunFolder:
         self.name = name
         if not (path / "config.yaml").is_file():  # opening a pipe could block forever
             raise ConfigError(f"{path / 'config.yaml'} is not a regular file; remove it")
-        self.config: RunConfig = load_saved_config(path / "config.yaml")
+        self.config: RunConfig = read_run_config(path)
         self.reports: list[RoundReport] = read_metrics(path / "metrics.jsonl")
 
     @property

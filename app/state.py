@@ -15,6 +15,7 @@ from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsE
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt
 from raftdiff.data.prompts import load_prompts
+from raftdiff.loop.references import restore_baseline
 from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
 from raftdiff.pipelines.diffusion.loading import get_pipeline_class
 
@@ -240,7 +241,9 @@ def _build_rewards(
             if config.reported_name in rewards:
                 continue
             try:
-                rewards[config.reported_name] = build_image_reward(run_config.bind_references(config), device)
+                reward = build_image_reward(run_config.bind_references(config), device)
+                restore_baseline(reward, run_config.folder)
+                rewards[config.reported_name] = reward
             except RaftdiffError as error:
                 warnings.append(f"Cannot score with {config.reported_name}: {error}")
     return list(rewards.values())

@@ -117,6 +117,7 @@ class ReferenceSimilarityReward(ReferenceReward):
     def set_baseline(self, samples: Sequence[Sample]) -> None:
         """Use samples of the base model as the negatives. See `ReferenceReward.set_baseline`."""
         self._negative_D = self._encoder(samples, self._batch_size).mean(dim=0)
+        self.needs_baseline = False
 
     def find_nearest(self, samples: Sequence[Sample]) -> list[ReferenceMatch]:
         """Find the nearest examples by content, even in a style reward. See `ReferenceReward.find_nearest`."""

@@ -158,7 +158,8 @@ class CompareTab:
                 self.early = gr.Checkbox(label="Rank by early previews (faster)")
                 self.rank_by = gr.Dropdown(rewards, value=next(iter(rewards), None), label="Rank by")
         with gr.Accordion("Score with another reward", open=False, elem_id="rd-score-with"):
-            self.reward = gr.Dropdown(list(self.templates.rewards()), label="Reward", elem_id="rd-reward")
+            labels = [label for label, reward in self.templates.rewards().items() if not reward.uses_run_references]
+            self.reward = gr.Dropdown(labels, label="Reward", elem_id="rd-reward")
             self.score_button = gr.Button("Score images", elem_id="rd-score")
         with gr.Row():
             self.generate_button = gr.Button("Generate", variant="primary", elem_id="rd-draw", min_width=120)

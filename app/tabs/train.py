@@ -237,6 +237,7 @@ class TrainTab:
     # -- runs -----------------------------------------------------------------------------------------------------
 
     def _start(self, *values: Value) -> Updates:
+        self._read_form(values)  # so that an invalid form copies no images
         config = self._read_form(values, keep_uploads=True)
         self.queue.add(config)
         return {

@@ -289,6 +289,11 @@ class RewardConfig(ShorthandConfig):
         """The name of the reward in reports: `label`, or else `name`."""
         return self.label or self.name
 
+    @property
+    def uses_run_references(self) -> bool:
+        """Whether it compares with example images and has none of its own, so that it needs those of a run."""
+        return self.name == REFERENCE_REWARD and "references" not in self.options
+
 
 def _read_rewards(value: object) -> object:
     """Replace `{from: FILE}` with the list `rewards` of a YAML file."""
@@ -592,10 +597,6 @@ REFERENCE_JUDGE = RewardConfig(
 )
 
 
-def _needs_run_references(reward: RewardConfig) -> bool:
-    return reward.name == REFERENCE_REWARD and "references" not in reward.options
-
-
 class RunConfig(BaseConfig):
     """All settings of one run."""
 
@@ -646,7 +647,7 @@ class RunConfig(BaseConfig):
     @field_validator("rewards")
     @classmethod
     def _add_reference_reward(cls, rewards: list[RewardConfig], info: ValidationInfo) -> list[RewardConfig]:
-        if not info.data.get("references") or any(map(_needs_run_references, rewards)):
+        if not info.data.get("references") or any(reward.uses_run_references for reward in rewards):
             return rewards
         is_toy_model = "model" in info.data and info.data["model"].path == ModelConfig().path
         if rewards == DEFAULT_REWARDS and not is_toy_model:  # the toy model's CLIP is of no use to other models
@@ -658,9 +659,16 @@ class RunConfig(BaseConfig):
     def _add_reference_judge(cls, evaluation: EvaluationConfig, info: ValidationInfo) -> EvaluationConfig:
         references = info.data.get("references")
         judges = evaluation.held_out_rewards
-        if not references or not references.eval_fraction or any(map(_needs_run_references, judges)):
+        if not references or not references.eval_fraction:
+            # It is there if these settings override a validated configuration.
+            judges = [
+                judge for judge in judges if judge.label != REFERENCE_JUDGE.label or not judge.uses_run_references
+            ]
+        elif not any(judge.uses_run_references for judge in judges):
+            judges = [*judges, REFERENCE_JUDGE]
+        if judges == evaluation.held_out_rewards:
             return evaluation
-        return evaluation.model_copy(update={"held_out_rewards": [*judges, REFERENCE_JUDGE]})
+        return evaluation.model_copy(update={"held_out_rewards": judges})
 
     def bind_references(self, reward: RewardConfig) -> RewardConfig:
         """Give a reward the run's example images, if it takes examples and has none of its own.
@@ -674,7 +682,7 @@ class RunConfig(BaseConfig):
         Raises:
             ConfigError: the reward needs examples, and the run has none.
         """
-        if not _needs_run_references(reward):
+        if not reward.uses_run_references:
             return reward
         if self.references is None:
             raise ConfigError(

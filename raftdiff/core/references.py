@@ -54,7 +54,7 @@ class ReferenceReward(DifferentiableReward):
 
     references: ReferenceSet
     needs_baseline: bool
-    """Whether a run should call `set_baseline` before it scores anything."""
+    """Whether a run should call `set_baseline` before it scores anything. That call sets it to False."""
 
     @abstractmethod
     def set_baseline(self, samples: Sequence[Sample]) -> None:

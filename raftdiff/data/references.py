@@ -21,6 +21,7 @@ MIN_IMAGES = 2
 MIN_RECOMMENDED_IMAGES = 10
 MAX_SHORT_SIDE = 512  # pixels; encoders take less
 MAX_CACHED_IMAGES = 256  # a photograph takes 1.5 MB
+MAX_CACHED_DIGESTS = 65_536  # the app checks the folders after each edit of its form
 
 
 def load_references(config: ReferencesConfig) -> ReferenceSet:
@@ -77,13 +78,15 @@ def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:
                 )
         for name in directory.images:
             path = directory.path / name
-            images.append(ReferenceImage(path=path, digest=_hash_pixels(open_reference(path))))
+            images.append(ReferenceImage(path=path, digest=_hash_pixels(path, describe_file(path.absolute()))))
     if not images:
         raise DataError(f"{setting}: {folder} has no images; add some, or give another folder")
     return sorted(images, key=lambda image: image.digest)
 
 
-def _hash_pixels(image: Image.Image) -> str:
+@lru_cache(MAX_CACHED_DIGESTS)
+def _hash_pixels(path: Path, cache_key: bytes) -> str:
+    image = _decode_and_shrink(path, cache_key)
     return hashlib.sha256(f"{image.size}".encode() + image.tobytes()).hexdigest()[:16]
 
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
-from raftdiff.core.reward import split_frames
+from raftdiff.core.errors import DataError
+from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceReward
+from raftdiff.core.reward import Reward, split_frames
 from raftdiff.core.types import Sample
 from raftdiff.data.references import open_reference
 from raftdiff.functional.validity import check_any_valid, check_finite
@@ -40,6 +43,28 @@ def set_baselines(session: Session) -> None:
     images = _read_valid_images(samples)
     for reward in rewards:
         reward.set_baseline(images)
+
+
+def restore_baseline(reward: Reward, run_folder: Path) -> None:
+    """Give a reward the baseline that a run has stored, so that it scores as it did there.
+
+    Args:
+        reward: any reward of that run. Nothing happens unless it needs a baseline.
+        run_folder: the run folder.
+
+    Raises:
+        DataError: samples of the baseline are missing or corrupt.
+    """
+    if not isinstance(reward, ReferenceReward) or not reward.needs_baseline:
+        return
+    store = open_baseline_store(run_folder)
+    samples = store.list_samples(0)
+    if len(samples) < NUM_BASELINE_SAMPLES:
+        raise DataError(
+            f"reward {reward.name!r} needs the samples in {store.samples_folder}, and some are missing or corrupt: "
+            f"`raftdiff resume {run_folder}` generates them again"
+        )
+    reward.set_baseline(_read_valid_images(samples))
 
 
 def record_nearest_examples(session: Session, round: int, samples: Sequence[Sample]) -> None:

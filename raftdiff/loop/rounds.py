@@ -43,7 +43,7 @@ from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
 from .prompt_encoding import encode_prompts_ahead
 from .publish import finish_run, publish_base, publish_round, republish_round, summarize_round
-from .references import record_nearest_examples, set_baselines
+from .references import record_nearest_examples, restore_baseline, set_baselines
 from .resume import start_or_resume
 from .run import Run, Session, load_export_adapter
 
@@ -384,6 +384,8 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
     exported_round = choose_export_round(reports, verdict).round
     checkpoint = CheckpointManager(folder / "checkpoints").load(exported_round)
     run.policy.load_adapter(load_export_adapter(checkpoint))
+    for reward in run.reference_rewards:
+        restore_baseline(reward, folder)
     return evaluate_policy(run, exported_round)
 
 

@@ -18,12 +18,13 @@ from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import build_prompts, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.schema import AdapterConfig, RewardConfig, RunConfig
+from raftdiff.config.schema import REFERENCE_REWARD, AdapterConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Sample
 from raftdiff.functional.diversity import compute_diversity, group_by_prompt
 from raftdiff.functional.evaluation import summarize_evaluation
+from raftdiff.loop.references import restore_baseline
 from raftdiff.loop.sampling import make_held_out_jobs
 from raftdiff.loop.scoring import score_in_batches
 from raftdiff.reporting.charts import Chart, Curve, draw_chart
@@ -144,8 +145,8 @@ def evaluate_mixtures(
     for argument, value in {"grid": grid, "seeds_per_prompt": seeds_per_prompt}.items():
         if value is not None and value < 1:
             raise ConfigError(f"{argument} is {value}; it must be 1 or more")
-    configs = [resolve_run_config(run) for run in runs]
-    baseline_configs = [resolve_run_config(run) for run in baselines]
+    configs = [_label_reference_rewards(resolve_run_config(run)) for run in runs]
+    baseline_configs = [_label_reference_rewards(resolve_run_config(run)) for run in baselines]
     all_configs = configs + baseline_configs
     _check_mergeable(all_configs)
     first = configs[0]
@@ -154,10 +155,11 @@ def evaluate_mixtures(
 
     on_progress(f"loading {first.model.path} and its rewards")
     device = get_default_device()
-    scorers = [
-        build_reward(config, device=device, reward_objects=rewards, allow_code=allow_code).reward
-        for config in _list_rewards(all_configs)
-    ]
+    scorers = []
+    for reward, config in _list_rewards(all_configs):
+        weighted = build_reward(reward, run_config=config, device=device, reward_objects=rewards, allow_code=allow_code)
+        restore_baseline(weighted.reward, config.folder)
+        scorers.append(weighted.reward)
     if pipeline is None:
         pipeline = load_model(first.model, device)
     # Prompt encodings cannot be cached if any of the LoRAs changes a text encoder.
@@ -259,14 +261,26 @@ def _check_mergeable(configs: Sequence[RunConfig]) -> None:
             raise DataError(f"{config.folder} is not finished: `raftdiff resume {config.folder}` writes its LoRA")
 
 
-def _list_rewards(configs: Sequence[RunConfig]) -> list[RewardConfig]:
-    """List the rewards of all runs, without duplicates."""
-    rewards: dict[str, RewardConfig] = {}
+def _label_reference_rewards(config: RunConfig) -> RunConfig:
+    """Add the run's name to the labels of rewards with example images, which differ from run to run."""
+
+    def relabel(reward: RewardConfig) -> RewardConfig:
+        if reward.name != REFERENCE_REWARD:
+            return reward
+        return reward.model_copy(update={"label": f"{reward.reported_name} ({config.name})"})
+
+    rewards = [relabel(reward) for reward in config.rewards]
+    judges = [relabel(reward) for reward in config.evaluation.held_out_rewards]
+    evaluation = config.evaluation.model_copy(update={"held_out_rewards": judges})
+    return config.model_copy(update={"rewards": rewards, "evaluation": evaluation})
+
+
+def _list_rewards(configs: Sequence[RunConfig]) -> list[tuple[RewardConfig, RunConfig]]:
+    """List the rewards of all runs without duplicates, each with the first run that has it."""
+    rewards: dict[str, tuple[RewardConfig, RunConfig]] = {}
     for config in configs:
         for reward in (*config.rewards, *config.evaluation.held_out_rewards):
-            if config.references:
-                reward = config.bind_references(reward)
-            first = rewards.setdefault(reward.reported_name, reward)
+            first, _ = rewards.setdefault(reward.reported_name, (reward, config))
             if first.name != reward.name or first.options != reward.options:
                 raise ConfigError(f"the runs have different rewards named {reward.reported_name!r}: give one a `label`")
     return list(rewards.values())

@@ -58,7 +58,7 @@ def test_choices_skipped_by_time_limit_are_reported(monkeypatch):
 def test_toy_model_is_tuned_on_cpu(tmp_path, monkeypatch):
     tried = [("training.micro_batch_size", 1), ("model.attention", "xformers")]
     monkeypatch.setattr(tune, "list_choices", lambda config: tried)
-    (tmp_path / "run.yaml").write_text(f"{RUN}output: {tmp_path}\n")
+    (tmp_path / "run.yaml").write_text(f"{RUN}output: {tmp_path}\nreferences: never-read\n")
     output = run_cli("doctor", "--tune", str(tmp_path / "run.yaml"), "--minutes", "5")
     assert output.code == 0
     rows = {line.split("  ")[0]: line.split() for line in output.out.splitlines() if line}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,8 +12,10 @@ from torchvision.transforms.v2.functional import to_pil_image
 
 import raftdiff
 from raftdiff.config.loading import dump_config
+from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import ResumeError
+from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
 from raftdiff.loop.rounds import evaluate_run
 from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
@@ -30,7 +33,7 @@ def test_references_add_reward_and_judge_once():
     assert config.bind_references(reward).options["split"] == "train"
     assert config.bind_references(judge).options["split"] == "held-out"
     assert RunConfig.model_validate(yaml.safe_load(dump_config(config))) == config
-    assert RunConfig(references={"path": "images", "eval_fraction": 0}).evaluation.held_out_rewards == []
+    assert override_config(config, references={"eval_fraction": 0}).evaluation.held_out_rewards == []
 
 
 def test_preset_keeps_its_rewards_and_gains_judge():
@@ -113,9 +116,20 @@ def test_resume_with_moved_examples_gives_same_scores(finished, tmp_path):
 
 
 def test_evaluate_repeats_scores_of_run(finished):
-    [base], _ = evaluate_run(make_pipeline_run(finished.config))
+    run = replace(make_pipeline_run(finished.config), prompts=[Prompt(text="not what the baseline shows")])
+    [base], _ = evaluate_run(run)
     name = "reference-similarity"
     assert base.per_sample[name] == pytest.approx(finished.base[0].per_sample[name], abs=1e-5)
+
+
+def test_merge_scores_each_run_with_its_examples_and_baseline(finished, tmp_path):
+    blue = write_examples(tmp_path / "images", 5, BLUE)
+    config = make_tiny_config(tmp_path, name="blue", rounds=1, references=blue, **TOY_REFERENCE_REWARDS)
+    results = [finished, raftdiff.run_rounds(make_pipeline_run(config))]
+    merged = raftdiff.evaluate_mixtures([finished.config, config], grid=1, pipeline=make_tiny_pipeline())
+    for result in results:
+        scores = merged.base.per_sample[f"reference-similarity ({result.config.name})"]
+        assert scores == pytest.approx(result.base[0].per_sample["reference-similarity"], abs=2e-3)
 
 
 def test_align_warns_of_near_copies_even_after_examples_are_gone(finished, tmp_path):

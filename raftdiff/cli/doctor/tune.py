@@ -171,7 +171,7 @@ def _plan(config: RunConfig) -> Plan:
     if torch.cuda.is_available():
         torch.cuda.empty_cache()
         torch.cuda.reset_peak_memory_stats()
-    config = config.model_copy(update={"tracker": "none"})
+    config = config.model_copy(update={"tracker": "none", "references": None})
     needs_gradients = build_algorithm(config).trains_on == "rollouts"
     dummy_rewards: dict[str, Reward] = {}
     for reward in (*config.rewards, *config.evaluation.held_out_rewards):

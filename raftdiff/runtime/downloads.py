@@ -23,6 +23,13 @@ FAILURE_MESSAGES = {
     "TransportError": "cannot be downloaded, the connection to the Hub failed: check the network and run the command "
     "again",
 }
+# For HTTP errors without a class of their own. 404 is left to the callers, which know what the missing file means.
+HTTP_STATUS_REMEDIES = {
+    401: "run `hf auth login` again, or correct HF_TOKEN",
+    403: "check that your token may read it (https://huggingface.co/settings/tokens) and that no proxy blocks it",
+    429: "wait a few minutes and run the command again; `hf auth login` raises the rate limit",
+    **dict.fromkeys(range(500, 600), "run the command again later"),
+}
 
 
 def find_cached_model_index(repo_id: str, revision: str | None) -> Path | None:
@@ -58,11 +65,16 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
     Raises:
         WeightsError: the Hub, the network or a full disk caused the error.
     """
+    from huggingface_hub.errors import HfHubHTTPError
+
     class_names: set[str] = set()
+    status = None
     cause: BaseException | None = error
     while cause is not None:
         class_names.update(base.__name__ for base in type(cause).__mro__)
         name = getattr(cause, "repo_id", None) or name  # a component may come from another repository
+        if isinstance(cause, HfHubHTTPError):
+            status = cause.response.status_code
         if isinstance(cause, OSError) and cause.errno in DISK_FULL_ERRNOS:
             raise WeightsError(
                 f"the model {name!r} cannot be downloaded, the disk is full: free up space, or set HF_HOME to a folder "
@@ -72,6 +84,9 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
     for class_name, message in FAILURE_MESSAGES.items():
         if class_name in class_names:
             raise WeightsError(f"the model {name!r} {message.format(name=name)}{advice}") from error
+    if status in HTTP_STATUS_REMEDIES:
+        remedy = HTTP_STATUS_REMEDIES[status]
+        raise WeightsError(f"the model {name!r} cannot be downloaded (HTTP {status}): {remedy}{advice}") from error
 
 
 def warn_once_on_retries() -> None:

@@ -10,7 +10,7 @@ import httpx
 import pytest
 import torch
 from diffusers import DiffusionPipeline, DPMSolverMultistepScheduler
-from huggingface_hub.errors import GatedRepoError
+from huggingface_hub.errors import GatedRepoError, HfHubHTTPError
 from safetensors.torch import save_file
 from test_read_lora import write_lora
 
@@ -55,6 +55,28 @@ def files(tmp_path_factory) -> Path:
 
 def raises_one_line(line: str, kind: type[RaftdiffError] = WeightsError) -> Any:
     return pytest.raises(kind, match=rf"\A{line}\Z")  # `.` stops at the end of a line
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        (401, "HTTP 401.*HF_TOKEN"),
+        (403, "HTTP 403.*proxy"),
+        (429, "HTTP 429.*rate limit"),
+        (503, "HTTP 503.*later"),
+        (404, "model.path"),
+    ],
+)
+def test_http_error_of_hub_names_remedy(monkeypatch, status, expected):
+    response = httpx.Response(status, request=httpx.Request("GET", "https://huggingface.co"))
+
+    def reject(*_: object, **__: object) -> None:
+        raise OSError("the model is not fully cached locally") from HfHubHTTPError("rejected", response=response)
+
+    for name in ("from_pretrained", "load_config"):
+        monkeypatch.setattr(DiffusionPipeline, name, reject)
+    with raises_one_line(f".*{expected}.*"):
+        load_pipeline(ModelConfig(path="someone/model"))
 
 
 def test_gated_model_error_explains_login(monkeypatch):

@@ -186,8 +186,9 @@ lint: $(LINT) ## Check style, types and spelling.
 docs-check: $(TEST) ## Check the documentation's links, code blocks, commands and settings.
 	@$(BIN)/python docs/check_docs.py
 
+# Not with --quiet, which also keeps the strict mode of mkdocs from failing on warnings.
 docs: $(DOCS) ## Build the documentation site in site/, with the outputs of its notebooks.
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --quiet
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
 	@echo "open site/index.html, or copy site/ to any web server"
 
 clean: ## Remove caches and build products; .venv and runs/ stay.

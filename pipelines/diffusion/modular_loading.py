@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import logging
+import os
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import diffusers
 import torch
-from diffusers import ModularPipeline
+import transformers
+from diffusers import ComponentSpec, ModularPipeline
+from diffusers.guiders import BaseGuidance
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import WeightsError, truncate
@@ -17,6 +22,8 @@ from raftdiff.runtime.mapped_tensors import map_weights
 
 from .modular import OPTIONAL_COMPONENT_PREFIXES, split_workflow
 from .single_file import is_single_file
+
+logger = logging.getLogger(__name__)
 
 BLOCKS_KEY = "_blocks_class_name"
 SOURCE_KEY = "pretrained_model_name_or_path"
@@ -52,8 +59,15 @@ def open_modular(path: str, model_index: Kwargs) -> ModularPipeline:
             f"use ({truncate(str(error), 200)}): upgrade diffusers, or save the pipeline again"
         ) from error
     for name in _list_components_to_load(pipeline):
-        source = pipeline.get_component_spec(name).pretrained_model_name_or_path
-        if not isinstance(source, str) or is_single_file(source):
+        spec = pipeline.get_component_spec(name)
+        if not _is_loadable(spec.type_hint):
+            class_name = getattr(spec.type_hint, "__name__", "an object")
+            raise WeightsError(
+                f"model.path {path!r} has {class_name} as its {name}, which is not a model, tokenizer, scheduler or "
+                "guider of diffusers or transformers: load the pipeline yourself and pass it to align()"
+            )
+        source = spec.pretrained_model_name_or_path
+        if not isinstance(source, str) or "://" in source or os.path.isfile(source) or is_single_file(source):
             raise WeightsError(
                 f"model.path {path!r} gives no folder or hub id for its {name}: load all components of the pipeline, "
                 "and save it with save_pretrained()"
@@ -106,27 +120,61 @@ def load_modular_components(
         quantization: the result of `build_pipeline_quantization`.
 
     Raises:
-        ValueError: a component cannot be loaded.
+        OSError: the files of a component are missing, or are not in safetensors.
     """
     for name in _list_components_to_load(pipeline):
         spec = pipeline.get_component_spec(name)
-        options: Kwargs = {"trust_remote_code": False}
-        if model.revision and spec.pretrained_model_name_or_path == path:
+        source = spec.pretrained_model_name_or_path
+        options: Kwargs = {"subfolder": spec.subfolder or "", "revision": spec.revision, "trust_remote_code": False}
+        if model.revision and source == path:
             options["revision"] = model.revision
-        if _has_weights(spec.type_hint):
-            options |= {"dtype": dtype, "use_safetensors": True, "variant": model.variant or spec.variant}
         if quantization is not None and name in quantization.quant_mapping:
             options["quantization_config"] = quantization.quant_mapping[name]
-        component = spec.load(**options)
+        if _is_model_class(spec.type_hint):
+            component = _load_model(spec, model.variant, dtype=dtype, **options)
+        else:
+            component = spec.type_hint.from_pretrained(source, **options)
         if model.offload == "components" and name.startswith("text_encoder"):
             map_weights(component)  # so that at most one that is cast is in RAM at a time
         pipeline.register_components(**{name: component})
 
 
-def _has_weights(component_class: type | None) -> bool:
-    if component_class is None:  # diffusers then loads it with `AutoModel`
+def _load_model(spec: ComponentSpec, variant: str | None, **options: Any) -> torch.nn.Module:
+    """Load a model from safetensors. `spec.load` would drop the dtype for the auto classes of transformers."""
+    model_class = spec.type_hint or diffusers.AutoModel
+    load = partial(model_class.from_pretrained, spec.pretrained_model_name_or_path, use_safetensors=True, **options)
+    if variant:
+        try:
+            return load(variant=variant)
+        except OSError:  # as in a standard pipeline, not every component needs to have the variant
+            if spec.name in ("unet", "transformer"):
+                raise
+            logger.warning("model.variant %r was not found for the %s; loading its default files", variant, spec.name)
+    return load(variant=spec.variant)
+
+
+def _is_model_class(component_class: type | None) -> bool:
+    """Return True for the classes that obey `use_safetensors`. None stands for `diffusers.AutoModel`."""
+    if component_class is None:
         return True
-    return issubclass(component_class, torch.nn.Module) or component_class.__name__.startswith("AutoModel")
+    if component_class.__name__.startswith("AutoModel"):  # they have no public base class
+        return component_class.__module__.startswith(("diffusers.", "transformers."))
+    return issubclass(component_class, (diffusers.ModelMixin, transformers.PreTrainedModel))
+
+
+def _is_loadable(type_hint: object) -> bool:
+    """Return True for models and for components without weights. Other classes might read pickles."""
+    if not isinstance(type_hint, type):
+        return type_hint is None
+    weightless_classes = (
+        diffusers.SchedulerMixin,
+        BaseGuidance,
+        transformers.PreTrainedTokenizerBase,
+        transformers.ProcessorMixin,
+        transformers.AutoTokenizer,
+        transformers.AutoProcessor,
+    )
+    return _is_model_class(type_hint) or issubclass(type_hint, weightless_classes)
 
 
 def complete_saved_index(pipeline: ModularPipeline, folder: Path, destination: Path) -> None:

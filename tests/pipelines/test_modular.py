@@ -18,7 +18,7 @@ from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVari
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import AdapterConfig, ModelConfig, PruningStage
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.pipelines.diffusion.loading import build_empty_components, load_pipeline
+from raftdiff.pipelines.diffusion.loading import build_empty_components, get_pipeline_class, load_pipeline
 from raftdiff.pipelines.lora.files import get_quantized_format
 from raftdiff.planning.estimate import estimate_resources
 from raftdiff.workflows.export import export_merged
@@ -60,6 +60,13 @@ def write_config(folder: Path, model: dict[str, Any], **settings: Any) -> Path:
     path = folder / f"{config.name}.yaml"
     path.write_text(yaml.safe_dump(config.model_dump(mode="json", exclude_unset=True)))
     return path
+
+
+def write_index(source: Path, target: Path, component: str, **spec: Any) -> None:
+    """Copy the index of a saved pipeline to another folder, and change how one component is loaded."""
+    model_index = json.loads((source / INDEX).read_text())
+    model_index[component][2].update(spec)
+    (target / INDEX).write_text(json.dumps(model_index))
 
 
 def run_command(*arguments: object) -> None:
@@ -296,6 +303,27 @@ def test_components_may_be_in_another_folder(anima_folder, tmp_path):
     assert load_pipeline(model).text_conditioner.dtype == torch.bfloat16
 
 
+def test_only_denoiser_needs_the_variant(anima_folder, tmp_path, caplog):
+    make_pipeline("anima").transformer.save_pretrained(tmp_path / "transformer", variant="ema")
+    shutil.copy(anima_folder / INDEX, tmp_path)
+    pipeline = load_pipeline(ModelConfig(path=str(tmp_path), variant="ema"))
+    assert "not found for the vae" in caplog.text
+    assert_same(generate_reference(pipeline, "anima"), generate_reference(make_pipeline("anima"), "anima"))
+
+
+def test_auto_class_loads_in_model_dtype(anima_folder, tmp_path):
+    write_index(anima_folder, tmp_path, "text_encoder", type_hint=["transformers", "AutoModel"])
+    assert load_pipeline(ModelConfig(path=str(tmp_path), dtype="bf16")).text_encoder.dtype == torch.bfloat16
+
+
+def test_omitted_text_encoder_is_not_built(tmp_path):
+    pipeline = make_pipeline("sd3")
+    pipeline.register_modules(text_encoder_3=None, tokenizer_3=None)
+    convert_to_modular(pipeline).save_pretrained(str(tmp_path))
+    components = build_empty_components(ModelConfig(path=str(tmp_path)))
+    assert set(components) == {"transformer", "vae", "text_encoder", "text_encoder_2"}
+
+
 # -- bad input ---------------------------------------------------------------------------------------------------------
 
 
@@ -340,3 +368,30 @@ def test_offloading_by_components_manager_is_rejected(tmp_path):
     custom_offload_with_hook("transformer", pipeline.transformer, torch.device("cpu"))
     with pytest.raises(ConfigError, match="disable_auto_cpu_offload"):
         align_briefly(pipeline, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("spec", "reason"),
+    [
+        ({"type_hint": ["pathlib", "Path"]}, "Path as its vae"),
+        ({"pretrained_model_name_or_path": "https://example.com/vae"}, "no folder or hub id for its vae"),
+        ({"pretrained_model_name_or_path": __file__}, "no folder or hub id for its vae"),
+    ],
+    ids=["class", "url", "file"],
+)
+def test_component_must_be_known_class_in_folder(spec, reason, anima_folder, tmp_path):
+    write_index(anima_folder, tmp_path, "vae", **spec)
+    with pytest.raises(WeightsError, match=reason):
+        get_pipeline_class(ModelConfig(path=str(tmp_path)))
+
+
+def test_pickled_component_is_rejected(anima_folder, tmp_path):
+    make_pipeline("anima").vae.save_pretrained(tmp_path / "vae", safe_serialization=False)
+    shutil.copy(anima_folder / INDEX, tmp_path)
+    with pytest.raises(WeightsError, match="safetensors"):
+        load_pipeline(ModelConfig(path=str(tmp_path)))
+
+
+def test_variant_that_denoiser_lacks_is_rejected(anima_folder):
+    with pytest.raises(WeightsError, match=r"fp61\.safetensors"):
+        load_pipeline(ModelConfig(path=str(anima_folder), variant="fp61"))

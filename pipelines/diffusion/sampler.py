@@ -74,7 +74,7 @@ class DiffusionSampler(PipelineSampler):
     modality: Literal["image"] = "image"
     batch_size_label = "images at once (sampling.batch_size)"
     memory_advice = (
-        "set model.dtype: bf16, model.offload: components, model.vae_tiling or a smaller model.height and width"
+        "set a 16-bit model.dtype, model.offload: components, model.vae_tiling or a smaller model.height and width"
     )
 
     def __init__(

@@ -125,7 +125,7 @@ class UserImageEncoder:
         Raises:
             ConfigError: the pipeline does not support the size of an image, or its latent layout cannot be inverted.
         """
-        remedy = "set model.vae_tiling, or model.dtype: bf16"
+        remedy = "set model.vae_tiling, or a 16-bit model.dtype"
         batcher = AdaptiveBatcher(batch_size, "images encoded at once (sampling.batch_size)", remedy)
         pixels = [image.pixels if isinstance(image, CroppedImage) else image for image in images]
         latents: dict[int, torch.Tensor] = {}

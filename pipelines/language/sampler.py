@@ -67,7 +67,7 @@ class LanguageSampler(PipelineSampler):
     modality: Literal["text"] = "text"
     guidance_scale = 1.0
     batch_size_label = "texts at once (sampling.batch_size)"
-    memory_advice = "set model.dtype: bf16 or a smaller sampling.max_new_tokens"
+    memory_advice = "set a 16-bit model.dtype or a smaller sampling.max_new_tokens"
 
     def __init__(
         self,

@@ -60,7 +60,7 @@ def _compute_margins(run: Run, stop: StopRequest) -> np.ndarray:
     batcher = AdaptiveBatcher(
         run.config.sampling.batch_size,
         "images at once (sampling.batch_size)",
-        "set model.dtype: bf16",
+        "set a 16-bit model.dtype",
         fixed=should_shard(run.accelerator),
     )
 

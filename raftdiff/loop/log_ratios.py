@@ -114,7 +114,7 @@ def _map_batches(
     batcher = AdaptiveBatcher(
         batch_size,
         "samples at once (sampling.batch_size)",
-        "set model.dtype: bf16",
+        "set a 16-bit model.dtype",
         fixed=should_shard(accelerator),  # with sharded weights, no process can run smaller batches than the others
     )
 

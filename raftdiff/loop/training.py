@@ -303,7 +303,7 @@ class Trainer:
         self.micro_batch_size = halve_batch_size(
             min(self.micro_batch_size, rows_per_process),
             "samples at once (training.micro_batch_size)",
-            "set model.dtype: bf16 or model.gradient_checkpointing, or use smaller images or shorter texts",
+            "set a 16-bit model.dtype or model.gradient_checkpointing, or use smaller images or shorter texts",
             fixed=should_shard(self.accelerator),
         )
 

@@ -11,6 +11,7 @@ import yaml
 
 from raftdiff import plan_run
 from raftdiff.config.loading import load_config, parse_config
+from raftdiff.core.errors import RaftdiffError
 from raftdiff.pipelines.diffusion.patches import make_safe_decode
 from raftdiff.planning.gpus import detect_local_gpu, find_gpu
 from support.cli import run_cli
@@ -85,3 +86,12 @@ def test_fp16_decoding_logs_no_warning(monkeypatch):
     images = make_safe_decode(vae)(torch.zeros(1, vae.config.latent_channels, 4, 4)).sample
     assert images.dtype == torch.float32
     warning.assert_not_called()
+
+
+def test_memory_advice_does_not_require_bf16(tmp_path, monkeypatch):
+    pipeline = make_tiny_pipeline()
+    monkeypatch.setattr(
+        pipeline.unet.conv_in, "forward", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory"))
+    )
+    with pytest.raises(RaftdiffError, match=r"16-bit model\.dtype"):
+        align_briefly(pipeline, tmp_path)

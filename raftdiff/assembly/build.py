@@ -34,6 +34,7 @@ from .devices import (
     can_offload,
     move_pipeline_to_device,
     offload_samplers,
+    onload_for_reward_gradients,
     resolve_device,
     resolve_dtypes,
 )
@@ -121,7 +122,7 @@ def build(
     writer = _build_prompt_writer(config, prompts, held_out, device)
 
     # The policy and the teacher.
-    pipeline, offloading = _prepare_pipeline(config, algorithm, pipeline, device, sharded=sharded)
+    pipeline, offloading = _prepare_pipeline(config, pipeline, device, sharded=sharded)
     cache = Cache(config.output)
     if accelerator.is_main_process:
         cache.trim(config.cache_gb * 1e9)
@@ -167,6 +168,9 @@ def build(
             offloading.add(weighted.reward.models, "held_out_rewards", on_disk=True)  # only evaluations use them
         if features is not None:
             offloading.add(features.models, "rewards")
+        if algorithm.trains_on == "rollouts":
+            rewards = [weighted.reward for weighted in trained_rewards]
+            onload_for_reward_gradients(offloading, config.model, pipeline, rewards, device)
 
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator
@@ -236,7 +240,7 @@ def _build_prompt_writer(
 
 
 def _prepare_pipeline(
-    config: RunConfig, algorithm: Algorithm, pipeline: object, device: torch.device, *, sharded: bool
+    config: RunConfig, pipeline: object, device: torch.device, *, sharded: bool
 ) -> tuple[object, OffloadManager | None]:
     """Load the pipeline unless the user passed one, and set up offloading."""
     is_user_pipeline = pipeline is not None
@@ -248,7 +252,7 @@ def _prepare_pipeline(
     elif not is_user_pipeline:
         pipeline = load_model(config.model, str(device))
     offloading = None
-    if can_offload(config, algorithm):
+    if can_offload(config):
         offloading = build_offloading(config.model, pipeline, device, is_user_pipeline=is_user_pipeline)
     if load_on_cpu and not sharded:
         move_pipeline_to_device(pipeline, config.model, device, offloading)

@@ -15,10 +15,11 @@ from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_fla
 
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import AutoDtype, Dtype, ModelConfig, RewardConfig, RunConfig
-from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import REWARDS
+from raftdiff.core.reward import Reward
+from raftdiff.runtime import _compat
 from raftdiff.runtime.precision import DTYPES, cpu_has_bf16, resolve_dtype
 
 if TYPE_CHECKING:  # it imports torch's compiler, which takes seconds and which `raftdiff plan` does not need
@@ -273,18 +274,16 @@ def get_default_device() -> str:
 # -- offloading -------------------------------------------------------------------------------------------------------
 
 
-def can_offload(config: RunConfig, algorithm: Algorithm) -> bool:
+def can_offload(config: RunConfig) -> bool:
     """Check whether the frozen models of a run can be offloaded to the CPU.
 
     Args:
         config: the settings of the run.
-        algorithm: the algorithm of the run.
 
     Returns:
-        False if gradients flow through the text encoders, or through the VAE and the rewards. They must then stay on
-        the GPU.
+        False if the text encoders are trained. They must then stay on the GPU.
     """
-    return algorithm.trains_on != "rollouts" and not config.adapter.text_encoders
+    return not config.adapter.text_encoders
 
 
 def build_offloading(
@@ -364,3 +363,30 @@ def offload_samplers(offloading: OffloadManager, samplers: Iterable[Sampler | No
             offloading.offload_before(sampler.denoiser)
             offloading.add(sampler.other_modules(), "pipeline")
     offloading.offload()
+
+
+def onload_for_reward_gradients(
+    offloading: OffloadManager, model: ModelConfig, pipeline: object, rewards: Iterable[Reward], device: torch.device
+) -> None:
+    """Keep all models that a reward's gradient passes through on the GPU: the backward pass needs their weights.
+
+    Text encoders and held-out rewards stay offloaded.
+
+    Args:
+        offloading: the manager, with all models of the run.
+        model: the `model` section of the configuration.
+        pipeline: the pipeline of the policy.
+        rewards: the rewards that are trained on.
+        device: the device of the run.
+    """
+    from raftdiff.runtime.memory import list_modules, list_text_encoders
+
+    text_encoders = list_text_encoders(pipeline)
+    components = [component for component in list_modules(pipeline) if component not in text_encoders]
+    offloading.remove(components)
+    for component in components:
+        if model.offload == "components" and _compat.is_group_offload_enabled(component):
+            _compat.remove_group_offloading(component)
+            component.to(device)
+    for reward in rewards:
+        offloading.remove(reward.models)

@@ -158,4 +158,4 @@ def describe_memory_shortage(plan: Plan) -> str:
 
 
 def _can_offload_more(plan: Plan) -> bool:
-    return can_offload(plan.config, plan.algorithm) and plan.config.model.offload != "components"
+    return can_offload(plan.config) and plan.config.model.offload != "components"

@@ -165,6 +165,14 @@ def reapply_group_offloading(module: torch.nn.Module) -> None:
     _maybe_remove_and_reapply_group_offloading(module)
 
 
+def remove_group_offloading(module: torch.nn.Module) -> None:
+    """Remove the hooks that `apply_group_offloading` adds without streams. The weights stay where they are."""
+    from diffusers.hooks import HookRegistry
+    from diffusers.hooks.group_offloading import _GROUP_OFFLOADING
+
+    HookRegistry.check_if_exists_or_initialize(module).remove_hook(_GROUP_OFFLOADING)
+
+
 def supports_gradient_checkpointing(model: ModelMixin) -> bool:
     """Return True if a model of diffusers implements `enable_gradient_checkpointing`."""
     return model._supports_gradient_checkpointing

@@ -121,6 +121,19 @@ class OffloadManager:
         self._frozen[id(component)] = frozen
         self._offload(frozen)
 
+    def remove(self, models: Iterable[torch.nn.Module]) -> None:
+        """Move models back to the GPU, and stop offloading them.
+
+        Args:
+            models: the models. Those that are not registered are skipped.
+        """
+        for model in models:
+            frozen = self._frozen.pop(id(model), None)
+            if frozen is not None:
+                self._onload(frozen)
+                for hook in frozen.hooks:
+                    hook.remove()
+
     def offload_before(self, trained: torch.nn.Module) -> None:
         """Offload the frozen models before each forward pass of a model, once the context is entered.
 

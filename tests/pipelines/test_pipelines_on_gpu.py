@@ -292,7 +292,7 @@ def test_offloaded_vae_decodes_slices_and_tiles(setting: str, offload: str, tmp_
     assert_same_samples(result, expected, 1e-4)
 
 
-def align_and_watch(output: Path, offload: str) -> tuple[Result, dict[str, set[str]]]:
+def align_and_watch(output: Path, offload: str, algorithm: str = "raft") -> tuple[Result, dict[str, set[str]]]:
     """Align with a reward model. Returns for each model which others were on the GPU while it computed."""
     pipeline = make_tiny_pipeline().to(GPU)
     reward = ClipReward("shapes", device=str(GPU))
@@ -321,7 +321,7 @@ def align_and_watch(output: Path, offload: str) -> tuple[Result, dict[str, set[s
     # The second round has a new prompt, which is encoded after the reward has scored.
     settings = {"rounds": 2, "prompts_per_round": 1, "held_out": ["a green star"], "training": {"precision": "fp32"}}
     settings["seed"] = 5  # of no other test: the reward does not compute for images that it has embedded before
-    result = align_briefly(pipeline, output, reward=reward, model={"offload": offload}, **settings)
+    result = align_briefly(pipeline, output, reward=reward, algorithm=algorithm, model={"offload": offload}, **settings)
     assert list_devices(*models.values()) == {GPU}
     return result, neighbors
 
@@ -338,6 +338,14 @@ def test_rewards_and_text_encoders_take_turns_on_gpu(tmp_path: Path):
     expected, neighbors = align_and_watch(tmp_path / "auto", "auto")  # which keeps a model this small on the GPU
     assert neighbors["text_encoder"] == {"unet", "vae", "reward"}
     assert_same(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder), 1e-2)
+
+
+def test_reward_gradients_offload_only_text_encoders(tmp_path: Path):
+    expected, _ = align_and_watch(tmp_path / "none", "none", "reward-gradient")
+    for offload in ("stages", "components"):
+        result, neighbors = align_and_watch(tmp_path / offload, offload, "reward-gradient")
+        assert neighbors["unet"] == {"vae", "reward"}
+        assert_same(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder), 1e-2)
 
 
 @needs_simulation

@@ -31,6 +31,9 @@ DENOISERS = {  # millions of parameters that the models' authors or their files 
     "black-forest-labs/FLUX.1-dev": 11901,
     "Tongyi-MAI/Z-Image": 6155,
     "Qwen/Qwen-Image": 20430,
+    "black-forest-labs/FLUX.2-klein-4B": 3876,
+    "krea/Krea-2-Raw": 12820,
+    "circlestone-labs/Anima-Base-v1.0-Diffusers": 1956,
 }
 
 
@@ -150,8 +153,10 @@ def test_memory_counts_pairs_and_guidance():
 @pytest.mark.slow
 def test_reward_gradient_memory_counts_all_models_and_vae():
     settings = {"algorithm": "reward-gradient", "prompts": ["a fox"], "sampling": {"guidance_scale": 5.0}}
-    found = compute_estimate({"gradient_checkpointing": True}, training={"micro_batch_size": 8}, **settings)
-    assert found.memory(16e9, images=0)["train"] == 1e9 + sum(found.weights.values())  # RAFT would offload
+    found = compute_estimate(
+        {"gradient_checkpointing": True, "offload": "none"}, training={"micro_batch_size": 8}, **settings
+    )
+    assert found.memory(16e9, images=0)["train"] == 1e9 + sum(found.weights.values())
     assert found.activations["train"] > 4 * found.activations["decode"]
     output = {
         gpu: describe_memory_shortage(build_static_plan(found.config, found.algorithm, find_gpu(gpu)))
@@ -159,10 +164,14 @@ def test_reward_gradient_memory_counts_all_models_and_vae():
     }
     assert output["RTX 4080"].startswith("batches of one need about 19")
     assert "batches are halved until they fit" in output["RTX 4090"]
-    assert "offload" not in output["RTX 4080"]  # which the run would reject
+    assert "offload" in output["RTX 4080"]
     assert ["batch_size" in text for text in output.values()] == [False, True]
     vae_alone = found.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
     assert vae_alone["train"] == 3 * vae_alone["sample"] > 0
+
+    offloaded = compute_estimate({"offload": "components"}, evaluation={"held_out_rewards": ["hpsv2.1"]}, **settings)
+    expected = 1e9 + sum(found.weights.values()) - found.weights["encoders"]
+    assert offloaded.memory(16e9, images=0)["train"] == pytest.approx(expected)
 
 
 @pytest.mark.slow

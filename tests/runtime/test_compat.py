@@ -32,6 +32,7 @@ PRIVATE_NAMES = [
     "diffusers.ModularPipeline.load_components._pretrained_model_name_or_path",
     "diffusers.StableDiffusionPipeline.do_classifier_free_guidance.fget._guidance_scale",
     "diffusers.hooks.HookRegistry.check_if_exists_or_initialize.__func__._diffusers_hook",
+    "diffusers.hooks.group_offloading._GROUP_OFFLOADING",
     "diffusers.hooks.group_offloading._is_group_offload_enabled",
     "diffusers.hooks.group_offloading._maybe_remove_and_reapply_group_offloading",
     "diffusers.loaders.PeftAdapterMixin._hf_peft_config_loaded",

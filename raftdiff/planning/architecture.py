@@ -25,8 +25,18 @@ NUM_TIME_IDS = 6  # SDXL's original size, crop and target size
 # Prompt lengths in tokens.
 CLIP_LENGTH = 77
 SD3_T5_LENGTH = 256
-FLUX_T5_LENGTH = 512
+PADDED_LENGTH = 512  # FLUX, Krea 2 and Anima
 UNPADDED_LENGTH = 128  # assumed for models that do not pad prompts
+
+
+class UnknownArchitectureError(NotImplementedError):
+    """The inputs of a denoiser are unknown."""
+
+
+def get_known_architecture(repo_id: str) -> dict[str, dict[str, Any]] | None:
+    """Return the arguments of `build_component` by component name, or None if architectures.yaml lacks the model."""
+    canonical_id = KNOWN_ARCHITECTURES["aliases"].get(repo_id, repo_id)
+    return KNOWN_ARCHITECTURES.get(canonical_id)
 
 
 def build_meta_components(model: ModelConfig) -> dict[str, torch.nn.Module] | None:
@@ -40,8 +50,7 @@ def build_meta_components(model: ModelConfig) -> dict[str, torch.nn.Module] | No
     """
     try:
         source = resolve_config_path(model)
-        canonical_id = KNOWN_ARCHITECTURES["aliases"].get(source, source)
-        architecture = KNOWN_ARCHITECTURES.get(canonical_id)
+        architecture = get_known_architecture(source)
         if architecture and not find_cached_model_index(source, model.revision):
             with torch.device("meta"):
                 return {name: build_component(**values) for name, values in architecture.items()}
@@ -78,7 +87,7 @@ def make_denoiser_inputs(denoiser: Any, height: int, width: int) -> dict[str, An
         Keyword arguments of `denoiser.forward`, with tensors of zeros on the default device.
 
     Raises:
-        NotImplementedError: the inputs of this architecture are unknown.
+        UnknownArchitectureError: the inputs of this architecture are unknown.
     """
     config = denoiser.config
     latent_height = height // VAE_SCALE_FACTOR
@@ -112,10 +121,36 @@ def make_denoiser_inputs(denoiser: Any, height: int, width: int) -> dict[str, An
                 hidden_states=zeros(1, num_patches, config.in_channels),
                 timestep=timestep,
                 guidance=torch.zeros(1) if config.guidance_embeds else None,
-                encoder_hidden_states=zeros(1, FLUX_T5_LENGTH, config.joint_attention_dim),
+                encoder_hidden_states=zeros(1, PADDED_LENGTH, config.joint_attention_dim),
                 pooled_projections=zeros(1, config.pooled_projection_dim),
                 img_ids=zeros(num_patches, 3),
-                txt_ids=zeros(FLUX_T5_LENGTH, 3),
+                txt_ids=zeros(PADDED_LENGTH, 3),
+            )
+        case "Flux2Transformer2DModel":
+            return dict(
+                hidden_states=zeros(1, num_patches, config.in_channels),
+                timestep=timestep,
+                guidance=torch.zeros(1) if config.guidance_embeds else None,
+                encoder_hidden_states=zeros(1, PADDED_LENGTH, config.joint_attention_dim),
+                img_ids=zeros(num_patches, 4),
+                txt_ids=zeros(PADDED_LENGTH, 4),
+            )
+        case "Krea2Transformer2DModel":
+            return dict(
+                hidden_states=zeros(1, num_patches, config.in_channels),
+                timestep=timestep,
+                encoder_hidden_states=zeros(1, PADDED_LENGTH, config.num_text_layers, config.text_hidden_dim),
+                position_ids=zeros(PADDED_LENGTH + num_patches, 3),
+            )
+        # Anima and Cosmos 2 for images. The video models have a condition mask or learned positions.
+        case "CosmosTransformer3DModel" if (
+            config.in_channels == config.out_channels and not config.extra_pos_embed_type
+        ):
+            return dict(
+                hidden_states=zeros(1, config.in_channels, 1, latent_height, latent_width),
+                timestep=zeros(1),
+                encoder_hidden_states=zeros(1, PADDED_LENGTH, config.text_embed_dim),
+                padding_mask=zeros(1, 1, height, width),
             )
         case "ZImageTransformer2DModel":
             return dict(
@@ -139,7 +174,7 @@ def make_denoiser_inputs(denoiser: Any, height: int, width: int) -> dict[str, An
                 encoder_hidden_states=zeros(1, UNPADDED_LENGTH, config.joint_attention_dim),
                 img_shapes=[[(1, latent_height // PATCH_SIZE, latent_width // PATCH_SIZE)]],
             )
-    raise NotImplementedError(type(denoiser).__name__)
+    raise UnknownArchitectureError(type(denoiser).__name__)
 
 
 def make_dummy_latents(vae: Any, height: int, width: int) -> torch.Tensor:

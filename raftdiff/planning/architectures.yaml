@@ -16,6 +16,13 @@ t5-xxl: &t5-xxl
   num_layers: 24
   num_heads: 64
   feed_forward_proj: gated-gelu
+qwen3-4b: &qwen3-4b
+  hidden_size: 2560
+  intermediate_size: 9728
+  num_hidden_layers: 36
+  num_attention_heads: 32
+  num_key_value_heads: 8
+  vocab_size: 151936
 vae: &vae
   class_name: AutoencoderKL
   block_out_channels: [128, 256, 512, 512]
@@ -73,14 +80,7 @@ black-forest-labs/FLUX.1-dev:
   vae: {<<: *vae-16, scaling_factor: 0.3611, shift_factor: 0.1159}
 Tongyi-MAI/Z-Image:
   transformer: {class_name: ZImageTransformer2DModel}
-  text_encoder:
-    class_name: Qwen3Model
-    hidden_size: 2560
-    intermediate_size: 9728
-    num_hidden_layers: 36
-    num_attention_heads: 32
-    num_key_value_heads: 8
-    vocab_size: 151936
+  text_encoder: {<<: *qwen3-4b, class_name: Qwen3Model}
   vae: {<<: *vae-16, scaling_factor: 0.3611, shift_factor: 0.1159}
 Qwen/Qwen-Image:
   transformer: {class_name: QwenImageTransformer2DModel}
@@ -100,6 +100,47 @@ Qwen/Qwen-Image:
       num_heads: 16
       out_hidden_size: 3584
   vae: {class_name: AutoencoderKLQwenImage}
+# The next three are from the sources in their comments, and were not compared with the files on the Hub.
+black-forest-labs/FLUX.2-klein-4B:
+  transformer: # copies of its config.json in other projects
+    class_name: Flux2Transformer2DModel
+    num_layers: 5
+    num_single_layers: 20
+    num_attention_heads: 24
+    joint_attention_dim: 7680
+    guidance_embeds: false
+  text_encoder: {<<: *qwen3-4b, class_name: Qwen3ForCausalLM, tie_word_embeddings: true}
+  vae: {class_name: AutoencoderKLFlux2}
+krea/Krea-2-Raw:
+  transformer: {class_name: Krea2Transformer2DModel} # ComfyUI has the same defaults
+  text_encoder: # the copy of Qwen3-VL-4B's config.json in musubi-tuner
+    class_name: Qwen3VLModel
+    text_config: *qwen3-4b
+    vision_config:
+      depth: 24
+      hidden_size: 1024
+      intermediate_size: 4096
+      out_hidden_size: 2560
+      deepstack_visual_indexes: [5, 11, 17]
+  vae: {class_name: AutoencoderKLQwenImage}
+circlestone-labs/Anima-Base-v1.0-Diffusers:
+  transformer: # diffusers' scripts/convert_anima_to_diffusers.py
+    class_name: CosmosTransformer3DModel
+    num_attention_heads: 16
+    rope_scale: [1.0, 4.0, 4.0]
+    extra_pos_embed_type: null
+  text_encoder: # ComfyUI's Qwen3-0.6B
+    class_name: Qwen3Model
+    hidden_size: 1024
+    intermediate_size: 3072
+    num_hidden_layers: 28
+    num_attention_heads: 16
+    num_key_value_heads: 8
+    vocab_size: 151936
+  text_conditioner: {class_name: AnimaTextConditioner}
+  vae: {class_name: AutoencoderKLQwenImage}
 aliases:
+  krea/Krea-2-Turbo: krea/Krea-2-Raw
+  black-forest-labs/FLUX.2-klein-base-4B: black-forest-labs/FLUX.2-klein-4B
   Tongyi-MAI/Z-Image-Turbo: Tongyi-MAI/Z-Image
   black-forest-labs/FLUX.1-schnell: black-forest-labs/FLUX.1-dev

@@ -67,11 +67,11 @@ def inspect_pipeline_cached(model: ModelConfig, pipeline: object) -> PipelineSig
     with suppress(OSError, ValueError):
         return serializer.validate_json(entry.read_bytes())
 
-    from .architecture import KNOWN_ARCHITECTURES
+    from .architecture import get_known_architecture
 
     signature = inspect_pipeline(model, None)
     # The known architectures take only text, so they can be planned without a signature until they are downloaded.
-    is_cacheable = signature is not None or model.path in KNOWN_ARCHITECTURES
+    is_cacheable = signature is not None or get_known_architecture(model.path) is not None
     if is_cacheable and _read_model_files(model) == model_files:
         _write_entry(entry, serializer.dump_json(signature))
     return signature

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from contextlib import nullcontext
 from dataclasses import replace
@@ -12,7 +13,7 @@ import torch
 from diffusers import UNet2DConditionModel
 from peft import inject_adapter_in_model
 
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, truncate
 from raftdiff.pipelines.diffusion.configuration import MIN_TILE_SIZE
 from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
 from raftdiff.pipelines.lora.lora import build_lora_config
@@ -20,9 +21,17 @@ from raftdiff.pipelines.lora.merged_forward import merge_in_forward
 from raftdiff.runtime import _compat
 from raftdiff.runtime.precision import DTYPES
 
-from .architecture import build_meta_components, get_default_resolution, make_denoiser_inputs, make_dummy_latents
+from .architecture import (
+    UnknownArchitectureError,
+    build_meta_components,
+    get_default_resolution,
+    make_denoiser_inputs,
+    make_dummy_latents,
+)
 from .cost import fake_gpu, materialize_weights, measure_blocks, measure_forward
 from .profile import ComponentSize, ModelProfile, PassCost, ProfileSettings
+
+logger = logging.getLogger(__name__)
 
 
 def trace_model(settings: ProfileSettings) -> ModelProfile | None:
@@ -34,7 +43,8 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
         settings: the model, adapter, image sizes and dtypes.
 
     Returns:
-        The profile, or None if the model's configuration cannot be read or its inputs are unknown.
+        The profile, or None if the model's configuration cannot be read or its inputs are unknown. Also None,
+        with a warning, if a model fails to run.
 
     Raises:
         ConfigError: the names in `adapter.targets` match no layer.
@@ -79,7 +89,14 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
                 training = measure_blocks(denoiser, denoise)
             latents = make_dummy_latents(vae, height, width)
             decoding = _measure_decoding(vae, latents, with_gradients=settings.decodes_with_gradients)
-    except Exception:  # an unknown architecture, or an option that needs other inputs, can fail in any way
+    except UnknownArchitectureError:
+        return None
+    except Exception as error:  # an option that needs other inputs can fail in any way, and the run needs no estimate
+        logger.warning(
+            "cannot estimate the time and memory of this %s (%s); `raftdiff plan --probe` measures them",
+            type(denoiser).__name__,
+            truncate(f"{type(error).__name__}: {error}", 200),
+        )
         return None
 
     tile_side = max(MIN_TILE_SIZE, vae.config.get("sample_size") or 0)

@@ -23,9 +23,17 @@ def estimate(folder: Path) -> ResourceEstimate | None:
     return estimate_resources(config, build_algorithm(config))
 
 
-def test_unknown_architecture_has_no_estimate(tmp_path: Path):
-    make_pipeline("krea2").save_pretrained(tmp_path)
+def test_unknown_architecture_has_no_estimate(tmp_path: Path, caplog):
+    make_pipeline("sana").save_pretrained(tmp_path)
     assert estimate(tmp_path) is None
+    assert "cannot estimate" not in caplog.text
+
+
+def test_failed_trace_logs_its_cause(tmp_path: Path, monkeypatch, caplog):
+    monkeypatch.setattr("raftdiff.planning.tracing.measure_blocks", Mock(side_effect=KeyError("image_embeds")))
+    make_pipeline("sd-eps").save_pretrained(tmp_path)
+    assert estimate(tmp_path) is None
+    assert "KeyError: 'image_embeds'" in caplog.text
 
 
 @pytest.fixture(params=[["kolors", "ChatGLMModel"], ["transformers", "AddedByPipelineModule"]], ids=["kolors", "prx"])

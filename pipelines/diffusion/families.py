@@ -63,7 +63,7 @@ class Family:
     """Whether the pipeline also generates from text alone, although it has an `image` argument."""
     attention_modules: tuple[str, ...] = ATTENTION_MODULES
     """The name suffixes of the layers that `adapter.targets: attention` stands for."""
-    kohya_format: Literal["sd", "sdxl", "sd3", "flux", "flux2", "qwen-image", "z-image"] | None = None
+    kohya_format: Literal["sd", "sdxl", "sd3", "flux", "flux2", "qwen-image", "z-image", "krea2", "anima"] | None = None
     """The model that ComfyUI and the web UIs know this one as (see `lora/kohya.py`), or None if there is no export."""
 
     # The remaining fields are detected, unless a row sets them.
@@ -92,6 +92,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "QwenImageEditPipeline": {"kohya_format": "qwen-image"},
     "QwenImageEditPlusPipeline": {"kohya_format": "qwen-image"},
     "ZImagePipeline": {"kohya_format": "z-image"},
+    "Krea2Pipeline": {"kohya_format": "krea2"},
+    "AnimaModularPipeline": {"kohya_format": "anima"},
     # `AutoPipelineForText2Image` lists these too, but its mapping imports every pipeline and fails if any import fails.
     "Flux2Pipeline": {"is_image_optional": True, "kohya_format": "flux2"},
     "Flux2KleinPipeline": {"is_image_optional": True, "kohya_format": "flux2"},

@@ -1,7 +1,7 @@
 """The kohya format: a LoRA in one file for ComfyUI and the Stable Diffusion web UIs.
 
 UNets use the names of kohya-ss/sd-scripts. Transformers use those of diffusers, which ComfyUI maps to slices of its
-fused layers. docs/lora.md lists the programs and versions that were tried.
+fused layers, or the original names where it has no such map. docs/lora.md lists the programs that were tried.
 """
 
 from __future__ import annotations
@@ -241,3 +241,7 @@ def _identify_model(pipeline: DiffusionPipeline, is_v_prediction: bool) -> tuple
             return "qwen_image", "Qwen-Image"
         case "z-image":
             return "z_image", "Z-Image"
+        case "krea2":
+            return "krea2", "Krea-2"
+        case "anima":
+            return "anima", "anima-preview"

@@ -18,6 +18,32 @@ FLUX2_LAYERS = {
 }
 FLUX2_FINAL_MODULATION = {"norm_out.linear": "final_layer.adaLN_modulation.1"}
 """Computes (shift, scale) in the original model, and (scale, shift) in diffusers."""
+ANIMA_OUTER_LAYERS = {
+    "patch_embed.proj": "x_embedder.proj.1",
+    "time_embed.t_embedder.linear_1": "t_embedder.1.linear_1",
+    "time_embed.t_embedder.linear_2": "t_embedder.1.linear_2",
+    "norm_out.linear_1": "final_layer.adaln_modulation.1",
+    "norm_out.linear_2": "final_layer.adaln_modulation.2",
+    "proj_out": "final_layer.linear",
+}
+ANIMA_BLOCK_LAYERS = {
+    "norm1.linear_1": "adaln_modulation_self_attn.1",
+    "norm1.linear_2": "adaln_modulation_self_attn.2",
+    "norm2.linear_1": "adaln_modulation_cross_attn.1",
+    "norm2.linear_2": "adaln_modulation_cross_attn.2",
+    "norm3.linear_1": "adaln_modulation_mlp.1",
+    "norm3.linear_2": "adaln_modulation_mlp.2",
+    "attn1.to_q": "self_attn.q_proj",
+    "attn1.to_k": "self_attn.k_proj",
+    "attn1.to_v": "self_attn.v_proj",
+    "attn1.to_out.0": "self_attn.output_proj",
+    "attn2.to_q": "cross_attn.q_proj",
+    "attn2.to_k": "cross_attn.k_proj",
+    "attn2.to_v": "cross_attn.v_proj",
+    "attn2.to_out.0": "cross_attn.output_proj",
+    "ff.net.0.proj": "mlp.layer1",
+    "ff.net.2": "mlp.layer2",
+}
 UNET_OUTER_LAYERS = {
     "conv_in": "input_blocks.0.0",
     "conv_out": "out.2",
@@ -38,7 +64,7 @@ def get_original_names(pipeline: DiffusionPipeline) -> dict[str, str]:
     """Return the layers of the denoiser that have their original names in the kohya format.
 
     These are all layers of SDXL, as in kohya-ss/sd-scripts: InvokeAI rejects a file that mixes both kinds of names. Of
-    FLUX.2 they are the few for which ComfyUI knows no other name.
+    FLUX.2 they are the few for which ComfyUI knows no other name, and of Anima all, for the same reason.
 
     Args:
         pipeline: a diffusers pipeline or a `LanguageModel`.
@@ -51,7 +77,18 @@ def get_original_names(pipeline: DiffusionPipeline) -> dict[str, str]:
         return _map_unet_layers(unwrap_module(pipeline.unet))
     if kohya_format == "flux2":
         return FLUX2_LAYERS
+    if kohya_format == "anima":
+        return _map_anima_layers(pipeline.transformer.config.num_layers)
     return {}
+
+
+def _map_anima_layers(num_blocks: int) -> dict[str, str]:
+    """Name the layers as NVIDIA's Cosmos-Predict2 does, from which Anima was trained."""
+    names = dict(ANIMA_OUTER_LAYERS)
+    for index in range(num_blocks):
+        for layer, original_layer in ANIMA_BLOCK_LAYERS.items():
+            names[f"transformer_blocks.{index}.{layer}"] = f"blocks.{index}.{original_layer}"
+    return names
 
 
 def _map_unet_layers(unet: UNet2DConditionModel) -> dict[str, str]:

@@ -60,7 +60,12 @@ def test_tensors_include_scale(family: str, prefix: str, rank_stabilized: bool, 
 
 @pytest.mark.parametrize(
     ("family", "architecture"),
-    [("z-image", "Z-Image/lora"), ("qwen-image", "Qwen-Image/lora"), ("flux2-klein", "Flux.2-klein-4b/lora")],
+    [
+        ("z-image", "Z-Image/lora"),
+        ("qwen-image", "Qwen-Image/lora"),
+        ("flux2-klein", "Flux.2-klein-4b/lora"),
+        ("krea2", "Krea-2/lora"),
+    ],
 )
 def test_kohya_export_of_recent_transformers(family: str, architecture: str, lora_file: Path):
     policy = make_trained_policy(family)
@@ -104,6 +109,21 @@ def test_modulations_are_read_by_their_original_names(
     weights = read_lora(lora_file, pipeline)
     key = f"transformer.{layer_name}"
     assert_same(weights[f"{key}.lora_B.weight"] @ weights[f"{key}.lora_A.weight"], expected)
+
+
+def test_anima_has_only_original_layer_names(lora_file: Path):
+    """ComfyUI knows none of diffusers' names for Anima. diffusers' own converter must find the way back."""
+    policy = make_trained_policy("anima", targets="linear")
+    assert policy.export(lora_file, format="kohya") is None
+    names = read_layer_names(lora_file, ".lora_A.weight")
+    assert {name.split(".")[1] for name in names} == {"x_embedder", "t_embedder", "blocks", "final_layer"}
+    assert names >= {
+        "diffusion_model.blocks.0.self_attn.q_proj",
+        "diffusion_model.blocks.0.cross_attn.output_proj",
+        "diffusion_model.blocks.0.mlp.layer1",
+        "diffusion_model.blocks.0.adaln_modulation_mlp.2",
+    }
+    assert_updates_match(policy.pipeline.lora_state_dict(load_file(lora_file)), "transformer", policy.denoiser)
 
 
 def test_flux2_embeddings_and_modulations_have_original_names(lora_file: Path):

@@ -14,6 +14,7 @@ import pytest
 import torch
 from PIL import Image
 
+from raftdiff import plan_run
 from raftdiff.assembly.checks import check_run
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import RunConfig
@@ -36,6 +37,9 @@ TINY: dict[str, Callable[[], Any]] = {
     "flux-pickscore": partial(make_pipeline, "flux"),
     "zimage-pickscore": partial(make_pipeline, "z-image"),
     "sdxl-like": SDXL,
+    "zimage-turbo": partial(make_pipeline, "z-image"),
+    "klein": partial(make_pipeline, "flux2-klein-distilled"),
+    "krea2": partial(make_pipeline, "krea2"),
     "sdxl-taste": SDXL,
     "sdxl-votes": SDXL,
 }
@@ -81,10 +85,18 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
     assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
 
 
-@pytest.mark.parametrize("name", [name for name in LARGE if name != "sdxl-votes"])
+@pytest.mark.parametrize("name", [name for name in LARGE if load_preset(name).algorithm.name == "raft"])
 def test_presets_that_sample_calibrate_their_pruning(name: str, tmp_path: Path):
     config = load_with_examples(name, tmp_path)
     assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 16
+
+
+@pytest.mark.parametrize("name", ["zimage-turbo", "klein", "anima", "krea2"])
+@pytest.mark.slow
+def test_preset_is_planned_to_fit_16_gb(name: str):
+    speed = plan_run(load_preset(name), gpu="RTX 4080").speed
+    assert speed is not None
+    assert speed.peak_bytes < 16e9
 
 
 def test_packaged_prompts_are_numerous_and_distinct():
@@ -102,7 +114,7 @@ def test_packaged_prompts_are_numerous_and_distinct():
 
 @pytest.mark.parametrize("name", sorted(TINY))
 def test_single_file_checkpoint_replaces_preset_model(name: str, tmp_path: Path, caplog):
-    assert sorted(TINY) == LARGE
+    assert sorted([*TINY, "anima"]) == LARGE  # diffusers cannot load a modular pipeline from a single file
     pipeline = TINY[name]()
     write_checkpoint(pipeline, tmp_path / "mine.safetensors")
     TINY[name]().save_pretrained(tmp_path / "published")

@@ -22,10 +22,10 @@ MAX_GROWTH = Usage(gpu=10_000_000, host=100_000_000)
 
 
 def get_target_gpu(name: str) -> str:
-    """Return the GPU that a scenario must fit: one with 12 GB for SD 1.5 and SDXL, and with 16 GB for the others."""
+    """Return the GPU that a scenario must fit: 12 GB for SD 1.5, SDXL and Anima, and 16 GB for the others."""
     if name == NOTEBOOK:
         return "T4"
-    return "RTX 3060" if name.startswith((README_EXAMPLE, "sd15-", "sdxl-")) else "RTX 4080"
+    return "RTX 3060" if name.startswith((README_EXAMPLE, "sd15-", "sdxl-", "anima")) else "RTX 4080"
 
 
 def run_scenario(name: str, runner: Runner) -> list[Measurement]:

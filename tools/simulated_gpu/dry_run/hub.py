@@ -18,7 +18,7 @@ import torch
 import transformers
 from diffusers.pipelines.stable_diffusion import StableDiffusionSafetyChecker
 
-from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_component
+from raftdiff.planning.architecture import build_component, get_known_architecture
 from raftdiff.storage.tensor_files import DTYPE_NAMES
 
 COMMIT = "0" * 40
@@ -56,9 +56,11 @@ class Pipeline:
     """How a pipeline is published, apart from the architectures that `raftdiff plan` knows."""
 
     class_name: str
+    blocks_class_name: str | None = None  # of a modular pipeline
     scheduler: Mapping[str, Any]
     dtype: torch.dtype
     component_dtypes: Mapping[str, torch.dtype] = field(default_factory=dict)
+    config: Mapping[str, Any] = field(default_factory=dict)
     variant: str = ""
     has_legacy_vae_names: bool = False
 
@@ -91,6 +93,29 @@ PIPELINES = {
     "Tongyi-MAI/Z-Image": Pipeline(
         class_name="ZImagePipeline",
         scheduler={**FLOW_MATCHING, "shift": 6.0},
+        dtype=torch.bfloat16,
+    ),
+    "Tongyi-MAI/Z-Image-Turbo": Pipeline(
+        class_name="ZImagePipeline",
+        scheduler={**FLOW_MATCHING, "shift": 3.0},
+        dtype=torch.bfloat16,
+        component_dtypes={"transformer": torch.float32},
+    ),
+    "black-forest-labs/FLUX.2-klein-4B": Pipeline(
+        class_name="Flux2KleinPipeline",
+        scheduler={**FLOW_MATCHING, "shift": 3.0, "use_dynamic_shifting": True},
+        dtype=torch.bfloat16,
+        config={"is_distilled": True},
+    ),
+    "circlestone-labs/Anima-Base-v1.0-Diffusers": Pipeline(
+        class_name="AnimaModularPipeline",
+        blocks_class_name="AnimaAutoBlocks",
+        scheduler={**FLOW_MATCHING, "shift": 3.0},
+        dtype=torch.bfloat16,
+    ),
+    "krea/Krea-2-Raw": Pipeline(
+        class_name="Krea2Pipeline",
+        scheduler={**FLOW_MATCHING, "use_dynamic_shifting": True},
         dtype=torch.bfloat16,
     ),
     "Qwen/Qwen-Image": Pipeline(
@@ -132,10 +157,13 @@ def _write_pipeline(repo_id: str, folder: Path) -> None:
         "_class_name": pipeline.class_name,
         "_diffusers_version": "0.30.0",
         "scheduler": ["diffusers", pipeline.scheduler["_class_name"]],
+        **pipeline.config,
     }
     _write_json(folder / "scheduler" / "scheduler_config.json", pipeline.scheduler)
 
-    for name, config in KNOWN_ARCHITECTURES[repo_id].items():
+    architecture = get_known_architecture(repo_id)
+    assert architecture is not None
+    for name, config in architecture.items():
         class_name = config["class_name"]
         if name == "safety_checker":
             vision_config = {key: value for key, value in config.items() if key != "class_name"}
@@ -148,9 +176,9 @@ def _write_pipeline(repo_id: str, folder: Path) -> None:
             model = build_component(**config)
             index[name] = ["diffusers" if hasattr(diffusers, class_name) else "transformers", class_name]
 
-        if name.startswith("text_encoder"):
+        if name.startswith(("text_encoder", "text_conditioner")):
             tokenizer = _build_tokenizer(class_name)
-            tokenizer_name = name.replace("text_encoder", "tokenizer")
+            tokenizer_name = "t5_tokenizer" if name == "text_conditioner" else name.replace("text_encoder", "tokenizer")
             tokenizer.save_pretrained(folder / tokenizer_name)
             index[tokenizer_name] = ["transformers", type(tokenizer).__name__]
 
@@ -158,7 +186,14 @@ def _write_pipeline(repo_id: str, folder: Path) -> None:
         _write_model(folder / name, model, weights, pipeline.component_dtypes.get(name, pipeline.dtype))
         if pipeline.variant:
             _write_model(folder / name, model, weights, torch.float16, suffix=f".{pipeline.variant}")
-    _write_json(folder / "model_index.json", index)
+    if pipeline.blocks_class_name is None:
+        _write_json(folder / "model_index.json", index)
+        return
+
+    for name, entry in index.items():
+        if isinstance(entry, list):
+            entry.append({"pretrained_model_name_or_path": repo_id, "subfolder": name, "type_hint": list(entry)})
+    _write_json(folder / "modular_model_index.json", index | {"_blocks_class_name": pipeline.blocks_class_name})
 
 
 def _published_key(pipeline: Pipeline, model: torch.nn.Module, key: str) -> str:
@@ -178,7 +213,7 @@ def _published_key(pipeline: Pipeline, model: torch.nn.Module, key: str) -> str:
 
 def _build_tokenizer(encoder_class: str) -> Any:
     """Build CLIP's published tokenizer, or a substitute that gives about as many tokens as the published one."""
-    if encoder_class.startswith("T5"):
+    if encoder_class.startswith(("T5", "AnimaTextConditioner")):
         return transformers.T5Tokenizer(model_max_length=512)  # pipelines pad to a fixed length
     bpe = open_clip.SimpleTokenizer()
     renamed = {"<start_of_text>": "<|startoftext|>", "<end_of_text>": "<|endoftext|>"}
@@ -259,7 +294,7 @@ def _write_model(
     shards: list[dict[str, torch.Tensor]] = [{}]
     total_bytes = 0
     for key, tensor in weights.items():
-        if key == "encoder.embed_tokens.weight":  # T5 ties it to `shared.weight`
+        if key in getattr(model, "all_tied_weights_keys", ()):
             continue
         total_bytes += tensor.numel() * dtype.itemsize
         if total_bytes > MAX_SHARD_BYTES * len(shards):

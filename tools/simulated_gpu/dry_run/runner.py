@@ -138,8 +138,12 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
     if config.sampling.pruning == "auto":
         # Calibration needs many prompts and real rewards. This schedule takes the same batches of drafts and previews.
         options.append("--sampling.pruning=[{after: 4, keep: 4, draft: true}, {after: 8, keep: 1}]")
+    batch_size = config.training.batch_size
+    if config.training.micro_batch_size:  # further micro-batches take the same memory as the second
+        batch_size = min(batch_size, 2 * config.training.micro_batch_size)
+        options.append(f"--training.batch_size={batch_size}")
     # RAFT keeps one sample for each prompt, and a training batch may reach into the next epoch.
-    num_prompts = max(2, math.ceil(config.training.batch_size / (config.training.epochs or 1)))
+    num_prompts = max(2, math.ceil(batch_size / (config.training.epochs or 1)))
     return [*options, f"--prompts.per_round={num_prompts}"]
 
 

@@ -2,11 +2,12 @@
 
     .venv/bin/python -m tools.simulated_gpu.dry_run.tables && .venv/bin/python docs/make_plans.py
 
-It takes about 30 runs, and half an hour on two cores.
+It takes about 35 runs, and over half an hour on two cores. With names of presets or models, it updates only those.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,19 +18,27 @@ from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.config.loading import dump_config, load_preset, parse_config
+from raftdiff.config.loading import dump_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.planning.estimate import estimate_resources
 from raftdiff.planning.gpus import find_gpu
 from tools.simulated_gpu.environment import ROOT
 
-from .checks import get_target_gpu
-from .hub import PIPELINES, write_hub
+from .checks import find_problems, get_target_gpu, overall_peak, run_scenario
+from .hub import write_hub
 from .runner import CommandError, Measurement, Runner, large_presets, shorten
 
 RESULTS = ROOT / "docs" / "results" / "dry-run.json"
 GPUS = ("RTX 3060", "RTX 4080", "RTX 4090", "L40S")  # with 12, 16, 24 and 48 GB
-IMAGE_SIDES = {"stable-diffusion-v1-5/stable-diffusion-v1-5": 512}  # pixels; 1024 for the others
+IMAGE_SIDES = {
+    "stable-diffusion-v1-5/stable-diffusion-v1-5": 512,
+    "stabilityai/stable-diffusion-xl-base-1.0": 1024,
+    "stabilityai/stable-diffusion-3.5-medium": 1024,
+    "black-forest-labs/FLUX.1-dev": 1024,
+    "Tongyi-MAI/Z-Image": 1024,
+    "Qwen/Qwen-Image": 1024,
+}
+"""The models that are tried on every GPU, with the size of their images in pixels."""
 # The optimizer's state exists only from the second step on.
 TWO_STEPS = ("--rounds=1", "--training.steps=2", "--training.epochs=16")
 
@@ -51,11 +60,12 @@ def train_briefly(config: RunConfig, gpu: str, scratch: Path) -> Measurement | N
 
 
 def simulate_preset(name: str, scratch: Path) -> dict[str, Any]:
-    """Return the peaks of a preset on the GPU that it must fit."""
+    """Return the peaks of a preset's dry run, on the GPU that it must fit."""
     gpu = get_target_gpu(name)
-    measurement = train_briefly(load_preset(name), gpu, scratch)
-    assert measurement is not None and not measurement.num_out_of_memory, f"{name} does not fit on an {gpu}"
-    peak = measurement.peak
+    measurements = run_scenario(name, Runner(folder=Path(mkdtemp(dir=scratch)), hf_home=scratch, gpu=gpu))
+    problems = find_problems(measurements)
+    assert not problems, f"{name} on an {gpu}: {'; '.join(problems)}"
+    peak = overall_peak(measurements)
     result = {"gpu_gb": round(peak.gpu / 1e9, 1), "host_gb": round(peak.host / 1e9, 1), "smallest_gpu": gpu}
     print(name, result, flush=True)
     return result
@@ -63,7 +73,7 @@ def simulate_preset(name: str, scratch: Path) -> dict[str, Any]:
 
 def low_memory_config(path: str, quantization: str | None = None, batch_size: int = 1) -> RunConfig:
     """Return a run with gradient checkpointing and offloaded components."""
-    side = IMAGE_SIDES.get(path, 1024)
+    side = IMAGE_SIDES[path]
     model = {"path": path, "height": side, "width": side, "quantization": quantization}
     settings = {
         "model": model | {"gradient_checkpointing": True, "offload": "components"},
@@ -107,20 +117,29 @@ def simulate_model(path: str, candidates: list[tuple[str | None, int, float]], s
             results[gpu] = passed[quantization, batch_size]
             break
         print(path, gpu, results[gpu], flush=True)
-    return {"pixels": IMAGE_SIDES.get(path, 1024), "gpus": results}
+    return {"pixels": IMAGE_SIDES[path], "gpus": results}
 
 
 def main() -> None:
-    with TemporaryDirectory(prefix="raftdiff-dry-run-") as folder, ThreadPoolExecutor(2) as pool:
+    available = [*large_presets(), *IMAGE_SIDES]
+    parser = argparse.ArgumentParser(prog="python -m tools.simulated_gpu.dry_run.tables", description=__doc__)
+    parser.add_argument("names", nargs="*", default=available, metavar="NAME", help="presets and models (default: all)")
+    parser.add_argument("--jobs", type=int, default=2, help="runs at once")
+    args = parser.parse_args()
+    if unknown := set(args.names) - set(available):
+        parser.error(f"there is no preset or model {min(unknown)}; choose from {', '.join(available)}")
+    paths = [name for name in args.names if name in IMAGE_SIDES]
+    preset_names = [name for name in args.names if name not in IMAGE_SIDES]
+
+    results = json.loads(RESULTS.read_text(encoding="utf-8"))
+    with TemporaryDirectory(prefix="raftdiff-dry-run-") as folder, ThreadPoolExecutor(args.jobs) as pool:
         scratch = Path(folder)
         write_hub(scratch / "hub")
-        candidates = [list(planned_peaks(path)) for path in PIPELINES]  # planning is not thread-safe
-        models = pool.map(partial(simulate_model, scratch=scratch), PIPELINES, candidates)
-        presets = pool.map(partial(simulate_preset, scratch=scratch), large_presets())
-        results = {
-            "presets": dict(zip(large_presets(), presets, strict=True)),
-            "models": dict(zip(PIPELINES, models, strict=True)),
-        }
+        candidates = [list(planned_peaks(path)) for path in paths]  # planning is not thread-safe
+        models = pool.map(partial(simulate_model, scratch=scratch), paths, candidates)
+        presets = pool.map(partial(simulate_preset, scratch=scratch), preset_names)
+        results["models"].update(zip(paths, models, strict=True))
+        results["presets"].update(zip(preset_names, presets, strict=True))
     RESULTS.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
     print(f"wrote {RESULTS}")
 

@@ -28,6 +28,7 @@ from .usage import Usage, UsageTracker
 # Functions that create, convert or move the weights of whole models.
 WEIGHT_FUNCTIONS = [
     "diffusers:DiffusionPipeline.from_pretrained",
+    "diffusers:ModelMixin.from_pretrained",
     "transformers:PreTrainedModel.from_pretrained",
     "open_clip:create_model",
     "torch.nn:Module._apply",

@@ -15,6 +15,7 @@ import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from raftdiff.config.loading import load_preset
 from raftdiff.core.errors import ConfigError
 from raftdiff.data.input_images import open_input_image
 from raftdiff.functional.pruning import MIN_CALIBRATION_PROMPTS
@@ -313,7 +314,8 @@ def align_and_watch(output: Path, offload: str, algorithm: str = "raft") -> tupl
 
     # The caller has put all models on the GPU. They leave it before the first denoising step.
     has_started = False
-    pipeline.unet.register_forward_pre_hook(start)
+    first_model = pipeline.unet if algorithm == "raft" else reward_model.visual  # rollouts probe the UNet earlier
+    first_model.register_forward_pre_hook(start)
     watch("unet", pipeline.unet)
     watch("text_encoder", pipeline.text_encoder)
     watch("vae", pipeline.vae.decoder)
@@ -346,6 +348,16 @@ def test_reward_gradients_offload_only_text_encoders(tmp_path: Path):
         result, neighbors = align_and_watch(tmp_path / offload, offload, "reward-gradient")
         assert neighbors["unet"] == {"vae", "reward"}
         assert_same(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder), 1e-2)
+
+
+@pytest.mark.parametrize("family", ["flux2-klein-distilled", "flux3-klein-distilled"])
+def test_klein_trains_with_algorithm_and_offloading_of_its_preset(family: str, tmp_path: Path):
+    preset = load_preset("klein")
+    settings = {
+        "algorithm": preset.algorithm.model_dump(exclude_unset=True),
+        "model": {"offload": preset.model.offload},
+    }
+    assert_trained(align_family(family, make_pipeline(family).to(GPU), tmp_path, **settings))
 
 
 @needs_simulation

@@ -64,6 +64,9 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
     dtype = DTYPES[settings.dtype]
     compute_dtype = DTYPES[settings.compute_dtype]
     torch.nn.Module.to(denoiser, dtype)  # diffusers' override warns about casting
+    for name, module in denoiser.named_modules():
+        if name.rpartition(".")[2] in _compat.get_fp32_modules(denoiser):  # the norms of Krea 2
+            module.float()
     torch.nn.Module.to(vae, torch.float32 if dtype == torch.float16 else dtype)  # VAEs overflow in fp16
     vae.requires_grad_(False)
     denoiser.requires_grad_(settings.adapter.method == "full")

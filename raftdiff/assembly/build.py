@@ -169,8 +169,8 @@ def build(
         if features is not None:
             offloading.add(features.models, "rewards")
         if algorithm.trains_on == "rollouts":
-            rewards = [weighted.reward for weighted in trained_rewards]
-            onload_for_reward_gradients(offloading, config.model, pipeline, rewards, device)
+            differentiable = [weighted.reward for weighted in trained_rewards]
+            onload_for_reward_gradients(offloading, config.model, pipeline, differentiable, device)
 
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator

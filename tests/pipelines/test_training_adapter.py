@@ -64,7 +64,12 @@ def list_gradients(policy: Any) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize(
     ("family", "prefix", "method"),
-    [("sd-eps", "unet", "lora"), ("flux", "transformer", "full"), ("z-image", "diffusion_model", "lora")],
+    [
+        ("sd-eps", "unet", "lora"),
+        ("flux", "transformer", "full"),
+        ("z-image", "diffusion_model", "lora"),
+        ("flux3-klein-distilled", "transformer", "lora"),
+    ],
 )
 def test_losses_and_checkpointed_gradients_match_merged_adapter(family: str, prefix: str, method: str, tmp_path: Path):
     pipeline = make_pipeline(family)

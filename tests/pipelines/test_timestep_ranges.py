@@ -16,6 +16,7 @@ from diffusers import (
 )
 
 from raftdiff.assembly.build import build, build_policy, build_sampler
+from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import TrainingNoise
@@ -83,6 +84,16 @@ def test_distilled_model_warns_about_settings_of_base_model(caplog, steps: int, 
     config = RunConfig(sampling={"num_inference_steps": steps, "guidance_scale": scale})
     build_sampler(config, make_pipeline("sdxl-turbo"))
     assert ("distilled" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(
+    ("family", "algorithm", "warns"),
+    [("sdxl-turbo", "raft", True), ("sdxl-turbo", "reward-gradient", False), ("sd-eps", "raft", False)],
+)
+def test_denoising_loss_on_distilled_model_warns(caplog, family: str, algorithm: str, warns: bool):
+    config = RunConfig(algorithm=algorithm, sampling={"num_inference_steps": 2, "guidance_scale": 1})
+    build_policy(config, make_pipeline(family)).check_run(build_algorithm(config))
+    assert ("model.training_adapter" in caplog.text) == warns
 
 
 def test_distilled_error_names_remedy_for_base_model():

@@ -15,14 +15,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from raftdiff import plan_run
+from raftdiff import RunConfig, plan_run
 from raftdiff.config.loading import load_preset
 from raftdiff.planning.gpus import find_gpu
 from raftdiff.planning.summary import format_time_range
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # tools/ is not installed
 
-from tools.simulated_gpu.dry_run.runner import large_presets, write_votes
+from tools.simulated_gpu.dry_run.runner import large_presets, write_example_images, write_votes
 from tools.simulated_gpu.dry_run.tables import GPUS, RESULTS
 
 PAGE = Path(__file__).with_name("gpu.md")
@@ -65,6 +65,9 @@ def presets_table(results: dict[str, Any]) -> str:
             if config.data:
                 path = write_votes(Path(folder), NUM_VOTES)
                 config = config.model_copy(update={"data": config.data.model_copy(update={"path": str(path)})})
+            if any(reward.uses_run_references for reward in config.rewards):
+                references = write_example_images(Path(folder))
+                config = RunConfig.model_validate(config.model_dump() | {"references": references})
             plans = {gpu: plan_run(config, gpu=gpu) for gpu in GPUS}
 
         simulated = results["presets"][name]

@@ -1,4 +1,4 @@
-"""Move a CIFAR-10 model toward 20 example images of cars, without captions.
+"""Move a CIFAR-10 model toward 20 example images of cars and trucks, without captions.
 
     python examples/reference_images.py
 

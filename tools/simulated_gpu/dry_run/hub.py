@@ -246,7 +246,7 @@ def _write_dinov2(repo_id: str, folder: Path) -> None:
 
 
 def _write_siglip(repo_id: str, folder: Path) -> None:
-    model = transformers.SiglipModel(transformers.SiglipConfig(text_config={"bos_token_id": None, "eos_token_id": 1}))
+    model = transformers.SiglipModel(transformers.SiglipConfig())
     _write_model(folder, model, model.state_dict(), torch.float32)
     transformers.SiglipImageProcessor().save_pretrained(folder)
     # A substitute of the right size, because presets embed only images with this model.

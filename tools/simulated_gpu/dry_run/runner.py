@@ -15,7 +15,7 @@ from typing import Any
 from PIL import Image
 
 from raftdiff.config.loading import PRESETS_DIR, list_presets, load_preset
-from raftdiff.config.schema import REFERENCE_REWARD, RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import MODELS
 from raftdiff.planning.gpus import find_gpu
 from tools.simulated_gpu.environment import Machine, build_environment
@@ -133,7 +133,7 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
     options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1"]
     if config.data is not None:
         return [*options, f"--data.path={write_votes(folder, NUM_VOTES)}"]
-    if any(reward.name == REFERENCE_REWARD for reward in config.rewards):
+    if any(reward.uses_run_references for reward in config.rewards):
         options.append(f"--references={write_example_images(folder / 'examples')}")
     if config.sampling.pruning == "auto":
         # Calibration needs many prompts and real rewards. This schedule takes the same batches of drafts and previews.

@@ -23,7 +23,13 @@ from raftdiff.config.loading import (
     suggest_keys,
     validate_settings,
 )
-from raftdiff.config.schema import ModalityRestriction, RewardConfig, RunConfig, find_inapplicable_settings
+from raftdiff.config.schema import (
+    ModalityRestriction,
+    RewardConfig,
+    RunConfig,
+    ShorthandConfig,
+    find_inapplicable_settings,
+)
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.fields import PathString
@@ -210,15 +216,18 @@ def _format_option(key: str) -> str:
 
 def _format_settings_overview() -> str:
     """List the options of all settings, with a paragraph for each section."""
-    keys = []
+    sections = {}  # by dotted key; "" for the top level
     for key, field in list_settings(RunConfig).items():
-        is_in_list = ".0." in key
-        is_section = get_section_class(field.annotation) is not None and not isinstance(field.default, list)
-        if not is_in_list and not is_section:
-            keys.append(key)
+        if ".0." in key:  # inside a list
+            continue
+        section_class = None if isinstance(field.default, list) else get_section_class(field.annotation)
+        if section_class is None:
+            sections[key] = key.partition(".")[0] if "." in key else ""
+        elif issubclass(section_class, ShorthandConfig):  # it takes a value itself, as in --references FOLDER
+            sections[key] = key.partition(".")[0]
 
     lines = ["settings (mappings and sections are YAML: --model.call-kwargs='{clip_skip: 1}'):"]
-    for _, section_keys in groupby(keys, key=lambda key: key.partition(".")[0] if "." in key else ""):
+    for _, section_keys in groupby(sections, key=sections.get):
         options = " ".join(_format_option(key) for key in section_keys)
         lines.append(_wrap(options, indent="  "))
     return "\n".join(lines)

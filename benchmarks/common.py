@@ -13,6 +13,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.config.loading import dump_config, load_config, load_preset, parse_config
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Interval
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.loop.rounds import run_rounds
@@ -56,9 +57,9 @@ def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, 
     return parse_config(values, where=name)
 
 
-def run_or_resume(config: RunConfig) -> Result:
-    """Train a run, or resume it from its folder."""
-    config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)))
+def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None) -> Result:
+    """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
+    config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)), reward_objects=rewards)
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may resume with a larger budget
     saved_config = load_config(config.folder / "config.yaml") if begun else config
@@ -66,7 +67,7 @@ def run_or_resume(config: RunConfig) -> Result:
         raise SystemExit(f"{config.folder} holds a run with other settings; remove it, or choose another --output")
     with TerminalDisplay(console, config) as display:
         display.log(f"{config.name}:")
-        return run_rounds(build(config, display=display), resume=begun)
+        return run_rounds(build(config, rewards=rewards, display=display), resume=begun)
 
 
 def compare_runs(

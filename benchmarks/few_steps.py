@@ -116,6 +116,16 @@ def distill(folder: Path) -> DiffusionPipeline:
     return pipeline
 
 
+def find_student(folder: Path) -> Path:
+    """Return the folder of the student inside `folder`, after distilling it if it is not there yet."""
+    student = folder / "student"
+    if not student.exists():
+        pipeline = distill(folder / "distillation")
+        with publish_folder(student) as staging:
+            pipeline.save_pretrained(staging)
+    return student
+
+
 def evaluate_model(folder: Path, model: str, steps: int, guidance_scale: float) -> Evaluation:
     """Evaluate a model without a LoRA on the held-out prompts."""
     settings = {
@@ -220,11 +230,7 @@ def save_images(runs: Mapping[str, Sequence[RunOutcome]], path: Path, columns: i
 def main() -> None:
     args = parse_args(__doc__ or "", seeds=[0, 1, 2])
     folder = Path(args.output) / "few-steps"
-    student = folder / "student"
-    if not student.exists():
-        pipeline = distill(folder / "distillation")
-        with publish_folder(student) as staging:
-            pipeline.save_pretrained(staging)
+    student = find_student(folder)
     print_distillation(folder, student)
     adapter = train_adapter(folder, student)
     config = configure_comparison(folder, student, adapter, args.seeds)

@@ -66,6 +66,7 @@ nav:
       - Rewards: rewards.md
       - Your own data: data.md
       - Use and configure the LoRA: lora.md
+      - The default recipe: recipe.md
       - Choosing an algorithm: algorithms.md
       - DPO and policy gradients: dpo-and-policy-gradients.md
       - Language models: language-models.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import copy
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
+from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import dump_config, load_config, load_preset, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import Reward
@@ -21,8 +23,38 @@ from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.programs import configure_logging
 from raftdiff.runtime.terminal import Console, Table
+from raftdiff.workflows.compare import merge_settings
 
 console = Console(width=None if sys.stdout.isatty() else 180)  # tables in a log are not broken
+
+# The benchmarks that start from a preset measure the algorithms as their papers define them, with settings that were
+# tuned for that (docs/log.md). benchmarks.recipe measures the defaults.
+PAPER_OPTIONS: dict[str, dict[str, Any]] = {
+    "raft": {"baseline": False},
+    "reward-gradient": {"variant": "draft", "reward_cap": None},
+}
+TUNED_SETTINGS: dict[str, dict[str, Any]] = {
+    "demo": {
+        "rounds": 3,
+        "adapter": {"targets": "all"},
+        "algorithm": {"replay": 0.3},
+        "sampling": {"guidance_scale": 1.5},
+        "training": {
+            "learning_rate": 6e-4,
+            "batch_size": 32,
+            "steps": 24,
+            "ema_decay": 0.95,
+            "timesteps": "high-noise",
+        },
+        "evaluation": {"every": 3, "seeds_per_prompt": 3},
+    },
+    "shapes-clip": {
+        "adapter": {"targets": "all"},
+        "algorithm": {"replay": 0.3},
+        "prompts": {"per_round": 96},
+        "training": {"learning_rate": 3e-4, "batch_size": 32, "steps": 80, "ema_decay": 0.98},
+    },
+}
 
 
 def parse_args(description: str, **options: Any) -> argparse.Namespace:
@@ -46,19 +78,24 @@ class HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescript
 
 
 def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, Any]) -> RunConfig:
-    """A preset with dotted settings changed, as the run `name`."""
-    values = load_preset(preset).model_dump(mode="json")
+    """A preset in its tuned form with dotted settings changed, as the run `name`, which never stops early."""
+    tuned = copy.deepcopy(TUNED_SETTINGS.get(preset, {}))
+    values: Any = merge_settings(load_preset(preset).model_dump(mode="json"), tuned)
+    values["evaluation"]["early_stopping"] = False
     for key, value in {**changes, "name": name, "output": output, "tracker": "none"}.items():
         *sections, last = key.split(".")
         parent = values
         for section in sections:
             parent = parent[section]
         parent[last] = value
+    algorithm = values["algorithm"]
+    algorithm["options"] = PAPER_OPTIONS.get(algorithm.get("name", "raft"), {}) | algorithm.get("options", {})
     return parse_config(values, where=name)
 
 
 def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None) -> Result:
     """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
+    config = apply_recipe(config)
     config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)), reward_objects=rewards)
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may resume with a larger budget

@@ -28,10 +28,19 @@ from raftdiff.loop.run import Session
 from raftdiff.runtime.interrupts import handle_stop_signals
 from raftdiff.storage.files import publish_folder, write_file
 from raftdiff.storage.sample_shards import read_tensors
-from raftdiff.workflows.compare import RunOutcome, compute_gain, group_by_method
+from raftdiff.workflows.compare import RunOutcome, compute_gain, group_by_method, merge_settings
 from tools.shapes.fit import fit
 
-from .common import compare_runs, configure_preset, console, format_interval, parse_args, print_table, run_or_resume
+from .common import (
+    TUNED_SETTINGS,
+    compare_runs,
+    configure_preset,
+    console,
+    format_interval,
+    parse_args,
+    print_table,
+    run_or_resume,
+)
 
 STUDENT_STEPS = 3
 TEACHER_STEPS = 12
@@ -175,7 +184,7 @@ def train_adapter(folder: Path, student: Path) -> Path:
 
 
 def configure_comparison(folder: Path, student: Path, adapter: Path, seeds: Sequence[int]) -> raftdiff.CompareConfig:
-    """Give every method 48 updates with the rewards, the LoRA and the learning rate of the demo."""
+    """Give every method 48 updates with the rewards, the LoRA and the learning rate of the tuned demo."""
     base: dict[str, Any] = {
         "rounds": 2,
         "model": {"path": str(student)},
@@ -184,12 +193,13 @@ def configure_comparison(folder: Path, student: Path, adapter: Path, seeds: Sequ
         "evaluation": {"seeds_per_prompt": SEEDS_PER_PROMPT, "held_out_rewards": HELD_OUT_REWARDS},
         "tracker": "none",
     }
+    base = merge_settings(TUNED_SETTINGS["demo"], base, {"evaluation": {"early_stopping": False}})
     methods: dict[str, Any] = {
-        "raft": {},
-        "raft-adapter": {"model": {"training_adapter": str(adapter)}},
+        "raft": {"algorithm": {"options": {"baseline": False}}},
+        "raft-adapter": {"algorithm": {"options": {"baseline": False}}, "model": {"training_adapter": str(adapter)}},
     }
     for name, last_steps in (("refl", STUDENT_STEPS), ("refl-last-step", 1)):
-        options = {"variant": "refl", "last_steps": last_steps}
+        options = {"variant": "refl", "last_steps": last_steps, "reward_cap": None}
         methods[name] = {
             "algorithm": {"name": "reward-gradient", "options": options, "replay": 0.0},
             "training": {"batch_size": 8},  # a row costs more than in RAFT

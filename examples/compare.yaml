@@ -8,6 +8,7 @@ base:
   model: {scheduler: DDIMScheduler}
   prompts: {per_round: 32}
   evaluation:
+    early_stopping: false # every method gets its whole budget
     seeds_per_prompt: 2
     prompts:
       - a blue circle on a cyan background
@@ -59,13 +60,15 @@ base:
       - an orange triangle on a cyan background
       - an orange triangle on a white background
 methods:
-  raft: {}
+  raft:
+    algorithm: {options: {baseline: false}} # the paper's form
   random:
-    algorithm: {options: {selection: random}}
+    algorithm: {options: {selection: random, baseline: false}}
   pruning:
+    algorithm: {options: {baseline: false}}
     sampling: {pruning: [{after: 3, keep: 1}], audit_every: null}
   reward-gradient:
-    algorithm: {name: reward-gradient}
+    algorithm: {name: reward-gradient, options: {variant: draft, reward_cap: null}}
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.0}
   rest:
     algorithm: {name: rest, options: {thresholds: [0.5, 0.75, 0.875]}}

@@ -178,7 +178,8 @@ class TrainTab:
             self.held_out: format_prompt_source(config.evaluation.prompts),
         }
         for box, (key, _, _) in zip(self.settings, FORM_FIELDS, strict=True):
-            updates[box] = attrgetter(key)(config)
+            value = attrgetter(key)(config)
+            updates[box] = 0 if value == "auto" else value
 
         choices = ["", *self.templates.rewards()]
         for index, row in enumerate(self.reward_rows):

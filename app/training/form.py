@@ -23,7 +23,7 @@ FORM_FIELDS = (
     ("prompts.per_round", "Prompts per round (0 = all)", True),
     ("sampling.samples_per_prompt", "Samples per prompt", True),
     ("sampling.num_inference_steps", "Inference steps", True),
-    ("training.learning_rate", "Learning rate", False),
+    ("training.learning_rate", "Learning rate (0 = automatic)", False),
     ("adapter.rank", "LoRA rank", True),
     ("seed", "Seed", True),
 )
@@ -135,6 +135,7 @@ def apply_form(
     overrides: dict[str, object] = {
         **settings,
         "prompts.per_round": settings["prompts.per_round"] or None,  # an empty field arrives as 0
+        "training.learning_rate": settings["training.learning_rate"] or "auto",
         "prompts.source": _parse_prompts(prompts, config.prompts.source),
         "rewards": training_rewards,
         "evaluation.prompts": _parse_prompts(held_out, config.evaluation.prompts) or None,

@@ -27,6 +27,7 @@ from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import to_device
 
 SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
+NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise")
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
 # The most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with.
 MAX_DISTILLED_STEPS = 8
@@ -113,8 +114,9 @@ class NoiseSchedule:
 
         `logit-normal` is eq. 19 of arXiv 2403.03206 with mean 0 and std 1, and `mode` is its eq. 20 with s = 1.29. In
         flow matching, both are then shifted like the sampling steps, t' = s t / (1 + (s - 1) t), as in diffusers'
-        training script for SD 3. The density of `high-noise` is proportional to t (arXiv 2605.10759), and that of
-        `highest-noise` to t^3.
+        training script for SD 3. The density of `high-noise` is proportional to the noise level
+        sigma / (alpha + sigma) (arXiv 2605.10759), and that of `highest-noise` to its cube. The noise level is t in
+        flow matching, and stands for the same signal-to-noise ratio in every schedule.
 
         Args:
             quantile_B: quantiles in [0, 1), [B].
@@ -134,6 +136,11 @@ class NoiseSchedule:
             time_B = torch.sigmoid(normal_B).float()
         elif distribution == "mode":  # mirrored, so that it increases with the quantile; the density is symmetric
             time_B = quantile_B + MODE_SCALE * ((math.pi / 2 * quantile_B).cos().square() - 1 + quantile_B)
+        if not self.is_flow_matching and distribution in NOISE_LEVEL_DISTRIBUTIONS:
+            alpha_bar_T = self.forward.alphas_cumprod.to(time_B)
+            sigma_T = (1 - alpha_bar_T).sqrt()
+            noise_level_T = sigma_T / (alpha_bar_T.sqrt() + sigma_T)
+            return torch.searchsorted(noise_level_T, time_B * noise_level_T[-1]).clamp(max=self.steps - 1)
         if not self.is_flow_matching:
             return (time_B * self.steps).long().clamp(max=self.steps - 1)
         if distribution in SHIFTED_DISTRIBUTIONS:

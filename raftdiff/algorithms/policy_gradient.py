@@ -363,7 +363,7 @@ def find_off_policy_settings(config: RunConfig) -> list[str]:
         An error message for each such setting.
     """
     problems = []
-    if config.training.ema_decay > 0:
+    if config.training.ema_decay:
         problems.append("training.ema_decay must be 0: samples would come from the EMA")
     if config.adapter.dropout > 0:
         problems.append("adapter.dropout must be 0: it would change the probability ratios")

@@ -13,20 +13,22 @@ improves the images of the sampler that it backpropagates through, and can degra
 
 Departures from the papers:
 - the random step is drawn for each image, not for each batch, so that it does not depend on micro-batches;
-- ReFL's loss has no reward-to-loss map and no pretraining term; `kl_weight` keeps the model near its base instead;
+- ReFL's hinge is at a number of standard deviations above the base model's mean, for each reward (`reward_cap`), and
+  applies to all variants. There is no pretraining term; `kl_weight` keeps the model near its base instead;
 - rewards are standardized by the base model's mean and std on the held-out prompts, as in evaluations.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Literal
 
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import NonNegativeFloat, PositiveInt, RunConfig
-from raftdiff.core.algorithm import Algorithm
+from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt, RunConfig
+from raftdiff.core.algorithm import DEFAULT_TARGET_DRIFT, Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch, Example, Group, Phase
@@ -38,19 +40,35 @@ Variant = Literal["draft", "draft-lv", "alignprop", "refl"]
 class RewardGradient(Algorithm):
     """ReFL, DRaFT and AlignProp: backpropagate a differentiable reward through the last sampling steps."""
 
-    variant: Variant = "draft"
+    variant: Variant = "refl"
     """Steps to backpropagate through. `draft`: the last k; `draft-lv`: the last one, averaged over n noise draws;
     `alignprop`: the last 1 to k, at random; `refl`: one prediction of the clean image, at one of the last k steps."""
     last_steps: PositiveInt = 1
-    """k: number of final steps to backpropagate through, or to draw a random step from."""
+    """k: number of final steps to backpropagate through, or to draw a random step from. If absent, runs with `refl`
+    take the last third of the steps."""
     noisings: PositiveInt = 2
     """n: number of times that `draft-lv` adds new noise to each image."""
     kl_weight: NonNegativeFloat = 0.0
     """Weight of the squared difference from the base model's prediction, at the first step with gradients. 0
     turns it off and saves a forward pass."""
+    reward_cap: PositiveFloat | None = 2.0
+    """A reward has no gradient once it is this many of the base model's standard deviations above its mean, where
+    further gains tend to be reward hacking. `null` for no cap."""
 
     supported_policies = (ImagePolicy,)
     trains_on = "rollouts"
+    target_drift = DEFAULT_TARGET_DRIFT
+
+    def recipe(self, config: RunConfig) -> dict[str, object]:
+        """Train all linear layers, with ReFL in the last third of the steps. See `Algorithm.recipe`."""
+        recipe: dict[str, object] = {
+            "adapter.targets": "linear",
+            "training.timesteps": "high-noise",  # where the drift is measured
+            "training.ema_decay": 0.95,  # the gradients of a reward are noisy
+        }
+        if self.variant == "refl":
+            recipe["algorithm.options.last_steps"] = math.ceil(config.trajectory_length / 3)
+        return recipe
 
     @property
     def predictions(self) -> int:

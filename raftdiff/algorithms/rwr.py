@@ -38,6 +38,7 @@ class Rwr(Algorithm):
     """Discard samples with a smaller weight, to save compute. The mean weight is 1."""
 
     min_samples_per_prompt = 2
+    imitates_samples = True
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Select the samples with a weight of at least `min_weight`, best first. See `Algorithm.select`."""

@@ -39,6 +39,7 @@ from .devices import (
     resolve_dtypes,
 )
 from .prompts import build_prompts
+from .recipe import apply_recipe
 from .rewards import build_reward
 from .user_data import find_user_data, read_user_data
 
@@ -77,7 +78,7 @@ def build(
             propagate.
 
     Returns:
-        The run, to pass to `run_rounds`. Its `config` has the resolved dtypes in place of `auto`.
+        The run, to pass to `run_rounds`. Its `config` has the algorithm's recipe, and dtypes in place of `auto`.
 
     Raises:
         ConfigError: a setting is invalid, or incompatible with the model, the algorithm or the device.
@@ -92,6 +93,7 @@ def build(
         config = config.model_copy(update={"model": config.model.model_copy(update={"training_adapter": None})})
 
     # Checks and inputs that need no weights.
+    config = apply_recipe(config, allow_code=allow_code)
     accelerator = build_accelerator(config)
     sharded = should_shard(accelerator)
     algorithm = check_run(

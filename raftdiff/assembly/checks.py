@@ -11,10 +11,11 @@ from raftdiff.config.schema import NO_REWARD_MESSAGE, REFERENCE_REWARD, WEIGHT_S
 from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
-from raftdiff.core.registry import ALGORITHMS, POLICIES, validate_options
+from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import DifferentiableReward, Reward
 from raftdiff.data.references import load_references
 
+from .recipe import apply_recipe, create_algorithm
 from .rewards import resolve_reward_class
 
 
@@ -177,11 +178,8 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
         ConfigError: the name or an option is unknown, or a setting is incompatible with the algorithm.
     """
     name = config.algorithm.name
-    algorithm_class = ALGORITHMS.load(name, allow_code=allow_code)
-    options = validate_options(
-        algorithm_class, config.algorithm.options, f"algorithm.options: {name}", page="docs/extending.md#an-algorithm"
-    )
-    algorithm = algorithm_class(**options)
+    config = apply_recipe(config, allow_code=allow_code)
+    algorithm = create_algorithm(config, allow_code=allow_code)
     unused = [key for key in INCOMPATIBLE_SETTINGS[algorithm.trains_on] if attrgetter(key)(config)]
     if unused:
         raise ConfigError(f"algorithm {name} trains only on {algorithm.trains_on}: remove {' and '.join(unused)}")

@@ -11,6 +11,7 @@ from raftdiff.api import find_unused_name
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
+from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import PRESETS_DIR, load_config, load_preset, validate_settings
 from raftdiff.config.overrides import format_generation_settings, read_run_config
 from raftdiff.config.schema import RunConfig
@@ -42,7 +43,7 @@ from .plan import format_run_estimate
 def train(args: Namespace, console: Console) -> None:
     """Train with the configuration of the command line."""
     result = _train_and_print(args.config, console, allow_code=args.allow_code)
-    console.print(f"load it  {result.load_snippet}", soft_wrap=True)
+    console.print(result.no_gain_message or f"load it  {result.load_snippet}", soft_wrap=True)
 
 
 def resume(args: Namespace, console: Console) -> None:
@@ -52,7 +53,9 @@ def resume(args: Namespace, console: Console) -> None:
     if args.rounds is not None:
         rounds = validate_settings(RunConfig, {"rounds": args.rounds}, where="command line").rounds
         config = config.model_copy(update={"rounds": rounds})
-    _train_and_print(config, console, allow_code=args.allow_code, resume=True)
+    result = _train_and_print(config, console, allow_code=args.allow_code, resume=True)
+    if result.no_gain_message:
+        console.print(result.no_gain_message, soft_wrap=True)
 
 
 def demo(args: Namespace, console: Console) -> None:
@@ -70,7 +73,7 @@ def demo(args: Namespace, console: Console) -> None:
         load_base = f'model = AutoModelForCausalLM.from_pretrained("{model_path(preset.model.path, "text")}")'
     else:
         load_base = f'pipe = DiffusionPipeline.from_pretrained("{model_path(preset.model.path, "pipeline")}")'
-    console.print(f"load it  {load_base}; {result.load_snippet}", soft_wrap=True)
+    console.print(result.no_gain_message or f"load it  {load_base}; {result.load_snippet}", soft_wrap=True)
 
 
 def _run_public_demo(args: Namespace, console: Console) -> None:
@@ -91,6 +94,8 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     if creates_folder:  # other ranks cannot check this: the folder may exist by the time they get here
         check_unused(config.folder)
 
+    config = apply_recipe(config, allow_code=allow_code)  # for the estimate
+
     def log_estimate(algorithm: Algorithm, counts: InputCounts) -> None:
         if creates_folder:
             for line in format_run_estimate(config, algorithm, counts):
@@ -104,6 +109,8 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     console.print()
     console.print(result.verdict.message)
+    if result.full_size_message:
+        console.print(result.full_size_message)
     for warning in result.warnings:
         console.print(warning)
     work = ", ".join(f"{count:,} {unit}" for unit, count in sum_work(result.reports).items())

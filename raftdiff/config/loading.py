@@ -111,7 +111,7 @@ def validate_settings(schema: type[_ConfigT], values: object, *, where: str, key
 
 def _format_error(details: Mapping[str, Any], root_schema: type[BaseConfig], parent_key: str) -> str:
     """Format one pydantic error, whose location is relative to `parent_key` in `root_schema`."""
-    location = (parent_key, *details["loc"]) if parent_key else details["loc"]
+    location = tuple(name for name in (parent_key, *details["loc"]) if name != "")
     key = ".".join(str(name) for name in location)
     if details["type"] == "extra_forbidden":
         section = normalize_list_indices(key).rpartition(".")[0]
@@ -277,6 +277,7 @@ IMMUTABLE_SETTINGS = (
     "evaluation.held_out_rewards",
     "evaluation.lpips",
     "evaluation.guidance_scales",
+    "evaluation.full_size",
     "training.optimizer",
 )
 MUTABLE_SETTINGS = (

@@ -219,8 +219,8 @@ class AdapterConfig(BaseConfig):
     """LoRA dropout."""
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
-    every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`, or
-    `attention`."""
+    every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`,
+    `linear` in the recipe for images (docs/recipe.md), and otherwise `attention`."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
@@ -436,18 +436,26 @@ class SamplingConfig(BaseConfig):
     """A vLLM server that samples, with each LoRA (docs/language-models.md#sampling-on-a-vllm-server)."""
 
 
+LearningRate = Annotated[
+    Annotated[Literal["auto"], Tag("auto")] | Annotated[PositiveFloat, Tag("")],  # no tag in error messages
+    Discriminator(lambda value: "auto" if value == "auto" else ""),
+]
+
+
 class TrainingConfig(BaseConfig):
     """The optimizer, its schedule and the training loss (`training`)."""
 
-    learning_rate: PositiveFloat = 1e-4
-    """Peak learning rate. Prodigy multiplies it with the step size that it estimates, so set it to 1 there."""
+    learning_rate: LearningRate = "auto"
+    """Peak learning rate. With `auto`, `raft` and `reward-gradient` find it themselves for images (docs/recipe.md), and
+    other runs use 1e-4. Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Peak learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
     optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"
     """`adamw`; `adamw8bit`, with 8-bit moments (bitsandbytes); `adafactor`, which has no first moment and almost no
     second one; or `prodigy`, which estimates its step size (prodigyopt)."""
     epochs: PositiveInt | None = None
-    """Passes over the round's training set; 1 without `steps`. With both, a round ends at whichever comes first."""
+    """Passes over the round's training set. Without `steps`, the default is 8 for `raft` with a baseline, and otherwise
+    1. With both, a round ends at whichever comes first."""
     steps: PositiveInt | None = None
     """Optimizer steps in each round."""
     batch_size: PositiveInt = 8
@@ -471,8 +479,9 @@ class TrainingConfig(BaseConfig):
     """Guidance scale inside the training loss; 1 for none. With 1, training on guided samples moves guidance into the
     model, and sampling with guidance then applies it twice. Set it to the sampling scale to avoid that, at the cost of
     an extra pass and a noisier gradient. docs/algorithms.md#guidance compares both."""
-    caption_dropout: Annotated[UnitInterval, IMAGE_ONLY] = 0.1
-    """Fraction of training examples that get an empty prompt, so that guidance keeps working."""
+    caption_dropout: Annotated[UnitInterval | None, IMAGE_ONLY] = None
+    """Fraction of training examples that get an empty prompt, so that guidance keeps working. If absent, 0 for `raft`
+    with a baseline, and otherwise 0.1."""
     snr_gamma: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Min-SNR weighting (arXiv 2303.09556) of the loss of eps- and v-prediction models; 5 is common. Not available for
     flow-matching models."""
@@ -481,24 +490,35 @@ class TrainingConfig(BaseConfig):
     gives the `exact` weights of Diffusion-DPO for v-prediction and flow matching. For eps-prediction both are the
     same."""
     timesteps: Annotated[TimestepDistribution, IMAGE_ONLY] = "auto"
-    """Distribution of training timesteps. `high-noise` draws each in proportion to its time, and `highest-noise` to the
-    cube of it. Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
+    """Distribution of training timesteps. `high-noise` draws noise levels, sigma / (alpha + sigma), in proportion to
+    their value, and `highest-noise` to its cube.
+    Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
     have the shift that sampling has at the image's size. `sampler` uses only the timesteps that sampling visits, each
     equally often; for a model distilled to a few steps, the plain loss at other timesteps would undo the distillation.
-    `auto` is `sampler` if the pipeline marks its model as distilled, and `uniform` otherwise. The pipelines of FLUX.1
-    schnell and Z-Image-Turbo do not (docs/models.md)."""
-    ema_decay: UnitInterval = 0.0
+    `auto` is `high-noise` in the recipe for images (docs/recipe.md). Elsewhere it is `uniform`, or `sampler` if the
+    pipeline marks its model as distilled. The pipelines of FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
+    ema_decay: UnitInterval | None = None
     """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
-    instead of the latest weights; 0 for none."""
+    instead of the latest weights; 0 for none. If absent, 0.95 for `reward-gradient`, and otherwise 0."""
     save_every_steps: PositiveInt | None = None
     """Optimizer steps between checkpoints within a round. The end of each round always has one."""
+
+
+class FullSize(BaseConfig):
+    """The size of a model's own images (`evaluation.full_size`)."""
+
+    height: PositiveInt
+    """Height of the images in pixels."""
+    width: PositiveInt
+    """Width of the images in pixels."""
 
 
 class EvaluationConfig(BaseConfig):
     """Evaluation on held-out prompts, and early stopping (`evaluation`)."""
 
     every: PositiveInt = 1
-    """Rounds between evaluations. The base model and the last round are always evaluated."""
+    """Rounds between evaluations. The base model and the last round are always evaluated. With `early_stopping`, so is
+    a round in between if 16 of its held-out images score below the base model's."""
     prompts: str | list[str] | None = None
     """Held-out prompts, in any form that `prompts.source` takes. They are removed from the training prompts. If absent,
     `hold_out` decides."""
@@ -519,10 +539,16 @@ class EvaluationConfig(BaseConfig):
     (docs/rewards.md#diversity)."""
     guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
     """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best."""
+    full_size: Annotated[FullSize | None, IMAGE_ONLY] = None
+    """The size at which the LoRA will be used, if it is trained on smaller images, as in `{height: 1024, width: 1024}`.
+    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt."""
     on_reward_hacking: Literal["warn", "stop", "rollback", "off"] = "warn"
     """What to do if an evaluation shows that the reward is being hacked (docs/troubleshooting.md#reward-hacking):
     `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
     rewards; `off` does nothing."""
+    early_stopping: bool = True
+    """Stop a run that makes the model worse, or whose reward gives no signal. A run that finds its own learning rate
+    first goes back to its best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
     plateau_rounds: PositiveInt | None = None
     """Stop after this many evaluations in which the trained reward does not rise beyond its confidence interval; 3 in
     the RAFT paper."""
@@ -877,7 +903,7 @@ def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
 def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
     model = config.model
     training = config.training
-    if training.optimizer == "prodigy" and training.learning_rate < 0.1:
+    if training.optimizer == "prodigy" and training.learning_rate != "auto" and training.learning_rate < 0.1:
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
     if training.snr_gamma is not None and training.error_space == "noise":
         yield "training.snr_gamma already weights errors as errors of the noise; remove training.error_space"
@@ -897,5 +923,7 @@ def _find_text_encoder_conflicts(config: RunConfig) -> Iterator[str]:
         yield f"adapter.text_encoders trains a LoRA, not a {adapter.method}; set adapter.method: lora"
     if config.model.offload in ("stages", "components"):
         yield "model.offload: text encoders that are trained stay on the GPU; set it to none"
-    if training.optimizer == "prodigy" and text_encoder_lr not in (None, training.learning_rate):
+    if text_encoder_lr is not None and training.learning_rate == "auto":
+        yield "training.text_encoder_learning_rate: also set training.learning_rate to a number, or remove it"
+    elif training.optimizer == "prodigy" and text_encoder_lr not in (None, training.learning_rate):
         yield "training.text_encoder_learning_rate: prodigy has one learning rate for all weights; remove it"

@@ -32,6 +32,9 @@ INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
 }
 """The settings that are rejected for each `TrainsOn`, because they would add examples from another source."""
 
+DEFAULT_TARGET_DRIFT = 0.1
+"""The `Algorithm.target_drift` of the built-in algorithms (docs/recipe.md)."""
+
 
 class Algorithm(ABC):
     """A method that turns scored samples into a training loss.
@@ -64,8 +67,34 @@ class Algorithm(ABC):
     min_samples_per_prompt: int = 1
     """Minimum of `sampling.samples_per_prompt`, such as 2 for an algorithm that compares the samples of a prompt."""
     pairs: bool = False
-    """Whether it trains on preference pairs. The user's data is then read as pairs, and pruning also keeps the worst
-    candidates."""
+    """Whether it trains on preference pairs. The user's data is then read as pairs."""
+    imitates_samples: bool = False
+    """Whether it fits the model to samples without a baseline, which harms a model that samples with guidance."""
+    needs_old_policy: bool = False
+    """Whether `loss` uses `Batch.use_old_policy`, which takes a copy of the trained weights."""
+    target_drift: float | None = None
+    """How far a round should move the predictions of an `ImagePolicy` with `training.learning_rate: auto`, as
+    `raftdiff.loop.drift` measures it. With None, `auto` is a fixed learning rate."""
+    reward_cap: float | None = None
+    """For `rollouts`: each reward in `Batch.reward` is capped this many standard deviations above the base model's
+    mean. None for no cap."""
+
+    def recipe(self, config: Any) -> dict[str, object]:
+        """Choose the settings that a run leaves open, where the algorithm needs others than the general defaults.
+
+        Args:
+            config: the `raftdiff.RunConfig` of the run.
+
+        Returns:
+            Values by dotted key, such as `training.steps`. Each is used if the run's own is absent or `auto`. The
+            algorithm is then built again, with any new `algorithm.options.NAME`.
+        """
+        return {}
+
+    @property
+    def needs_losers(self) -> bool:
+        """Whether its examples pair good samples with bad ones, so that pruning also keeps the worst candidates."""
+        return self.pairs
 
     @property
     def samples(self) -> bool:
@@ -75,7 +104,7 @@ class Algorithm(ABC):
     @property
     def predictions(self) -> int:
         """The number of predictions with gradients that `loss` holds in memory per example, for `raftdiff plan`."""
-        return 2 if self.pairs else 1
+        return 2 if self.needs_losers else 1
 
     @abstractmethod
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
@@ -147,8 +176,8 @@ class Algorithm(ABC):
     def num_samples_needed(self, samples_per_prompt: int) -> int:
         """Return how many samples of each prompt `select` needs.
 
-        The others may be pruned (`sampling.pruning`). The best candidates are finished, and with `pairs` also the
-        worst.
+        The others may be pruned (`sampling.pruning`). The best candidates are finished, and with `needs_losers` also
+        the worst.
 
         Args:
             samples_per_prompt: the number of candidates for each prompt.

@@ -24,6 +24,30 @@ def weighted_loss(loss_B: torch.Tensor, weight_B: torch.Tensor) -> tuple[torch.T
     return weight_B * loss_B, {"error": loss_B.detach()}
 
 
+def signed_denoising_loss(
+    prediction: torch.Tensor, old_prediction: torch.Tensor, target: torch.Tensor, sign_B: torch.Tensor
+) -> torch.Tensor:
+    """Regress towards the target of a winner, and equally far away from that of a loser.
+
+        L = mean (f - (f_old + s (y - f_old)))^2
+
+    For s = 1 this is the denoising loss. For s = -1 the target is mirrored at the old prediction, as in DiffusionNFT
+    (arXiv 2509.16117), so the loss stays bounded. If the sign does not depend on the sample and has mean 0, the
+    expected loss is lowest at f = f_old, whatever distribution the samples come from.
+
+    Args:
+        prediction: f, the prediction of the policy, [B, ...], with gradients.
+        old_prediction: f_old, the prediction of the policy at the start of the round, [B, ...].
+        target: y, the training target, [B, ...].
+        sign_B: s, 1 for a winner and -1 for a loser, [B].
+
+    Returns:
+        The losses, [B].
+    """
+    sign = sign_B.view(-1, *[1] * (target.ndim - 1))
+    return mean_square(prediction - (old_prediction + sign * (target - old_prediction)))
+
+
 def gold_loss(
     log_prob_BT: torch.Tensor, weight_B: torch.Tensor, *, min_importance: float
 ) -> tuple[torch.Tensor, Metrics]:

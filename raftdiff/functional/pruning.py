@@ -379,7 +379,8 @@ class PreviewRewards:
     def _compute_selection_gain(self, finished: Sequence[float], all_rewards: Sequence[float]) -> float:
         """Return the gain of selecting from the rewards `finished`, which are in ascending order."""
         if self.pairs:
-            return finished[-1] - finished[0]
+            num_pairs = self.needed // 2
+            return fmean(finished[-num_pairs:]) - fmean(finished[:num_pairs])
         return fmean(finished[-self.needed :]) - fmean(all_rewards)
 
     def _list_schedules(self) -> list[list[PruningStage]]:

@@ -20,6 +20,8 @@ from .intervals import CONFIDENCE_LEVEL, paired_interval, simultaneous_level
 from .objectives import STD_FLOOR, compute_moments
 
 MIN_DIVERSITY = 0.5  # relative to the base model; below it the run has collapsed
+MIN_COUNT_TO_ACT = 12  # evaluation prompts; with fewer, bootstrap intervals are too narrow to stop a run by
+NO_SIGNAL_PATIENCE = 3  # evaluations
 HIGH_NORM_RATIO = 1.1  # of the prediction norm, relative to the base model; docs/log.md has runs on both sides
 
 Trend = Literal["rises", "stalls", "falls"]
@@ -34,15 +36,17 @@ class Verdict:
     Verdict(kind="over-optimized", message="Over-optimized: the trained reward improved, but ...", best=3)
     """
 
-    kind: Literal["healthy", "plateau", "over-optimized", "collapsed"]
+    kind: Literal["healthy", "unimproved", "plateau", "over-optimized", "collapsed"]
     message: str
     """A few sentences for the user."""
     best: int
     """Index in the evaluation history of the model to keep: the one with the highest trained reward among those that
     are neither over-optimized nor collapsed. 0 is the base model."""
     fallback: int = -1
-    """Index of the model to export if the base model is the best: the last one without an alarm. If all have one, the
-    first that is over-optimized, or else the least collapsed."""
+    """Index of the model to export if the base model is the best: the least bad one without an alarm. If all have one,
+    the first that is over-optimized, or else the least collapsed."""
+    improved: bool | None = None
+    """Whether the best model is significantly better than the base model. None if that has not been measured."""
 
     @property
     def alarm(self) -> bool:
@@ -129,15 +133,70 @@ def compute_run_verdict(settings: EvaluationConfig, reports: Sequence[RoundRepor
         reports: the reports of all rounds. At least the base model must have been evaluated.
 
     Returns:
-        The result of `compute_verdict`, with a warning about a high prediction norm. After an alarm with
-        `on_reward_hacking: rollback`, `best` is the model with the best held-out rewards, if the run has any.
+        The result of `compute_verdict`, with `improved` and a warning about a high prediction norm. A healthy run that
+        is not improved is `unimproved`. After an alarm with `on_reward_hacking: rollback`, `best` is the model with the
+        best held-out rewards, if the run has any.
     """
     history = [report.evaluations[0] for report in reports if report.evaluations]
     verdict = compute_verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
     verdict = replace(verdict, message=verdict.message + _describe_norm(history))
     if settings.on_reward_hacking == "rollback" and verdict.alarm and history[0].judges:
-        return replace(verdict, best=find_best_held_out(history))
-    return verdict
+        verdict = replace(verdict, best=find_best_held_out(history))
+    improved = _is_improved(history, verdict.best, settings.seeds_per_prompt)
+    kind = "unimproved" if improved is False and verdict.kind == "healthy" else verdict.kind
+    return replace(verdict, kind=kind, improved=improved)
+
+
+def _is_improved(history: Sequence[Evaluation], best: int, seeds_per_prompt: int) -> bool | None:
+    """Return `Verdict.improved`, by the interval that reports show for the exported round."""
+    base, *trained = history
+    if not trained or HELD_OUT_PAIRS in base.metrics or "reward" not in base.per_sample:
+        return None
+    if best == 0:
+        return False
+    chosen = replace(history[best], per_sample={"reward": history[best].per_sample["reward"]})
+    return _widen_gains(chosen, trained, base, seeds_per_prompt).gains["reward"].low > 0
+
+
+def describe_harm(history: Sequence[Evaluation], reference: int, seeds_per_prompt: int) -> str | None:
+    """Check whether the last model is significantly worse than an earlier one, or its images have collapsed.
+
+    Texts cannot collapse in this sense, because many tasks have a single right answer.
+
+    Args:
+        history: the base model's evaluation, then those of the run in order.
+        reference: the index of the model to compare the reward with.
+        seeds_per_prompt: the number of samples for each prompt in these evaluations.
+
+    Returns:
+        The harm, as a clause for the user. None if there is none, or if the evaluations are too small to tell.
+    """
+    last = history[-1]
+    # Bonferroni correction: the best of several evaluations is partly due to chance.
+    level = 1 - (1 - CONFIDENCE_LEVEL) / (len(history) - 1)
+    change = _compute_change(last, history[reference], "reward", seeds_per_prompt=seeds_per_prompt, level=level)
+    if change.count < MIN_COUNT_TO_ACT:
+        return None
+    if change.high < 0:
+        other = "that of the best round" if reference else "the base model's"
+        return f"the held-out reward is {-change.mean:.3g} below {other}"
+    diversity_ratio = _compute_diversity_ratio(history)
+    if last.modality == "image" and diversity_ratio < MIN_DIVERSITY:
+        return f"diversity has collapsed to {diversity_ratio:.0%} of the base model's"
+    return None
+
+
+def lacks_signal(history: Sequence[Evaluation]) -> bool:
+    """Return whether several evaluations have found no gain, and the last is not even a standard error above 0.
+
+    Args:
+        history: the base model's evaluation, then those of the run in order.
+    """
+    gains = [evaluation.gains["reward"] for evaluation in history[1:]]
+    if len(gains) < NO_SIGNAL_PATIENCE or gains[-1].count < MIN_COUNT_TO_ACT:
+        return False
+    standard_error = _get_half_width(history[-1], "reward") / 2
+    return gains[-1].mean <= standard_error and not any(gain.low > 0 for gain in gains)
 
 
 def find_best_held_out(history: Sequence[Evaluation]) -> int:
@@ -224,7 +283,7 @@ def _choose_fallback(history: Sequence[Evaluation], failures: Sequence[Failure |
         if has_metric and math.isnan(_get_mean(history[index], metric)):
             return 0, -index
         if failure is None:
-            return 3, index
+            return 3, _get_mean(history[index], metric) if has_metric else index
         kind, _ = failure
         if kind == "over-optimized":
             return 2, -index
@@ -264,8 +323,7 @@ def _compute_improvement(means: Sequence[float], patience: int) -> float:
 def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int) -> Failure | None:
     """Check the last evaluation for collapse and over-optimization."""
     last = history[-1]
-    base_diversity = _get_mean(history[0], "diversity")
-    diversity_ratio = _get_mean(last, "diversity") / base_diversity if base_diversity else math.nan
+    diversity_ratio = _compute_diversity_ratio(history)
     if diversity_ratio < MIN_DIVERSITY:
         return "collapsed", f"Collapsed: sample diversity dropped to {diversity_ratio:.0%} of the base model's."
 
@@ -282,6 +340,11 @@ def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int) -> Failu
         ):
             return "over-optimized", _describe_over_optimization(name, len(last.judges))
     return None
+
+
+def _compute_diversity_ratio(history: Sequence[Evaluation]) -> float:
+    base_diversity = _get_mean(history[0], "diversity")
+    return _get_mean(history[-1], "diversity") / base_diversity if base_diversity else math.nan
 
 
 def _get_mean(evaluation: Evaluation, name: str) -> float:

@@ -314,7 +314,7 @@ def _measure(session: Session, round: int, jobs: Sequence[Sample], stages: Seque
     return replace(
         rewards,
         needed=run.algorithm.num_samples_needed(group_size),
-        pairs=run.algorithm.pairs,
+        pairs=run.algorithm.needs_losers,
         image_cost=estimate_image_cost(num_rewards, run.policy.guidance_scale),
         tiny_image_cost=estimate_image_cost(num_rewards, run.policy.guidance_scale, tiny_vae=True),
     )

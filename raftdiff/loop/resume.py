@@ -20,7 +20,7 @@ from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_o
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
 from raftdiff.storage.reference_matches import MATCHES_DIR
-from raftdiff.storage.samples import SampleStore, open_baseline_store
+from raftdiff.storage.samples import FULL_SIZE_DIR, SampleStore, open_baseline_store
 
 from .calibration import PRUNING_DIR, PRUNING_FILE
 from .fingerprints import (
@@ -42,6 +42,7 @@ RUN_FILES = ("config.yaml", "copied.json", FINGERPRINTS_FILE, PRUNING_FILE, "met
 RUN_SUBFOLDERS = (
     "checkpoints",
     "evaluation",
+    FULL_SIZE_DIR,
     "lora",
     "input_images",
     MATCHES_DIR,
@@ -347,8 +348,8 @@ def _discard_later_samples(folder: Path, store: SampleStore, round: int) -> None
     The training samples of the next round stay: they are still valid, because the checkpoint's model generated them.
     """
     _discard_rounds_after(store, round + 1)
-    for evaluation_folder in list((folder / "evaluation").glob("guidance-*")):
-        remote_uri = store.remote_uri and f"{store.remote_uri}/evaluation/{evaluation_folder.name}"
+    for evaluation_folder in [*folder.glob("evaluation/guidance-*"), *folder.glob(f"{FULL_SIZE_DIR}/evaluation/*")]:
+        remote_uri = store.remote_uri and f"{store.remote_uri}/{evaluation_folder.relative_to(folder).as_posix()}"
         _discard_rounds_after(SampleStore(evaluation_folder, remote_uri), round)
 
 

@@ -13,8 +13,10 @@ import numpy as np
 import torch
 from accelerate import Accelerator
 
+from raftdiff.config.loading import load_saved_config
 from raftdiff.config.schema import CombineMethod, RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, SamplingError, StorageError
+from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Evaluation, Example, Group, Phase, Prompt, RoundReport, Sample
 from raftdiff.functional.diversity import compute_diversity, group_by_prompt
@@ -34,18 +36,19 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.sample_shards import read_tensors
-from raftdiff.storage.samples import SampleStore
+from raftdiff.storage.samples import FULL_SIZE_DIR, SampleStore
 
-from . import calibration, sampling, scoring
+from . import calibration, early_stopping, sampling, scoring
 from .base_cache import cache_base_images
-from .budget import count_steps_and_rows, get_stop_reason
+from .budget import NUM_PROBE_SAMPLES, configure_full_size, count_steps_and_rows
+from .drift import DriftProbe
 from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
 from .prompt_encoding import encode_prompts_ahead
-from .publish import finish_run, publish_base, publish_round, republish_round, summarize_round
+from .publish import display_round, finish_run, publish_base, publish_round, republish_round, summarize_round
 from .references import record_nearest_examples, restore_baseline, set_baselines
 from .resume import start_or_resume
-from .run import Run, Session, load_export_adapter
+from .run import LoggingDisplay, Run, Session, load_export_adapter
 
 
 @block_hub_kernels()
@@ -136,6 +139,8 @@ def _train_and_export(session: Session, first_step: int) -> Result:
             session.run.display.log(f"stopped after round {reports[-1].round}: {stop_reason}")
         if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
             reports[-1] = _evaluate_last_round(session, reports)
+        if session.config.evaluation.full_size and not reports[-1].full_size:
+            reports[-1] = _evaluate_full_size(session, reports)
     except SamplingError as error:
         if not any(report.evaluations for report in reports[1:]):
             raise
@@ -158,9 +163,9 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
     """
     run = session.run
     for round in range(reports[-1].round + 1, run.config.rounds + 1):
-        if reason := _get_early_stop_reason(run.config, reports):
+        if reason := early_stopping.get_early_stop_reason(run, reports):
             return reason
-        phase = run.algorithm.phase(round, reports)
+        phase = early_stopping.recover(session, run.algorithm.phase(round, reports), reports, first_step=first_step)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
         pruning, schedules = calibration.choose_pruning(session, phase, prompts)
         samples = sampling.sample_round(session, phase, prompts, pruning)
@@ -173,17 +178,6 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         reports.append(report)
         first_step = 0
     return None
-
-
-def _get_early_stop_reason(config: RunConfig, reports: Sequence[RoundReport]) -> str | None:
-    """Return the reason of `get_stop_reason`, or that of a plateau or of reward hacking, or None."""
-    reason = get_stop_reason(config, reports, count_training_passes(reports))
-    if reason:
-        return reason
-    verdict = compute_run_verdict(config.evaluation, reports)
-    stop_on_plateau = config.evaluation.plateau_rounds is not None and verdict.kind == "plateau"
-    stop_on_hacking = config.evaluation.on_reward_hacking in ("stop", "rollback") and verdict.alarm
-    return verdict.message if stop_on_plateau or stop_on_hacking else None
 
 
 # -- the stages of a round --------------------------------------------------------------------------------------------
@@ -311,6 +305,7 @@ def train(
     if run.algorithm.trains_on == "rollouts":
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(scoring.compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
+        reward = partial(reward, cap=run.algorithm.reward_cap)
     num_steps, _ = count_steps_and_rows(run.config.training, len(examples))
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         return trainer.train(
@@ -320,11 +315,25 @@ def train(
             first_step=first_step,
             after_step=after_step,
             reward=reward,
+            make_probe=partial(_make_drift_probe, session),
         )
 
 
+def _make_drift_probe(session: Session, policy: ImagePolicy) -> DriftProbe:
+    """Build the probe of a round from held-out samples of the base model, which every run has."""
+    run = replace(session.run, display=LoggingDisplay())
+    jobs = sampling.make_held_out_jobs(run.config, run.held_out)
+    store = session.open_evaluation_store()
+    scale = session.guidance_scales[0]
+    with policy.reference():  # in case some are no longer stored
+        samples = sampling.run_jobs(run, policy, jobs, store, 0, stop=session.stop, guidance_scale=scale)
+    valid = [sample for sample in samples if sample.invalid_reason is None]
+    chosen = [valid[row * len(valid) // NUM_PROBE_SAMPLES] for row in range(NUM_PROBE_SAMPLES)]
+    return DriftProbe(policy, chosen, run.config.sampling.batch_size)
+
+
 def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
-    """Evaluate the policy, with its EMA weights if it has any, if an evaluation is due or the round is the last one.
+    """Evaluate the policy, with its EMA weights if it has any, if that is due, or a few samples suggest harm.
 
     Args:
         session: the run in progress.
@@ -339,9 +348,9 @@ def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tu
     total_passes = count_training_passes(earlier) + round_passes
     is_last = round == config.rounds or total_passes >= (config.budget or math.inf)
     is_due = round % config.evaluation.every == 0
-    if not (is_due or is_last):
-        return ()
     with session.trainer.use_ema():
+        if not (is_due or is_last or early_stopping.screen(session, earlier[0].evaluations[0])):
+            return ()
         return _evaluate_all_scales(session, round, earlier[0].evaluations)
 
 
@@ -380,7 +389,7 @@ def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ..
     reports = read_finished_reports(folder)
     if len(reports) < 2:
         raise ResumeError(f"{folder} has no finished round to evaluate")
-    verdict = compute_run_verdict(run.config.evaluation, reports)
+    verdict = compute_run_verdict(load_saved_config(folder / "config.yaml").evaluation, reports)
     exported_round = choose_export_round(reports, verdict).round
     checkpoint = CheckpointManager(folder / "checkpoints").load(exported_round)
     run.policy.load_adapter(load_export_adapter(checkpoint))
@@ -420,6 +429,27 @@ def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> Ro
     with session.trainer.use_ema():
         evaluations = _evaluate_all_scales(session, last.round, reports[0].evaluations)
     report = replace(last, evaluations=evaluations, costs=(*last.costs, *session.collect_costs()))
+    republish_round(session, report, reports[:-1])
+    display_round(session.run, report, reports[:-1])
+    return report
+
+
+def _evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+    """Evaluate the base model and the round to export at `evaluation.full_size`, and publish the last round again."""
+    run = session.run
+    last = reports[-1]
+    exported_round = choose_export_round(reports, compute_run_verdict(run.config.evaluation, reports)).round
+    resized = Session(replace(run, config=configure_full_size(run.config), held_out_data=()), session.stop)
+    resized.cost_tracker = session.cost_tracker
+    if session.exchanges_files:
+        resized.store = SampleStore(resized.folder, f"{session.store.remote_uri}/{FULL_SIZE_DIR}")
+    with run.policy.reference():
+        base = _evaluate_all_scales(resized, 0)
+    run.policy.load_adapter(load_export_adapter(session.load_checkpoint(exported_round)))
+    aligned = _evaluate_all_scales(resized, exported_round, base)
+
+    session.restore_trainer(session.load_checkpoint(last.round))
+    report = replace(last, full_size=(*base, *aligned), costs=(*last.costs, *session.collect_costs()))
     republish_round(session, report, reports[:-1])
     return report
 

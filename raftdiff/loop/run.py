@@ -34,6 +34,7 @@ from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.storage.tensor_files import get_write_order
 
+from .budget import follows_drift
 from .training import Trainer
 
 logger = logging.getLogger(__name__)
@@ -165,6 +166,11 @@ class Run:
         """The rewards that compare with example images, those for training first."""
         rewards = [weighted.reward for weighted in (*self.rewards, *self.held_out_rewards)]
         return [reward for reward in rewards if isinstance(reward, ReferenceReward)]
+
+    @property
+    def can_go_back(self) -> bool:
+        """Whether it answers a harmful round with smaller steps. A learning rate of the user's never changes."""
+        return self.config.evaluation.early_stopping and follows_drift(self.config.training, self.algorithm)
 
     @property
     def resume_hint(self) -> str:
@@ -368,6 +374,8 @@ class Session:
             "overlap_warning": run.overlap_warning,
         }
         rounds_to_keep = _find_export_candidates(self.config, reports)
+        if run.can_go_back and compute_run_verdict(self.config.evaluation, reports).best == 0:
+            rounds_to_keep.append(0)
         extra_files = {
             "config.yaml": dump_config(self.config).encode(),
             self.metrics_path.name: self.metrics_path.read_bytes(),

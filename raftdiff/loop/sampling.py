@@ -302,7 +302,7 @@ def run_jobs(
             seeds,
             pruning=pruning,
             rank=rank,
-            pairs=run.algorithm.pairs,
+            pairs=run.algorithm.needs_losers,
             keep_previews=run.algorithm.needs_previews,
         )
 

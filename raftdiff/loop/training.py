@@ -11,8 +11,9 @@ import hashlib
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import lru_cache, partial
+from typing import cast
 
 import torch
 from accelerate import Accelerator
@@ -23,15 +24,21 @@ from torch.optim.swa_utils import get_ema_multi_avg_fn
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import TrainingError, WeightsError
-from raftdiff.core.policy import Policy
+from raftdiff.core.policy import ImagePolicy, Policy
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
 from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
 from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.optimizer import build_optimizer, get_optimizer_tensors, load_optimizer_tensors
+from raftdiff.runtime.optimizer import (
+    build_optimizer,
+    get_optimizer_tensors,
+    get_peak_learning_rate,
+    load_optimizer_tensors,
+)
 from raftdiff.runtime.sharding import should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
-from .budget import count_steps_and_rows
+from .budget import count_steps_and_rows, follows_drift
+from .drift import DriftController, DriftProbe
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
 MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many steps in a row without a finite loss and gradient
@@ -77,6 +84,8 @@ class Trainer:
         has_fp16_weights = any(weight.dtype == torch.float16 for weight in weights)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
+        self.controller = DriftController() if follows_drift(config, algorithm) else None
+        self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
         self.micro_batch_size = config.micro_batch_size or config.batch_size
         self.steps_done = 0
         self.rounding = 0.0
@@ -101,20 +110,23 @@ class Trainer:
         first_step: int = 0,
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
         reward: ImageRewardFn | None = None,
+        make_probe: Callable[[ImagePolicy], DriftProbe] | None = None,
     ) -> dict[str, float]:
         """Take the optimizer steps of one round. All processes must call this with the same examples.
 
         Args:
             examples: the examples to train on.
             round: the round number, from 1.
-            learning_rate: a factor on the configured learning rate.
+            learning_rate: a factor on the configured learning rate, or on the root of the target drift.
             first_step: the step to resume from, after `load_state`.
             after_step: called with the number of steps taken and the metrics of the last one.
             reward: passed to the loss as `Batch.reward`.
+            make_probe: builds the probe of the drift. Required if the trainer has a `controller`.
 
         Returns:
             The mean of each metric over the whole round, including the steps before `first_step`, and the counts
-            `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite.
+            `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite. With a `controller`,
+            also the `drift` of the round.
 
         Raises:
             TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
@@ -128,11 +140,19 @@ class Trainer:
             self._measure_rounding([examples[index] for index in epoch_order(0)[:NUM_ROUNDING_EXAMPLES]])
         self.policy.cache_reference(self._iter_reference_batches(examples))
         if first_step == 0:
-            self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
+            self._start_round()
+        elif self._keeps_old_weights and self._old is None:  # the learning rate has changed to `auto` in this round
+            self._old = self._copy_parameters()
+        controller = self.controller if num_steps else None
+        if controller is not None:
+            assert make_probe is not None
+            with self.use_old_policy():
+                probe = make_probe(cast(ImagePolicy, self.policy))
 
         consecutive_skips = 0
         for step in range(first_step, num_steps):
-            self._set_learning_rate(round, step / num_steps, learning_rate)
+            rate_factor = learning_rate * self._get_schedule_factor(round, step / num_steps)
+            self._set_learning_rate(rate_factor)
             indices = self._get_batch_indices(epoch_order, len(examples), step)
             with self._seed_dropout(round, step):
                 metrics = self._step([examples[index] for index in indices], round, step)
@@ -147,11 +167,44 @@ class Trainer:
                     f"round {round}, step {step}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a row; "
                     "lower training.learning_rate, or train in bf16 or fp32. The last checkpoint is intact"
                 )
+            if controller is not None:
+                self._follow_drift(controller, probe, step + 1, num_steps, rate_factor)
+                metrics["drift"] = controller.drift
             after_step(step + 1, metrics)
+        self._old = None
 
         counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
         means = {name: total / counts["steps"] for name, total in self._round_totals.items() if name not in counts}
+        if controller is not None:
+            means["drift"] = controller.drift
         return means | counts
+
+    @property
+    def _keeps_old_weights(self) -> bool:
+        return self.algorithm.needs_old_policy or self.controller is not None
+
+    def _start_round(self) -> None:
+        self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
+        self._old = self._copy_parameters() if self._keeps_old_weights else None
+        if self.controller is not None:
+            self.controller.start_round()
+
+    def _follow_drift(
+        self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int, rate_factor: float
+    ) -> None:
+        """Update the controller after a step. The schedule scales its target, as it would scale a fixed rate."""
+        assert self.algorithm.target_drift is not None
+
+        def measure_drift() -> float:  # averaged, so that all processes have the same rate despite rounding
+            return self.all_reduce_sum(probe.measure()) / self.accelerator.num_processes
+
+        controller.step(step, num_steps, self.algorithm.target_drift * rate_factor**2, measure_drift)
+
+    def use_old_policy(self) -> AbstractContextManager[None]:
+        """Return a context manager that swaps in the weights from the start of the round, if they are kept."""
+        if self._old is None:
+            return nullcontext()
+        return swap_parameters(self.parameters, self._old)
 
     def _add_to_totals(self, values: Mapping[str, float]) -> None:
         for name, value in values.items():
@@ -202,14 +255,21 @@ class Trainer:
             indices.append(epoch_order(epoch)[position])
         return indices
 
-    def _set_learning_rate(self, round: int, progress_in_round: float, round_factor: float) -> None:
+    def _get_schedule_factor(self, round: int, progress_in_round: float) -> float:
         config = self.config
         progress = (round - 1 + progress_in_round) / self.rounds
         schedule_factors = {"constant": 1.0, "linear": 1 - progress, "cosine": 0.5 * (1 + math.cos(math.pi * progress))}
         warmup_factor = min(1.0, (self.steps_done + 1) / (config.warmup_steps + 1))
-        peak_rates = [config.learning_rate, config.text_encoder_learning_rate or config.learning_rate]
-        for group, peak_rate in zip(self.optimizer.param_groups, peak_rates, strict=False):
-            group["lr"] = peak_rate * schedule_factors[config.schedule] * warmup_factor * round_factor
+        return schedule_factors[config.schedule] * warmup_factor
+
+    def _set_learning_rate(self, factor: float) -> None:
+        if self.controller is not None:  # its target has the factor
+            rates = [self.controller.learning_rate] * 2
+        else:
+            peak_rate = get_peak_learning_rate(self.config)
+            rates = [factor * peak_rate, factor * (self.config.text_encoder_learning_rate or peak_rate)]
+        for group, rate in zip(self.optimizer.param_groups, rates, strict=False):
+            group["lr"] = rate
 
     # -- one step -------------------------------------------------------------------------------------------------
 
@@ -330,6 +390,7 @@ class Trainer:
                     updates=step,
                     rounding=self.rounding,
                     use_ema=self.use_ema,
+                    use_old_policy=self.use_old_policy,
                     reward=self._reward,
                 )
                 loss_B, metrics = self.algorithm.loss(self.policy, batch)
@@ -369,7 +430,7 @@ class Trainer:
 
     def _update_ema(self) -> None:
         """Update the EMA weights. The decay warms up as (1 + n) / (10 + n) to the configured value."""
-        if self.ema is not None:
+        if self.ema is not None and self.config.ema_decay:
             decay = min(self.config.ema_decay, (1 + self.steps_done) / (10 + self.steps_done))
             update = get_ema_multi_avg_fn(decay)
             update(self.ema, [parameter.detach() for parameter in self.parameters], None)
@@ -430,25 +491,33 @@ class Trainer:
         """Return the training state for a checkpoint.
 
         Returns:
-            The tensors by name of `adapter`, `optimizer`, `counters` and, if it is enabled, `ema`. They are not copied:
-            they stay on their devices, may be sharded, and change with the next step.
+            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and within a round `old`
+            if it is kept. They are not copied: they stay on their devices, may be sharded, and change with the next
+            step.
         """
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         for name, total in self._round_totals.items():
             counters[f"tally.{name}"] = torch.tensor(total, dtype=torch.float64)
         counters[f"rounding.{self.config.precision}"] = torch.tensor(self.rounding, dtype=torch.float64)
+        if self.controller is not None:
+            for name, value in asdict(self.controller).items():
+                counters[f"controller.{name}"] = torch.tensor(value, dtype=torch.float64)
         state = {
             "adapter": self.policy.adapter_tensors(),
             "optimizer": get_optimizer_tensors(self.optimizer),
             "counters": counters,
         }
-        if self.ema is not None:
-            with self.use_ema():
-                state["ema"] = self.policy.adapter_tensors()
-                for name, tensor in state["ema"].items():
-                    if isinstance(tensor, DTensor):  # leaving the context overwrites shards in place
-                        state["ema"][name] = tensor.clone()
+        for part, weights in (("ema", self.ema), ("old", self._old)):
+            if weights is not None:
+                state[part] = self._get_adapter_tensors(weights)
         return state
+
+    def _get_adapter_tensors(self, weights: Sequence[torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Return another value of each parameter under the names of the adapter."""
+        with swap_parameters(self.parameters, weights):
+            tensors = self.policy.adapter_tensors()
+            # Leaving the context overwrites shards in place.
+            return {name: value.clone() if isinstance(value, DTensor) else value for name, value in tensors.items()}
 
     def load_state(self, state: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
         """Restore the training state.
@@ -464,20 +533,27 @@ class Trainer:
                 raise WeightsError("the checkpoint has no EMA weights; set training.ema_decay to 0 to resume")
             self.policy.load_adapter(state["ema"])
             self.ema = self._copy_parameters()
+        self._old = None
+        if "old" in state:
+            self.policy.load_adapter(state["old"])
+            self._old = self._copy_parameters()
         self.policy.load_adapter(state["adapter"])
         load_optimizer_tensors(self.optimizer, state["optimizer"], self.device)
 
         counters = state["counters"]
         self.steps_done = int(counters["steps_done"])
         self.rounding = float(counters.get(f"rounding.{self.config.precision}", 0.0))  # 0 means to measure it again
-        self._round_totals = {}
-        for name, value in counters.items():
-            if name.startswith("tally."):
-                self._round_totals[name.removeprefix("tally.")] = float(value)
+        self._round_totals = _read_counters(counters, "tally.")
+        if self.controller is not None:
+            self.controller = DriftController(**_read_counters(counters, "controller."))
         if self.scaler.is_enabled():
             scaler_state = self.scaler.state_dict()
             scaler_state["scale"] = float(counters["loss_scale"])
             self.scaler.load_state_dict(scaler_state)
+
+
+def _read_counters(counters: Mapping[str, torch.Tensor], prefix: str) -> dict[str, float]:
+    return {name.removeprefix(prefix): float(value) for name, value in counters.items() if name.startswith(prefix)}
 
 
 def _is_finite(metrics: Mapping[str, float]) -> bool:

@@ -75,6 +75,8 @@ def format_plan_details(plan: Plan) -> list[str]:
             "calibrate: the run chooses sampling.pruning; the table assumes none, and the cheapest schedule takes "
             f"{_format_count(plan.best_case.total_passes)} passes in total"
         )
+    if size := config.evaluation.full_size:
+        lines.append(f"full size: the base model and the LoRA at {size.width}x{size.height} pixels, at the end")
     if config.prompts.writer:
         lines.append("write: prompts that a language model writes; their tokens do not count as passes")
     if plan.stop_reason:
@@ -98,7 +100,7 @@ def _describe_rounds(plan: Plan) -> str:
 
 def _describe_evaluations(plan: Plan) -> str:
     settings = plan.config.evaluation
-    count = sum("evaluate" in round_plan.work for round_plan in plan.rounds)
+    count = sum("evaluate" in round_plan.work and not round_plan.is_screened for round_plan in plan.rounds)
     line = f"evaluations: {count}, including the base model's, on {plan.held_out} prompts x {settings.seeds_per_prompt}"
     if settings.guidance_scales:
         line += ", at guidance " + ", ".join(f"{scale:g}" for scale in settings.guidance_scales)

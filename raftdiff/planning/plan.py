@@ -28,9 +28,19 @@ from raftdiff.functional.pruning import (
     count_audited_prompts,
 )
 from raftdiff.functional.selection import compute_mix_counts
-from raftdiff.loop.budget import count_steps_and_rows, get_stop_reason
+from raftdiff.loop.budget import (
+    NUM_PROBE_SAMPLES,
+    NUM_SCREENING_SAMPLES,
+    count_drift_measurements,
+    count_full_size_ratio,
+    count_steps_and_rows,
+    follows_drift,
+    get_stop_reason,
+    screens_rounds,
+)
 from raftdiff.storage.checkpoints import CheckpointManager
 
+EVALUATION_STAGES = ("evaluate", "full size")
 EMPTY_REPORT = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
 
 
@@ -58,6 +68,8 @@ class RoundPlan:
 
     work: dict[str, StageWork]
     report: RoundReport
+    is_screened: bool = False
+    """Whether its stage `evaluate` only checks a few images."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +127,8 @@ class Plan:
     """Number of preference pairs of `data.path` to evaluate on."""
     trajectory: Trajectory | None = None
     """The denoising steps of a sample, for algorithms that train on them."""
+    is_guided: bool = False
+    """Whether it samples with classifier-free guidance."""
     passes: Mapping[str, float] = field(default_factory=dict)
     """Denoiser passes for one image or text, by stage."""
     speed: PerformanceEstimate | None = None
@@ -130,6 +144,8 @@ class Plan:
         rounds = [RoundPlan(work={"evaluate": self._count_evaluation(is_base_model=True)}, report=EMPTY_REPORT)]
         while len(rounds) <= self.config.rounds and not _find_stop_reason(self.config, rounds):
             rounds.append(self._plan_round(len(rounds), rounds))
+        if self.config.evaluation.full_size:
+            rounds[-1].work["full size"] = self._count_full_size()
         return rounds
 
     @property
@@ -160,7 +176,8 @@ class Plan:
     @property
     def seconds(self) -> dict[str, float]:
         """The estimated duration of each stage. NaN if it is not known."""
-        per_image = self.speed.seconds if self.speed else {}
+        per_image = dict(self.speed.seconds) if self.speed else {}
+        per_image["full size"] = count_full_size_ratio(self.config) * per_image.get("evaluate", math.nan)
         return {stage: per_image.get(stage, math.nan) * work.images for stage, work in self.stages.items()}
 
     @property
@@ -231,6 +248,8 @@ class Plan:
         num_steps, num_rows = count_steps_and_rows(config.training, num_examples)
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
+            if follows_drift(config.training, algorithm):
+                work["train"] += self._count_drift_probe(num_steps)
 
         num_requested = self._samples_per_round if algorithm.samples else 0
         report = replace(EMPTY_REPORT, round=number, phase=phase, requested=num_requested, selected=num_examples)
@@ -239,7 +258,24 @@ class Plan:
             work["evaluate"] = self._count_evaluation(is_base_model=False)
             if self.held_out_data:
                 work["judge"] = self._count_work("judge", self.held_out_data)
+        elif screens_rounds(config, algorithm, self.held_out * config.evaluation.seeds_per_prompt):
+            num_scorings = NUM_SCREENING_SAMPLES * len(config.rewards)
+            work["evaluate"] = self._count_work("evaluate", NUM_SCREENING_SAMPLES, scorings=num_scorings)
+            return RoundPlan(work=work, report=report, is_screened=True)
         return RoundPlan(work=work, report=report)
+
+    def _count_full_size(self) -> StageWork:
+        """Count the final evaluation of the base model and the adapter, with one seed for each prompt."""
+        images = 2 * self.held_out
+        num_rewards = len(self.config.rewards) + len(self.config.evaluation.held_out_rewards)
+        return self._count_work("evaluate", images, scorings=images * num_rewards)
+
+    def _count_drift_probe(self, num_steps: int) -> StageWork:
+        """Count the passes of `DriftProbe`: an error, and two predictions at the start and in each measurement."""
+        error_rows = 2 if self.config.training.guidance_scale > 1 else 1
+        prediction_rows = 2 if self.is_guided else 1
+        num_predictions = 2 * (1 + count_drift_measurements(num_steps))
+        return StageWork(passes=NUM_PROBE_SAMPLES * (error_rows + num_predictions * prediction_rows))
 
     def _count_examples(self, number: int, phase: Phase) -> tuple[int, int]:
         """Return the number of training examples of a round, and the number of samples in each."""
@@ -390,6 +426,6 @@ def compute_pass_fractions(config: RunConfig, algorithm: Algorithm) -> dict[str,
 def _find_stop_reason(config: RunConfig, rounds: Sequence[RoundPlan]) -> str | None:
     num_passes = 0
     for round_plan in rounds:
-        num_passes += sum(work.passes for stage, work in round_plan.work.items() if stage != "evaluate")
+        num_passes += sum(work.passes for stage, work in round_plan.work.items() if stage not in EVALUATION_STAGES)
     reports = [round_plan.report for round_plan in rounds]
     return get_stop_reason(config, reports, num_passes)

@@ -86,6 +86,7 @@ def build_static_plan(
             data=counts.data - num_held_out_pairs,
             held_out_data=num_held_out_pairs,
             trajectory=trajectory,
+            is_guided=(guidance_scale or 1.0) > 1,
             passes=passes,
             speed=speed,
         )

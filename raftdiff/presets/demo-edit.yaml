@@ -7,7 +7,7 @@ prompts: {source: shapes-edit:all/1024/11, per_round: 512}
 rewards:
   - {name: shapes-edit}
 # Many images with few samples each: with few images, the model memorizes them instead of learning instructions.
-algorithm: {options: {selection: global}}
+algorithm: {options: {selection: global, baseline: false}}
 sampling: {samples_per_prompt: 2, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.0}
 training: {learning_rate: 2.0e-3, batch_size: 32, steps: 128, ema_decay: 0.98}
 evaluation:

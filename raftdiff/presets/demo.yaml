@@ -1,22 +1,17 @@
 # The toy model with aesthetic + CLIP, aligned in minutes on a laptop. `raftdiff demo` runs it.
 name: demo
-rounds: 3
 model: {path: shapes}
-adapter: {rank: 16, targets: all}
-prompts: {source: shapes:open/144/11, per_round: 32}
+prompts: shapes:open/144/11
 rewards:
   - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
   - {name: clip, weight: 3.0, options: {model: shapes}}
-sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
-training: {learning_rate: 6.0e-4, batch_size: 32, steps: 24, ema_decay: 0.95, timesteps: high-noise}
-algorithm: {replay: 0.3}
+sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 3.0}
 evaluation:
-  every: 3
-  seeds_per_prompt: 3
+  every: 2
   held_out_rewards:
     - {name: shapes-rating}
     - {name: shapes-oracle}
-  # The settings above were chosen on other prompts, the first 48 of shapes:open/96/12. These are the other 48.
+  # The default settings were chosen on other prompts, the first 48 of shapes:open/96/12. These are the other 48.
   prompts:
     - an orange circle
     - a green square on a white background

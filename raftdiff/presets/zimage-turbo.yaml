@@ -1,30 +1,22 @@
 # Z-Image Turbo in 8 bits with the gradient of PickScore (ReFL), judged by HPS v2.1.
-# DiffusionOPSD is that project's ReFL recipe for this model. All sources: docs/large-models.md#sources-of-the-settings
 name: zimage-turbo
-rounds: 8 # 192 updates of 8 images: ours. DiffusionOPSD takes 100 of 576, on 8 GPUs
 model:
   path: Tongyi-MAI/Z-Image-Turbo
   quantization: int8 # to fit 16 GB
-  height: 512 # Flow-Factory on Z-Image, to fit 16 GB; DiffusionOPSD has 1024
+  height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
-  gradient_checkpointing: true # DiffusionOPSD
+  gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
-adapter: {rank: 32, alpha: 64} # DiffusionOPSD
-prompts: {source: packaged:train, per_round: 48} # DiffusionOPSD
+prompts: packaged:train
 rewards: [{name: pickscore}]
-algorithm: {name: reward-gradient, options: {variant: refl, last_steps: 3}} # the last quarter: DiffusionOPSD
+algorithm: reward-gradient
+training: {micro_batch_size: 1} # to fit 16 GB
 sampling:
-  samples_per_prompt: 4 # ours
   batch_size: 4
-  num_inference_steps: 9 # DiffusionOPSD
-  guidance_scale: 1.0 # none: DiffusionOPSD
-training:
-  learning_rate: 1.0e-5 # DiffusionOPSD
-  batch_size: 8 # ours
-  micro_batch_size: 1 # DiffusionOPSD
-  ema_decay: 0.9 # DiffusionOPSD
+  num_inference_steps: 8 # diffusers
+  guidance_scale: 1.0 # none: it is distilled
 evaluation:
   prompts: packaged:held-out
   every: 2
   held_out_rewards: [{name: hpsv2.1}]
-  on_reward_hacking: rollback # ours, because the loss does not cap the reward as DiffusionOPSD's does
+  full_size: {height: 1024, width: 1024}

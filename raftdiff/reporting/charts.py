@@ -10,7 +10,7 @@ from raftdiff.core.types import Interval, RoundReport
 
 from .tables import MetricRole, format_guidance, format_number, get_metric_roles
 
-NOT_CHARTED = ("learning_rate", "steps", "skipped_steps")  # training metrics without a chart
+NOT_CHARTED = ("steps", "skipped_steps")  # training metrics without a chart
 X_PADDING = 8  # SVG units between the edges of the plot area and the outermost points
 
 

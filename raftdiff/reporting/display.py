@@ -49,6 +49,8 @@ def _describe_round(report: RoundReport) -> list[str]:
     parts = _describe_metrics(report.evaluations[0]) if report.evaluations else []
     if report.training.get("steps"):
         parts += [f"{name} {report.training[name]:.3g}" for name in ("loss", "accuracy") if name in report.training]
+        if "drift" in report.training:
+            parts += [f"rate {report.training['learning_rate']:.1e}", f"drift {report.training['drift']:.2g}"]
     if report.requested:
         parts.append(_describe_selection(report))
     if report.schedules and report.schedules[0].schedule:
@@ -85,7 +87,8 @@ def _describe_metrics(evaluation: Evaluation) -> list[str]:
 def _format_training_metrics(metrics: Mapping[str, float] | None) -> str:
     if not metrics:
         return ""
-    return "  ".join(f"{name} {metrics[name]:.3g}" for name in ("loss", "gradient_norm") if name in metrics)
+    names = ("loss", "learning_rate", "drift") if "drift" in metrics else ("loss", "gradient_norm")
+    return "  ".join(f"{name} {metrics[name]:.3g}" for name in names if name in metrics)
 
 
 class _PaceColumn(ProgressColumn):

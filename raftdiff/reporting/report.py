@@ -62,6 +62,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         headline=rows[0] if rows else None,
         tables=group_by_guidance(rows),
         pairs=[(base.prompt.text, view_pair(base, aligned)) for base, aligned in pairs],
+        full_size_pairs=[(base.prompt.text, view_pair(base, after)) for base, after in result.list_full_size_pairs()],
         nearest=_view_nearest_examples(after, matches, match_store),
         num_matches=len(matches),
         charts=draw_charts(reports, config.trained_rewards),

@@ -14,10 +14,16 @@ from PIL import Image
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, MissingExtraError
-from raftdiff.core.types import Evaluation, RoundReport, Sample
-from raftdiff.functional.verdict import Verdict, choose_export_round, compute_run_verdict, get_export_evaluations
+from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
+from raftdiff.functional.verdict import (
+    MIN_COUNT_TO_ACT,
+    Verdict,
+    choose_export_round,
+    compute_run_verdict,
+    get_export_evaluations,
+)
 from raftdiff.storage.reference_matches import MatchStore
-from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.storage.samples import FULL_SIZE_DIR, open_evaluation_store
 
 from .charts import build_held_out_curves, draw_chart
 from .images import make_pair_grid, pair_samples, view_pair
@@ -47,7 +53,7 @@ class Result:
     reports: tuple[RoundReport, ...]
     """The reports of all rounds. The first is the base model's."""
     verdict: Verdict
-    """The diagnosis of the run: healthy, plateau, over-optimized or collapsed."""
+    """The diagnosis of the run: healthy, unimproved, plateau, over-optimized or collapsed."""
     aligned: tuple[Evaluation, ...]
     """The evaluations of the exported round. Their intervals account for selecting the best round."""
     load_snippet: str = ""
@@ -96,6 +102,49 @@ class Result:
     def exported(self) -> RoundReport:
         """The report of the round whose adapter is exported. The base model's if no other round has been evaluated."""
         return choose_export_round(self.reports, self.verdict)
+
+    @property
+    def no_gain_message(self) -> str | None:
+        """What to tell the user if no round is significantly better than the base model. None if one is."""
+        only_measures_rewards = self.config.data is not None and not any(report.requested for report in self.reports)
+        if self.verdict.improved is not False or only_measures_rewards:
+            return None
+        gain = self.aligned[0].gains["reward"]
+        if gain.high < 0:
+            finding = "Every evaluated round is worse than the base model, so do not use this LoRA."
+        else:
+            finding = "This run found nothing: no round is significantly better than the base model."
+        return f"{finding} Try this: {'; '.join(self._list_remedies(gain))} (docs/recipe.md#no-gain)."
+
+    def _list_remedies(self, gain: Interval) -> list[str]:
+        remedies = []
+        if gain.count < MIN_COUNT_TO_ACT:
+            remedies.append("evaluate on more prompts or seeds, because so few cannot show a gain")
+        if any("drift" in report.training for report in self.reports):
+            remedies.append("train on more prompts in each round")
+        else:
+            remedies.append(f"set a {'lower' if gain.high < 0 or self.verdict.alarm else 'higher'} learning rate")
+        remedies.append("check with `raftdiff score` that the reward ranks samples as you would")
+        return remedies
+
+    @property
+    def full_size_message(self) -> str | None:
+        """The gains at `evaluation.full_size`, once they have been measured."""
+        size = self.config.evaluation.full_size
+        if size is None or not self.reports[-1].full_size:
+            return None
+        _, aligned = self.reports[-1].full_size
+        gains = []
+        for name in ("reward", *aligned.judges):
+            if name in aligned.gains:
+                mean, bounds = format_interval(aligned.gains[name])
+                gains.append(f"{name} {mean} ({bounds})")
+        return f"At {size.width}x{size.height} pixels, the gains are: {', '.join(gains) or 'not measured'}."
+
+    def list_full_size_pairs(self) -> Sequence[tuple[Sample, Sample]]:
+        """Return samples of the base model and of the exported round at `evaluation.full_size`, if there are any."""
+        store = open_evaluation_store(self.folder / FULL_SIZE_DIR, self.base[0].guidance_scale)
+        return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), MAX_PAIRS)
 
     @property
     def warnings(self) -> list[str]:
@@ -201,10 +250,14 @@ class Result:
         if gain is not None:
             mean, bounds = format_interval(gain)
             lines.append(f"Exported round {self.exported.round}: reward {mean} over the base model (95%: {bounds}).")
+        if self.full_size_message:
+            lines.append(self.full_size_message)
         lines += self.warnings
         lines.append(f"LoRA    {self.lora_path}")
         lines.append(f"report  {self.report_path}")
         lines += self.notes
+        if self.no_gain_message:
+            lines.append(self.no_gain_message)
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
@@ -214,6 +267,7 @@ class Result:
             "result.html.jinja",
             title=self.config.name,
             verdict=self.verdict,
+            no_gain_message=self.no_gain_message,
             warnings=self.warnings,
             notes=self.notes,
             round=self.exported.round,

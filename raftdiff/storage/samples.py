@@ -31,6 +31,7 @@ from .sample_shards import INPUT_IMAGES_DIR, list_shard, read_tensors, to_arrow
 
 logger = logging.getLogger(__name__)
 
+FULL_SIZE_DIR = "full-size"  # of a run folder, for the evaluation at `evaluation.full_size`
 SCORES_SCHEMA = pa.schema({"sample_id": pa.string(), "value": pa.float64()})
 SELECTION_SCHEMA = pa.schema(
     {

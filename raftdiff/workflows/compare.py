@@ -16,6 +16,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.assembly.prompts import build_prompts
+from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import (
     dump_config,
     get_section_class,
@@ -216,7 +217,7 @@ def compare_methods(
     outcomes: list[RunOutcome] = []
     for method, run_config in runs:
         device = resolve_device(run_config, build_accelerator(run_config))
-        run_config = resolve_dtypes(run_config, device)  # as in the saved configuration
+        run_config = resolve_dtypes(apply_recipe(run_config, allow_code=allow_code), device)  # as it is saved
         saved_path = run_config.folder / "config.yaml"
         is_started = saved_path.exists()
         if is_started and dump_config(load_saved_config(saved_path)) != dump_config(run_config):

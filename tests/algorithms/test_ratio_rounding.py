@@ -97,7 +97,7 @@ def test_rounding_is_measured_again_in_another_precision(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["policy-gradient", "ppo"])
-def test_text_run_rejects_tiny_clip_range_only_if_it_takes_several_updates(tmp_path, name):
+def test_text_run_rejects_tiny_clip_range_only_if_it_takes_several_updates(tmp_path, monkeypatch, name):
     def train(steps: int):
         config = make_text_config(
             tmp_path / str(steps),
@@ -107,6 +107,11 @@ def test_text_run_rejects_tiny_clip_range_only_if_it_takes_several_updates(tmp_p
         )
         return run_rounds(make_text_run(config, model=make_tiny_language_model()))
 
+    # Some CPUs round a replay in bf16 exactly as they round sampling.
+    def add_rounding(deviations: list[torch.Tensor], limit: float) -> float:
+        return estimate_rounding([deviation + 1e-4 for deviation in deviations], limit)
+
+    monkeypatch.setattr(f"raftdiff.algorithms.{name.replace('-', '_')}.estimate_rounding", add_rounding)
     assert train(steps=1).reports[1].training["clipped"] == 0
     with pytest.raises(ConfigError, match=r"algorithm\.options\.clip"):
         train(steps=2)

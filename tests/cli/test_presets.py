@@ -16,6 +16,7 @@ from PIL import Image
 
 from raftdiff import plan_run
 from raftdiff.assembly.checks import check_run
+from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import RunConfig
 from raftdiff.data.prompts import load_packaged_prompts
@@ -77,7 +78,7 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
     assert shown.code == 0 and shown.err == "" and "warning" not in shown.out.lower(), shown
     if config.data:
         config = config.model_copy(update={"data": config.data.model_copy(update={"path": "."})})
-    plan = build_static_plan(config, check_run(config))
+    plan = build_static_plan(apply_recipe(config), check_run(config))
     passes = {stage: work.passes for stage, work in plan.stages.items()}
     assert plan.stages["train"].steps >= 100
     assert passes["evaluate"] <= sum(passes.values()) / 4
@@ -88,7 +89,19 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
 @pytest.mark.parametrize("name", [name for name in LARGE if load_preset(name).algorithm.name == "raft"])
 def test_presets_that_sample_calibrate_their_pruning(name: str, tmp_path: Path):
     config = load_with_examples(name, tmp_path)
-    assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 16
+    assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 8
+
+
+@pytest.mark.parametrize("name", ["demo", *(name for name in LARGE if name != "sdxl-votes")])
+def test_preset_leaves_the_recipe_to_the_defaults(name: str):
+    preset = load_preset(name)
+    default = RunConfig()
+    assert (preset.rounds, preset.adapter, preset.algorithm.options) == (default.rounds, default.adapter, {})
+    assert preset.training.model_copy(update={"micro_batch_size": None}) == default.training
+    assert preset.prompts.per_round == default.prompts.per_round
+    assert preset.sampling.samples_per_prompt == default.sampling.samples_per_prompt
+    is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
+    assert (preset.evaluation.full_size is not None) == is_below_its_size
 
 
 @pytest.mark.parametrize("name", ["zimage-turbo", "klein", "anima", "krea2"])

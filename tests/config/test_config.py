@@ -45,7 +45,10 @@ def get_error_message(values: dict) -> str:
         ({"training": {"lr": 1}}, "unknown key 'training.lr'; did you mean 'learning_rate'?"),
         ({"learning_rate": 1}, "unknown key 'learning_rate'; did you mean 'training.learning_rate'?"),
         ({"batch_size": 1}, "did you mean 'sampling.batch_size' or 'training.batch_size'?"),
-        ({"training": {"optimizer": "prodigy"}}, "training.learning_rate: prodigy multiplies it with a"),
+        (
+            {"training": {"optimizer": "prodigy", "learning_rate": 1e-4}},
+            "training.learning_rate: prodigy multiplies it with a",
+        ),
         (
             {"adapter": {"init_from": "lora", "method": "full"}},
             "adapter.init_from is a LoRA, and adapter.method: full trains none",
@@ -184,7 +187,7 @@ def test_diff_lists_changed_settings():
     old = RunConfig(rounds=2, rewards=[{"name": "clip"}])
     new = RunConfig(rounds=3, rewards=[{"name": "jpeg"}], training={"learning_rate": 0.5})
     found = diff_configs(old, new)
-    assert found["rounds"] == (2, 3) and found["training.learning_rate"] == (1e-4, 0.5)
+    assert found["rounds"] == (2, 3) and found["training.learning_rate"] == ("auto", 0.5)
     assert set(found) == {"rounds", "rewards", "training.learning_rate"}
 
 

@@ -408,7 +408,7 @@ def test_verdict_mentions_only_high_prediction_norm(norm: float, words: str):
         return compute_run_verdict(EvaluationConfig(seeds_per_prompt=1), make_reports(*history))
 
     assert judged(0.5, norm).message.partition(" The prediction norm is ")[2] == words
-    assert judged(0.5, norm).kind == "healthy" and "norm" not in judged(0.5).message
+    assert not judged(0.5, norm).alarm and "norm" not in judged(0.5).message
 
 
 def test_rollback_never_selects_base_model():

@@ -177,8 +177,8 @@ def test_nan_in_first_round_exports_nothing(tmp_path):
     ("contrasts", "expected_round"),
     [
         ([0.2, 0.4, 0.1, 0.1, 0.1, 0.05], 2),  # all collapsed; older than the three checkpoints that always stay
-        ([0.9, 0.8, 0.1], 2),  # two healthy rounds below the base model
-        ([0.9, 0.8, 0.7], 3),
+        ([0.9, 0.8, 0.1], 1),  # the reward falls in each round
+        ([0.1, 0.8, 0.7], 2),
         ([0.9, 0.1, None], 1),  # only black images in the last round
     ],
 )

@@ -157,7 +157,7 @@ def test_stages_that_prune_none_or_all_are_rejected(settings, message):
         ({"name": "dpo"}, "finishes 1 of .* needs 2"),
         ({"name": "raft", "options": {"selection": "global"}}, "needs all samples"),
         (
-            {"name": "raft", "options": {"keep": 2}},
+            {"name": "raft", "options": {"keep": 2, "baseline": False}},
             "finishes 1 of .* needs 2",
         ),
     ],

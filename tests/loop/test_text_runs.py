@@ -326,7 +326,7 @@ def finished_run(model: Path, tmp_path_factory) -> Path:
     result = run_cli("train", write_config(model, folder, rounds=1))
     assert result.code == 0, result.err
     assert "evaluation prompts" in result.out and "guidance" not in result.out
-    assert "peft.PeftModel.from_pretrained(model, " in result.out
+    assert str(folder / "run" / "lora") in result.out
     return folder / "run"
 
 

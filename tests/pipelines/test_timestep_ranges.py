@@ -88,7 +88,12 @@ def test_distilled_model_warns_about_settings_of_base_model(caplog, steps: int, 
 
 @pytest.mark.parametrize(
     ("family", "algorithm", "warns"),
-    [("sdxl-turbo", "raft", True), ("sdxl-turbo", "reward-gradient", False), ("sd-eps", "raft", False)],
+    [
+        ("sdxl-turbo", "rwr", True),
+        ("sdxl-turbo", "raft", False),
+        ("sdxl-turbo", "reward-gradient", False),
+        ("sd-eps", "rwr", False),
+    ],
 )
 def test_denoising_loss_on_distilled_model_warns(caplog, family: str, algorithm: str, warns: bool):
     config = RunConfig(algorithm=algorithm, sampling={"num_inference_steps": 2, "guidance_scale": 1})

@@ -17,6 +17,7 @@ from PIL import Image
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.registry import ALGORITHMS
@@ -39,7 +40,7 @@ from support.tiny_text import TEXT_ONLY_ALGORITHMS, make_text_config, make_text_
 
 
 def plan(config: RunConfig) -> Plan:
-    return build_static_plan(config, build_algorithm(config))
+    return build_static_plan(apply_recipe(config), build_algorithm(config))
 
 
 def list_planned_work(config: RunConfig) -> list[dict[str, StageWork]]:
@@ -56,17 +57,19 @@ def test_demo_counts_match_hand_computed_values():
     demo = load_preset("demo")
     evaluation = demo.evaluation.model_copy(update={"guidance_scales": [1.5, 1.0]})
     made = plan(demo.model_copy(update={"evaluation": evaluation}))
-    assert "evaluations: 2, including the base model's, on 48 prompts x 3, at guidance 1.5, 1" in format_plan_details(
+    assert "evaluations: 3, including the base model's, on 48 prompts x 2, at guidance 1.5, 1" in format_plan_details(
         made
     )
-    base, first, second, last = (one.work for one in made.rounds)
-    # 48 held-out prompts x 3 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
-    assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 144, scorings=2 * 576, passes=2880 + 1440)
+    base, first, _, third, last = (one.work for one in made.rounds)
+    # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
+    assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 384, passes=1920 + 960)
     # 32 prompts x 8 samples, and two rewards
     assert first["sample"] == StageWork(images=256, passes=5120)
     assert first["score"] == StageWork(images=256, scorings=512)
-    assert first["train"] == StageWork(images=768, steps=24, passes=2304)
-    assert first == second and list(first) == ["sample", "score", "train"]
+    # 8 epochs on 32 pairs, with the old policy; the drift of 8 samples x 2 noises at the start and after 6 steps
+    assert first["train"] == StageWork(images=512, steps=32, passes=512 * 4 + 8 + 7 * 16 * 2)
+    assert first["evaluate"].images == 16
+    assert first == third and list(first) == ["sample", "score", "train", "evaluate"]
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -391,11 +394,10 @@ def test_command_prints_summary_first(monkeypatch, tmp_path):
 
 def test_overtrained_rows_warn(tmp_path):
     demo = load_preset("demo")
-    longer = demo.training.model_copy(update={"steps": 36})
+    longer = demo.training.model_copy(update={"steps": 100})
     config = demo.model_copy(update={"model": ModelConfig(path=str(WEIGHTS_DIR / "pipeline")), "training": longer})
     [warning] = list_warnings(plan(config))
-    # 32 of 32 prompts are selected in each of 3 rounds, and 30% more of earlier ones in two of them.
-    assert warning.startswith("each row is trained on 2")
+    assert warning.startswith("each row is trained on 25 times")  # 100 steps of 8 on 32 pairs
 
 
 def test_invalid_options_are_rejected():

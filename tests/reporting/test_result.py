@@ -41,8 +41,9 @@ def result_and_output(tmp_path_factory):
 def test_progress_shows_gain_and_eta(result_and_output):
     base, first, second = [line for line in result_and_output[1].splitlines() if line.startswith(("base", "round"))]
     assert re.fullmatch(r"base · reward 0 · redness \S+ · diversity \S+ · prediction_norm \S+ · \S+ s", base)
+    # A prompt whose samples have equal rewards gives no pair.
     assert re.search(
-        r"round 1/2 · reward \S+ \(\S+ to \S+\) · .* · loss \S+ · 4 of 8 selected · \S+ s, about \S+ s left$", first
+        r"round 1/2 · reward \S+ \(\S+ to \S+\) · .* · loss \S+ · [34] of 8 selected · \S+ s, about \S+ s left$", first
     )
     assert second.startswith("round 2/2") and "left" not in second
 

@@ -19,7 +19,7 @@ from safetensors.torch import save_file
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import AlgorithmConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.policy import DenoiserOutput, Policy
@@ -181,6 +181,9 @@ def make_tiny_config(output: Path, **settings: Any) -> RunConfig:
     }
     for name, value in settings.items():
         plain[name] = plain.get(name, {}) | value if isinstance(value, dict) else value
+    algorithm = AlgorithmConfig.model_validate(plain.get("algorithm", {}))
+    if algorithm.name == "raft":  # the baseline needs a denoiser, which `ThreeWeights` is not
+        plain["algorithm"] = algorithm.model_copy(update={"options": {"baseline": False} | algorithm.options})
     return RunConfig.model_validate(plain)
 
 

@@ -42,6 +42,7 @@ BUDGET = 60
 def make_settings(output: Path, **changes: Any) -> dict[str, Any]:
     base = {
         "adapter": {"rank": 2},
+        "algorithm": {"options": {"baseline": False}},  # `ThreeWeights` is no denoiser
         "prompts": {"source": PROMPTS},
         "rewards": [{"name": "redness"}],
         "sampling": {"samples_per_prompt": 2, "batch_size": 4, "guidance_scale": 1.0},
@@ -49,7 +50,7 @@ def make_settings(output: Path, **changes: Any) -> dict[str, Any]:
         "evaluation": {"seeds_per_prompt": 2, "every": 2},
         "tracker": "none",
     }
-    methods = {"best": {}, "random": {"algorithm": {"options": {"selection": "random"}}}}
+    methods = {"best": {}, "random": {"algorithm": {"options": {"selection": "random", "baseline": False}}}}
     return {"output": str(output), "budget": BUDGET, "seeds": [0], "base": base, "methods": methods} | changes
 
 

@@ -15,7 +15,7 @@ base:
     - name: balance
       options: {model: google/siglip-base-patch16-224, classes: [a photo of an animal, a photo of a vehicle]}
   combine: sum
-  algorithm: {name: raft, options: {keep: 8, anchor_below: 0.3}}
+  algorithm: {name: raft, options: {keep: 8, baseline: false, anchor_below: 0.3}}
   # Class fractions are computed per batch.
   sampling: {samples_per_prompt: 48, batch_size: 48, num_inference_steps: 6}
   training: {learning_rate: 4.0e-3, batch_size: 6, steps: 28, timesteps: sampler, ema_decay: 0.8, caption_dropout: 0.0}

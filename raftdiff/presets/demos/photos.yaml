@@ -10,7 +10,7 @@ base:
   rewards:
     - {name: clip, label: siglip, options: {model: google/siglip-base-patch16-224}}
   # Images of 16 steps still lack the finest details. Without the anchor, the model blurs more in each round.
-  algorithm: {name: raft, options: {keep: 8, anchor_below: 0.3}}
+  algorithm: {name: raft, options: {keep: 8, baseline: false, anchor_below: 0.3}}
   sampling: {batch_size: 8, num_inference_steps: 16}
   training: {learning_rate: 4.0e-3, batch_size: 6, steps: 28, ema_decay: 0.8, caption_dropout: 0.0}
   evaluation:
@@ -33,5 +33,5 @@ methods:
       pruning: [{after: 6, keep: 8, draft: true}]
   # Eight random samples of 64 are distributed like any eight samples.
   random:
-    algorithm: {options: {keep: 8, anchor_below: 0.3, selection: random}}
+    algorithm: {options: {keep: 8, baseline: false, anchor_below: 0.3, selection: random}}
     sampling: {samples_per_prompt: 8}

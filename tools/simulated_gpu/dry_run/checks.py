@@ -48,12 +48,13 @@ def run_scenario(name: str, runner: Runner) -> list[Measurement]:
 
 
 def _run_readme_example(runner: Runner) -> list[Measurement]:
-    """Run README's Python example as it is, after the shell commands that write its files."""
+    """Run README's Python example for two rounds, after the shell commands that write its files."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     example = re.search(r"```bash\n([^`]*)```\s*```python\n([^`]*)```", readme)
     assert example is not None, "README.md has no Python example after a block of shell commands"
     shell_commands, python_code = example.groups()
     subprocess.run(["sh", "-c", shell_commands], cwd=runner.folder, check=True)
+    python_code = python_code.replace("**memory)", "rounds=2, **memory)")
     (runner.folder / "example.py").write_text(python_code, encoding="utf-8")
     return runner.run(["example.py"], ["plan", "runs/align/config.yaml"])
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import shlex
 import subprocess
 import sys
@@ -137,14 +136,13 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
         options.append(f"--references={write_example_images(folder / 'examples')}")
     if config.sampling.pruning == "auto":
         # Calibration needs many prompts and real rewards. This schedule takes the same batches of drafts and previews.
-        options.append("--sampling.pruning=[{after: 4, keep: 4, draft: true}, {after: 8, keep: 1}]")
+        options.append("--sampling.pruning=[{after: 4, keep: 4, draft: true}, {after: 8, keep: 2}]")
     batch_size = config.training.batch_size
     if config.training.micro_batch_size:  # further micro-batches take the same memory as the second
         batch_size = min(batch_size, 2 * config.training.micro_batch_size)
         options.append(f"--training.batch_size={batch_size}")
-    # RAFT keeps one sample for each prompt, and a training batch may reach into the next epoch.
-    num_prompts = max(2, math.ceil(batch_size / (config.training.epochs or 1)))
-    return [*options, f"--prompts.per_round={num_prompts}"]
+    # RAFT keeps one pair for each prompt, and a training batch may reach into the next epoch.
+    return [*options, "--prompts.per_round=2"]
 
 
 def write_example_images(folder: Path) -> Path:

@@ -1,0 +1,46 @@
+"""Fill in the settings that a run leaves to its algorithm."""
+
+from __future__ import annotations
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.registry import ALGORITHMS, validate_options
+
+
+def create_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:
+    """Create the run's algorithm with its options as they are. Raises ConfigError if the name or one is invalid."""
+    name = config.algorithm.name
+    algorithm_class = ALGORITHMS.load(name, allow_code=allow_code)
+    options = validate_options(
+        algorithm_class, config.algorithm.options, f"algorithm.options: {name}", page="docs/extending.md#an-algorithm"
+    )
+    return algorithm_class(**options)
+
+
+def apply_recipe(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
+    """Give each setting that is absent or `auto` its value in `Algorithm.recipe`, if it has one there.
+
+    Args:
+        config: the settings of a run.
+        allow_code: whether names like `module:Class` may be imported.
+
+    Returns:
+        The settings that the run uses and saves. Applying the recipe again does not change them.
+
+    Raises:
+        ConfigError: the algorithm or one of its options is invalid.
+    """
+    recipe = create_algorithm(config, allow_code=allow_code).recipe(config)
+    for key, value in recipe.items():
+        section_name, _, name = key.partition(".")
+        section = getattr(config, section_name)
+        if name.startswith("options."):
+            changes: dict[str, object] = {"options": {name.removeprefix("options."): value} | section.options}
+        elif key == "adapter.targets" and (section.init_from or section.method == "full"):
+            continue  # these decide the layers themselves
+        elif getattr(section, name) in (None, "auto"):
+            changes = {name: value}
+        else:
+            continue
+        config = config.model_copy(update={section_name: section.model_copy(update=changes)})
+    return config

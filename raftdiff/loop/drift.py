@@ -1,0 +1,116 @@
+"""Measure how far a round has moved an image model, and find the learning rate that moves it by a given amount.
+
+The drift is the squared change of the guided prediction since the start of the round, divided by the model's own
+squared error at the same input. It does not depend on the parameterization of the model, or on the rank, alpha and
+layers of the LoRA, so one target serves models whose best learning rates differ tenfold (docs/recipe.md).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+
+from raftdiff.core.policy import ImagePolicy
+from raftdiff.core.types import Sample, TrainingNoise
+from raftdiff.functional.losses import mean_square
+from raftdiff.runtime.batches import group_indices
+from raftdiff.storage.sample_shards import read_tensors
+
+JITTER = 0.05  # the standard deviation of the difference between the two noises of a sample
+INITIAL_LEARNING_RATE = 3e-5  # low, because the first step is taken before any drift is known
+MAX_LEARNING_RATE = 3e-2  # reached if the gradients vanish, as they do once all rewards are capped
+MAX_GROWTH = 10  # of the learning rate at one measurement
+
+
+class DriftProbe:
+    """The predictions of a policy for some noised samples, which later predictions are compared with.
+
+    In 16 bits, any change of the weights also changes the rounding errors. Guidance amplifies them, so that they can be
+    as large as the drift of a whole round. Each sample is therefore noised twice, with almost the same noise. The true
+    change is the same for both, but their rounding errors are independent, and cancel in the product of the changes.
+
+    Args:
+        policy: the policy, with the weights to compare with.
+        samples: N valid samples with latents. Their timesteps are spread evenly over the distribution of training.
+        batch_size: the number of samples in a forward pass.
+    """
+
+    @torch.no_grad()
+    def __init__(self, policy: ImagePolicy, samples: Sequence[Sample], batch_size: int):
+        self._policy = policy
+        self._batches: list[_ProbeBatch] = []
+        generator = torch.Generator().manual_seed(0)
+        quantile_N = (torch.arange(len(samples)) + 0.5) / len(samples)
+        for indices in group_indices([sample.size for sample in samples], batch_size):
+            batch = read_tensors([samples[index] for index in indices])
+            eps = torch.stack(list(policy.draw_noise(batch, generator).eps))
+            jittered = eps + JITTER * torch.randn(eps.shape, generator=generator)
+            none_dropped_B = torch.zeros(len(batch), dtype=torch.bool)
+            noises = [
+                TrainingNoise(eps=value, quantile_B=quantile_N[indices], dropped_B=none_dropped_B)
+                for value in (eps, jittered)
+            ]
+            output = policy.denoise(batch, noises[0])
+            error_B = mean_square(output.prediction - output.target)
+            predictions = [policy.predict(batch, noise) for noise in noises]
+            self._batches.append(_ProbeBatch(batch, noises, predictions, error_B))
+
+    @torch.no_grad()
+    def measure(self) -> float:
+        """Return the median drift of the samples under the policy's current weights, 0 or more."""
+        drifts = []
+        for batch in self._batches:
+            first, second = (
+                self._policy.predict(batch.samples, noise) - prediction
+                for noise, prediction in zip(batch.noises, batch.predictions, strict=True)
+            )
+            drifts.append((first * second).flatten(1).mean(1) / batch.error_B)
+        return max(0.0, float(torch.cat(drifts).cpu().nanmedian()))
+
+
+@dataclass(frozen=True)
+class _ProbeBatch:
+    samples: Sequence[Sample]
+    noises: Sequence[TrainingNoise]
+    predictions: Sequence[torch.Tensor]
+    """One for each of `noises`, [B, ...]."""
+    error_B: torch.Tensor
+
+
+@dataclass
+class DriftController:
+    """A learning rate that follows a target for the drift of each round. It carries over from round to round."""
+
+    learning_rate: float = INITIAL_LEARNING_RATE
+    rate_sum: float = 0.0
+    """The sum of the learning rates of the round's steps so far."""
+    drift: float = 0.0
+    """The last measurement in this round."""
+
+    def start_round(self) -> None:
+        """Forget the steps of the last round, but not its learning rate."""
+        self.rate_sum = 0.0
+        self.drift = 0.0
+
+    def step(self, step: int, num_steps: int, target: float, measure_drift: Callable[[], float]) -> None:
+        """Count a step at the current rate. After steps 1, 2, 4, ... and the last, measure the drift and correct it.
+
+        The root of the drift grows about in proportion to the sum of the rates. The new rate is the constant one with
+        which the round would have reached its target. Correcting the current rate instead overshoots, because of the
+        optimizer's momentum (docs/log.md).
+
+        Args:
+            step: the number of steps that the round has taken, from 1.
+            num_steps: the number of steps in the round.
+            target: the drift to reach at its end.
+            measure_drift: returns the drift since its start.
+        """
+        self.rate_sum += self.learning_rate
+        if step.bit_count() > 1 and step < num_steps:
+            return
+        self.drift = measure_drift()
+        ideal_rate = self.rate_sum / num_steps * math.sqrt(target / self.drift) if self.drift else math.inf
+        self.learning_rate = min(ideal_rate, MAX_GROWTH * self.learning_rate, MAX_LEARNING_RATE)

@@ -1,0 +1,132 @@
+"""RAFT's baseline for images: which samples it pairs, and that selecting at random has no expected gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+from raftdiff.algorithms.raft import Raft
+from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample
+from raftdiff.runtime.sharding import swap_parameters
+from support.tiny_runs import PROMPTS, Denoiser, make_pipeline_run, make_tiny_config
+
+
+def select_pairs(raft: Raft, rewards: Sequence[float | None], round: int = 1) -> list[tuple[int, int]]:
+    prompt = Prompt(text="a red circle")
+    scored = [
+        ScoredSample(sample=Sample(id=str(k), prompt=prompt, seed=k), scores={}, reward=reward)
+        for k, reward in enumerate(rewards)
+    ]
+    groups = [Group(prompt=prompt, samples=tuple(scored))]
+    examples = raft.select(groups, round=round, seed=0, phase=Phase(sampled_round=round))
+    return [(example.sample.seed, example.others[0].sample.seed) for example in examples]
+
+
+@pytest.mark.parametrize(
+    ("keep", "rewards", "pairs"),
+    [
+        (1, [0.2, 0.9, -1.0, 0.5], [(1, 2)]),
+        (2, [0.2, 0.9, -1.0, 0.5], [(1, 2), (3, 0)]),
+        (3, [0.2, 0.9, -1.0, 0.5], [(1, 2), (3, 2), (0, 2)]),
+        (1, [None, 0.9, None, 0.5], [(1, 3)]),  # pruned or failed
+        (1, [None, 0.9, None, None], []),
+        (1, [0.5, 0.5, 0.5, 0.5], []),
+    ],
+)
+def test_best_samples_are_paired_with_the_worst(keep, rewards, pairs):
+    assert select_pairs(Raft(baseline=True, keep=keep), rewards) == pairs
+
+
+def test_random_pairs_do_not_depend_on_the_rewards():
+    raft = Raft(baseline=True, selection="random")
+    rising = [select_pairs(raft, [0, 1, 2, 3], round) for round in range(40)]
+    falling = [select_pairs(raft, [3, 2, 1, 0], round) for round in range(40)]
+    assert rising == falling
+    assert {loser for [(_, loser)] in rising} == {0, 1, 2, 3}
+
+
+def test_loss_matches_hand_computed_values():
+    policy = Denoiser()  # predicts its color, and its target is the sample
+    policy.color.data.fill_(1.5)
+    prompt = Prompt(text="a red circle")
+    winner, loser = (Sample(id="", prompt=prompt, seed=0, latents=torch.full((3, 2, 2), x)) for x in (4.0, 3.0))
+    examples = [Example(sample=winner), Example(sample=winner, others=(Example(sample=loser),))]
+    batch = Batch(
+        examples=examples,
+        weight_B=torch.tensor([1.0, 2.0]),
+        noise=policy.draw_noise([winner, winner], torch.Generator()),
+        use_old_policy=partial(swap_parameters, policy.parameters(), [torch.ones(3)]),
+    )
+    loss_B, _ = Raft(baseline=True).loss(policy, batch)
+    # The loser's target is 3 mirrored at the old prediction 1, which is -1. The user's example has no loser.
+    assert loss_B.tolist() == [2.5**2, 2 * (2.5**2 + 2.5**2)]
+
+
+@pytest.mark.parametrize("baseline", [True, False])
+def test_gradient_of_random_selection_is_zero_only_with_the_baseline(tmp_path, baseline):
+    policy = make_pipeline_run(make_tiny_config(tmp_path, sampling={"guidance_scale": 5.0})).policy
+    first, second = policy.sample([Prompt(text=PROMPTS[0])] * 2, [0, 1])
+    noise = replace(policy.draw_noise([first], torch.Generator().manual_seed(0)), dropped_B=torch.tensor([False]))
+    gradients = []
+    for winner, loser in ((first, second), (second, first)):  # equally likely
+        example = Example(sample=winner, others=(Example(sample=loser),) if baseline else ())
+        loss_B, _ = Raft(baseline=baseline).loss(policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise))
+        parts = torch.autograd.grad(loss_B.sum(), policy.parameters())
+        gradients.append(torch.cat([part.flatten() for part in parts]))
+    bias = float(sum(gradients).norm() / gradients[0].norm())
+    assert bias < 1e-3 if baseline else bias > 0.5
+
+
+@pytest.mark.parametrize(
+    ("settings", "baseline"),
+    [
+        ({}, True),
+        ({"algorithm": {"options": {"baseline": False}}}, False),
+        ({"model": {"modality": "text"}}, False),
+        ({"algorithm": {"teacher": "shapes"}}, False),
+        ({"algorithm": {"options": {"selection": "random", "keep": 8}}}, False),
+    ],
+)
+def test_baseline_is_the_default_for_images(settings, baseline):
+    assert build_algorithm(RunConfig.model_validate(settings)).baseline is baseline
+
+
+def test_recipe_fills_only_the_settings_that_are_left_open():
+    default = apply_recipe(RunConfig())
+    assert (default.adapter.targets, default.training.epochs, default.training.caption_dropout) == ("linear", 8, 0)
+    assert apply_recipe(default) == default
+
+    training = {"steps": 5, "timesteps": "uniform", "caption_dropout": 0.1}
+    explicit = RunConfig.model_validate({"adapter": {"targets": "attention"}, "training": training})
+    assert apply_recipe(explicit).adapter == explicit.adapter
+    assert apply_recipe(explicit).training == explicit.training
+    assert apply_recipe(RunConfig.model_validate({"adapter": {"init_from": "lora"}})).adapter.targets is None
+
+
+def test_pruning_must_finish_a_loser_for_each_winner():
+    with pytest.raises(ConfigError, match=r"sampling\.pruning.*needs 2"):
+        build_algorithm(RunConfig.model_validate({"sampling": {"pruning": [{"after": 2, "keep": 1}]}}))
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "guidance_scale", "warns"),
+    [
+        ({"options": {"baseline": False}}, 5.0, True),
+        ({"name": "rwr"}, 5.0, True),
+        ({"name": "rest"}, 5.0, True),
+        ({"name": "rest"}, 1.5, False),
+        ({"options": {"baseline": True}}, 5.0, False),
+        ({"name": "dpo"}, 5.0, False),
+    ],
+)
+def test_training_on_guided_samples_without_a_baseline_warns(tmp_path, caplog, algorithm, guidance_scale, warns):
+    make_pipeline_run(make_tiny_config(tmp_path, algorithm=algorithm, sampling={"guidance_scale": guidance_scale}))
+    assert ("without a baseline" in caplog.text) is warns

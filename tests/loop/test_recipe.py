@@ -1,0 +1,264 @@
+"""The default recipe for images: a step size that follows the drift, going back after harm, and honest last lines."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load
+from torch.testing import assert_close
+
+import raftdiff
+from raftdiff.assembly.build import build
+from raftdiff.assembly.checks import InputCounts
+from raftdiff.cli.main import main
+from raftdiff.config.loading import load_preset
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.reward import WeightedReward
+from raftdiff.core.types import Moments, Prompt, Sample
+from raftdiff.loop.drift import MAX_LEARNING_RATE, DriftController, DriftProbe
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.run import Run
+from raftdiff.loop.scoring import compute_differentiable_reward
+from raftdiff.planning.static_plan import build_static_plan
+from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.storage.checkpoints import CheckpointManager
+from support.tiny_runs import (
+    PROMPTS,
+    RecordingDisplay,
+    Redness,
+    make_pipeline_run,
+    make_tiny_config,
+    make_tiny_pipeline,
+    read_exported_adapter,
+)
+
+ALGORITHMS = {"raft": {"options": {"baseline": True}}, "reward-gradient": {"name": "reward-gradient"}}
+
+
+def configure(output: Path, algorithm: str = "raft", **settings: Any) -> RunConfig:
+    training = {"learning_rate": "auto", "steps": 4} | settings.pop("training", {})
+    return make_tiny_config(output, algorithm=ALGORITHMS[algorithm], training=training, **settings)
+
+
+def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path):
+    demo = load_preset("demo")
+    settings = {
+        "output": str(tmp_path),
+        "rounds": 1,
+        "prompts": demo.prompts.source,
+        "rewards": demo.rewards,
+        "sampling": {"num_inference_steps": 10, "guidance_scale": 5, "batch_size": 64},
+        "evaluation": {"prompts": demo.evaluation.prompts, "seeds_per_prompt": 1},
+        "tracker": "none",
+    }
+    result = run_rounds(build(RunConfig.model_validate(settings)))
+    assert result.aligned[0].gains["reward"].low > 0.3
+    assert result.no_gain_message is None
+
+
+# -- the step size ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("sensitivity", [1.0, 30.0, 1000.0])
+def test_controller_reaches_its_target_at_any_sensitivity(sensitivity):
+    controller = DriftController()
+    for _ in range(2):
+        controller.start_round()
+        for step in range(1, 33):
+            controller.step(step, 32, 0.1, lambda: (sensitivity * controller.rate_sum) ** 2)
+    assert controller.drift == pytest.approx(0.1)
+
+
+def test_controller_bounds_the_rate_if_nothing_moves():
+    controller = DriftController()
+    for step in range(1, 33):
+        controller.step(step, 32, 0.1, lambda: 0.0)
+    assert controller.learning_rate == MAX_LEARNING_RATE
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
+    training = []
+    for alpha in (2, 32):
+        config = configure(tmp_path / str(alpha), algorithm, rounds=1, adapter={"alpha": alpha}, training={"steps": 16})
+        training.append(run_rounds(make_pipeline_run(config)).reports[1].training)
+    weak, strong = training
+    assert weak["learning_rate"] > 3 * strong["learning_rate"]
+    assert 1 / 4 < weak["drift"] / strong["drift"] < 4  # 256 at equal rates
+
+
+def test_progress_line_and_report_show_the_rate_and_the_drift(tmp_path, capsys):
+    config = configure(tmp_path, rounds=1)
+    with raftdiff.create_display(config) as display:
+        result = run_rounds(make_pipeline_run(config, display=display))
+    training = result.reports[1].training
+    assert f"rate {training['learning_rate']:.1e} · drift {training['drift']:.2g}" in capsys.readouterr().err
+    report = result.report_path.read_text()
+    assert "training: learning_rate" in report
+    assert "training: drift" in report
+
+
+def test_a_number_is_the_learning_rate(tmp_path):
+    result = run_rounds(make_pipeline_run(configure(tmp_path, training={"learning_rate": 0.003})))
+    assert [report.training["learning_rate"] for report in result.reports[1:]] == pytest.approx([0.003, 0.003])
+
+
+def test_rounding_errors_do_not_count_as_drift(tmp_path):
+    config = configure(tmp_path, sampling={"guidance_scale": 7.5}, training={"precision": "bf16"})
+    policy = make_pipeline_run(config).policy
+    samples = policy.sample([Prompt(text=text) for text in PROMPTS * 2], range(8))
+    noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
+    probe = DriftProbe(policy, samples, batch_size=8)
+    with torch.no_grad():
+        before = policy.predict(samples, noise)
+        error = policy.per_sample_loss(samples, noise).mean()
+        for parameter in policy.parameters():
+            parameter.add_(1e-4 * torch.randn(parameter.shape, generator=torch.Generator().manual_seed(0)))
+        plain_drift = float((policy.predict(samples, noise) - before).square().mean() / error)
+    assert probe.measure() < 0.1 * plain_drift
+
+
+class StopInRound2(RecordingDisplay):
+    def advance(self, count: int = 1, metrics: Any = None) -> None:
+        self.steps = getattr(self, "steps", 0) + (self._where == (2, "train"))
+        if self.steps == 3:
+            signal.raise_signal(signal.SIGTERM)
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_resuming_within_a_round_gives_the_same_adapter(tmp_path, algorithm):
+    whole, stopped = (configure(tmp_path / name, algorithm, training={"steps": 6}) for name in ("whole", "stopped"))
+    expected = run_rounds(make_pipeline_run(whole))
+    with pytest.raises(Interrupted):
+        run_rounds(make_pipeline_run(stopped, display=StopInRound2()))
+    assert CheckpointManager(stopped.folder / "checkpoints").path(1, 3).exists()
+    resumed = run_rounds(make_pipeline_run(stopped), resume=True)
+    assert resumed.reports[2].training == expected.reports[2].training
+    assert read_exported_adapter(stopped.folder) == read_exported_adapter(whole.folder)
+
+
+@pytest.mark.parametrize(("weight", "expected"), [(1.0, [True, True, False]), (-1.0, [False, True, True])])
+def test_capped_rewards_have_no_gradient(weight, expected):
+    images = torch.zeros(3, 3, 1, 1)
+    images[:, 0, 0, 0] = torch.tensor([5.0, 13.0, 15.0]) / 255  # their redness
+    images.requires_grad_()
+    moments = {"redness": Moments(count=8, mean=10.0, variance=4.0)}
+    rewards = [WeightedReward(reward=Redness(), weight=weight)]
+    compute_differentiable_reward(rewards, "standardized", moments, images, [""] * 3, cap=2.0).sum().backward()
+    assert (images.grad[:, 0, 0, 0] != 0).tolist() == expected
+
+
+# -- harm -------------------------------------------------------------------------------------------------------------
+
+
+class ScriptedReward(raftdiff.Reward):
+    """A reward of each sample's seed, plus an offset for each round."""
+
+    name = "redness"
+
+    def __init__(self, offsets: Sequence[float]):
+        self.offsets = offsets
+        self.round = 0
+
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        values = [sample.seed % 101 / 101 + 0.01 * (sample.seed % 7 - 3) * self.round for sample in samples]
+        return torch.tensor(values) + self.offsets[self.round]
+
+
+def make_scripted_run(output: Path, offsets: Sequence[float], **settings: Any) -> tuple[Run, RecordingDisplay]:
+    reward = ScriptedReward(offsets)
+    display = RecordingDisplay(lambda round, stage: setattr(reward, "round", round))
+    evaluation = {"prompts": [f"shape {index}" for index in range(16)], "verify_rewards": False}
+    evaluation |= settings.pop("evaluation", {})
+    config = configure(output, rounds=len(offsets) - 1, evaluation=evaluation, sampling={"batch_size": 16}, **settings)
+    return build(config, pipeline=make_tiny_pipeline(), rewards={reward.name: reward}, display=display), display
+
+
+@pytest.mark.parametrize(("offsets", "best_round"), [([0, 1, 0.5, 2], 1), ([0, -1, -1, 2], 0)])
+def test_harmful_round_is_undone_and_steps_get_smaller(tmp_path, offsets, best_round):
+    run, display = make_scripted_run(tmp_path, offsets, training={"save_every_steps": 1})
+    weights_at_start = {}
+    record_round = display._at
+
+    def record(round: int, stage: str) -> None:
+        record_round(round, stage)
+        if stage == "sample":
+            weights_at_start[round] = torch.cat([parameter.detach().flatten() for parameter in run.policy.parameters()])
+
+    display._at = record
+    result = run_rounds(run)
+    assert torch.equal(weights_at_start[3], weights_at_start[best_round + 1])
+    assert result.reports[3].phase.learning_rate == (0.5 if best_round else 0.25)
+    assert "going back to" in display.text
+    assert result.exported.round == 3
+
+
+def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_path):
+    run, _ = make_scripted_run(tmp_path, [0, -2, -1, -3, 0, 0])
+    result = run_rounds(run)
+    assert result.reports[-1].round == 3
+    assert result.exported.round == 2
+    assert "do not use this LoRA" in str(result).splitlines()[-1]
+    report = result.report_path.read_text()
+    assert "do not use this LoRA" in report
+    assert "Load the adapter" not in report
+
+
+@pytest.mark.parametrize(("early_stopping", "last_round"), [(True, 1), (False, 3)])
+def test_run_with_a_fixed_rate_stops_at_the_first_harm(tmp_path, early_stopping, last_round):
+    settings = {"training": {"learning_rate": 1e-3}, "evaluation": {"early_stopping": early_stopping}}
+    run, _ = make_scripted_run(tmp_path, [0, -1, -1, -1], **settings)
+    assert run_rounds(run).reports[-1].round == last_round
+
+
+def test_run_without_signal_stops_and_finds_nothing(tmp_path):
+    run, display = make_scripted_run(tmp_path, [0] * 7)
+    result = run_rounds(run)
+    assert result.reports[-1].round == 3
+    assert "no signal" in display.text
+    assert "found nothing" in result.no_gain_message
+
+
+def test_round_between_evaluations_is_evaluated_if_a_few_images_got_worse(tmp_path):
+    evaluation = {"every": 10, "seeds_per_prompt": 3}
+    run, _ = make_scripted_run(tmp_path, [0, 1, -1, 1], evaluation=evaluation)
+    assert [bool(report.evaluations) for report in run_rounds(run).reports] == [True, False, True, True]
+
+
+def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, capsys):
+    options = ["--rounds=1", "--prompts.per_round=1", "--training.steps=1", "--training.learning_rate=1e-12"]
+    evaluation = ["--evaluation.prompts=[a red cross, a blue circle]", "--sampling.num_inference_steps=2"]
+    main(["train", "--preset=demo", f"--output={tmp_path}", "--tracker=none", *options, *evaluation])
+    output = capsys.readouterr().out
+    assert "found nothing" in output.splitlines()[-1]
+    assert "load it" not in output
+
+
+# -- the full size ----------------------------------------------------------------------------------------------------
+
+
+def test_exported_round_is_evaluated_at_the_full_size(tmp_path):
+    config = configure(tmp_path, evaluation={"full_size": {"height": 32, "width": 48}})
+    result = run_rounds(make_pipeline_run(config))
+    base, aligned = result.reports[-1].full_size
+    assert aligned.gains["redness"].mean != 0
+    assert base.per_sample["redness"] != result.base[0].per_sample["redness"]
+    assert {sample.size for pair in result.list_full_size_pairs() for sample in pair} == {(32, 48)}
+    assert "At 48x32 pixels" in result.report_path.read_text()
+
+    plain = run_rounds(make_pipeline_run(configure(tmp_path / "plain")))
+    assert_close(load(read_exported_adapter(config.folder)), load(read_exported_adapter(plain.folder)), rtol=0, atol=0)
+    assert run_rounds(make_pipeline_run(config), resume=True).reports == result.reports
+
+
+def test_plan_counts_the_probe_the_screening_and_the_full_size(tmp_path):
+    evaluation = {"every": 10, "seeds_per_prompt": 3, "full_size": {"height": 32, "width": 32}}
+    run, _ = make_scripted_run(tmp_path, [0, 1, 2], evaluation=evaluation, training={"steps": 5})
+    result = run_rounds(run)
+    plan = build_static_plan(run.config, run.algorithm, counts=InputCounts(len(run.prompts), len(run.held_out), 0))
+    assert plan.total_passes == sum(cost.passes for report in result.reports for cost in report.costs)

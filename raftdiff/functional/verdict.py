@@ -46,7 +46,7 @@ class Verdict:
     """Index of the model to export if the base model is the best: the least bad one without an alarm. If all have one,
     the first that is over-optimized, or else the least collapsed."""
     improved: bool | None = None
-    """Whether the best model is significantly better than the base model. None if that has not been measured."""
+    """Whether the exported model has a significantly higher reward than the base model. None if that is not known."""
 
     @property
     def alarm(self) -> bool:
@@ -142,20 +142,20 @@ def compute_run_verdict(settings: EvaluationConfig, reports: Sequence[RoundRepor
     verdict = replace(verdict, message=verdict.message + _describe_norm(history))
     if settings.on_reward_hacking == "rollback" and verdict.alarm and history[0].judges:
         verdict = replace(verdict, best=find_best_held_out(history))
-    improved = _is_improved(history, verdict.best, settings.seeds_per_prompt)
+    improved = _is_improved(history, verdict.best or verdict.fallback, settings.seeds_per_prompt)
     kind = "unimproved" if improved is False and verdict.kind == "healthy" else verdict.kind
     return replace(verdict, kind=kind, improved=improved)
 
 
-def _is_improved(history: Sequence[Evaluation], best: int, seeds_per_prompt: int) -> bool | None:
+def _is_improved(history: Sequence[Evaluation], exported: int, seeds_per_prompt: int) -> bool | None:
     """Return `Verdict.improved`, by the interval that reports show for the exported round."""
     base, *trained = history
     if not trained or HELD_OUT_PAIRS in base.metrics or "reward" not in base.per_sample:
         return None
-    if best == 0:
-        return False
-    chosen = replace(history[best], per_sample={"reward": history[best].per_sample["reward"]})
-    return _widen_gains(chosen, trained, base, seeds_per_prompt).gains["reward"].low > 0
+    chosen = history[exported]
+    gains = {name: gain for name, gain in chosen.gains.items() if name == "reward"}  # the others need no widening
+    gain = _widen_gains(replace(chosen, gains=gains), trained, base, seeds_per_prompt).gains.get("reward")
+    return gain is not None and gain.low > 0
 
 
 def describe_harm(history: Sequence[Evaluation], reference: int, seeds_per_prompt: int) -> str | None:

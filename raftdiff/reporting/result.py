@@ -111,7 +111,7 @@ class Result:
             return None
         gain = self.aligned[0].gains["reward"]
         if gain.high < 0:
-            finding = "Every evaluated round is worse than the base model, so do not use this LoRA."
+            finding = "Even the best round is worse than the base model, so do not use this LoRA."
         else:
             finding = "This run found nothing: no round is significantly better than the base model."
         return f"{finding} Try this: {'; '.join(self._list_remedies(gain))} (docs/recipe.md#no-gain)."

@@ -268,6 +268,24 @@ def test_fsdp_run_matches_unsharded(tmp_path, fsdp_environment):
         assert a.training == pytest.approx(b.training, rel=1e-3)
 
 
+@pytest.mark.parametrize("sharded", [False, True])
+def test_default_recipe_matches_single_process(tmp_path, request, sharded):
+    settings = {
+        "rounds": 1,
+        "algorithm": {"options": {"baseline": True}},
+        "training": {"learning_rate": "auto", "save_every_steps": 2},
+        "evaluation": {"full_size": {"height": 32, "width": 32}},
+    }
+    alone = run_rounds(make_pipeline_run(make_tiny_config(tmp_path / "one", **settings))).reports[1]
+    if sharded:
+        request.getfixturevalue("fsdp_environment")
+    config = make_tiny_config(tmp_path / "two", **settings)
+    run_distributed(lambda: run_rounds(make_pipeline_run(config)))
+    together = read_metrics(config.folder / "metrics.jsonl")[1]
+    assert together.training == pytest.approx(alone.training, rel=0.01)
+    assert len(together.full_size) == 2
+
+
 @pytest.mark.slow
 def test_fsdp_pruning_makes_equal_passes_on_all_ranks(tmp_path, fsdp_environment):
     def equal_for_first_prompt(images, prompts):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,8 @@ from raftdiff.cli.main import main
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Moments, Prompt, Sample
+from raftdiff.core.types import Interval, Moments, Prompt, Sample
+from raftdiff.functional.verdict import describe_harm
 from raftdiff.loop.drift import MAX_LEARNING_RATE, DriftController, DriftProbe
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
@@ -214,6 +216,21 @@ def test_run_with_a_fixed_rate_stops_at_the_first_harm(tmp_path, early_stopping,
     settings = {"training": {"learning_rate": 1e-3}, "evaluation": {"early_stopping": early_stopping}}
     run, _ = make_scripted_run(tmp_path, [0, -1, -1, -1], **settings)
     assert run_rounds(run).reports[-1].round == last_round
+
+
+def test_collapsed_run_with_a_higher_reward_has_not_found_nothing(tmp_path):
+    run, _ = make_scripted_run(tmp_path, [0, 1])
+    base, trained = run_rounds(run).reports
+    diversity = Interval(mean=0.0, low=0.0, high=0.0, count=16)
+    collapsed = []
+    for report, mean in ((base, 1.0), (trained, 0.1)):
+        [evaluation] = report.evaluations
+        metrics = {**evaluation.metrics, "diversity": replace(diversity, mean=mean)}
+        collapsed.append(replace(report, evaluations=(replace(evaluation, metrics=metrics),)))
+    result = raftdiff.Result.from_reports(run.config, collapsed)
+    assert result.verdict.kind == "collapsed"
+    assert result.no_gain_message is None
+    assert "collapsed" in describe_harm([report.evaluations[0] for report in collapsed], 0, seeds_per_prompt=1)
 
 
 def test_run_without_signal_stops_and_finds_nothing(tmp_path):

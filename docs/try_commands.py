@@ -136,7 +136,9 @@ class Reader:
 
     @cache  # noqa: B019 -- there is one reader
     def _finished(self, modality: str) -> Path:
-        small = {"image": "--preset demo --sampling.num-inference-steps=4", "text": "--preset demo-text"}[modality]
+        # With little guidance, so that a judge finds enough differences between so few images.
+        image = "--preset demo --sampling.num-inference-steps=4 --sampling.guidance-scale=1.5"
+        small = {"image": image, "text": "--preset demo-text"}[modality]
         failed, text = call(
             ["train", f"--output={self._scratch}", f"--name={modality}", *small.split(), *SMALL.split()]
         )

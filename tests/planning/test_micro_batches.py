@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from raftdiff.algorithms.raft import Raft
 from support.cli import run_cli
 from support.gpu import NEEDS_GPU, PROMPTS
 from support.tiny_runs import make_tiny_pipeline
@@ -17,7 +17,7 @@ pytestmark = NEEDS_GPU
 
 @pytest.fixture
 def batch_sizes(tmp_path: Path, monkeypatch) -> list[int]:
-    """Write run.yaml, and return a list that receives the size of each forward pass in training."""
+    """Write run.yaml, and return a list that receives the size of each micro-batch in training."""
     make_tiny_pipeline().save_pretrained(tmp_path / "model")
     settings = {
         "name": "run",
@@ -33,13 +33,13 @@ def batch_sizes(tmp_path: Path, monkeypatch) -> list[int]:
     monkeypatch.chdir(tmp_path)
     Path("run.yaml").write_text(yaml.safe_dump(settings))
     sizes = []
-    per_sample_loss = DiffusionPolicy.per_sample_loss
+    loss = Raft.loss
 
-    def record(policy, samples, *args, **kwargs):
-        sizes.append(len(samples))
-        return per_sample_loss(policy, samples, *args, **kwargs)
+    def record(algorithm, policy, batch):
+        sizes.append(len(batch.examples))
+        return loss(algorithm, policy, batch)
 
-    monkeypatch.setattr(DiffusionPolicy, "per_sample_loss", record)
+    monkeypatch.setattr(Raft, "loss", record)
     return sizes
 
 

@@ -269,7 +269,7 @@ def test_methods_with_same_settings_but_other_evaluation_prompts_are_rejected(tm
 
 def test_methods_that_would_hold_out_different_prompts_are_rejected_before_training(tmp_path):
     base = make_settings(tmp_path)["base"] | {"prompts": {"source": [f"circle {index}" for index in range(40)]}}
-    methods = {"raft": {}, "sft": {"algorithm": {"name": "sft"}, "data": {"path": str(tmp_path)}}}
+    methods = {"raft": {}, "sft": {"algorithm": {"name": "sft", "options": {}}, "data": {"path": str(tmp_path)}}}
     built: list[str] = []
     with pytest.raises(ConfigError, match="evaluation.prompts"):
         run_comparison(tmp_path, built, base=base, methods=methods)

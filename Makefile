@@ -165,7 +165,7 @@ test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on
 	fi
 
 dry-run: $(TEST) $(WATERMARK) ## Run the large presets and the T4 notebook at full size on a simulated GPU, and check their memory.
-	@$(BIN)/python -m tools.simulated_gpu.dry_run $(DRY_RUN_OPTIONS)
+	@$(BIN)/python -m tools.simulated_gpu.dry_run $(DRY_RUN_OPTIONS) $(SCENARIOS)
 
 gpu-check: $(TEST) ## Measure this GPU for up to 15 minutes, and write gpu-check.json to attach to an issue.
 	@$(BIN)/python -m benchmarks.gpu_check

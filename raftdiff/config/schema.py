@@ -412,7 +412,7 @@ class SamplingConfig(BaseConfig):
     1216}]`, in place of `model.height` and `model.width`. In each round, every prompt gets one of them for all its
     samples."""
     pruning: Annotated[PruningSchedule, IMAGE_ONLY] = []
-    """Prune candidates, as in `[{after: 2, keep: 4}, {after: 4, keep: 1}]`. After these steps, previews are scored, and
+    """Prune candidates, as in `[{after: 2, keep: 4}, {after: 4, keep: 2}]`. After these steps, previews are scored, and
     only the best of each prompt are continued. `auto` measures drafts and previews on the first prompts of the run,
     and takes the cheapest schedule that keeps most of the gain, or none (docs/algorithms.md#pruning)."""
     tiny_vae: Annotated[str | None, IMAGE_ONLY] = None

@@ -52,7 +52,7 @@ from tools.simulated_gpu.memory import runtime_variable
 
 pytestmark = NEEDS_GPU
 
-PRUNING = [{"after": 1, "keep": 1}]
+PRUNING = {"samples_per_prompt": 3, "pruning": [{"after": 1, "keep": 2}]}
 # Sana's linear attention leaves the range of fp16 under autocast.
 PRECISIONS = dict(zip([name for name in FAMILIES if name not in MODULAR], cycle(["bf16", "fp16"]))) | {"sana": "bf16"}
 PRECISIONS |= {"anima": "bf16", "flux3-klein": "fp16", "flux3-klein-distilled": "bf16"}
@@ -87,7 +87,7 @@ def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, 
     pipeline = move_to_gpu(make_pipeline(family), precision)
     settings = {
         "model": {"offload": "stages"},
-        "sampling": {"pruning": PRUNING, "num_inference_steps": 5 if "strength" in CALLS[family] else 2},
+        "sampling": PRUNING | {"num_inference_steps": 5 if "strength" in CALLS[family] else 2},
         "training": {"precision": precision},
         "data": write_images(tmp_path / "images") | {"mix_ratio": 0.5}
         if not make_prompts(family)[0].input_images
@@ -120,7 +120,7 @@ def test_video_family_aligns_with_offloading_and_pruning(family: str, precision:
     pipeline = move_to_gpu(make_video_pipeline(family), precision)
     settings = {
         "model": {"offload": "stages", "call_kwargs": VIDEO_CALL},
-        "sampling": {"pruning": PRUNING},
+        "sampling": PRUNING,
         "training": {"precision": precision},
     }
     assert_trained(align_briefly(pipeline, tmp_path, PROMPTS[:1], **settings))

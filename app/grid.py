@@ -45,7 +45,7 @@ def plan_grid(models: ModelManager, prompt: str, lora: str | None, defaults: Val
 
     Raises:
         ConfigError: a value is invalid, both axes are the same, or there are more than `MAX_CELLS` cells.
-        ResumeError: the run has no checkpoint for a round.
+        RaftdiffError: the run has no LoRA of a round.
     """
     x_name, x_text = x
     y_name, y_text = y
@@ -83,7 +83,7 @@ def _build_cell(models: ModelManager, prompt: str, lora: str | None, values: Val
     round = values.get(ROUND)
     if lora is None or round is None:
         return cell
-    # Substitute the checkpoint after `check`, which accepts only the LoRAs that users can select.
+    # Substitute the round's LoRA after `check`, which accepts only the LoRAs that users can select.
     round_lora = models.get_round_lora(lora, int(round))
     return cell.model_copy(update={"mix": {round_lora: cell.mix[lora]}})
 

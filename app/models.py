@@ -18,10 +18,9 @@ from diffusers.utils import set_adapter_layers, set_weights_and_activate_adapter
 from PIL import Image
 
 from raftdiff.config.schema import ModelConfig
-from raftdiff.core.errors import ConfigError, WeightsError
+from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.loop.run import load_export_adapter
 from raftdiff.loop.scoring import score_in_batches
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
@@ -31,11 +30,14 @@ from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.pipelines.lora.files import base_differs, hash_base_weights, list_weight_files
-from raftdiff.pipelines.lora.lora import list_adapters
+from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
+from raftdiff.pipelines.lora.names import MAGNITUDE
+from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.reporting.images import make_frame_strip
 from raftdiff.runtime.memory import list_modules
-from raftdiff.storage.checkpoints import Checkpoint, CheckpointManager
+from raftdiff.workflows.runs import resolve_run_config
+from raftdiff.workflows.saved_run import SavedRun
 
 from .device import DeviceQueue
 
@@ -53,8 +55,6 @@ class LoraFile:
 
     name: str
     path: Path
-    checkpoint: Checkpoint | None = None
-    """If set, its weights are loaded instead of the exported ones."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,6 +150,7 @@ class ModelManager:
         self.fingerprint = hash_base_weights(self.denoiser)
         self._batch_size = batch_size
         self._adapters: dict[str, str] = {}
+        self._dora_strengths: dict[str, float] = {}  # that each DoRA is loaded with
         self._round_loras: dict[str, LoraFile] = {}
         self._cache: OrderedDict[tuple, GeneratedImage] = OrderedDict()
 
@@ -191,6 +192,18 @@ class ModelManager:
                 warnings.append(str(error))
         return warnings
 
+    def find_mismatched_runs(self, runs: Sequence[SavedRun]) -> list[str]:
+        """Return a warning for each run whose stored sample the base model does not give."""
+        warnings = []
+        with self._use_loras(ModelVariant(name=BASE)):
+            for run in runs:
+                try:
+                    if mismatch := run.find_mismatch(self.pipeline):
+                        warnings.append(mismatch)
+                except RaftdiffError as error:
+                    warnings.append(f"Cannot compare the model with that of {run.config.name}: {error}")
+        return warnings
+
     def add_lora(self, lora: LoraFile) -> None:
         """Register a LoRA, which is loaded on first use.
 
@@ -204,23 +217,23 @@ class ModelManager:
         self.loras[lora.name] = lora
 
     def get_round_lora(self, name: str, round: int) -> str:
-        """Look up a checkpoint of the run that trained a LoRA.
+        """Look up the LoRA of another round of the run that trained a LoRA.
 
         Args:
             name: the name of the LoRA.
-            round: the round after which the checkpoint was saved.
+            round: the round after which the other LoRA was saved.
 
         Returns:
-            A name for the checkpoint that can be used in `ModelVariant.weights`.
+            A name for it that can be used in `ModelVariant.weights`.
 
         Raises:
-            ResumeError: the run has no checkpoint for this round.
+            RaftdiffError: the LoRA belongs to no run, or the run has no LoRA of this round.
         """
         lora = self.loras[name]
         round_name = f"{name} round {round}"
         if round_name not in self._round_loras:
-            checkpoint = CheckpointManager(lora.path.parent / "checkpoints").load(round)
-            self._round_loras[round_name] = LoraFile(name=round_name, path=lora.path, checkpoint=checkpoint)
+            path = SavedRun(config=resolve_run_config(lora.path), round=round).find_lora()
+            self._round_loras[round_name] = LoraFile(name=round_name, path=path)
         return round_name
 
     def add_reward(self, reward: Reward) -> None:
@@ -379,7 +392,7 @@ class ModelManager:
     @contextmanager
     def _use_loras(self, variant: ModelVariant) -> Iterator[None]:
         """Context manager that activates the variant's LoRAs with their scales."""
-        active = {self._load_adapter(name): weight for name, weight in variant.weights if weight}
+        active = dict(self._load_adapter(name, weight) for name, weight in variant.weights if weight)
         modules = [module for module in list_modules(self.pipeline) if list_adapters(module)]
         for module in modules:  # diffusers' own methods skip some text encoders
             set_adapter_layers(module, enabled=bool(active))
@@ -391,16 +404,24 @@ class ModelManager:
             for module in modules:
                 set_adapter_layers(module, enabled=False)
 
-    def _load_adapter(self, name: str) -> str:
-        """Return the name of a LoRA's adapter in the pipeline. It is loaded on first use."""
+    def _load_adapter(self, name: str, weight: float) -> tuple[str, float]:
+        """Return the name of a LoRA's adapter in the pipeline, and its scale in peft. It is loaded on first use."""
+        lora = self.loras.get(name) or self._round_loras[name]
         if name not in self._adapters:
             adapter = f"lora_{len(self._adapters)}"
-            lora = self.loras.get(name) or self._round_loras[name]
-            weights = dict(load_export_adapter(lora.checkpoint)) if lora.checkpoint else None
-            attach_lora(self.pipeline, lora.path, adapter, weights)
+            weights = read_lora(lora.path, self.pipeline)
+            inject_frozen_lora(self.pipeline, weights, adapter)
             self.denoiser.requires_grad_(False).eval()
             self._adapters[name] = adapter
-        return self._adapters[name]
+            if any(key.endswith(MAGNITUDE) for key in weights):
+                self._dora_strengths[name] = 1.0
+        adapter = self._adapters[name]
+        if name not in self._dora_strengths:
+            return adapter, weight
+        if self._dora_strengths[name] != weight:  # peft's scale does not apply to magnitudes
+            attach_lora(self.pipeline, lora.path, adapter, weight)
+            self._dora_strengths[name] = weight
+        return adapter, 1.0
 
 
 class _Sampler(DiffusionSampler):

@@ -18,6 +18,8 @@ from raftdiff.data.prompts import load_prompts
 from raftdiff.loop.references import restore_baseline
 from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
 from raftdiff.pipelines.diffusion.loading import get_pipeline_class
+from raftdiff.workflows.runs import resolve_run_folder
+from raftdiff.workflows.saved_run import SavedRun, open_run
 
 from .comparison import MIX, ComparisonSettings
 from .models import BASE, LoraFile, ModelManager
@@ -37,6 +39,8 @@ class AppConfig:
     """Defaults to the base model of the first LoRA's run, or else the built-in toy model."""
     loras: Sequence[str] = ()
     """Run folders, LoRA folders or safetensors files. If empty, the LoRAs of finished runs on the base model."""
+    round: int | None = None
+    """The round whose LoRA each run of `loras` gives. Defaults to the one that it exports."""
     rewards: Sequence[RewardConfig] = ()
     """If empty, the rewards of these runs."""
     prompts: str | None = None
@@ -62,6 +66,8 @@ class AppState:
     """Prompts of the arena."""
     defaults: ComparisonSettings
     """Initial settings of the Compare tab."""
+    runs: list[SavedRun] = field(default_factory=list)
+    """The runs that trained the LoRAs, to compare their base model with the app's."""
     warnings: list[str] = field(default_factory=list)
     """Problems to show at the top of the page, such as a run that cannot be read."""
 
@@ -83,8 +89,10 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
         RaftdiffError: a reward or prompt source in `config` cannot be loaded.
     """
     warnings: list[str] = []
+    if config.round is not None and not config.loras:
+        raise ConfigError("--round chooses among the LoRAs of a run: give its folder with --lora")
     if config.loras:
-        requested = [_find_lora(Path(path)) for path in config.loras]
+        requested = [_find_lora(Path(path), config.round) for path in config.loras]
         source_runs = [run for _, run in requested if run is not None]
         model = _choose_model(config.base, source_runs)
         files = [file for file, _ in requested]
@@ -109,7 +117,9 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
     rewards = _build_rewards(config.rewards, run_configs, device, warnings)
 
     # Clamp the defaults to the limits of the Compare form.
-    sampling = run_configs[0].sampling if run_configs else SamplingConfig()
+    sampling_configs = [run.config for run in source_runs] or run_configs
+    sampling = sampling_configs[0].sampling if sampling_configs else SamplingConfig()
+    size = sampling.sizes[0] if sampling.sizes else None
     guidance = sampling.guidance_scale
     if guidance is not None:
         guidance = min(max(guidance, 1.0), 20.0)
@@ -118,15 +128,27 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
         loras=tuple(lora.name for lora in loras[:3]),
         steps=min(sampling.num_inference_steps, 150),
         guidance=guidance,
+        height=min(size.height, 2048) if size else None,
+        width=min(size.width, 2048) if size else None,
     )
-    return AppState(model=model, loras=loras, rewards=rewards, prompts=prompts, defaults=defaults, warnings=warnings)
+    saved_runs = [SavedRun(config=run.config) for run in source_runs[:MAX_LORAS] if _uses_base_path(run, model.path)]
+    return AppState(
+        model=model,
+        loras=loras,
+        rewards=rewards,
+        prompts=prompts,
+        defaults=defaults,
+        runs=saved_runs,
+        warnings=warnings,
+    )
 
 
 def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:
     """Return the model settings of the first run or preset that uses `path`. None matches any run."""
     for run in runs:
         if path is None or _uses_base_path(run, path):
-            return run.config.model
+            with open_run(run.config) as saved:
+                return saved.config.model
     path = path or DEFAULT_MODEL
     for name in list_presets():
         model = load_preset(name).model
@@ -135,8 +157,12 @@ def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:
     return ModelConfig(path=path)
 
 
-def _find_lora(path: Path) -> tuple[LoraFile, RunFolder | None]:
+def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | None]:
     """Find the LoRA at a path from the command line, and the run that trained it if that is known."""
+    if round is not None:
+        run = RunFolder(resolve_run_folder(path), path.resolve().name)
+        lora = SavedRun(config=run.config, round=round).find_lora()
+        return LoraFile(name=f"{run.path.resolve().name}-round-{round}", path=lora), run
     folder = path / "lora" if (path / "config.yaml").is_file() else path
     if not (folder.is_dir() or folder.suffix == ".safetensors") or not folder.exists():
         raise WeightsError(f"{path} has no LoRA; give a run folder, a LoRA folder or a .safetensors file")

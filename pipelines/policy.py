@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -19,11 +19,12 @@ from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.user_data import IndexFilter
 from raftdiff.runtime.precision import DTYPES
-from raftdiff.runtime.sharding import gather_to_cpu
+from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
+from . import verification
 from .lora.adapter import Adapter
 from .lora.files import get_quantized_format, hash_base_weights, hash_lora_weights
-from .lora.lora import check_state
+from .lora.lora import Lora, check_state
 from .sampler import PipelineSampler
 
 if TYPE_CHECKING:
@@ -96,8 +97,8 @@ class PipelinePolicy(PipelineSampler, Policy):
         """
 
     @abstractmethod
-    def _probe(self) -> torch.Tensor:
-        """Return the model's output for a fixed input, to compare an exported adapter with the trained one."""
+    def probe(self) -> torch.Tensor:
+        """Return the model's output for a fixed input, to compare two states of its adapter."""
 
     def _warn_missing_layers(self, path: Path, layers: Sequence[str]) -> None:
         """Warn that the file at `path` lacks some layers, because its format has no names for them. Optional."""
@@ -120,6 +121,30 @@ class PipelinePolicy(PipelineSampler, Policy):
     def check_gradients(self) -> AbstractContextManager[None]:
         """Check that the backward pass inside the context reaches the adapter. See `Policy.check_gradients`."""
         return self.adapter.check_gradients()
+
+    def verify(self, sample: Sample) -> None:
+        """Measure the gradients, the effect of a LoRA, and its export. See `Policy.verify`."""
+        if is_sharded(self.denoiser):  # steps and files would need the whole weights in each process
+            return
+        verification.check_gradient_predicts_loss(self, sample)
+        if isinstance(self.adapter, Lora):
+            verification.check_adapter_takes_effect(self)
+
+    def exact_gradients(self) -> AbstractContextManager[None]:
+        """Return a context manager in which backpropagation gives the gradient of the loss that `no_grad` computes."""
+        return self.adapter.without_dropout()
+
+    def _attach_lora(self, make_lora: Callable[[], Lora], *, check_base: bool) -> None:
+        """Set `adapter`, and optionally check that the model is unchanged while it is disabled."""
+        original_output = None
+        if check_base:
+            # If the model cannot run at all, the checks that follow and the trial step name the cause.
+            with torch.no_grad(), suppress(Exception):
+                original_output = self.probe()
+        self.adapter = make_lora()
+        self.denoiser.eval()  # peft adds layers in training mode
+        if original_output is not None:
+            verification.check_base_unchanged(self, original_output)
 
     def adapter_state(self) -> dict[str, torch.Tensor]:
         """Copy the trained tensors to the CPU. See `Policy.adapter_state`."""
@@ -163,12 +188,16 @@ class PipelinePolicy(PipelineSampler, Policy):
         path = Path(path)
         missing_layers = self.adapter.save(path, metadata or {}, format=format, dtype=DTYPES[dtype])
         try:
-            self.adapter.check(path, self._probe, missing_layers)
+            self.adapter.check(path, self.probe, missing_layers)
             if missing_layers:
                 self._warn_missing_layers(path, missing_layers)
         except Exception as error:  # diffusers, peft and safetensors each raise their own types
             return truncate(str(error)) or type(error).__name__
         return None
+
+    def save(self, path: Path, metadata: Mapping[str, str]) -> None:
+        """Save the adapter without loading it again. See `Policy.save`."""
+        self.adapter.save(path, metadata, format="diffusers", dtype=torch.float32)
 
     def load_snippet(self, path: str) -> str:
         """Return the Python code that loads the adapter saved to `path`. See `Adapter.load_snippet`."""
@@ -180,10 +209,11 @@ class PipelinePolicy(PipelineSampler, Policy):
 
     def component_fingerprints(self) -> dict[str, str]:
         """Hash all components except the trained one. See `Policy.component_fingerprints`."""
-        return _hash_components(self.adapter.pipeline, self.adapter.denoiser)
+        return hash_components(self.adapter.pipeline, self.adapter.denoiser)
 
-    def _get_machine_epsilon(self) -> float:
-        """Return the machine epsilon of the coarsest dtype that a forward pass may compute in."""
+    @property
+    def machine_epsilon(self) -> float:
+        """The machine epsilon of the coarsest dtype that a forward pass may compute in."""
         dtypes = {self.adapter.denoiser.dtype, self.precision}
         if self.device.type == "cuda":
             dtypes.add(torch.float16)  # fp32 may be computed in TF32, whose mantissa also has 10 bits
@@ -192,8 +222,13 @@ class PipelinePolicy(PipelineSampler, Policy):
         return max(torch.finfo(dtype).eps for dtype in dtypes)
 
 
-def _hash_components(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> dict[str, str]:
-    """Return a hash of each module and tokenizer except `denoiser`, and the class and settings of the scheduler."""
+def hash_components(
+    pipeline: DiffusionPipeline, denoiser: torch.nn.Module, dtype: torch.dtype | None = None
+) -> dict[str, str]:
+    """Return a hash of each module and tokenizer except `denoiser`, and the class and settings of the scheduler.
+
+    With `dtype`, weights are rounded to it first.
+    """
     # A `LanguageModel` has no `components`.
     components = pipeline.components if hasattr(pipeline, "components") else vars(pipeline)
     fingerprints = {}
@@ -201,7 +236,7 @@ def _hash_components(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> 
         if component is denoiser:
             continue
         if isinstance(component, torch.nn.Module):
-            fingerprints[name] = hash_base_weights(component)
+            fingerprints[name] = hash_base_weights(component, dtype)
         elif hasattr(component, "get_vocab"):
             fingerprints[name] = _hash_tokenizer(component)
         # `hash_base_weights` reads only some values, so it would miss the vectors of a textual inversion.
@@ -211,7 +246,7 @@ def _hash_components(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> 
             if added_ids:
                 embeddings = component.get_input_embeddings().weight
                 added_ids = [token_id for token_id in added_ids if token_id < len(embeddings)]
-                fingerprints[f"{name} embeddings"] = hash_lora_weights({name: embeddings[added_ids].float()})
+                fingerprints[f"{name} embeddings"] = hash_lora_weights({name: embeddings[added_ids].to(dtype).float()})
     scheduler = components.get("scheduler")
     if scheduler is not None:
         fingerprints["scheduler"] = type(scheduler).__name__

@@ -28,7 +28,7 @@ PEFT_ATTRIBUTES = ("peft_config", _compat.ADAPTERS_LOADED_FLAG)
 
 
 @contextmanager
-def restore_pipeline(pipeline: DiffusionPipeline) -> Iterator[None]:
+def restore_pipeline(pipeline: DiffusionPipeline, *, keep_lora: bool = True) -> Iterator[None]:
     """Context manager that undoes all changes to a pipeline on exit, except those to its LoRAs.
 
     If the body raises, the LoRAs are restored too. The values of weights are not restored, and a pipeline whose weights
@@ -36,6 +36,7 @@ def restore_pipeline(pipeline: DiffusionPipeline) -> Iterator[None]:
 
     Args:
         pipeline: a diffusers pipeline or a `LanguageModel`.
+        keep_lora: if False, the LoRAs are always restored.
     """
     state = PipelineState(pipeline)
     dynamo = _compat.get_dynamo_config()
@@ -45,7 +46,7 @@ def restore_pipeline(pipeline: DiffusionPipeline) -> Iterator[None]:
     except BaseException:
         state.restore(keep_lora=False)
         raise
-    state.restore(keep_lora=True)
+    state.restore(keep_lora=keep_lora)
 
 
 class PipelineState:

@@ -144,9 +144,6 @@ class DiffusionSampler(PipelineSampler):
         """
         sampling = config.sampling
         model = config.model
-        size = sampling.sizes[0] if sampling.sizes else model
-        overrides = {"height": size.height, "width": size.width, "negative_prompt": model.negative_prompt}
-        call_kwargs = model.call_kwargs | {name: value for name, value in overrides.items() if value is not None}
         pipeline = add_prompt_interface(pipeline)
         check_pipeline(pipeline)
         configure_pipeline(pipeline, model, device, sampling.sizes, sampling.num_inference_steps)
@@ -157,13 +154,15 @@ class DiffusionSampler(PipelineSampler):
             trajectory_sampler=sampling.trajectory_sampler,
             guidance_scale=sampling.guidance_scale,
             batch_size=sampling.batch_size,
-            call_kwargs=call_kwargs,
+            call_kwargs=build_call_kwargs(config),
             precision=resolve_dtype(config.training.precision, device or get_device(pipeline)),
             tiny_vae=sampling.tiny_vae,
             **kwargs,
         )
         sampler.runner.prompts.trains_encoders = config.adapter.text_encoders
         is_on_device = device in (None, sampler.device)
+        if is_on_device:
+            sampler._check_text_encoders()
         if model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
             sampler._check_scheduler(model.scheduler)
             sampler._check_timesteps(sampler.runner.get_timesteps(sampler.num_inference_steps))
@@ -213,6 +212,22 @@ class DiffusionSampler(PipelineSampler):
             ConfigError: the steps of the pipeline's scheduler cannot be replaced with Gaussian steps.
         """
         self.schedule.check_steps(self.pipeline, self.trajectory_sampler)
+
+    def _check_text_encoders(self) -> None:
+        """Raise ConfigError if the pipeline lacks a component that it needs for prompts. Some are optional."""
+        prefixes = ("text_encoder", "tokenizer")
+        components = self.pipeline.components
+        missing = [name for name in components if name.startswith(prefixes) and components[name] is None]
+        if not missing:
+            return
+        try:
+            self.runner.get_timesteps(self.num_inference_steps)  # which encodes a prompt
+        except (AttributeError, TypeError, AssertionError, ValueError) as error:  # `_check_scheduler` reports others
+            if not isinstance(error, ValueError) and not self.runner.prompts.encodings.list_tensors():
+                raise ConfigError(
+                    f"this {type(self.pipeline).__name__} has no {' and no '.join(missing)}, and cannot encode "
+                    "prompts: load it with all its text encoders; model.offload keeps them off the GPU"
+                ) from error
 
     def _check_distilled_settings(self, *, is_guidance_set: bool) -> None:
         """Reject the default steps and guidance for a distilled model, and warn about explicit ones of that size."""
@@ -486,6 +501,14 @@ class DiffusionSampler(PipelineSampler):
     def other_modules(self) -> list[torch.nn.Module]:
         """Return all modules of the pipeline except the denoiser. See `Sampler.other_modules`."""
         return [module for module in list_modules(self.pipeline) if module is not self.denoiser]
+
+
+def build_call_kwargs(config: RunConfig) -> Kwargs:
+    """Return the pipeline arguments that the settings of a run give, with the first of its image sizes."""
+    model = config.model
+    size = config.sampling.sizes[0] if config.sampling.sizes else model
+    overrides = {"height": size.height, "width": size.width, "negative_prompt": model.negative_prompt}
+    return model.call_kwargs | {name: value for name, value in overrides.items() if value is not None}
 
 
 def make_generators(seeds: Sequence[int]) -> list[torch.Generator]:

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -63,6 +64,17 @@ def _patch_get_timesteps(pipeline: DiffusionPipeline, replacement: Callable[...,
     if getattr(pipeline, "get_timesteps", None) is None:
         return nullcontext()
     return patch_attribute(pipeline, "get_timesteps", replacement)
+
+
+def pass_generators(scheduler: SchedulerMixin, generators: Sequence[torch.Generator]) -> AbstractContextManager[None]:
+    """Return a context manager in which `scheduler.step` draws its noise from the generator of each row.
+
+    The pipelines of flow-matching models pass no generator, so stochastic steps would use the global one.
+    """
+    if "generator" not in inspect.signature(scheduler.step).parameters:
+        return nullcontext()
+    seeded_step = functools.partial(scheduler.step, generator=list(generators))
+    return patch_attribute(scheduler, "step", _with_signature(scheduler.step, seeded_step))
 
 
 # -- replacing the scheduler -------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -78,6 +78,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         adapter: the settings of the LoRA to train.
         gradient_checkpointing: whether to recompute activations in the backward pass.
         value_head: whether to add a value head, for algorithms that need `log_prob_and_value`.
+        check_base: whether to measure that adding the LoRA leaves the model as it was, which takes two passes.
         **sampling: the arguments of `LanguageSampler`, such as `max_new_tokens`.
 
     Raises:
@@ -91,6 +92,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         *,
         gradient_checkpointing: bool = False,
         value_head: bool = False,
+        check_base: bool = False,
         **sampling: Any,
     ):
         super().__init__(language_model, **sampling)
@@ -101,8 +103,6 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         if gradient_checkpointing:
             enable_gradient_checkpointing(self.model)
         task = "CAUSAL_LM" if self._encoder_decoder is None else "SEQ_2_SEQ_LM"
-        self.adapter = Lora(language_model, "transformer", adapter, attention=LM_ATTENTION_MODULES, task_type=task)
-        self._value_head = _build_value_head(self.model) if value_head else None
         self._in_reference = False
         self.cache_reference(())
         self._checkpointed_layers = [
@@ -110,6 +110,11 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             for module in self.model.modules()
             if gradient_checkpointing and isinstance(module, GradientCheckpointingLayer)
         ]
+        make_lora = partial(
+            Lora, language_model, "transformer", adapter, attention=LM_ATTENTION_MODULES, task_type=task
+        )
+        self._attach_lora(make_lora, check_base=check_base)
+        self._value_head = _build_value_head(self.model) if value_head else None
 
     sampler = LanguageSampler
     load = staticmethod(load_language_model)
@@ -200,7 +205,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
     def log_prob_rounding(self) -> float:
         """The rounding error between sampling and training. See `TextPolicy.log_prob_rounding`."""
         # Sampling computes token by token, and training all tokens at once.
-        return max(1e-4, LARGE_LOGIT * self._get_machine_epsilon())
+        return max(1e-4, LARGE_LOGIT * self.machine_epsilon)
 
     def log_prob_and_value(self, samples: Sequence[Sample]) -> tuple[torch.Tensor, torch.Tensor]:
         """Compute `log_prob` and the value before each token in one pass. See `TextPolicy.log_prob_and_value`."""
@@ -351,7 +356,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             packed = compute_second_logits(PackingLimits(max_length=16, token_cost=16))
         except Exception:  # models that reject the mask raise different types
             return True
-        tolerance = self._get_machine_epsilon() ** 0.5 * (unpacked - unpacked.mean()).norm()
+        tolerance = self.machine_epsilon**0.5 * (unpacked - unpacked.mean()).norm()
         return not (packed - unpacked).norm() <= tolerance  # True for NaN
 
     def _update_training_mode(self) -> None:
@@ -483,7 +488,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         """Return 1 to 16 token ids of an ordinary sentence."""
         return self.tokenizer(PROBE_TEXT).input_ids[:16] or [0]
 
-    def _probe(self) -> torch.Tensor:
+    def probe(self) -> torch.Tensor:
         """Return the logits for the probe text, used as both prompt and completion."""
         ids = self._encode_probe_text()
         logits_NV, _ = self._forward_tokens([ids], [torch.tensor(ids)], PackingLimits())

@@ -25,6 +25,7 @@ class Adapter(ABC):
     Attributes:
         denoiser: the module `pipeline.<name>`.
         fingerprint: a short hash that identifies the base model.
+        can_merge: whether `sampling` may merge the adapter into the weights.
     """
 
     def __init__(self, pipeline: DiffusionPipeline, name: str):
@@ -32,6 +33,7 @@ class Adapter(ABC):
         self.name = name
         self.denoiser = getattr(pipeline, name)
         self.fingerprint = hash_base_weights(self.denoiser)
+        self.can_merge = True
 
     def parameters(self) -> list[torch.nn.Parameter]:
         """Return the trainable parameters, in a fixed order."""
@@ -51,6 +53,10 @@ class Adapter(ABC):
 
     def check_gradients(self) -> AbstractContextManager[None]:
         """Return a context manager that checks the gradients of a backward pass. See `Policy.check_gradients`."""
+        return nullcontext()
+
+    def without_dropout(self) -> AbstractContextManager[None]:
+        """Return a context manager that turns the adapter's dropout off."""
         return nullcontext()
 
     @abstractmethod

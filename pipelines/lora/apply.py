@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from diffusers import DiffusionPipeline
 from diffusers.utils.torch_utils import unwrap_module
 from peft.tuners.lora import LoraLayer
+from peft.utils.integrations import dequantize_module_weight
 from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import ConfigError
@@ -56,7 +58,7 @@ def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> No
                 f"{path} cannot be merged into the {quantized_format} weights of this {type(pipeline).__name__}, which "
                 "would round most of it away: merge it into a model that is not quantized"
             )
-    merged_fraction = _merge(pipeline, state, weight)
+    merged_fraction = _merge(pipeline, scale_lora(pipeline, state, weight))
     if merged_fraction < MIN_MERGED_FRACTION:
         logger.warning(
             "%s: %.0f%% of its weight update is left after merging, the rest is lost in rounding to %s; load the model "
@@ -67,9 +69,7 @@ def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> No
         )
 
 
-def attach_lora(
-    pipeline: DiffusionPipeline, path: Path, name: str, overrides: Mapping[str, torch.Tensor] | None = None
-) -> None:
+def attach_lora(pipeline: DiffusionPipeline, path: Path, name: str, strength: float = 1.0) -> None:
     """Load a LoRA as a frozen adapter, in addition to any existing ones.
 
     Logs the warnings of `read_lora`.
@@ -78,17 +78,64 @@ def attach_lora(
         pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
         path: a safetensors file, or a folder with one.
         name: the name of the new adapter.
-        overrides: weights to use instead of those in the file. See `read_lora`.
+        strength: the factor that multiplies the LoRA's update.
 
     Raises:
         WeightsError: the LoRA is missing, corrupt, or made for another model. The pipeline is left unchanged.
     """
-    inject_frozen_lora(pipeline, read_lora(path, pipeline, overrides), name)
+    inject_frozen_lora(pipeline, scale_lora(pipeline, read_lora(path, pipeline), strength), name)
 
 
 @torch.no_grad()
-def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor], strength: float) -> float:
-    """Add a LoRA, multiplied by `strength`, to the weights in float32, and round only the sums to the weights' dtype.
+def scale_lora(
+    pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], strength: float
+) -> dict[str, torch.Tensor]:
+    """Scale a LoRA or DoRA, so that it changes each weight of the base model by `strength` times as much.
+
+    Scaling only B, as peft does, would leave the magnitudes of a DoRA at full strength.
+
+    Args:
+        pipeline: the base model. It is not changed.
+        weights: the result of `read_lora`.
+        strength: 0 for the base model, and 1 for the LoRA as it is.
+
+    Returns:
+        Weights in the same format.
+    """
+    scaled = dict(weights)
+    if strength == 1:
+        return scaled
+    for name in list_layer_names(weights):
+        lora_b = weights[name + LORA_B]
+        if name + BIAS in weights:
+            scaled[name + BIAS] = strength * weights[name + BIAS]
+        if name + MAGNITUDE not in weights:
+            scaled[name + LORA_B] = strength * lora_b
+            continue
+        # A DoRA has the rows c (W + BA). So W + s (c (W + BA) - W) = k (W + s c / k BA), with k = 1 - s + s c.
+        layer = _get_base_layer(pipeline, name)
+        base = dequantize_module_weight(layer).float().cpu().flatten(1)
+        if isinstance(layer, Conv1D):
+            base = base.mT
+        update = lora_b.flatten(1) @ weights[name + LORA_A].flatten(1)
+        magnitude = weights[name + MAGNITUDE]
+        c = magnitude.flatten() / (base + update).norm(dim=1)
+        k = 1 - strength + strength * c
+        row_scale = (strength * c / k)[:, None]
+        scaled[name + LORA_B] = (row_scale * lora_b.flatten(1)).view_as(lora_b)
+        scaled[name + MAGNITUDE] = (k * (base + row_scale * update).norm(dim=1)).view_as(magnitude)
+    return scaled
+
+
+def _get_base_layer(pipeline: DiffusionPipeline, name: str) -> Any:
+    component, _, layer_name = name.partition(".")
+    layer = getattr(pipeline, component).get_submodule(layer_name)
+    return layer.get_base_layer() if isinstance(layer, LoraLayer) else layer
+
+
+@torch.no_grad()
+def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor]) -> float:
+    """Add a LoRA to the weights in float32, and round only the sums to the weights' dtype.
 
     Returns:
         The fraction of the update that survives rounding: the projection of the applied update onto the exact one.
@@ -97,17 +144,14 @@ def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor], stren
     squared_norm = 0.0
     dot_product = 0.0
     for name in list_layer_names(state):
-        component, _, layer_name = name.partition(".")
-        layer = getattr(pipeline, component).get_submodule(layer_name)
-        if isinstance(layer, LoraLayer):
-            layer = layer.get_base_layer()
+        layer = _get_base_layer(pipeline, name)
         is_transposed = isinstance(layer, Conv1D)
         weight = layer.weight.mT if is_transposed else layer.weight
 
         lora_a = state[name + LORA_A].to(weight.device)
         lora_b = state[name + LORA_B].to(weight.device)
         original = weight.float()
-        merged = original + strength * (lora_b.flatten(1) @ lora_a.flatten(1)).view(weight.shape)
+        merged = original + (lora_b.flatten(1) @ lora_a.flatten(1)).view(weight.shape)
         if name + MAGNITUDE in state:  # DoRA: rescale each output channel to its magnitude
             magnitude = state[name + MAGNITUDE].to(weight.device).flatten()
             channel_scale = magnitude / merged.flatten(1).norm(dim=1)
@@ -123,7 +167,7 @@ def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor], stren
         layer.weight = torch.nn.Parameter(rounded.mT if is_transposed else rounded, requires_grad=False)
         if name + BIAS in state:
             base_bias = 0 if layer.bias is None else layer.bias
-            bias = strength * state[name + BIAS].to(weight.device) + base_bias
+            bias = state[name + BIAS].to(weight.device) + base_bias
             layer.bias = torch.nn.Parameter(bias.to(weight.dtype), requires_grad=False)
     for component in group_by_component(state):
         _compat.reapply_group_offloading(getattr(pipeline, component))

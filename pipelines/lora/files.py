@@ -15,11 +15,11 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
 from raftdiff.core.errors import WeightsError
+from raftdiff.storage.checkpoints import ROUNDS_DIR
 from raftdiff.storage.files import find_corruption
 
 METADATA_PREFIX = "raftdiff."  # of our keys in the header of a safetensors file
 MODELSPEC_PREFIX = "modelspec."  # of the keys that the model libraries of ComfyUI and other programs display
-TRAINING_SCALES_KEY = f"{METADATA_PREFIX}training_scales"  # JSON: the scale that B includes, by the rank of its layer
 NUM_HASHED_VALUES = 16  # of each weight of a base model
 
 
@@ -158,7 +158,13 @@ def find_lora_file(path: Path) -> Path:
     Raises:
         WeightsError: there is no such file, there are several, or the folder has changed since it was written.
     """
-    corruption = find_corruption(path if path.is_dir() else path.parent)
+    folder = path if path.is_dir() else path.parent
+    if (folder / "optimizer.safetensors").is_file() and folder.parent.name == "checkpoints":
+        raise WeightsError(
+            f"{path} belongs to a checkpoint, whose weights lack the scale of the LoRA; the LoRA of each round is in "
+            f"{folder.parent.parent / ROUNDS_DIR}"
+        )
+    corruption = find_corruption(folder)
     if corruption:
         raise WeightsError(
             f"{path} has changed since it was written: {corruption}; export it again, or `raftdiff resume` its run"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import inspect
-import json
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -27,6 +26,7 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
 from raftdiff.pipelines.diffusion.families import get_family
+from raftdiff.pipelines.diffusion.patches import patch_attribute
 from raftdiff.runtime import _compat
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
 
@@ -34,7 +34,6 @@ from .adapter import Adapter
 from .files import (
     METADATA_PREFIX,
     MODELSPEC_PREFIX,
-    TRAINING_SCALES_KEY,
     get_base_format,
     get_quantized_format,
     hash_lora_weights,
@@ -148,20 +147,25 @@ class Lora(Adapter):
 
         self._reference_values: list[torch.Tensor] = []  # of the parameters; empty if the reference is the base model
         if initial_state:
-            self._load_initial_state(initial_state)
+            state = self.load_weights(initial_state)
+            self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"
             if adapter.reference == "start":
                 self._reference_values = [parameter.detach().clone() for parameter in self.parameters()]
 
-    def _load_initial_state(self, initial_state: Mapping[str, torch.Tensor]) -> None:
-        """Load the weights of `adapter.init_from`, and add their hash to the fingerprint."""
+    def load_weights(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Load weights in the format of `read_lora`, and return them as a `state`.
+
+        Raises:
+            WeightsError: they have other layers or ranks.
+        """
         scales = self._get_scales()
         state = self.state()
-        for name, tensor in initial_state.items():
+        for name, tensor in weights.items():
             # `read_lora` includes the scale in B and its bias, and peft applies this LoRA's scale on top.
-            state[name] = tensor / scales[get_layer_name(name)] if name.endswith((LORA_B, BIAS)) else tensor
+            state[name] = tensor / scales.get(get_layer_name(name), 1.0) if name.endswith((LORA_B, BIAS)) else tensor
         check_state(self.state(), state)
         self.load_state(state)
-        self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"
+        return state
 
     def _find_text_encoders(self) -> list[str]:
         """Return the text encoders that the pipeline can load a LoRA for. Raises ConfigError if there are none."""
@@ -243,7 +247,7 @@ class Lora(Adapter):
                 parameters = super().parameters()  # only the denoiser's: text encoders compute as in training
                 values = [parameter.detach().to(base_dtype) for parameter in parameters]
                 stack.enter_context(swap_parameters(parameters, values))
-            if precision is None:
+            if precision is None and self.can_merge:
                 stack.enter_context(merge_temporarily(list(self.modules.values())))
             yield
 
@@ -257,6 +261,15 @@ class Lora(Adapter):
     def check_gradients(self) -> AbstractContextManager[None]:
         """Check that the backward pass inside the context reaches the LoRA. See `check_lora_gradients`."""
         return check_lora_gradients(self.modules)
+
+    @contextmanager
+    def without_dropout(self) -> Iterator[None]:
+        """Set the probability of each dropout to 0. See `Adapter.without_dropout`."""
+        with ExitStack() as stack:
+            if self.config.lora_dropout:
+                for _, layer in self._list_layers():
+                    stack.enter_context(patch_attribute(layer.lora_dropout[ADAPTER_NAME], "p", 0.0))
+            yield
 
     def state(self) -> dict[str, torch.Tensor]:
         """Return the LoRA's tensors under the names `<component>.<peft name>`. See `Adapter.state`."""
@@ -343,8 +356,7 @@ class Lora(Adapter):
 
     def _build_header(self, metadata: Mapping[str, str]) -> dict[str, str]:
         """Return the header entries that all formats have."""
-        scale_by_rank = {layer.r[ADAPTER_NAME]: layer.scaling[ADAPTER_NAME] for _, layer in self._list_layers()}
-        header = {"format": "pt", TRAINING_SCALES_KEY: json.dumps(scale_by_rank)}
+        header = {"format": "pt"}
         for key, value in {**self.base_metadata, **metadata}.items():
             prefix = "" if key.startswith(MODELSPEC_PREFIX) else METADATA_PREFIX
             header[prefix + key] = value
@@ -364,9 +376,13 @@ class Lora(Adapter):
         is sharded, because all processes would have to take part.
         """
         saved_dtype = _read_coarsest_dtype(path)
-        rtol = max(RTOL_BY_DTYPE.get(dtype, DEFAULT_RTOL) for dtype in (self.denoiser.dtype, saved_dtype))
         with torch.compiler.set_stance("force_eager"):  # compiled layers would all be recompiled
             with self.use_saved(path):
+                # peft loads a LoRA in the compute dtype of its layer, which for quantized layers is not the model's.
+                dtypes = {self.denoiser.dtype, saved_dtype}
+                for _, layer in self._list_layers():
+                    dtypes.update(parameter.dtype for parameter in layer.lora_A.parameters())
+                rtol = max(RTOL_BY_DTYPE.get(dtype, DEFAULT_RTOL) for dtype in dtypes)
                 for name, layer in self._list_layers():
                     if name not in without and not _reloaded_layer_matches(layer, rtol):
                         raise WeightsError(f"its {name} differs")
@@ -378,7 +394,7 @@ class Lora(Adapter):
                     rounded.extend(_round_like_reloaded(layer, saved_dtype))
             parameters, rounded_values = zip(*rounded, strict=True)
             with swap_parameters(parameters, rounded_values), self._disable_scaling():
-                error = _relative_error(reloaded_output, draw())
+                error = compute_relative_error(reloaded_output, draw())
                 if not error <= rtol:  # also if it is NaN
                     raise WeightsError(f"its outputs differ by {error:.1%}")
 
@@ -468,14 +484,16 @@ def supports_diffusers_lora(pipeline: DiffusionPipeline, denoiser: torch.nn.Modu
 
 
 def list_adapters(denoiser: torch.nn.Module) -> list[str]:
-    """Return the sorted names of the LoRAs on a model.
+    """Return the sorted names of the peft adapters on a model, of any type.
 
     Args:
         denoiser: a denoiser, text encoder or language model.
     """
     names: set[str] = set()
-    for _, layer in list_lora_layers(denoiser):
-        names.update(layer.r)  # the rank of each adapter, by name
+    for layer in denoiser.modules():
+        if isinstance(layer, BaseTunerLayer):
+            for attribute in layer.adapter_layer_names:  # each is a dict by the name of the adapter
+                names.update(getattr(layer, attribute, ()))
     return sorted(names)
 
 
@@ -555,6 +573,7 @@ def merge_temporarily(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
     if (
         not layers
         or any(_has_dora_or_bias(layer) for layer in layers)
+        or not all(_has_plain_weight(layer.get_base_layer()) for layer in layers)
         or get_quantized_format(denoiser)
         or is_sharded(denoiser)
     ):
@@ -575,6 +594,12 @@ def merge_temporarily(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
     finally:
         for weight, data in original_data.items():
             weight.data = data.to(weight.device)
+
+
+def _has_plain_weight(layer: torch.nn.Module) -> bool:
+    """Return whether a layer stores its weight as ordinary floats. Quantization libraries store integers."""
+    weight = dict(layer.named_parameters(recurse=False)).get("weight")
+    return type(weight) is torch.nn.Parameter and weight.is_floating_point() and weight.itemsize > 1
 
 
 def _has_dora_or_bias(layer: LoraLayer) -> bool:
@@ -604,7 +629,7 @@ def _reloaded_layer_matches(layer: LoraLayer, rtol: float) -> bool:
         return False
     reloaded_delta = layer.get_delta_weight(RELOADED_ADAPTER_NAME)
     trained_delta = layer.get_delta_weight(ADAPTER_NAME)
-    return _relative_error(reloaded_delta, trained_delta) <= rtol
+    return compute_relative_error(reloaded_delta, trained_delta) <= rtol
 
 
 def _round_like_reloaded(layer: LoraLayer, saved_dtype: torch.dtype) -> list[tuple[torch.nn.Parameter, torch.Tensor]]:
@@ -639,7 +664,8 @@ def _cast_state(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[s
     return {name: tensor if name.endswith(exact_suffixes) else tensor.to(dtype) for name, tensor in state.items()}
 
 
-def _relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
+def compute_relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    """Return the norm of the difference between two tensors, divided by that of the second."""
     distance = (actual.float() - expected.float()).norm()
     return float(distance / expected.float().norm()) if distance else 0.0
 

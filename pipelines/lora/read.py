@@ -22,7 +22,7 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
 from raftdiff.core.policy import Kwargs
 
-from .files import TRAINING_SCALES_KEY, base_differs, find_lora_file, read_header, read_shapes, suppress_lora_warnings
+from .files import base_differs, find_lora_file, read_header, read_shapes, suppress_lora_warnings
 from .kohya import COMFYUI_DORA_KEY, restore_magnitudes
 from .names import (
     ADAPTER_PATTERN,
@@ -33,9 +33,7 @@ from .names import (
     MAGNITUDE,
     PEFT_PREFIX,
     LayerIndex,
-    add_clip_prefix,
     convert_to_diffusers,
-    get_layer_name,
     list_layer_names,
     to_peft_name,
 )
@@ -51,12 +49,14 @@ UNSUPPORTED_METHODS = {
 }
 """Adapter types other than LoRA, by the marker in the names of their weights."""
 UNSUPPORTED_PATTERN = re.compile(rf"\.({'|'.join(UNSUPPORTED_METHODS)})(?:_\w+)?(?:\.weight)?$")
+PLAIN_INITIALIZATIONS = (True, False, None, "gaussian", "eva", "orthogonal")
+"""The values of peft's `init_lora_weights` that are known to leave the base weights as they are."""
+UNSUPPORTED_OPTIONS = ("alora_invocation_tokens", "layer_replication", "use_qalora", "use_bdlora", "arrow_config")
+"""The options with which a LoRA of peft does something other than adding B A to each weight."""
 TEXT_ENCODER_PREFIXES = ("text_encoder", "lora_te")
 
 
-def read_lora(
-    path: Path, pipeline: DiffusionPipeline, overrides: Mapping[str, torch.Tensor] | None = None
-) -> dict[str, torch.Tensor]:
+def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor]:
     """Read a LoRA, and map its weights to the layers of a pipeline.
 
     Tensors that belong neither to a LoRA nor to the model, such as a bundled embedding, are skipped with a warning.
@@ -65,7 +65,6 @@ def read_lora(
     Args:
         path: a safetensors file, or a folder with one.
         pipeline: a diffusers pipeline or a `LanguageModel`. It is not changed, and its weights may be on `meta`.
-        overrides: weights to use instead of those in the file: an `Adapter.state` of the run that wrote it.
 
     Returns:
         For each layer, `<component>.<layer>.lora_A.weight` `[rank, ...]` and `<component>.<layer>.lora_B.weight`
@@ -80,8 +79,6 @@ def read_lora(
     header = read_header(file)
     tensors = load_file(file)
     index = LayerIndex(pipeline)
-    if overrides:
-        tensors = _override_tensors(tensors, overrides, header, index.denoiser)
 
     file_keys = _find_lora_keys(file, tensors, index)
     state = {name: tensors[key] for name, key in file_keys.items()}
@@ -106,24 +103,6 @@ def read_lora(
     if base_differs(getattr(pipeline, index.denoiser), path):
         logger.warning("%s was trained on different base weights: it loads, but was not evaluated with these", path)
     return weights
-
-
-def _override_tensors(
-    tensors: Mapping[str, torch.Tensor], overrides: Mapping[str, torch.Tensor], header: Mapping[str, str], denoiser: str
-) -> dict[str, torch.Tensor]:
-    """Replace the tensors of a file with those of a checkpoint, scaled and named as `Lora.save` would write them."""
-    scale_by_rank = json.loads(header.get(TRAINING_SCALES_KEY, "{}"))
-    replacements = {}
-    for name, tensor in overrides.items():
-        if name.endswith((LORA_B, BIAS)):
-            rank = len(overrides[get_layer_name(name) + LORA_A])
-            tensor = tensor * scale_by_rank.get(str(rank), 1.0)
-        replacements[add_clip_prefix(name)] = tensor
-    overridden = {}
-    for key, tensor in tensors.items():
-        name = add_clip_prefix(key.replace(PEFT_PREFIX, f"{denoiser}."))
-        overridden[key] = replacements.get(name, tensor)
-    return overridden
 
 
 def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: LayerIndex) -> dict[str, str]:
@@ -231,6 +210,22 @@ def _apply_scales(
             f"{file}: the scale of the LoRA cannot be read from its settings ({truncate(str(error), 200)}); "
             f"download or export it again, with {CONFIG_NAME} if it is in peft's format"
         ) from error
+    for config in configs.values():
+        _check_options(file, config)
+
+
+def _check_options(file: Path, config: Kwargs) -> None:
+    """Raise WeightsError if peft would load a LoRA with this config as more than its weights."""
+    initialization = config.get("init_lora_weights")
+    if initialization not in PLAIN_INITIALIZATIONS:
+        raise WeightsError(
+            f"{file} has init_lora_weights: {truncate(str(initialization), 40)}, so it may belong to changed base "
+            "weights: convert it to a plain LoRA, with path_initial_model_for_weight_conversion in peft's "
+            "save_pretrained"
+        )
+    for name in UNSUPPORTED_OPTIONS:
+        if config.get(name):
+            raise WeightsError(f"{file} has the unsupported option {name}; use a plain LoRA or DoRA")
 
 
 def _compute_scale(layer: str, rank: int, alpha_tensor: torch.Tensor | None, configs: Mapping[str, Kwargs]) -> float:

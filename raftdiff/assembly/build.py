@@ -40,7 +40,7 @@ from .devices import (
 )
 from .prompts import build_prompts
 from .recipe import apply_recipe
-from .rewards import build_reward
+from .rewards import as_reward, build_reward
 from .user_data import find_user_data, read_user_data
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def build(
     config: RunConfig,
     *,
     pipeline: object = None,
-    rewards: Mapping[str, Reward] | None = None,
+    rewards: Mapping[str, Reward | Callable] | None = None,
     allow_code: bool = False,
     trains: bool = True,
     display: Display | None = None,
@@ -70,7 +70,7 @@ def build(
     Args:
         config: the settings of the run.
         pipeline: a loaded pipeline to align instead of `config.model.path`.
-        rewards: Reward objects by name, used instead of registered ones.
+        rewards: Reward objects or functions by name, used instead of registered ones.
         allow_code: whether names like `module:Class` may be imported.
         trains: False for a run that is only evaluated, which needs no training prompts and no training adapter.
         display: receives progress and messages. By default, messages go to the log.
@@ -85,7 +85,7 @@ def build(
         DataError: the prompts or the data cannot be used.
         WeightsError: a model cannot be loaded.
     """
-    reward_objects = rewards or {}
+    reward_objects = {name: as_reward(reward) for name, reward in (rewards or {}).items()}
     is_user_pipeline = pipeline is not None
     has_user_objects = bool(reward_objects) or is_user_pipeline
     display = display or LoggingDisplay()
@@ -128,7 +128,8 @@ def build(
     cache = Cache(config.output)
     if accelerator.is_main_process:
         cache.trim(config.cache_gb * 1e9)
-    policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head)
+    check_base = is_user_pipeline and trains and not sharded  # no other library has patched a model that is loaded here
+    policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head, check_base=check_base)
     initial_lora = config.adapter.init_from
     if initial_lora:
         baseline = "it" if config.adapter.reference == "start" else "the base model without it"
@@ -197,6 +198,7 @@ def build(
         display=display,
         tracker=build_tracker(config, accelerator),
         load_snippet=_build_load_snippet(config, policy),
+        scheduler_config=_serialize_scheduler(pipeline) if is_user_pipeline else None,
         has_user_objects=has_user_objects,
     )
 
@@ -259,6 +261,16 @@ def _prepare_pipeline(
     if load_on_cpu and not sharded:
         move_pipeline_to_device(pipeline, config.model, device, offloading)
     return pipeline, offloading
+
+
+def _serialize_scheduler(pipeline: object) -> str | None:
+    """Return the configuration of a pipeline's scheduler, unless diffusers could not build the scheduler from it."""
+    import diffusers
+
+    scheduler: Any = getattr(pipeline, "scheduler", None)
+    if getattr(diffusers, type(scheduler).__name__, None) is not type(scheduler):
+        return None
+    return str(scheduler.to_json_string())
 
 
 def _build_load_snippet(config: RunConfig, policy: PipelinePolicy) -> str:
@@ -337,6 +349,7 @@ def build_policy(
     *,
     device: torch.device | None = None,
     value_head: bool = False,
+    check_base: bool = False,
 ) -> PipelinePolicy:
     """Wrap a model as a trainable policy.
 
@@ -345,6 +358,7 @@ def build_policy(
         pipeline: the result of `load_model`.
         device: the device that the policy will compute on, if its weights are not there yet.
         value_head: whether to add a value head, see `Algorithm.value_head`.
+        check_base: whether to measure that adding the LoRA leaves the model as it was.
 
     Returns:
         The policy for `model.modality`, or a `ServedPolicy` if `sampling.vllm` is set.
@@ -358,4 +372,4 @@ def build_policy(
 
         policy_class = ServedPolicy
     options = {"value_head": True} if value_head else {}  # not every policy takes this argument
-    return policy_class.from_config(config, pipeline, device=device, **options)
+    return policy_class.from_config(config, pipeline, device=device, check_base=check_base, **options)

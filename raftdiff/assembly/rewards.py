@@ -110,7 +110,9 @@ def build_reward(
     """
     from raftdiff.reward_models.function import DifferentiableFunction
 
-    instance = (reward_objects or {}).get(reward.name)
+    instance = None
+    if reward_objects and reward.name in reward_objects:
+        instance = as_reward(reward_objects[reward.name])
     if isinstance(instance, DifferentiableFunction):
         instance = instance.to(device)
     if isinstance(instance, ReferenceReward):

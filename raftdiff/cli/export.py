@@ -13,16 +13,18 @@ def run(args: Namespace, console: Console) -> None:
     """Export the LoRA or the merged model, and optionally upload it."""
     if args.merged and args.format == "kohya":
         raise ConfigError("--merged writes a folder with the whole model, and kohya is a file with a LoRA; remove one")
+    options = {name: getattr(args, name) for name in ("dtype", "output", "round", "strength", "model")}
     if args.merged:
-        path = export_merged(args.folder, dtype=args.dtype, output=args.output)
+        path = export_merged(args.folder, **options)
         console.print(f"model   {path}", soft_wrap=True)
     else:
-        path = export_lora(args.folder, format=args.format, dtype=args.dtype, output=args.output)
+        path = export_lora(args.folder, format=args.format, **options)
         console.print(f"LoRA    {path}", soft_wrap=True)
     if not args.push_to_hub:
         return
     if args.format == "kohya":  # a single file has no model card, so it is uploaded with the run's LoRA folder
-        url = push_to_hub(args.folder / "lora", args.push_to_hub, private=args.private, files=[path])
+        folder = export_lora(args.folder, round=args.round, strength=args.strength, model=args.model)
+        url = push_to_hub(folder, args.push_to_hub, private=args.private, files=[path])
     else:
         url = push_to_hub(path, args.push_to_hub, private=args.private)
     console.print(f"pushed  {url}", soft_wrap=True)

@@ -5,6 +5,7 @@ Nothing large is imported here, so `--help` and usage errors are fast.
 
 from __future__ import annotations
 
+import math
 from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 from os.path import expanduser
 from pathlib import Path
@@ -51,6 +52,14 @@ def seed(text: str) -> int:
     return value
 
 
+def finite_float(text: str) -> float:
+    """Parse a number that is neither infinite nor NaN."""
+    value = float(text)
+    if not math.isfinite(value):
+        raise ArgumentTypeError(f"must be finite, not {text}")
+    return value
+
+
 def _parse_int(text: str) -> int:
     try:
         return int(text)
@@ -71,6 +80,19 @@ def add_size_and_steps(parser: ArgumentParser) -> None:
     parser.add_argument("--steps", type=positive_int, help="images: denoising steps (default: as in the run)")
     parser.add_argument("--height", type=positive_int, help="images: height in pixels (default: as in the run)")
     parser.add_argument("--width", type=positive_int, help="images: width in pixels (default: as in the run)")
+
+
+def add_round(parser: ArgumentParser) -> None:
+    """Add `--round`."""
+    parser.add_argument("--round", type=positive_int, help="use the LoRA of this round (default: the exported one)")
+
+
+def add_round_and_strength(parser: ArgumentParser) -> None:
+    """Add the options that choose a run's LoRA and scale it."""
+    add_round(parser)
+    parser.add_argument(
+        "--strength", type=finite_float, default=1.0, help="scale of the LoRA; 0 is the base model (default: 1)"
+    )
 
 
 def add_allow_code(parser: ArgumentParser) -> None:
@@ -158,6 +180,8 @@ def add_resume_options(parser: ArgumentParser) -> None:
 def add_evaluate_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff evaluate`."""
     add_run_folder(parser)
+    add_round_and_strength(parser)
+    parser.add_argument("--model", help="score the LoRA on another checkpoint, such as a distilled one or a fine-tune")
     parser.add_argument("--prompts", help="a prompt file or source (default: the run's held-out prompts)")
     parser.add_argument("--seeds", type=int, help="samples per prompt (default: as in the run)")
     parser.add_argument("--guidance", type=float, nargs="+", help="guidance scales (default: as in the run)")
@@ -263,6 +287,8 @@ def add_merge_options(parser: ArgumentParser) -> None:
 def add_export_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff export`."""
     add_run_folder(parser)
+    add_round_and_strength(parser)
+    parser.add_argument("--model", help="the checkpoint to convert for, or to merge into (default: the run's)")
     parser.add_argument(
         "--format",
         choices=["diffusers", "kohya"],
@@ -354,8 +380,11 @@ def add_sample_options(parser: ArgumentParser) -> None:
         type=expanduser,
         help="a LoRA or a run folder, such as runs/demo; the run's settings are the defaults of the options below",
     )
+    add_round_and_strength(parser)
     parser.add_argument(
-        "--quantization", choices=["nf4", "int8", "fp8"], help="quantize the model's weights (default: none)"
+        "--quantization",
+        choices=["nf4", "int8", "fp8", "none"],
+        help="quantize the model's weights (default: on a GPU, as in the run)",
     )
     parser.add_argument("--prompts", required=True, help="a prompt, a prompt file, or a source such as shapes:bare/8")
     parser.add_argument("--seeds", type=positive_int, default=4, help="samples per prompt (default: 4)")
@@ -443,6 +472,7 @@ def add_app_options(parser: ArgumentParser) -> None:
         metavar="PATH",
         help="a run folder, a LoRA folder or a .safetensors file; can be repeated (default: the finished runs)",
     )
+    add_round(parser)
     add_rewards(parser)
     parser.add_argument(
         "--prompts",

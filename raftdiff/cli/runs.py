@@ -152,6 +152,9 @@ def evaluate(args: Namespace, console: Console) -> None:
     """Evaluate a run's LoRA, and print its gains over the base model."""
     result = evaluate_lora(
         args.folder,
+        round=args.round,
+        strength=args.strength,
+        model=args.model,
         prompts=args.prompts,
         seeds_per_prompt=args.seeds,
         guidance_scales=args.guidance,
@@ -162,6 +165,7 @@ def evaluate(args: Namespace, console: Console) -> None:
         make_display=partial(TerminalDisplay, console),
     )
     config = result.config
+    console.print(f"round {result.round} at strength {args.strength:g} on {config.model.path}", soft_wrap=True)
     console.print(format_generation_settings(config), soft_wrap=True)
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     if result.overlap_warning:

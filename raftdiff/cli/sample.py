@@ -8,6 +8,7 @@ import os
 import re
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 import torch
@@ -19,7 +20,7 @@ from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import load_model_prompts
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import parse_config
-from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards, read_run_config
+from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, SamplingError
 from raftdiff.core.types import Prompt, Sample
@@ -27,9 +28,11 @@ from raftdiff.data.prompts import is_registered_source
 from raftdiff.functional.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.reporting.images import make_frame_strip, make_image_grid, read_input_images
+from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import wrap_os_errors, write_file
 from raftdiff.workflows.runs import resolve_run_folder
+from raftdiff.workflows.saved_run import SavedRun, open_run
 
 logger = logging.getLogger(__name__)
 
@@ -41,17 +44,18 @@ def run(args: Namespace, console: Console) -> None:
     """Generate samples, optionally as the best of N candidates each, and write them to a folder."""
     _check_best_of_options(args)
     rewards = [build_reward(config, device=get_default_device()) for config in read_rewards(args)]
-    config = _build_config(args)
-    lora = Path(args.lora) if args.lora else None
-    if lora and (lora / "config.yaml").is_file():  # a run folder
-        lora /= "lora"
-    prompts = _read_prompts(args.prompts, config.model)
-    assert config.sampling.pruning != "auto"  # --pruning only takes explicit steps
-
-    pipeline = load_model(config.model, get_default_device())
+    with _open_run(args) as saved:
+        config = _build_config(args, saved.config if saved else RunConfig())
+        lora = _find_lora(args, saved)
+        prompts = _read_prompts(args.prompts, config.model)
+        assert config.sampling.pruning != "auto"  # --pruning only takes explicit steps
+        sampler = build_sampler(config, load_model(config.model, get_default_device()))
+        if saved and config.model.quantization in (None, saved.config.model.quantization):
+            saved.verify(sampler.pipeline)
     if lora:
-        attach_lora(pipeline, lora, "sampled")
-    sampler = build_sampler(config, pipeline)
+        attach_lora(sampler.pipeline, lora, "sampled", args.strength)
+        for module in list_modules(sampler.pipeline):
+            module.eval()  # peft adds layers in training mode
     sampler.check_prompts(prompts)
     model_name = f"{config.model.path} with {lora}" if lora else config.model.path
     console.print(f"{model_name}: {format_generation_settings(config)}", soft_wrap=True)
@@ -89,6 +93,26 @@ def run(args: Namespace, console: Console) -> None:
     console.print(written)
 
 
+def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
+    """Open the run that trained --lora, if there is one."""
+    run_folder = resolve_run_folder(args.lora) if args.lora else None
+    if run_folder and (run_folder / "config.yaml").is_file():
+        return open_run(run_folder, round=args.round, model=args.model)
+    if args.round is not None:
+        raise ConfigError("--round chooses among the LoRAs of a run: give its folder with --lora")
+    if args.strength != 1 and not args.lora:
+        raise ConfigError("--strength scales a LoRA: add --lora")
+    return nullcontext()
+
+
+def _find_lora(args: Namespace, saved: SavedRun | None) -> Path | None:
+    """Return the file or folder that --lora names, or the LoRA of the run that it names."""
+    path = Path(args.lora) if args.lora else None
+    if path and saved and (args.round is not None or (path / "config.yaml").is_file()):
+        return saved.find_lora()
+    return path
+
+
 def _check_best_of_options(args: Namespace) -> None:
     if args.best_of is not None:
         best_of_n.check_num_candidates(args.best_of)
@@ -119,13 +143,8 @@ def _read_prompts(source: str, model: ModelConfig) -> list[Prompt]:
     return load_model_prompts([source], model)
 
 
-def _build_config(args: Namespace) -> RunConfig:
-    """Apply the options to the generation settings of the LoRA's run, or to the defaults if there is no run."""
-    config = RunConfig()
-    if args.lora:
-        run_folder = resolve_run_folder(args.lora)
-        if (run_folder / "config.yaml").is_file():
-            config = read_run_config(run_folder)
+def _build_config(args: Namespace, config: RunConfig) -> RunConfig:
+    """Apply the options to the model and the generation settings of a run."""
     inherited = {section: set(names) for section, names in GENERATION_SETTINGS.items()}
     values = config.model_dump(mode="json", include=inherited)
     base = ModelConfig(path=args.model) if args.model else config.model.base
@@ -134,8 +153,11 @@ def _build_config(args: Namespace) -> RunConfig:
         "modality": args.modality or config.model.modality,
         "height": args.height or size.height,
         "width": args.width or size.width,
-        "quantization": args.quantization,
     }
+    if get_default_device() != "cpu":  # the model may fit into this GPU only as it did in the run
+        model |= {"quantization": config.model.quantization, "offload": config.model.offload}
+    if args.quantization:
+        model["quantization"] = None if args.quantization == "none" else args.quantization
     sampling = {
         "num_inference_steps": args.steps,
         "guidance_scale": args.guidance,

@@ -27,6 +27,9 @@ from .run import Run, Session
 from .scoring import score_in_batches
 
 FINGERPRINTS_FILE = "fingerprints.json"  # in the run folder
+SCHEDULER_DIR = "scheduler"  # in the run folder: the scheduler of a pipeline that the user has loaded
+BASE_MODEL = "the base model (model.path, adapter.init_from)"
+EXAMPLE_IMAGES = "the example images (references)"
 EVALUATION_PROMPTS = "the evaluation prompts (evaluation.prompts, evaluation.hold_out)"
 NUM_RESCORED = 8  # samples of the base model
 
@@ -52,7 +55,7 @@ def compute_fingerprints(run: Run) -> dict[str, str]:
         **_reference_fingerprints(run),
         "the training prompts (prompts.source)": _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
         "the data (data.path)": run.data_fingerprint,
-        "the base model (model.path, adapter.init_from)": run.policy.fingerprint(),
+        BASE_MODEL: run.policy.fingerprint(),
     }
 
 
@@ -62,7 +65,7 @@ def _reference_fingerprints(run: Run) -> dict[str, str]:
     for reward in run.reference_rewards:
         for images in (reward.references.liked, reward.references.disliked):
             digests.append([image.digest for image in images])
-    return {"the example images (references)": _hash(digests)} if digests else {}
+    return {EXAMPLE_IMAGES: _hash(digests)} if digests else {}
 
 
 def _evaluation_fingerprints(run: Run) -> dict[str, str]:
@@ -71,11 +74,14 @@ def _evaluation_fingerprints(run: Run) -> dict[str, str]:
         EVALUATION_PROMPTS: _hash([prompt.id for prompt in run.held_out]),  # in order: gains pair samples by position
         "the metadata of the evaluation prompts": _hash({prompt.id: prompt.metadata for prompt in run.held_out}),
     }
-    for name, fingerprint in run.policy.component_fingerprints().items():
-        fingerprints[f"the model's {name}"] = fingerprint
+    fingerprints |= _name_components(run.policy.component_fingerprints())
     if run.features is not None and run.features.weights_from:
         fingerprints["the weights that measure diversity (evaluation.lpips)"] = _hash(run.features.weights_from)
     return fingerprints
+
+
+def _name_components(fingerprints: Mapping[str, str]) -> dict[str, str]:
+    return {f"the model's {name}": fingerprint for name, fingerprint in fingerprints.items()}
 
 
 def hash_base_evaluation(run: Run, guidance_scale: float) -> str:
@@ -183,6 +189,36 @@ def check_same_evaluation(folder: Path, run: Run) -> None:
         raise ResumeError(
             f"{run.config.folder} cannot be compared with {folder}, because they differ in "
             f"{truncate(', '.join(changed))}: make them equal, or give the comparison a new name"
+        )
+
+
+def find_changed_components(folder: Path, denoiser: str | None, components: Mapping[str, str]) -> list[str]:
+    """Return the names of the parts of a model whose hashes differ from those that a run has recorded.
+
+    Args:
+        folder: the run folder.
+        denoiser: the hash of the denoiser or language model, or None to leave it out.
+        components: the hashes of the others, as in `Policy.component_fingerprints`.
+    """
+    recorded = load_fingerprints(folder) or {}
+    changed = _changed_names(recorded, _name_components(components))
+    # The hash of `adapter.init_from` follows that of the weights.
+    if denoiser is not None and not recorded.get(BASE_MODEL, denoiser).startswith(denoiser):
+        changed.insert(0, "the weights of model.path")
+    return changed
+
+
+def check_same_examples(run: Run) -> None:
+    """Check that a run that is evaluated has the example images that it was trained with.
+
+    Raises:
+        DataError: they have changed, so that others would be held out.
+    """
+    folder = run.config.folder
+    if _changed_names(load_fingerprints(folder) or {}, _reference_fingerprints(run)):
+        raise DataError(
+            f"{EXAMPLE_IMAGES} have changed since {folder} was trained, so examples of the reward could become "
+            "judges: restore them"
         )
 
 

@@ -15,7 +15,7 @@ from raftdiff.config.loading import diff_configs, dump_config, is_immutable, loa
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ResumeError, mask_passwords
 from raftdiff.runtime.distributed import all_gather
-from raftdiff.storage.checkpoints import Checkpoint
+from raftdiff.storage.checkpoints import ROUNDS_DIR, Checkpoint
 from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_os_errors, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
@@ -25,6 +25,7 @@ from raftdiff.storage.samples import FULL_SIZE_DIR, SampleStore, open_baseline_s
 from .calibration import PRUNING_DIR, PRUNING_FILE
 from .fingerprints import (
     FINGERPRINTS_FILE,
+    SCHEDULER_DIR,
     check_fingerprints,
     check_rewards_unchanged,
     compute_fingerprints,
@@ -48,7 +49,9 @@ RUN_SUBFOLDERS = (
     MATCHES_DIR,
     "prompts",
     PRUNING_DIR,
+    ROUNDS_DIR,
     "samples",
+    SCHEDULER_DIR,
     "scores",
     "selections",
     "tensorboard",
@@ -131,6 +134,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
         if session.is_main:
             clean_staging(folder)
             save_fingerprints(folder, fingerprints)
+            if run.scheduler_config:
+                write_file(folder / SCHEDULER_DIR / "scheduler_config.json", run.scheduler_config.encode())
             _discard_later_samples(folder, session.store, checkpoint.round if checkpoint else 0)
         if session.maintains_folder:
             _restore_metrics(session.metrics_path, checkpoint, run.display)

@@ -371,31 +371,32 @@ def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
         return _evaluate_all_scales(session, 0)
 
 
-def evaluate_run(run: Run) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
-    """Evaluate the base model and the exported adapter of a finished run on `run.held_out`.
+def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
+    """Evaluate the base model and a checkpoint of a run on `run.held_out`.
 
     Prompts, seeds and guidance scales may differ from those of the run. Nothing is written to the run folder.
 
     Args:
-        run: the run. The exported round's adapter is loaded into its policy.
+        run: the run. The checkpoint's adapter is loaded into its policy.
+        round: the round of the checkpoint. Defaults to the one that the run exports.
 
     Returns:
         The evaluations of the base model and those of the adapter, one for each guidance scale.
 
     Raises:
-        ResumeError: the run has no finished round, or the checkpoint of the exported one is missing or corrupt.
+        ResumeError: the run has no finished round, or the checkpoint is missing or corrupt.
     """
     folder = run.config.folder
     reports = read_finished_reports(folder)
     if len(reports) < 2:
         raise ResumeError(f"{folder} has no finished round to evaluate")
     verdict = compute_run_verdict(load_saved_config(folder / "config.yaml").evaluation, reports)
-    exported_round = choose_export_round(reports, verdict).round
-    checkpoint = CheckpointManager(folder / "checkpoints").load(exported_round)
+    round = round or choose_export_round(reports, verdict).round
+    checkpoint = CheckpointManager(folder / "checkpoints").load(round)
     run.policy.load_adapter(load_export_adapter(checkpoint))
     for reward in run.reference_rewards:
         restore_baseline(reward, folder)
-    return evaluate_policy(run, exported_round)
+    return evaluate_policy(run, round)
 
 
 @detect_lost_peers()

@@ -143,6 +143,8 @@ class Run:
     """The experiment tracker, which gets the metrics and some images of each round."""
     load_snippet: str = ""
     """The line of Python that loads the result."""
+    scheduler_config: str | None = None
+    """The JSON of the scheduler of a pipeline that the user has loaded, which `model.path` may not have."""
     has_user_objects: bool = False
     """Whether the model or a reward is an object of the calling program, which the command line cannot load."""
 

@@ -395,8 +395,9 @@ class Trainer:
                 )
                 loss_B, metrics = self.algorithm.loss(self.policy, batch)
                 self.policy.backward(self.scaler.scale(loss_B[:num_real_rows].sum() / len(rows)))
+                # With a `device_map`, a reward is on the device of the VAE.
                 for name, value_B in {"loss": loss_B, **metrics}.items():
-                    partial_sums.append((name, value_B.detach()[:num_real_rows].sum().float()))
+                    partial_sums.append((name, value_B.detach()[:num_real_rows].sum().float().to(self.device)))
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise

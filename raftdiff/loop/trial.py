@@ -1,7 +1,8 @@
 """A trial step before the first round, so that a run that cannot train fails at once.
 
-One sample is generated and scored, and goes through the algorithm's selection, its loss and the backward pass. Nothing
-is stored and no optimizer step is taken, so the run continues as it would without the trial.
+One sample is generated and scored, and goes through the algorithm's selection, its loss and the backward pass. Then
+the policy measures what training assumes about its model. Nothing is stored and no optimizer step is taken, so the run
+continues as it would without the trial.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ def run_trial_step(run: Run) -> None:
 
     Raises:
         TrainingError: a stage raised an exception that is not one of raftdiff's. It is chained as the cause.
-        ConfigError: layers that should be trained get no gradient, or the device runs out of memory.
+        ConfigError: the model fails a measurement of `Policy.verify`, or the device runs out of memory.
         SamplingError: the model generates NaN or infinite values.
         ScoringError: a reward raises an exception for every sample.
     """
@@ -90,6 +91,9 @@ def run_trial_step(run: Run) -> None:
         for example in examples:
             with _report_errors(f"the loss of algorithm {run.config.algorithm.name} or its backward pass"):
                 _backpropagate(run, example)
+        if sample is not None:
+            with _report_errors("the verification of the model"):
+                run.policy.verify(sample)
 
 
 def _generate_and_score(run: Run) -> Sample | None:

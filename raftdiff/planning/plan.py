@@ -106,7 +106,7 @@ class DiskUsage(NamedTuple):
 
     samples: float
     checkpoints: float
-    """All checkpoints that are kept at once, and the exported adapter."""
+    """All checkpoints that are kept at once, the LoRA of each round, and the exported adapter."""
     downloads: float
     """The model and the reward models."""
 
@@ -201,9 +201,10 @@ class Plan:
         num_checkpoints = min(len(self.rounds) - 1, num_recent_rounds + 1)  # the best round may be an older one
         if self.config.training.save_every_steps:
             num_checkpoints += 1
+        num_loras = 1 if self.config.adapter.method == "full" else len(self.rounds)  # each round's, and the export
         return DiskUsage(
             samples=sample_bytes + evaluation_bytes,
-            checkpoints=num_checkpoints * sizes["checkpoints"] + sizes["lora"],
+            checkpoints=num_checkpoints * sizes["checkpoints"] + num_loras * sizes["lora"],
             downloads=sizes.get("model", 0),
         )
 

@@ -2,25 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import DataError
+from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import serialize_source
-from raftdiff.loop.rounds import evaluate_run
+from raftdiff.loop.fingerprints import check_same_examples
+from raftdiff.loop.references import restore_baseline
+from raftdiff.loop.rounds import evaluate_policy, evaluate_run
+from raftdiff.loop.run import Run
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.storage.metrics import is_finished
 
 from .progress import DisplayFactory, create_logging_display
-from .runs import RunLike, resolve_run_config
+from .runs import RunLike
+from .saved_run import SavedRun, open_run
+
+if TYPE_CHECKING:
+    from raftdiff.pipelines.policy import PipelinePolicy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,6 +39,8 @@ class LoraEvaluation:
 
     config: RunConfig
     """The settings that were used."""
+    round: int
+    """The round whose LoRA was evaluated."""
     base: Sequence[Evaluation]
     """The base model at each guidance scale."""
     aligned: Sequence[Evaluation]
@@ -42,13 +54,17 @@ class LoraEvaluation:
 def evaluate_lora(
     run: RunLike,
     *,
+    round: int | None = None,
+    strength: float = 1.0,
+    model: str | Path | None = None,
+    pipeline: object = None,
     prompts: str | Path | Sequence[str] | None = None,
     seeds_per_prompt: int | None = None,
     guidance_scales: Sequence[float] | None = None,
     num_inference_steps: int | None = None,
     height: int | None = None,
     width: int | None = None,
-    rewards: Mapping[str, Reward] | None = None,
+    rewards: Mapping[str, Reward | Callable] | None = None,
     allow_code: bool = False,
     make_display: DisplayFactory = create_logging_display,
 ) -> LoraEvaluation:
@@ -58,6 +74,10 @@ def evaluate_lora(
 
     Args:
         run: the run folder, or its configuration.
+        round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
+        strength: the factor that multiplies the LoRA's update; 0 is the base model.
+        model: another checkpoint to use the LoRA on, such as a distilled one or a fine-tune.
+        pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is left unchanged.
         prompts: a list, a file, or a source such as `shapes:bare/24`. The run's own evaluation prompts were used to
             choose the exported round, so gains on them are slightly optimistic.
         seeds_per_prompt: number of samples for each prompt.
@@ -65,7 +85,7 @@ def evaluate_lora(
         num_inference_steps: number of denoising steps.
         height: image height in pixels.
         width: image width in pixels.
-        rewards: Reward objects by name, for rewards of the run that are not registered.
+        rewards: Reward objects or functions by name, for rewards of the run that are not registered.
         allow_code: whether names like `module:Class` may be imported.
         make_display: creates the progress display. Pass `raftdiff.create_display` for progress bars.
 
@@ -74,8 +94,9 @@ def evaluate_lora(
 
     Raises:
         ConfigError: an argument is invalid.
-        DataError: the folder is not a run, or the prompts cannot be read.
-        ResumeError: the run has no finished round, or its checkpoint is missing or corrupt.
+        DataError: the folder is not a run, the prompts cannot be read, or its example images have changed.
+        ResumeError: the run has not finished the round.
+        WeightsError: the LoRA is missing or corrupt, or the model is not the one that the run was trained on.
 
     Examples:
         >>> result = raftdiff.evaluate_lora("runs/demo", prompts=["a red cross", "a blue circle"], seeds_per_prompt=2)
@@ -83,27 +104,57 @@ def evaluate_lora(
         >>> len(result.aligned[0].per_sample["clip"])
         4
     """
-    run_config = resolve_run_config(run)
-    config = override_config(
-        run_config,
-        where="evaluate",
-        evaluation={
-            "prompts": None if prompts is None else serialize_source(prompts),
-            "seeds_per_prompt": seeds_per_prompt,
-            "guidance_scales": guidance_scales,
-        },
-        sampling={
-            "num_inference_steps": num_inference_steps,
-            "pruning": [] if num_inference_steps else None,  # the schedule refers to the run's own steps
-            "sizes": [] if height or width else None,
-        },
-        model={"height": height, "width": width},
-    )
-    with make_display(config) as display:
-        loaded_run = build(config, rewards=rewards, allow_code=allow_code, trains=False, display=display)
-        base, aligned = evaluate_run(loaded_run)
+    with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
+        round = saved.find_round()
+        config = override_config(
+            saved.config,
+            where="evaluate",
+            evaluation={
+                "prompts": None if prompts is None else serialize_source(prompts),
+                "seeds_per_prompt": seeds_per_prompt,
+                "guidance_scales": guidance_scales,
+            },
+            sampling={
+                "num_inference_steps": num_inference_steps,
+                "pruning": [] if num_inference_steps else None,  # the schedule refers to the run's own steps
+                "sizes": [] if height or width else None,
+            },
+            model={"height": height, "width": width},
+        )
+        with make_display(config) as display:
+            loaded_run = build(
+                config, pipeline=saved.pipeline, rewards=rewards, allow_code=allow_code, trains=False, display=display
+            )
+            base, aligned = _evaluate(saved, loaded_run, round, strength)
     if prompts is not None:
         with suppress(DataError):  # the run's training prompts may not be on this machine
-            training_prompts, _ = build_prompts(run_config)
+            training_prompts, _ = build_prompts(saved.config)
             loaded_run = replace(loaded_run, prompts=training_prompts)
-    return LoraEvaluation(config=config, base=base, aligned=aligned, overlap_warning=loaded_run.overlap_warning)
+    warning = loaded_run.overlap_warning
+    return LoraEvaluation(config=config, round=round, base=base, aligned=aligned, overlap_warning=warning)
+
+
+def _evaluate(
+    saved: SavedRun, run: Run, round: int, strength: float
+) -> tuple[Sequence[Evaluation], Sequence[Evaluation]]:
+    """Verify the model of a run, load the adapter of a round, and evaluate with and without it."""
+    from raftdiff.pipelines.lora.apply import scale_lora
+    from raftdiff.pipelines.lora.lora import Lora
+    from raftdiff.pipelines.lora.read import read_lora
+
+    policy = cast("PipelinePolicy", run.policy)
+    check_same_examples(run)
+    if not is_sharded(policy.denoiser):
+        with run.offloading, policy.adapter.disabled():
+            saved.verify(policy.pipeline)
+    if not isinstance(policy.adapter, Lora):
+        if strength != 1 or saved.is_other_model:
+            raise ConfigError("adapter.method: full trains no LoRA, so it has no strength and fits no other model")
+        return evaluate_run(run, round)
+
+    # A run that is not finished has not exported its best round yet.
+    lora = (saved if is_finished(saved.config.folder) else replace(saved, round=round)).find_lora()
+    policy.adapter.load_weights(scale_lora(policy.pipeline, read_lora(lora, policy.pipeline), strength))
+    for reward in run.reference_rewards:
+        restore_baseline(reward, saved.config.folder)
+    return evaluate_policy(run, round)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import shutil
 from collections.abc import Sequence
@@ -27,7 +28,10 @@ from raftdiff.reporting.model_card import (
     format_mismatch_warning,
 )
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.memory import list_modules
+from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.storage.checkpoints import ROUNDS_DIR
 from raftdiff.storage.files import (
     MANIFEST,
     publish_folder,
@@ -37,10 +41,10 @@ from raftdiff.storage.files import (
     wrap_os_errors,
     write_file,
 )
-from raftdiff.storage.metrics import is_finished
 from raftdiff.storage.samples import open_evaluation_store
 
 from .runs import RunLike, expand_path, resolve_run_config
+from .saved_run import SavedRun, open_run
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
@@ -58,7 +62,15 @@ class _ExportOptions(BaseConfig):
 @block_hub_kernels()
 @default_torch_state()
 def export_lora(
-    run: RunLike, *, format: LoraFormat = "diffusers", dtype: Dtype = "fp32", output: str | Path | None = None
+    run: RunLike,
+    *,
+    format: LoraFormat = "diffusers",
+    dtype: Dtype = "fp32",
+    output: str | Path | None = None,
+    round: int | None = None,
+    strength: float = 1.0,
+    model: str | Path | None = None,
+    pipeline: object = None,
 ) -> Path:
     """Convert the LoRA of a finished run, like `raftdiff export`.
 
@@ -69,10 +81,14 @@ def export_lora(
         format: `diffusers` for a folder with a model card, or `kohya` for a single file for ComfyUI and the web UIs.
         dtype: precision of the weights: `fp32`, `bf16` or `fp16`.
         output: the folder or file to write. Defaults to one in the run folder.
+        round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
+        strength: the factor that multiplies the LoRA's update; 0 is the base model.
+        model: another checkpoint to use the LoRA on, such as a distilled one or a fine-tune.
+        pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is left unchanged.
 
     Returns:
         The exported folder or file. With the default arguments there is nothing to convert, and this is the run's own
-        `lora` folder.
+        `lora` folder, or that of the round.
 
     Raises:
         ConfigError: the model family does not support the format, or `output` exists and is not an earlier export.
@@ -84,27 +100,37 @@ def export_lora(
         runs/demo/demo-kohya.safetensors
     """
     validate_settings(_ExportOptions, {"format": format, "dtype": dtype}, where="export")
-    config = resolve_run_config(run)
-    lora = _find_lora(config)
-    if format == "diffusers" and dtype == "fp32" and output is None:
-        return lora
-    _reject_full_fine_tune(config, "convert")
-    if format == "kohya":
-        target = expand_path(output or config.folder / f"{config.name}-kohya.safetensors")
-        difference = _write_kohya_file(config, lora, target, dtype)
-    else:
-        target = expand_path(output or config.folder / f"lora-{dtype}")
-        difference = _write_lora_folder(config, lora, target, dtype)
+    is_unchanged = format == "diffusers" and dtype == "fp32" and output is None and strength == 1
+    if is_unchanged:
+        return SavedRun(config=resolve_run_config(run), round=round).find_lora()
+    with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
+        config = saved.config
+        _reject_full_fine_tune(config, "convert")
+        suffix = _format_suffix(round, strength)
+        if format == "kohya":
+            target = expand_path(output or config.folder / f"{config.name}{suffix}-kohya.safetensors")
+            difference = _write_kohya_file(saved, strength, target, dtype)
+        else:
+            target = expand_path(output or config.folder / f"lora{suffix}-{dtype}")
+            difference = _write_lora_folder(saved, strength, target, dtype)
     if difference:
         logger.warning(format_mismatch_warning(target, difference))
     return target
 
 
-def _write_kohya_file(config: RunConfig, lora: Path, target: Path, dtype: Dtype) -> str | None:
+def _format_suffix(round: int | None, strength: float) -> str:
+    """Return the part of an export's default name that tells its round and strength."""
+    suffix = "" if round is None else f"-round-{round}"
+    return suffix if strength == 1 else f"{suffix}-strength-{strength:g}"
+
+
+def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> str | None:
     """Write a LoRA as one file, and return how the reloaded file differs, if it does."""
     if target.suffix != ".safetensors":
         raise ConfigError(f"output {target}: kohya is a single file; give a name that ends in .safetensors")
-    policy = _load_policy(config, lora)
+    config = saved.config
+    lora = saved.find_lora()
+    policy = _load_policy(saved, lora, strength)
     guidance_scales = config.evaluation.guidance_scales or [policy.guidance_scale]
     samples = open_evaluation_store(config.folder, guidance_scales[0]).list_samples(read_meta(lora)["round"])
     metadata = build_provenance(config) | build_modelspec(config, samples)
@@ -123,31 +149,54 @@ def _write_kohya_file(config: RunConfig, lora: Path, target: Path, dtype: Dtype)
     return difference
 
 
-def _write_lora_folder(config: RunConfig, lora: Path, target: Path, dtype: Dtype) -> str | None:
+def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> str | None:
     """Write a LoRA with its model card, and return how the reloaded folder differs, if it does."""
+    lora = saved.find_lora()
     _check_output_folder(target)
-    policy = _load_policy(config, lora)
+    policy = _load_policy(saved, lora, strength)
     with publish_folder(target, meta=read_meta(lora)) as staging:
-        difference = policy.export(staging, build_provenance(config), dtype=dtype)
+        difference = policy.export(staging, build_provenance(saved.config), dtype=dtype)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
         for name in (MODEL_CARD_FILE, PREVIEW_FILE):
-            if (lora / name).exists():
+            if (lora / name).exists() and strength == 1:  # they show the results at full strength
                 shutil.copy(lora / name, staging)
     return difference
 
 
-def _load_policy(config: RunConfig, lora: Path) -> PipelinePolicy:
+def _load_policy(saved: SavedRun, lora: Path, strength: float) -> PipelinePolicy:
+    """Load the model with a LoRA. Another base model is only worth a warning, because the LoRA stays the same."""
+    from raftdiff.pipelines.lora.apply import scale_lora
+    from raftdiff.pipelines.lora.lora import Lora
+    from raftdiff.pipelines.lora.read import read_lora
+
+    config = saved.config
     adapter = config.adapter.model_copy(update={"init_from": str(lora), "rank": None, "targets": None})
     # This machine may have neither the run's kernels nor its training adapter.
-    model = config.model.model_copy(update={"attention": "sdpa", "training_adapter": None})
-    pipeline = load_model(model, get_default_device())
-    return build_policy(config.model_copy(update={"adapter": adapter, "model": model}), pipeline)
+    model = config.model.model_copy(update={"attention": "sdpa", "training_adapter": None, "compile": False})
+    pipeline = saved.load_model(model, get_default_device())
+    policy = build_policy(config.model_copy(update={"adapter": adapter, "model": model}), pipeline)
+    assert isinstance(policy.adapter, Lora)
+    with policy.adapter.disabled():
+        if mismatch := saved.find_mismatch(policy.pipeline):
+            logger.warning("%s; the LoRA is exported, but gives other results on this model", mismatch)
+    if strength != 1:
+        policy.adapter.load_weights(scale_lora(policy.pipeline, read_lora(lora, policy.pipeline), strength))
+    return policy
 
 
 @block_hub_kernels()
 @default_torch_state()
-def export_merged(run: RunLike, *, dtype: Dtype = "fp32", output: str | Path | None = None) -> Path:
+def export_merged(
+    run: RunLike,
+    *,
+    dtype: Dtype = "fp32",
+    output: str | Path | None = None,
+    round: int | None = None,
+    strength: float = 1.0,
+    model: str | Path | None = None,
+    pipeline: object = None,
+) -> Path:
     """Save the whole model of a finished run with its LoRA merged into the weights, like `raftdiff export --merged`.
 
     The export is reloaded to verify it, and a warning is logged if its weights differ.
@@ -156,6 +205,10 @@ def export_merged(run: RunLike, *, dtype: Dtype = "fp32", output: str | Path | N
         run: the run folder, or its configuration.
         dtype: precision of the weights: `fp32`, `bf16` or `fp16`.
         output: the folder to write. Defaults to `merged` in the run folder.
+        round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
+        strength: the factor that multiplies the LoRA's update; 0 is the base model.
+        model: another checkpoint to use the LoRA on, such as a distilled one or a fine-tune.
+        pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is copied.
 
     Returns:
         A folder that diffusers or transformers loads with `from_pretrained`, without peft.
@@ -163,36 +216,59 @@ def export_merged(run: RunLike, *, dtype: Dtype = "fp32", output: str | Path | N
     Raises:
         ConfigError: the run is a full fine-tune, or `output` exists and is not an earlier export.
         DataError: the folder is not a run.
-        WeightsError: the run's LoRA is missing or corrupt.
+        WeightsError: the run's LoRA is missing or corrupt, or the model is not the one that it was trained on.
 
     Examples:
         >>> from diffusers import DiffusionPipeline
         >>> folder = raftdiff.export_merged("runs/demo", output="my-model")
         >>> pipe = DiffusionPipeline.from_pretrained(folder)
     """
-    from raftdiff.pipelines.diffusion.configuration import configure_scheduler
     from raftdiff.pipelines.lora.apply import load_lora
 
     validate_settings(_ExportOptions, {"dtype": dtype}, where="export")
-    config = resolve_run_config(run)
-    lora = _find_lora(config)
-    _reject_full_fine_tune(config, "merge")
-    target = expand_path(output or config.folder / "merged")
-    _check_output_folder(target)
-
-    pipeline = load_model(config.model.model_copy(update={"dtype": dtype, "quantization": None, "attention": "sdpa"}))
-    load_lora(pipeline, str(lora))
+    with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
+        config = saved.config
+        _reject_full_fine_tune(config, "merge")
+        lora = saved.find_lora()
+        target = expand_path(output or config.folder / f"merged{_format_suffix(round, strength)}")
+        _check_output_folder(target)
+        merged = _load_for_merging(saved, dtype)
+    load_lora(merged, str(lora), strength)
     with publish_folder(target, meta=read_meta(lora)) as staging:
         if config.model.modality == "image":
-            configure_scheduler(pipeline, config.model, config.sampling.num_inference_steps)
-            _save_diffusion_pipeline(pipeline, staging, target)
+            _save_diffusion_pipeline(merged, staging, target)
         else:
-            pipeline.save_pretrained(staging)
+            merged.save_pretrained(staging)
         saved_model = ModelConfig(modality=config.model.modality, path=str(staging), dtype=dtype)
-        difference = _compare_with_saved(pipeline, saved_model)
+        difference = _compare_with_saved(merged, saved_model)
     if difference:
         logger.warning(format_mismatch_warning(target, difference))
     return target
+
+
+def _load_for_merging(saved: SavedRun, dtype: Dtype) -> Any:
+    """Return the verified base model on the CPU in `dtype`, with the scheduler of the run."""
+    from raftdiff.pipelines.diffusion.configuration import configure_pipeline, configure_scheduler
+    from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface
+    from raftdiff.pipelines.state import restore_pipeline
+
+    update = {"dtype": dtype, "quantization": None, "attention": "sdpa", "offload": "none"}
+    model = saved.config.model.model_copy(update=update)
+    num_steps = saved.config.sampling.num_inference_steps
+    pipeline = saved.load_model(model)
+    with restore_pipeline(pipeline):
+        configured = pipeline
+        if model.modality == "image":
+            configured = add_prompt_interface(pipeline)
+            configure_pipeline(configured, model, num_inference_steps=num_steps)
+        saved.verify(configured)
+    if saved.pipeline is not None:
+        pipeline = copy.deepcopy(pipeline)
+        for module in list_modules(pipeline):
+            module.to("cpu", DTYPES[dtype])
+    if model.modality == "image":
+        configure_scheduler(pipeline, model, num_steps)
+    return pipeline
 
 
 def _save_diffusion_pipeline(pipeline: Any, folder: Path, destination: Path) -> None:
@@ -212,16 +288,6 @@ def _save_diffusion_pipeline(pipeline: Any, folder: Path, destination: Path) -> 
             component.save_pretrained(folder / name, state_dict=weights, save_original_format=False)
 
 
-def _find_lora(config: RunConfig) -> Path:
-    """Return the verified LoRA folder of a run, with a warning if the run has since trained further."""
-    lora = config.folder / "lora"
-    if reason := verify_manifest(lora):
-        raise WeightsError(f"{lora} has no finished LoRA: {reason}; `raftdiff resume {config.folder}` writes it")
-    if not is_finished(config.folder):
-        logger.warning("%s is from before the latest rounds; `raftdiff resume %s` updates it", lora, config.folder)
-    return lora
-
-
 def _reject_full_fine_tune(config: RunConfig, action: str) -> None:
     if config.adapter.method == "full":
         raise ConfigError(
@@ -238,7 +304,7 @@ def _check_output_folder(target: Path) -> None:
     # The LoRA and the checkpoints of a run have valid manifests too.
     resolved = target.resolve()
     for folder in (resolved, resolved.parent):
-        if folder.name in ("lora", "checkpoints") and (folder.parent / "config.yaml").is_file():
+        if folder.name in ("lora", "checkpoints", ROUNDS_DIR) and (folder.parent / "config.yaml").is_file():
             raise ConfigError(f"output {target} belongs to the run {folder.parent}; give a new folder")
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import RunConfig
+from raftdiff.storage.checkpoints import ROUNDS_DIR
 
 RunLike = str | Path | RunConfig
 """A run folder, the LoRA in it, or the configuration of a run."""
@@ -32,6 +33,8 @@ def resolve_run_folder(run: RunLike) -> Path:
     if (path / "config.yaml").is_file():
         return path
     parents = [path.parent, path.parent.parent] if path.is_file() else [path.parent]
+    if parents[-1].name == ROUNDS_DIR:
+        parents.append(parents[-1].parent)
     for parent in parents:
         # Any project can have a config.yaml, so a parent folder needs metrics too.
         if (parent / "config.yaml").is_file() and (parent / "metrics.jsonl").is_file():

@@ -14,7 +14,7 @@ import raftdiff
 from raftdiff.config.loading import dump_config
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
-from raftdiff.core.errors import ResumeError
+from raftdiff.core.errors import DataError, ResumeError
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
 from raftdiff.loop.rounds import evaluate_run
@@ -23,7 +23,7 @@ from raftdiff.storage.samples import SampleStore, open_baseline_store, open_eval
 from support.cli import run_cli, run_cli_failing
 from support.gpu import needs_gpu
 from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, save_tiny_dino, write_examples
-from support.tiny_runs import copy_run, make_pipeline_run, make_tiny_config, make_tiny_pipeline
+from support.tiny_runs import Redness, copy_run, make_pipeline_run, make_tiny_config, make_tiny_pipeline
 
 
 def test_references_add_reward_and_judge_once():
@@ -120,6 +120,14 @@ def test_evaluate_repeats_scores_of_run(finished):
     [base], _ = evaluate_run(run)
     name = "reference-similarity"
     assert base.per_sample[name] == pytest.approx(finished.base[0].per_sample[name], abs=1e-5)
+
+
+def test_evaluate_rejects_edited_examples(finished, tmp_path):
+    edited = shutil.copytree(finished.config.references.path, tmp_path / "edited")
+    (edited / "0.png").unlink()
+    config = finished.config.model_copy(update={"references": ReferencesConfig(path=edited)})
+    with pytest.raises(DataError, match="references"):
+        raftdiff.evaluate_lora(config, pipeline=make_tiny_pipeline(), rewards={"redness": Redness()})
 
 
 def test_merge_scores_each_run_with_its_examples_and_baseline(finished, tmp_path):

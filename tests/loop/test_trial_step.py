@@ -83,7 +83,7 @@ def test_run_is_same_without_trial(modality: str, tmp_path: Path, monkeypatch):
     assert with_trial == train(tmp_path / "without")
 
 
-def test_trial_costs_one_sample_and_one_training_row(tmp_path: Path):
+def test_trial_counts_one_sample_and_one_training_row(tmp_path: Path):
     run = make_pipeline_run(make_tiny_config(tmp_path, sampling={"samples_per_prompt": 16, "guidance_scale": 5.0}))
     run_trial_step(run)
     assert run.policy.passes == 2 * 2 + 3  # two guided steps, then forward and backward

@@ -21,8 +21,9 @@ from diffusers import (
     PyramidAttentionBroadcastConfig,
 )
 from diffusers.hooks import LayerSkipConfig, apply_group_offloading, apply_layer_skip
-from peft import LoraConfig
+from peft import LoraConfig, prepare_model_for_kbit_training
 from torch.nn.attention import SDPBackend, sdpa_kernel
+from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.data.input_images import open_input_image
@@ -44,6 +45,7 @@ from support.gpu import (
     measure_redness,
 )
 from support.rounding import assert_same
+from support.tiny_text import make_tiny_language_model
 
 pytestmark = NEEDS_GPU
 
@@ -205,11 +207,24 @@ def test_pipeline_loaded_in_4_bits_trains(algorithm: str, tmp_path: Path):
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_pipeline_loaded_with_device_map_trains(algorithm: str, tmp_path: Path):
-    make_pipeline("flux").save_pretrained(tmp_path / "model")
+@pytest.mark.parametrize("family", ["flux", "sd3"])  # SD 3's VAE gets another GPU than its transformer
+def test_pipeline_loaded_with_device_map_trains(family: str, algorithm: str, tmp_path: Path):
+    saved = make_pipeline(family)
+    saved.save_pretrained(tmp_path / "model")
+    absent = {name: None for name, component in saved.components.items() if component is None}
     with block_hub_kernels():
-        pipeline = FluxPipeline.from_pretrained(tmp_path / "model", device_map="balanced")
+        pipeline = type(saved).from_pretrained(tmp_path / "model", device_map="balanced", **absent)
     assert_trained(run(pipeline, tmp_path, algorithm))
+
+
+def test_language_model_prepared_for_kbit_training_gets_no_note(tmp_path: Path):
+    make_tiny_language_model().save_pretrained(tmp_path / "model")
+    quantization = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_compute_dtype=torch.bfloat16)
+    model = AutoModelForCausalLM.from_pretrained(tmp_path / "model", quantization_config=quantization, device_map=GPU)
+    model = prepare_model_for_kbit_training(model)
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "model")
+    settings = {"reward": lambda texts, prompts: [len(text) for text in texts], "sampling": {"max_new_tokens": 4}}
+    assert align_briefly(model, tmp_path, ["the cat"], tokenizer=tokenizer, **settings).notes == ()
 
 
 def test_fused_lora_of_earlier_run_is_rejected_until_it_is_unfused(tmp_path: Path):

@@ -14,11 +14,10 @@ from peft import LoraConfig, get_peft_model
 from peft.tuners.lora import LoraLayer
 from safetensors.torch import load_file, save_file
 
-from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import WeightsError
 from raftdiff.pipelines.lora.apply import attach_lora, load_lora
 from raftdiff.pipelines.lora.read import read_lora
-from support.families import generate_reference, make_pipeline, make_policy, perturb_adapter
+from support.families import make_pipeline
 from support.rounding import assert_different, assert_same
 from support.tiny_text import make_tiny_language_model
 
@@ -195,20 +194,6 @@ def test_diffusers_header_gives_scale(tmp_path: Path):
     state = {f"{layer}.lora_A.weight": a, f"{layer}.lora_B.weight": b}
     save_file(state, file, {LORA_ADAPTER_METADATA_KEY: json.dumps(settings)})
     assert_same(read_lora(file, make_pipeline("sd-eps"))[f"{layer}.lora_B.weight"], 2 / 4 * b)
-
-
-def test_checkpoint_weights_use_scale_of_file(tmp_path: Path):
-    policy, pipeline = (
-        make_policy("sd-eps", adapter=AdapterConfig(rank=2, alpha=5, text_encoders=True)),
-        make_pipeline("sd-eps"),
-    )
-    perturb_adapter(policy)
-    assert policy.export(tmp_path) is None
-    exported = generate_reference(policy.pipeline, "sd-eps")
-    perturb_adapter(policy)
-    attach_lora(pipeline, tmp_path, "round 2", policy.adapter_state())
-    assert_same(generate_reference(pipeline, "sd-eps"), generate_reference(policy.pipeline, "sd-eps"))
-    assert_different(exported, generate_reference(policy.pipeline, "sd-eps"))
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float8_e4m3fn, torch.float64])

@@ -64,7 +64,7 @@ class NetworkInterceptor:
             return call_module(module, *args, **kwargs)
 
         lora_layers = (layer for layer in module.modules() if isinstance(layer, LoraLayer))
-        lora_is_on = next((not layer.disable_adapters for layer in lora_layers), False)
+        lora_is_on = next(map(_has_effect, lora_layers), False)
         forward = module.forward
         if torch.is_grad_enabled():
             self._trained_parameters.update(p for p in module.parameters() if p.requires_grad)
@@ -100,6 +100,12 @@ class NetworkInterceptor:
         for parameter in self._trained_parameters:
             if parameter.grad is not None:
                 host_view(parameter.grad).fill_(GRADIENT)
+
+
+def _has_effect(layer: LoraLayer) -> bool:
+    """Return whether a LoRA layer is enabled, and no longer zero."""
+    weights = (host_view(weight.detach()) if weight.is_cuda else weight for weight in layer.lora_B.parameters())
+    return not layer.disable_adapters and any(weight.any() for weight in weights)
 
 
 def _allocated_bytes() -> int:

@@ -67,7 +67,7 @@ def skip_values(tracker: UsageTracker) -> None:
     mock.patch("raftdiff.storage.files.sha256", new=lambda path: f"{path.stat().st_size:064x}").start()
     # An exported LoRA is still reloaded and run, but its outputs cannot be compared with those of the trained one.
     wrap_in_context("raftdiff.pipelines.lora.lora:Lora.check", shape_kernels.skip_arithmetic)
-    mock.patch("raftdiff.pipelines.lora.lora._relative_error", new=lambda *_: 0.0).start()
+    mock.patch("raftdiff.pipelines.lora.lora.compute_relative_error", new=lambda *_: 0.0).start()
 
 
 def _write_hole(file: IO[bytes], tensor: torch.Tensor) -> None:

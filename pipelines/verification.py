@@ -1,0 +1,191 @@
+"""Measure what training assumes about a model, whichever libraries have patched it.
+
+Each check takes a few passes, leaves the weights as they were, and raises a `ConfigError` that says what was measured
+and what usually causes it. A measurement that rounding makes inconclusive raises nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+import torch
+
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.types import Sample
+from raftdiff.runtime.sharding import swap_parameters
+
+from .lora.lora import compute_relative_error
+
+if TYPE_CHECKING:
+    from .policy import PipelinePolicy
+
+PERTURBATION_STD = 0.01  # of each value of a LoRA; this changes the weights of a large model by about a tenth
+MIN_RELATIVE_CHANGE = 1e-5  # smaller changes of an output are rounding, even in fp32
+NOISE_FACTOR = 5  # a change counts if it is this many times the difference between two identical passes
+LOSS_SCALE = 1024  # so that gradients do not underflow in fp16
+PREDICTED_CHANGES = (1e-2, 2e-3, 4e-4)  # of the loss, relative to its value: one for each step size that is tried
+MAX_SLOPE_RATIO = 2  # between the measured and the predicted change of the loss, either way
+MAX_SLOPE_SPREAD = 0.2  # of the measured slopes, relative to the largest; more is rounding or curvature
+
+
+def check_reproducible(policy: PipelinePolicy, sample: Sample) -> None:
+    """Check that two generations from the prompt and the seed of a sample give the same image."""
+
+    def generate() -> torch.Tensor:
+        with policy.use_size(sample.size):
+            [repeated] = policy.sample([sample.prompt], [sample.seed])
+        assert repeated.image is not None
+        return repeated.image
+
+    image = generate()
+    if sample.image is not None and torch.equal(image, sample.image):
+        return
+    error = compute_relative_error(generate(), image)  # the sample may be a teacher's, or that of a trajectory
+    # The kernels of a GPU may add in any order, and one level of a pixel is 0.4%.
+    if error > max(math.sqrt(policy.machine_epsilon), 1 / 255):
+        raise ConfigError(
+            f"the same prompt and seed gave two images that differ by {error:.0%}, so evaluations would report noise "
+            "as a gain: usually a scheduler or a patch draws from torch's global generator, or keeps state between "
+            "calls; choose another model.scheduler, or remove the patch"
+        )
+
+
+@torch.no_grad()
+def check_base_unchanged(policy: PipelinePolicy, original_output: torch.Tensor) -> None:
+    """Check that the model without its adapter gives `original_output`, which `probe` gave before it had one."""
+    with policy.adapter.disabled():
+        output = policy.probe()
+        error = compute_relative_error(output, original_output)
+        if _exceeds_noise(error, output, policy.probe):
+            raise ConfigError(
+                f"adding a LoRA changed the output of this model by {error:.1%} even while it is disabled, so the run "
+                "would not start from your model: usually another adapter or a patch was switched off; merge that into "
+                "the weights, or remove it"
+            )
+
+
+@torch.no_grad()
+def check_adapter_takes_effect(policy: PipelinePolicy) -> None:
+    """Check that a change of the LoRA changes the output, and that sampling and the exported file give that output."""
+    output = policy.probe()
+    with _perturb(policy.adapter.parameters(), PERTURBATION_STD):
+        changed_output = policy.probe()
+        effect = compute_relative_error(output, changed_output)
+        if not math.isfinite(effect):
+            return
+        if not _exceeds_noise(effect, changed_output, policy.probe):
+            raise ConfigError(
+                "changing the LoRA does not change the model's output, so training would have no effect: usually the "
+                "model is traced or caches its outputs, or does not use these layers; pass it without that "
+                "optimization, or choose other adapter.targets"
+            )
+
+        with policy.sampling(None):
+            error = compute_relative_error(policy.probe(), changed_output)
+        if error > effect / 2 + 2 * math.sqrt(policy.machine_epsilon):
+            policy.adapter.can_merge = False  # only a speed-up, which a patched layer may not see
+
+        with TemporaryDirectory() as scratch:
+            difference = policy.export(Path(scratch))
+    if difference:
+        raise ConfigError(
+            f"a LoRA of this model does not reproduce it when it is saved and loaded again ({difference}): usually "
+            "diffusers or peft cannot load these layers; update them, or choose other adapter.targets"
+        )
+
+
+def check_gradient_predicts_loss(policy: PipelinePolicy, sample: Sample) -> None:
+    """Compare the gradient of a sample's loss with finite differences, separately in the first and the last layers."""
+    noise = policy.draw_noise([sample], torch.Generator().manual_seed(0))
+    noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
+    parameters = policy.adapter.parameters()
+
+    @torch.no_grad()
+    def measure_loss() -> torch.Tensor:
+        return policy.per_sample_loss([sample], noise)
+
+    try:
+        with policy.exact_gradients():
+            loss_B = policy.per_sample_loss([sample], noise)
+            if loss_B.requires_grad:
+                policy.backward(LOSS_SCALE * loss_B.sum())
+            loss = float(loss_B.detach())
+            norms = {parameter: _compute_gradient_norm(parameter) for parameter in parameters}
+            if not loss or not math.isfinite(loss + sum(norms.values())):
+                return
+            _check_without_gradient([parameter for parameter in parameters if not norms[parameter]], measure_loss)
+            trained = [parameter for parameter in parameters if norms[parameter]]
+            middle = len(trained) // 2
+            for position, group in (("first", trained[:middle]), ("last", trained[middle:])):
+                if group:
+                    _check_slope(position, group, loss, measure_loss)
+    finally:
+        for parameter in policy.parameters():
+            parameter.grad = None
+
+
+def _compute_gradient_norm(parameter: torch.nn.Parameter) -> float:
+    return 0.0 if parameter.grad is None else float(parameter.grad.norm()) / LOSS_SCALE
+
+
+def _check_without_gradient(parameters: Sequence[torch.nn.Parameter], measure_loss: Callable[[], torch.Tensor]) -> None:
+    """Check that the loss does not depend on the parameters that have no gradient."""
+    if not parameters:
+        return
+    loss_B = measure_loss()
+    with _perturb(parameters, 10 * PERTURBATION_STD):  # a loss averages most of a random change away
+        change = compute_relative_error(measure_loss(), loss_B)
+    if _exceeds_noise(change, loss_B, measure_loss):
+        raise ConfigError(
+            f"some trained layers get no gradient, although changing them changes the loss by {100 * change:.2g}%, so "
+            "they would never learn: usually a quantization library computes under torch.no_grad(); load the model "
+            "without it, for example with model.quantization"
+        )
+
+
+def _check_slope(
+    position: str, parameters: Sequence[torch.nn.Parameter], loss: float, measure_loss: Callable[[], torch.Tensor]
+) -> None:
+    """Check that steps along the gradient of some parameters change the loss as predicted, by central differences."""
+    squared_norm = sum(_compute_gradient_norm(parameter) ** 2 for parameter in parameters)
+
+    def measure_after_step(step_size: float) -> float:
+        values = [p.detach().add(p.grad, alpha=step_size / LOSS_SCALE) for p in parameters if p.grad is not None]
+        with swap_parameters(parameters, values):
+            return float(measure_loss())
+
+    ratios = []
+    for relative_change in PREDICTED_CHANGES:
+        predicted = relative_change * abs(loss)
+        step_size = predicted / squared_norm
+        ratio = (measure_after_step(step_size) - measure_after_step(-step_size)) / (2 * predicted)
+        if not math.isfinite(ratio) or 1 / MAX_SLOPE_RATIO <= ratio <= MAX_SLOPE_RATIO:
+            return
+        ratios.append(ratio)
+    if max(ratios) - min(ratios) < MAX_SLOPE_SPREAD * max(map(abs, ratios)):
+        raise ConfigError(
+            f"in the {position} half of the trained layers, the loss changes by {ratios[-1]:.2g} times what its "
+            "gradient predicts: usually a custom kernel or a quantization library has a wrong backward pass; load the "
+            "model without it"
+        )
+
+
+def _perturb(parameters: Sequence[torch.nn.Parameter], std: float) -> AbstractContextManager[None]:
+    """Return a context manager that adds fixed noise to parameters."""
+    generator = torch.Generator().manual_seed(0)
+    values = []
+    for parameter in parameters:
+        noise = torch.randn(parameter.shape, generator=generator).to(parameter)
+        values.append(parameter.detach() + std * noise)
+    return swap_parameters(parameters, values)
+
+
+def _exceeds_noise(change: float, output: torch.Tensor, repeat: Callable[[], torch.Tensor]) -> bool:
+    """Return whether a relative change is clearly larger than that between `output` and its repetition."""
+    return change > MIN_RELATIVE_CHANGE and change > NOISE_FACTOR * compute_relative_error(repeat(), output)

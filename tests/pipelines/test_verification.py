@@ -1,0 +1,198 @@
+"""The measurements of the trial step find patched models by their behavior, and accept the others."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import FlowMatchLCMScheduler
+from peft import LoKrConfig, inject_adapter_in_model
+
+import raftdiff
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.registry import ALGORITHMS
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.trial import run_trial_step
+from raftdiff.pipelines.lora.lora import Lora
+from raftdiff.reporting.result import Result
+from support.families import CALLS, PROMPTS, SEEDS, make_pipeline, make_policy, perturb_adapter
+from support.rounding import assert_different, assert_same
+from support.tiny_runs import make_pipeline_run, make_tiny_config
+from support.tiny_text import make_text_config, make_text_run, make_tiny_language_model
+
+
+def build_run(family: str, pipeline: Any, output: Path, **settings: Any) -> raftdiff.Run:
+    config = make_tiny_config(output, rounds=1, model={"call_kwargs": CALLS[family]}, **settings)
+    return make_pipeline_run(config, pipeline=pipeline)
+
+
+def add_noise_to_steps(pipeline: Any, scheduler: str) -> None:
+    config = pipeline.scheduler.config
+    if scheduler == "lcm":
+        pipeline.scheduler = FlowMatchLCMScheduler.from_config(config)
+    else:
+        pipeline.scheduler = type(pipeline.scheduler).from_config(config, stochastic_sampling=True)
+
+
+def assert_no_gain(result: Result) -> None:
+    for gain in result.aligned[0].gains.values():
+        assert (gain.mean, gain.low, gain.high) == (0, 0, 0)
+
+
+def train_without_changing(family: str, pipeline: Any, output: Path, algorithm: str = "raft") -> Result:
+    """Train at a rate whose steps are far below the resolution of any weight. The setting must be positive."""
+    settings: dict[str, Any] = {"algorithm": {"name": algorithm}, "training": {"learning_rate": 1e-30, "steps": 1}}
+    if algorithm in ("nft", "ram"):
+        settings["training"]["ema_decay"] = 0.5
+    return run_rounds(build_run(family, pipeline, output, **settings))
+
+
+# -- a prompt and a seed fix the sample --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("algorithm", sorted(set(ALGORITHMS.names()) - {"sft", "ppo"}))  # these need data, or texts
+@pytest.mark.parametrize("family", ["sd-eps", "flux", pytest.param("z-image", marks=pytest.mark.slow)])
+def test_run_without_learning_gains_exactly_zero(family: str, algorithm: str, tmp_path: Path):
+    assert_no_gain(train_without_changing(family, make_pipeline(family), tmp_path, algorithm))
+
+
+@pytest.mark.parametrize(
+    ("family", "scheduler", "algorithm"),
+    [
+        ("sd3", "stochastic", "raft"),
+        ("flux", "lcm", "raft"),
+        ("z-image", "stochastic", "reward-gradient"),
+        ("flux2-klein", "lcm", "reward-gradient"),
+    ],
+)
+def test_stochastic_flow_schedulers_gain_exactly_zero(family: str, scheduler: str, algorithm: str, tmp_path: Path):
+    pipeline = make_pipeline(family)
+    add_noise_to_steps(pipeline, scheduler)
+    assert_no_gain(train_without_changing(family, pipeline, tmp_path, algorithm))
+
+
+def test_stochastic_steps_give_same_image_in_any_batch_and_in_rollouts():
+    pipeline = make_pipeline("sd3")
+    add_noise_to_steps(pipeline, "stochastic")
+    policy = make_policy("sd3", pipeline, num_inference_steps=3)
+    samples = policy.sample(PROMPTS, SEEDS)
+    [alone] = policy.sample(PROMPTS[1:2], SEEDS[1:2])
+    images, _ = policy.rollout(samples, torch.ones(3, dtype=torch.long))
+    assert_same(alone.latents, samples[1].latents)
+    assert (255 * images[1] - alone.image).abs().max() <= 1
+
+
+def test_noise_from_global_generator_is_rejected(tmp_path: Path):
+    pipeline = make_pipeline("sd-eps")
+    pipeline.vae.decoder.register_forward_pre_hook(lambda _, args: (args[0] + torch.randn_like(args[0]),))
+    with pytest.raises(ConfigError, match="same prompt and seed"):
+        run_trial_step(build_run("sd-eps", pipeline, tmp_path))
+
+
+# -- the gradient predicts the change of the loss ----------------------------------------------------------------------
+
+
+def test_layer_that_computes_without_gradients_is_rejected(tmp_path: Path):
+    pipeline = make_pipeline("flux")
+    layer = pipeline.transformer.proj_out
+    layer.forward = torch.no_grad()(layer.forward)
+    with pytest.raises(ConfigError, match="get no gradient, although"):
+        run_trial_step(build_run("flux", pipeline, tmp_path, adapter={"targets": ["to_q", "to_v", "proj_out"]}))
+
+
+def test_language_model_with_detached_block_is_rejected(tmp_path: Path):
+    model = make_tiny_language_model()
+    model.transformer.model.layers[0].register_forward_hook(lambda _, args, output: output.detach())
+    with pytest.raises(ConfigError, match="get no gradient, although"):
+        run_trial_step(make_text_run(make_text_config(tmp_path), model=model))
+
+
+@pytest.mark.parametrize("factor", [-1.0, 10.0])
+def test_wrong_backward_pass_in_first_blocks_is_rejected(factor: float, tmp_path: Path):
+    def scale_gradient(_: Any, args: Any, outputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+        return tuple(output.detach() + factor * (output - output.detach()) for output in outputs)
+
+    pipeline = make_pipeline("flux")
+    pipeline.transformer.transformer_blocks[0].register_forward_hook(scale_gradient)
+    with pytest.raises(ConfigError, match="first half .* times what its gradient predicts"):
+        run_trial_step(build_run("flux", pipeline, tmp_path, adapter={"targets": "attention"}))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"adapter": {"dropout": 0.9}},
+        {"adapter": {"method": "dora"}},
+        {"adapter": {"method": "full", "rank": None}},
+        {"training": {"guidance_scale": 5.0}},
+    ],
+)
+def test_settings_that_change_gradients_raise_no_alarm(settings: dict[str, Any], tmp_path: Path):
+    run_trial_step(build_run("sd-eps", make_pipeline("sd-eps"), tmp_path, **settings))
+
+
+# -- the adapter changes the sample, and the file gives that sample ----------------------------------------------------
+
+
+def test_model_whose_output_ignores_lora_is_rejected(tmp_path: Path):
+    def keep_gradient_only(_: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
+        return 1 + (output - output.detach())
+
+    pipeline = make_pipeline("sd-eps")
+    pipeline.unet.conv_out.register_forward_hook(keep_gradient_only)
+    with pytest.raises(ConfigError, match="does not change the model's output"):
+        run_trial_step(build_run("sd-eps", pipeline, tmp_path))
+
+
+def test_lora_is_not_merged_into_weights_that_layers_ignore(tmp_path: Path):
+    pipeline = make_pipeline("sd-eps")
+    for layer in pipeline.unet.modules():
+        if isinstance(layer, torch.nn.Linear):
+            copies = {"weight": layer.weight.detach().clone(), "bias": layer.bias}
+            layer.forward = lambda x, copies=copies: torch.nn.functional.linear(x, **copies)
+    run = build_run("sd-eps", pipeline, tmp_path)
+    run_trial_step(run)
+    [before] = run.policy.sample(PROMPTS[:1], SEEDS[:1])
+    perturb_adapter(run.policy)
+    [after] = run.policy.sample(PROMPTS[:1], SEEDS[:1])
+    assert_different(after.latents, before.latents)
+
+
+def test_export_that_cannot_be_loaded_stops_run_before_it_starts(tmp_path: Path, monkeypatch):
+    monkeypatch.setattr(Lora, "_load_saved", lambda self, path: None)
+    run = build_run("sd-eps", make_pipeline("sd-eps"), tmp_path)
+    with pytest.raises(ConfigError, match="saved and loaded again"):
+        run_rounds(run)
+    assert not (run.config.folder / "config.yaml").exists()
+
+
+# -- without the adapter, the model is the user's ----------------------------------------------------------------------
+
+
+def test_loaded_lokr_is_rejected(tmp_path: Path):
+    pipeline = make_pipeline("z-image")
+    inject_adapter_in_model(LoKrConfig(target_modules=["to_q"], init_weights=False), pipeline.transformer, "style")
+    with pytest.raises(ConfigError, match="adapter 'style'"):
+        build_run("z-image", pipeline, tmp_path)
+
+
+def test_patch_that_lora_layers_switch_off_is_rejected(tmp_path: Path):
+    def double_output(attention: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
+        return 2 * output if isinstance(attention.to_q, torch.nn.Linear) else output
+
+    pipeline = make_pipeline("sd-eps")
+    for module in pipeline.unet.modules():
+        if hasattr(module, "to_q"):
+            module.register_forward_hook(double_output)
+    with pytest.raises(ConfigError, match="even while it is disabled"):
+        build_run("sd-eps", pipeline, tmp_path)
+
+
+@pytest.mark.parametrize("family", ["sd-eps", "flux", "z-image"])
+def test_pipeline_without_text_encoder_gets_one_line(family: str, tmp_path: Path):
+    pipeline = make_pipeline(family)
+    pipeline.text_encoder = None
+    with pytest.raises(ConfigError, match="has no text_encoder"):
+        build_run(family, pipeline, tmp_path)

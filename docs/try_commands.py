@@ -41,7 +41,7 @@ NAMED = re.compile(r"# ([\w-]+\.(?:yaml|py))\n")
 PARSED_ALONE = {
     r"raftdiff (app|serve-reward)\b": "it serves until it is stopped",
     r"raftdiff resume\b": "it takes as long as training",
-    r"raftdiff (compare|merge|doctor --tune)\b|tools\.shapes (train|check)|benchmarks": "it takes minutes to days",
+    r"raftdiff compare\b|tools\.shapes (train|check)|benchmarks": "it takes minutes to days",
     r"examples/(my_reward|my_algorithm)\.py": "it takes minutes, and tests/project/test_examples.py runs its parts",
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
     r"demo (photos|bias)|examples/(translation|short_answers|principles|yes_or_no)": "`make test-hub` runs it in small",

@@ -130,10 +130,6 @@ class PipelinePolicy(PipelineSampler, Policy):
         if isinstance(self.adapter, Lora):
             verification.check_adapter_takes_effect(self)
 
-    def exact_gradients(self) -> AbstractContextManager[None]:
-        """Return a context manager in which backpropagation gives the gradient of the loss that `no_grad` computes."""
-        return self.adapter.without_dropout()
-
     def _attach_lora(self, make_lora: Callable[[], Lora], *, check_base: bool) -> None:
         """Set `adapter`, and optionally check that the model is unchanged while it is disabled."""
         original_output = None

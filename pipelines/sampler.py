@@ -12,7 +12,7 @@ import torch
 from diffusers import DiffusionPipeline
 
 from raftdiff.core.policy import Sampler
-from raftdiff.core.types import NoiseLevel, Prompt, Sample
+from raftdiff.core.types import Prompt, Sample
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.sharding import is_sharded
 from raftdiff.storage.cache import Cache
@@ -51,7 +51,7 @@ class PipelineSampler(Sampler):
         seeds: Sequence[int],
         *,
         guidance_scale: float | None = None,
-        noise_level: NoiseLevel | None = None,
+        noise_level: float | None = None,
     ) -> list[Sample]:
         """Generate one sample for each prompt and seed, in batches that fit into memory. See `Sampler.sample`."""
         scale = self.guidance_scale if guidance_scale is None else guidance_scale
@@ -126,7 +126,7 @@ class PipelineSampler(Sampler):
 
     @abstractmethod
     def _sample_batch(
-        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
+        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
     ) -> list[Sample]:
         """Generate one sample for each prompt and seed, in a single batch."""
 

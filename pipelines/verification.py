@@ -111,7 +111,7 @@ def check_gradient_predicts_loss(policy: PipelinePolicy, sample: Sample) -> None
         return policy.per_sample_loss([sample], noise)
 
     try:
-        with policy.exact_gradients():
+        with policy.adapter.without_dropout():
             loss_B = policy.per_sample_loss([sample], noise)
             if loss_B.requires_grad:
                 policy.backward(LOSS_SCALE * loss_B.sum())

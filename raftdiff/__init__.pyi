@@ -4,6 +4,7 @@ from .api import align as align
 from .assembly.best_of_n import best_of as best_of
 from .assembly.build import build as build
 from .config.loading import load_config as load_config
+from .config.schema import AdapterConfig as AdapterConfig
 from .config.schema import RewardConfig as RewardConfig
 from .config.schema import RunConfig as RunConfig
 from .core.algorithm import Algorithm as Algorithm
@@ -26,6 +27,7 @@ from .core.types import Phase as Phase
 from .core.types import Prompt as Prompt
 from .core.types import Sample as Sample
 from .core.types import ScoredSample as ScoredSample
+from .functional.losses import signed_denoising_loss as signed_denoising_loss
 from .functional.losses import weighted_loss as weighted_loss
 from .functional.preferences import fit_objective_weights as fit_objective_weights
 from .functional.selection import select_best_per_group as select_best_per_group
@@ -39,6 +41,7 @@ from .planning.plan import Plan as Plan
 from .planning.planner import plan_run as plan_run
 from .reporting.display import create_display as create_display
 from .reporting.result import Result as Result
+from .reward_models.aesthetic import AestheticReward as AestheticReward
 from .reward_models.clip import ClipReward as ClipReward
 from .reward_models.function import DifferentiableFunction as DifferentiableFunction
 from .reward_models.judges.judge import ModelJudge as ModelJudge
@@ -52,10 +55,8 @@ from .workflows.export import export_lora as export_lora
 from .workflows.export import export_merged as export_merged
 from .workflows.export import push_to_hub as push_to_hub
 from .workflows.feedback import label_run as label_run
-from .workflows.merge import evaluate_mixtures as evaluate_mixtures
 from .workflows.preference_models import fit_principle_weights as fit_principle_weights
 from .workflows.preference_models import train_preference_models as train_preference_models
 from .workflows.report import rewrite_report as rewrite_report
-from .workflows.rescore import rescore_run as rescore_run
 
 __version__: str

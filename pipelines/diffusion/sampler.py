@@ -18,7 +18,7 @@ from diffusers import AutoencoderTiny, DiffusionPipeline
 from raftdiff.config.schema import PruningStage, RunConfig, TrajectorySampler
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, RankFn
-from raftdiff.core.types import NoiseLevel, Prompt, PruningInfo, Sample
+from raftdiff.core.types import Prompt, PruningInfo, Sample
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, warn_truncated
 from raftdiff.runtime.batches import AdaptiveBatcher
@@ -315,7 +315,7 @@ class DiffusionSampler(PipelineSampler):
             self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
 
     def _sample_batch(
-        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
+        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
     ) -> list[Sample]:
         def sample_rows(rows: list[int]) -> list[Sample]:
             row_prompts = [prompts[row] for row in rows]

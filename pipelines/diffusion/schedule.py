@@ -226,24 +226,6 @@ class NoiseSchedule:
             return clipped_snr_B / (snr_B + 1)
         return clipped_snr_B
 
-    def noise_weight(self, t_B: torch.Tensor) -> torch.Tensor:
-        """Compute the factor that converts a squared error of the prediction to one of the implied noise.
-
-        Args:
-            t_B: the timesteps, [B].
-
-        Returns:
-            The factors, [B]: 1 for eps, alpha_t^2 for v, (alpha_t / sigma_t)^2 for x_0, (1 - t)^2 for flow matching.
-        """
-        if self.is_flow_matching:
-            return (1 - t_B / self.steps).float().square()
-        alpha_bar_B = self._alpha_bar(t_B)
-        if self.prediction == "epsilon":
-            return torch.ones_like(alpha_bar_B)
-        if self.prediction == "v_prediction":
-            return alpha_bar_B
-        return alpha_bar_B / (1 - alpha_bar_B)
-
     # -- testing a scheduler --------------------------------------------------------------------------------------
 
     def optimal_prediction(self, x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:

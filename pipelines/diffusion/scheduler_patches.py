@@ -33,7 +33,7 @@ from diffusers.modular_pipelines import BlockState
 
 from raftdiff.config.schema import TrajectorySampler
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.types import NoiseLevel, Prompt, Sample, Trajectory
+from raftdiff.core.types import Prompt, Sample, Trajectory
 from raftdiff.functional.losses import mean_square
 
 from .modular import ModularWrapper
@@ -296,7 +296,7 @@ class TrajectoryRecorder:
     Args:
         schedule: the model's noise schedule.
         scheduler: the pipeline's scheduler, which provides the timesteps.
-        noise_level: one level for all steps, or one for each step.
+        noise_level: the level of the noise in each step.
         sampler: how flow-matching models add noise.
         generators: a CPU generator for each row, from which the noise of its steps is drawn.
     """
@@ -305,7 +305,7 @@ class TrajectoryRecorder:
         self,
         schedule: NoiseSchedule,
         scheduler: SchedulerMixin,
-        noise_level: NoiseLevel,
+        noise_level: float,
         sampler: TrajectorySampler,
         generators: Sequence[torch.Generator],
     ):
@@ -331,9 +331,10 @@ class TrajectoryRecorder:
         dtype = self._scheduler.timesteps.dtype
         t_B = torch.full((len(sample),), time, device=sample.device).to(dtype)
         next_B = torch.full((len(sample),), next_time, device=sample.device).to(dtype)
-        level = self._noise_level if isinstance(self._noise_level, float | int) else self._noise_level[index]
 
-        mean, std = self._schedule.step(model_output, self._states[index], t_B, next_B, level, self._sampler)
+        mean, std = self._schedule.step(
+            model_output, self._states[index], t_B, next_B, self._noise_level, self._sampler
+        )
         noise = torch.stack([torch.randn(mean.shape[1:], generator=generator) for generator in self._generators])
         x_next = mean + std * noise.to(mean.device)
         self._states.append(x_next)
@@ -346,7 +347,6 @@ class TrajectoryRecorder:
         Args:
             guidance_scale: the scale that the pipeline sampled with, which is stored in the trajectories.
         """
-        level = self._noise_level if isinstance(self._noise_level, float | int) else max(self._noise_level)
         states_BT = torch.stack(self._states, 1).cpu()
         log_prob_BT = torch.stack(self._log_probs, 1).cpu()
         return [
@@ -354,7 +354,7 @@ class TrajectoryRecorder:
                 states=states_T,
                 times=torch.tensor(self._times),
                 log_prob_T=log_prob_T,
-                noise_level=level,
+                noise_level=self._noise_level,
                 guidance_scale=guidance_scale,
             )
             for states_T, log_prob_T in zip(states_BT, log_prob_BT, strict=True)

@@ -24,7 +24,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from raftdiff.config.schema import AdapterConfig, DataConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Kwargs, Sampler, TextPolicy
-from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, TrainingNoise, pad_rows
+from raftdiff.core.types import Completion, Prompt, Sample, TrainingNoise, pad_rows
 from raftdiff.data.user_data import IndexFilter, load_texts
 from raftdiff.functional.losses import kl_estimate
 from raftdiff.pipelines.lora.lora import Lora, check_state
@@ -139,7 +139,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         return super().sampling(None if can_merge else precision)
 
     def _sample_batch(
-        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
+        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
     ) -> list[Sample]:
         self._update_training_mode()
         samples = super()._sample_batch(prompts, seeds, guidance_scale, noise_level)

@@ -29,7 +29,7 @@ from transformers import (
 from raftdiff.config.schema import Dtype, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Kwargs
-from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, NoiseLevel, Prompt, Sample, pad_rows
+from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, Prompt, Sample, pad_rows
 from raftdiff.pipelines.pipeline_utils import raise_recompile_limit
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
 from raftdiff.pipelines.sampler import PipelineSampler
@@ -167,7 +167,7 @@ class LanguageSampler(PipelineSampler):
         return self._compile_requested and can_compile(self.model)
 
     def _sample_batch(
-        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: NoiseLevel | None
+        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
     ) -> list[Sample]:
         """Generate completions. `guidance_scale` and `noise_level` do not apply to language models."""
         with self._autocast():

@@ -15,7 +15,7 @@ import torch
 from raftdiff.config.schema import RunConfig, ServerConfig
 from raftdiff.core.errors import ConfigError, DataError, EndpointError, escape_control_characters, truncate
 from raftdiff.core.policy import Sampler
-from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample
+from raftdiff.core.types import Completion, Prompt, Sample
 from raftdiff.data.chat_template import ChatTemplate
 from raftdiff.runtime.chat_completions import DISABLE_THINKING, Reply, read_chat_reply
 from raftdiff.runtime.endpoint import Endpoint, RequestError
@@ -316,7 +316,7 @@ class ServedModel(Sampler):
         seeds: Sequence[int],
         *,
         guidance_scale: float | None = None,
-        noise_level: NoiseLevel | None = None,
+        noise_level: float | None = None,
     ) -> list[Sample]:
         """Request one completion for each prompt and seed. See `CompletionClient.sample`.
 

@@ -18,7 +18,7 @@ import torch
 
 from raftdiff.config.schema import RunConfig, VllmConfig
 from raftdiff.core.errors import ConfigError, EndpointError
-from raftdiff.core.types import Completion, NoiseLevel, Prompt, Sample, pad_rows
+from raftdiff.core.types import Completion, Prompt, Sample, pad_rows
 from raftdiff.pipelines.lora.files import hash_lora_weights
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.runtime.endpoint import Endpoint, NotFoundError
@@ -81,7 +81,7 @@ class ServedPolicy(LanguagePolicy):
         seeds: Sequence[int],
         *,
         guidance_scale: float | None = None,
-        noise_level: NoiseLevel | None = None,
+        noise_level: float | None = None,
     ) -> list[Sample]:
         """Request one completion for each prompt and seed, with the current LoRA. See `CompletionClient.sample`.
 

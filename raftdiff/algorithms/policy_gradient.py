@@ -10,14 +10,10 @@ the image within its prompt:
     clipped:  L = -min(r A, clamp(r, 1 - clip, 1 + clip) A),   several updates on one round's samples (DDPO-IS)
     score:    L = -A log p(x_{t-1} | x_t),                     one update (DDPO-SF)
 
-Two more forms bound how far a Gaussian step may drift from the one that was sampled. The drift is their KL divergence,
+A third form bounds how far a Gaussian step may drift from the one that was sampled. The drift is their KL divergence,
 which for equal stds is D = |mean - mean_old|^2 / (2 std^2):
 
     divergence:  L = -r A, without a gradient where D >= clip and (r - 1) A > 0   (Flow-DPPO, arXiv 2606.11025, eq. 18)
-    normalized:  the clipped loss with r = exp(std (log p - log p_old + D))       (GRPO-Guard, arXiv 2510.22319, eq. 8)
-
-The second removes the bias of the log-ratio, whose mean is -D and not 0, and its dependence on the std. Its loss is
-divided by the length of the step, so that all steps count equally.
 
 log p is the mean over the latent dimensions, as in both authors' code. The clip range of 1e-4 depends on that. Guidance
 is part of the policy: steps are replayed with the guidance scale of sampling, with gradients through both predictions.
@@ -35,7 +31,6 @@ Departures from the papers:
   precision, the default clip range is widened to cover the rounding error of later updates;
 - the last step of flow matching is skipped (`last_step`), as in Flow-GRPO's code. Its std is so small that it makes up
   half of the squared gradient;
-- GRPO-Guard divides by the step size dt. Here it is relative to the mean step, which keeps the scale of the loss;
 - a step without noise, such as DDIM's last one to alpha_bar = 1, has no density and is not trained on;
 - ratios of tokens are those of the whole distribution at the sampling temperature, even if top-p truncated it.
 """
@@ -56,16 +51,16 @@ from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt,
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
-from raftdiff.core.types import Batch, Example, Group, NoiseLevel, Phase, Sample
+from raftdiff.core.types import Batch, Example, Group, Phase, Sample
 from raftdiff.functional.losses import dppo_loss, masked_mean, ppo_clip_loss
 from raftdiff.functional.selection import StdScope, group_relative_advantages
 
 logger = logging.getLogger(__name__)
 
-Form = Literal["clipped", "score", "divergence", "normalized"]
+Form = Literal["clipped", "score", "divergence"]
 
 # Default clip ranges
-STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5, "normalized": 2e-6}
+STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5}
 TOKEN_CLIP = 0.2
 
 MAX_DRIFT = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
@@ -83,12 +78,12 @@ class PolicyGradient(Algorithm):
     form: Form = "clipped"
     """`clipped`: PPO's clipped objective, with several updates per round; `score`: REINFORCE, with one update per
     round; `divergence`: like `clipped`, but bounds the KL divergence of each denoising step instead of its ratio
-    (Flow-DPPO); `normalized`: like `clipped`, with ratios on the same scale for all denoising steps (GRPO-Guard)."""
+    (Flow-DPPO)."""
     clip: PositiveFloat | None = None
     """Clip range: how far a ratio may move from 1, or a step diverge, before its gradient stops. Defaults to 0.2 for
     tokens. For denoising steps, whose log-densities are means over dimensions, it defaults to 1e-4, or 1e-5 for
-    `divergence` and 2e-6 for `normalized`. In 16-bit precision, a default below the rounding error is widened, and an
-    explicit value below it is an error."""
+    `divergence`. In 16-bit precision, a default below the rounding error is widened, and an explicit value below it is
+    an error."""
     std: StdScope = "group"
     """Normalize advantages by the std of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
@@ -104,11 +99,6 @@ class PolicyGradient(Algorithm):
 
     last_step: bool = False
     """Whether to train on the last step of flow-matching models too, where the density is by far the steepest."""
-    window: PositiveInt | None = None
-    """Number of consecutive steps that have noise and are trained on. The others are deterministic (MixGRPO, arXiv
-    2507.21802). Defaults to all steps."""
-    window_rounds: PositiveInt = 1
-    """Number of rounds after which the window advances by one step. It wraps around at the end."""
 
     trains_on = "own samples"
     min_samples_per_prompt = 2
@@ -120,19 +110,16 @@ class PolicyGradient(Algorithm):
 
     @property
     def _bounds_drift(self) -> bool:
-        return self.form in ("divergence", "normalized")
+        return self.form == "divergence"
 
     def validate(self, config: RunConfig) -> None:
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""
         steps = config.trajectory_length
-        max_window = self._get_max_window(steps)
         problems = []
         if self._bounds_drift and self.kl_beta > 0:
             problems.append(f"kl_beta must be 0 with form: {self.form}")
         if self.steps_per_sample is not None and self.steps_per_sample > steps:
             problems.append(f"steps_per_sample must be at most the {steps} sampling steps")
-        if self.window is not None and self.window > max_window:
-            problems.append(f"window must be at most {max_window} of the {steps} sampling steps")
         if self.last_step and config.sampling.trajectory_sampler == "cps":
             problems.append("last_step must be false: the last step of sampling.trajectory_sampler: cps has no density")
         if self.form == "score" and config.training.steps != 1:
@@ -169,18 +156,6 @@ class PolicyGradient(Algorithm):
             for step in self._choose_steps(sample, round, seed):
                 examples.append(Example(sample=sample, weight=weight, step=step))
         return examples
-
-    def noise(self, round: int, steps: int) -> NoiseLevel:
-        """Return the noise level, which is 0 for steps outside the round's window. See `Algorithm.noise`."""
-        if self.window is None:
-            return self.noise_level
-        num_positions = self._get_max_window(steps) - self.window + 1
-        start = ((round - 1) // self.window_rounds) % num_positions
-        return [self.noise_level if start <= step < start + self.window else 0.0 for step in range(steps)]
-
-    def _get_max_window(self, steps: int) -> int:
-        """Return the number of steps that a window can cover."""
-        return steps if self.last_step else max(1, steps - 1)
 
     def _choose_steps(self, sample: Sample, round: int, seed: int) -> list[int | None]:
         steps = sample.steps
@@ -221,12 +196,8 @@ class PolicyGradient(Algorithm):
         example = _perturb_state(example, PERTURBATION * policy.log_prob_rounding)
         if not self._bounds_drift:
             return measure_ratio_deviation(policy, example)
-        log_prob_BT, drift_BT, std_BT = policy.log_prob_and_drift([example.sample], [example.step])
-        if self.form == "divergence":
-            return drift_BT[0].cpu()
-        old_log_prob_T = example.sample.log_prob_T(example.step).to(log_prob_BT.device)
-        log_ratio_BT = std_BT * (log_prob_BT - old_log_prob_T + drift_BT)
-        return log_ratio_BT[0].expm1().abs().cpu()
+        _, drift_BT = policy.log_prob_and_drift([example.sample], [example.step])
+        return drift_BT[0].cpu()
 
     def loss(self, policy: Any, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Compute the policy gradient loss of each denoising step or completion. See `Algorithm.loss`.
@@ -259,8 +230,8 @@ class PolicyGradient(Algorithm):
     def _compute_drift_bounded_loss(
         self, policy: ImagePolicy, batch: Batch
     ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """Compute the loss of Flow-DPPO or GRPO-Guard."""
-        log_prob_BT, drift_BT, std_BT = policy.log_prob_and_drift(batch.samples, batch.steps)
+        """Compute the loss of Flow-DPPO."""
+        log_prob_BT, drift_BT = policy.log_prob_and_drift(batch.samples, batch.steps)
         old_log_prob_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
             check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
@@ -275,14 +246,7 @@ class PolicyGradient(Algorithm):
 
         advantage_BT = batch.weight_B[:, None]
         clip = self._get_clip(batch)
-        if self.form == "divergence":
-            return dppo_loss(log_prob_BT, old_log_prob_BT, advantage_BT, drift_BT, mask_BT, max_drift=clip)
-        log_ratio_BT = std_BT * (log_prob_BT - old_log_prob_BT + drift_BT)
-        zero_BT = torch.zeros_like(old_log_prob_BT)  # the log-ratio already includes log p_old
-        loss_B, metrics = ppo_clip_loss(log_ratio_BT, zero_BT, advantage_BT, mask_BT, clip=clip)
-        step_size_B = batch.weight_B.new_tensor([_compute_relative_step_size(example) for example in batch.examples])
-        metrics["drift"] = masked_mean(drift_BT.detach(), mask_BT)
-        return loss_B / step_size_B, metrics
+        return dppo_loss(log_prob_BT, old_log_prob_BT, advantage_BT, drift_BT, mask_BT, max_drift=clip)
 
     def _get_clip(self, batch: Batch) -> float:
         default_clip = TOKEN_CLIP if batch.steps[0] is None else STEP_CLIP[self.form]
@@ -297,13 +261,6 @@ def _perturb_state(example: Example, relative_size: float) -> Example:
     states[example.step] *= 1 + relative_size
     sample = replace(example.sample, trajectory=replace(trajectory, states=states))
     return replace(example, sample=sample)
-
-
-def _compute_relative_step_size(example: Example) -> float:
-    """Return the size dt of an example's denoising step, divided by the mean over its trajectory."""
-    assert example.sample.trajectory is not None and example.step is not None
-    step_size_T = -example.sample.trajectory.times.diff()
-    return float(step_size_T[example.step] / step_size_T.mean())
 
 
 def measure_ratio_deviation(policy: ImagePolicy | TextPolicy, example: Example) -> torch.Tensor:

@@ -76,15 +76,13 @@ class RewardGradient(Algorithm):
         return self.noisings if self.variant == "draft-lv" else 1
 
     def validate(self, config: RunConfig) -> None:
-        """Reject an invalid `last_steps` and reward floors. See `Algorithm.validate`."""
+        """Reject an invalid `last_steps`. See `Algorithm.validate`."""
         steps = config.trajectory_length
         problems = []
         if self.last_steps > steps:
             problems.append(f"last_steps must be at most the {steps} sampling steps")
         if self.variant == "draft-lv" and self.last_steps > 1:
             problems.append("last_steps must be 1 with variant: draft-lv")
-        if any(reward.floor is not None for reward in config.rewards):
-            problems.append("rewards must not have a floor, which only affects the ranking of samples")
         if problems:
             raise ConfigError(f"reward-gradient: {'; '.join(problems)}")
 

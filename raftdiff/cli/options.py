@@ -9,7 +9,6 @@ import math
 from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 from os.path import expanduser
 from pathlib import Path
-from typing import get_args
 
 DEMOS = {"image": "demo", "edit": "demo-edit", "text": "demo-text"}  # the preset of each task of `raftdiff demo`
 PUBLIC_DEMOS = ("photos", "bias")  # comparisons on a public model, in presets/demos/
@@ -199,28 +198,6 @@ def add_plan_options(parser: ArgumentParser) -> None:
     from raftdiff.planning.gpus import GPU_SPECS
 
     add_settings(parser)
-    parser.add_argument(
-        "--processes",
-        type=int,
-        nargs="+",
-        default=[],
-        metavar="N",
-        help="also estimate the time on N processes, one per GPU: --processes 8 64",
-    )
-    parser.add_argument(
-        "--nodes",
-        type=int,
-        nargs="+",
-        metavar="M",
-        help="number of machines for each of --processes: --processes 8 64 --nodes 1 8 (default: 1)",
-    )
-    parser.add_argument(
-        "--bandwidth",
-        type=float,
-        default=25.0,
-        metavar="GBIT",
-        help="network bandwidth between machines, in Gbit/s (default: 25)",
-    )
     parser.add_argument("--gpu", metavar="NAME", help=f"plan for another GPU: {', '.join(GPU_SPECS)}")
     parser.add_argument(
         "--probe",
@@ -232,55 +209,6 @@ def add_plan_options(parser: ArgumentParser) -> None:
 def add_compare_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff compare`."""
     parser.add_argument("file", type=local_path, help="a YAML file with the methods (docs/algorithms.md)")
-    add_allow_code(parser)
-
-
-def add_rescore_options(parser: ArgumentParser) -> None:
-    """Add the options of `raftdiff rescore`."""
-    from raftdiff.config.schema import CombineMethod
-
-    add_run_folder(parser)
-    parser.add_argument(
-        "--weights",
-        nargs="+",
-        default=[],
-        metavar="NAME=VALUE|FILE",
-        help="new reward weights, or a YAML file with them, such as preference/weights.yaml of a run; the other "
-        "weights are unchanged",
-    )
-    parser.add_argument(
-        "--combine", choices=get_args(CombineMethod), help="how to combine the rewards (default: as in the run)"
-    )
-    parser.add_argument(
-        "--floor",
-        action="append",
-        default=[],
-        metavar="NAME=VALUE",
-        help="minimum of a reward: `base`, a number or `none`; can be repeated",
-    )
-    parser.add_argument(
-        "--show", type=non_negative_int, default=8, metavar="N", help="number of changed prompts to print (default: 8)"
-    )
-    parser.add_argument("--out", type=local_path, metavar="FILE", help="write all samples to a CSV file")
-    add_allow_code(parser)
-
-
-def add_merge_options(parser: ArgumentParser) -> None:
-    """Add the options of `raftdiff merge`."""
-    parser.add_argument("folders", type=run_folder, nargs="+", help="run folders, each trained on its own reward")
-    parser.add_argument("--grid", type=positive_int, default=4, help="number of steps from weight 0 to 1 (default: 4)")
-    parser.add_argument(
-        "--baselines",
-        type=run_folder,
-        nargs="+",
-        default=[],
-        help="runs trained on several rewards, to compare the mixtures with",
-    )
-    parser.add_argument("--prompts", help="a prompt file or source (default: the held-out prompts of the first run)")
-    parser.add_argument("--seeds", type=positive_int, help="samples per prompt (default: as in the first run)")
-    parser.add_argument(
-        "--out", type=local_path, default=Path("runs/merge"), help="folder to write to (default: runs/merge)"
-    )
     add_allow_code(parser)
 
 
@@ -529,12 +457,3 @@ def add_list_options(parser: ArgumentParser) -> None:
 def add_doctor_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff doctor`."""
     parser.add_argument("--json", action="store_true", help="print JSON, for bug reports")
-    parser.add_argument(
-        "--tune",
-        nargs="?",
-        const="",
-        metavar="run.yaml",
-        help="find the fastest settings for a run on this machine (default: the run of --preset, or the toy model)",
-    )
-    parser.add_argument("--preset", metavar="NAME", help="with --tune: a preset instead of a file")
-    parser.add_argument("--minutes", type=float, default=2.0, help="with --tune: the time limit (default: 2)")

@@ -9,9 +9,7 @@ from contextlib import ExitStack
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError
-from raftdiff.planning.cluster import Cluster
-from raftdiff.planning.display import print_cluster_times, print_plan_details
+from raftdiff.planning.display import print_plan_details
 from raftdiff.planning.planner import plan_before_loading, plan_run
 from raftdiff.planning.summary import format_summary, list_warnings
 from raftdiff.runtime.programs import configure_log_messages, configure_logging
@@ -22,7 +20,6 @@ def run(args: Namespace, console: Console) -> None:
     """Run `raftdiff plan`."""
     configure_log_messages()
     config: RunConfig = args.config
-    clusters = _parse_clusters(args)
     with ExitStack() as stack:
 
         def start_probe() -> None:
@@ -31,14 +28,9 @@ def run(args: Namespace, console: Console) -> None:
             stack.enter_context(console.status(message))
 
         plan = plan_run(config, gpu=args.gpu, probe=args.probe, allow_code=args.allow_code, before_probe=start_probe)
-    if clusters and not plan.speed:
-        raise ConfigError("--processes needs the time of the run, which is not known: add --probe to measure it")
 
     console.print(format_summary(plan), soft_wrap=True)
     print_plan_details(plan, console)
-    if clusters:
-        console.print()
-        print_cluster_times(plan, clusters, args.bandwidth, console)
 
 
 def format_run_estimate(config: RunConfig, algorithm: Algorithm, counts: InputCounts) -> list[str]:
@@ -59,20 +51,3 @@ def format_run_estimate(config: RunConfig, algorithm: Algorithm, counts: InputCo
     processes = int(os.environ.get("WORLD_SIZE", "1"))  # torchrun and accelerate set it
     warnings = [f"warning: {line}" for line in list_warnings(plan)]
     return [format_summary(plan, processes), *warnings]
-
-
-def _parse_clusters(args: Namespace) -> list[Cluster]:
-    """Read `--processes` and `--nodes`. If there are any, a single process is included as the baseline."""
-    nodes = args.nodes or [1] * len(args.processes)
-    if len(nodes) != len(args.processes):
-        raise ConfigError("--nodes needs one number for each of --processes: --processes 8 64 --nodes 1 8")
-    if args.bandwidth <= 0:
-        raise ConfigError(f"--bandwidth is {args.bandwidth:g}; it must be above 0")
-    clusters = []
-    for processes, machines in zip(args.processes, nodes, strict=True):
-        if not 1 <= machines <= processes:
-            raise ConfigError(f"{processes} processes on {machines} machines: each machine needs at least one process")
-        clusters.append(Cluster(processes, machines))
-    if clusters and Cluster(1) not in clusters:
-        clusters.insert(0, Cluster(1))
-    return clusters

@@ -14,7 +14,6 @@ from pydantic.fields import FieldInfo
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
 from raftdiff.core.registry import find_closest_name, suggest_name
-from raftdiff.core.renames import describe_old_run, find_new_name
 
 from .schema import RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
@@ -51,12 +50,24 @@ def load_saved_config(path: Path) -> RunConfig:
         The validated configuration.
 
     Raises:
-        ConfigError: as in `load_config`, or the run is from before the settings and stored names were renamed.
+        ConfigError: as in `load_config`.
     """
     values = _read_mapping(path)
-    if "copy_to" in values:  # a run saves every setting, so all old runs have this one
-        raise ConfigError(describe_old_run(path, "copy_to", "remote_uri"))
+    _drop_removed_settings(values)
     return parse_config(values, where=str(path))
+
+
+def _drop_removed_settings(values: dict[str, Any]) -> None:
+    """Delete the settings that only 0.2.0 had, if they are at their defaults. A run saves every setting."""
+    removed = [(values.get("training"), {"guidance_scale": 1.0, "error_space": "prediction"})]
+    evaluation = values.get("evaluation")
+    for rewards in (values.get("rewards"), isinstance(evaluation, dict) and evaluation.get("held_out_rewards")):
+        if isinstance(rewards, list):
+            removed += [(reward, {"floor": None}) for reward in rewards]
+    for section, defaults in removed:
+        for name, default in defaults.items():
+            if isinstance(section, dict) and name in section and section[name] == default:
+                del section[name]
 
 
 def _read_mapping(path: Path | str) -> dict[str, object]:
@@ -144,8 +155,6 @@ def suggest_keys(schema: type[BaseConfig], key: str, format_key: Callable[[str],
     # Both map a dotted key to its last name.
     all_names = {known: known.rpartition(".")[2] for known in list_settings(schema)}
     sibling_names = {known: last for known, last in all_names.items() if known == prefix + last}
-    if new_name := find_new_name(name, sibling_names.values()):
-        return f"; it was renamed to {format_key(prefix + new_name)}"
     for candidates in (sibling_names, all_names):
         closest = find_closest_name(name, candidates.values())
         if closest:

@@ -276,9 +276,6 @@ class RewardConfig(ShorthandConfig):
     """Weight in the combined reward. With 0 the reward is measured and reported, but not trained on."""
     options: Options = {}
     """Arguments of the reward, such as `model: ViT-L-14-quickgelu` for `clip`."""
-    floor: Literal["base"] | float | None = None
-    """Minimum value for a sample: a number, or `base` for the base model's mean on the held-out prompts. Samples below
-    it rank below all others. The reward may have weight 0. With a negative weight, the floor is a maximum."""
     frames: FrameSelection | None = None
     """The frames of a video to score: `first`, `middle`, `last` or a number of evenly spaced ones; 4 if absent."""
     label: str | None = None
@@ -475,20 +472,12 @@ class TrainingConfig(BaseConfig):
     """Maximum norm of the gradient. Larger gradients are scaled down to it."""
     precision: AutoDtype = "auto"
     """Data type of the forward pass in training; `auto` as in `model.dtype`."""
-    guidance_scale: Annotated[float, Field(ge=1), IMAGE_ONLY] = 1.0
-    """Guidance scale inside the training loss; 1 for none. With 1, training on guided samples moves guidance into the
-    model, and sampling with guidance then applies it twice. Set it to the sampling scale to avoid that, at the cost of
-    an extra pass and a noisier gradient. docs/algorithms.md#guidance compares both."""
     caption_dropout: Annotated[UnitInterval | None, IMAGE_ONLY] = None
     """Fraction of training examples that get an empty prompt, so that guidance keeps working. If absent, 0 for `raft`
     with a baseline, and otherwise 0.1."""
     snr_gamma: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Min-SNR weighting (arXiv 2303.09556) of the loss of eps- and v-prediction models; 5 is common. Not available for
     flow-matching models."""
-    error_space: Annotated[Literal["prediction", "noise"], IMAGE_ONLY] = "prediction"
-    """The space of the denoising loss: the model's own prediction, or the noise that the prediction implies. `noise`
-    gives the `exact` weights of Diffusion-DPO for v-prediction and flow matching. For eps-prediction both are the
-    same."""
     timesteps: Annotated[TimestepDistribution, IMAGE_ONLY] = "auto"
     """Distribution of training timesteps. `high-noise` draws noise levels, sigma / (alpha + sigma), in proportion to
     their value, and `highest-noise` to its cube.
@@ -815,11 +804,6 @@ def _find_reward_conflicts(config: RunConfig) -> Iterator[str]:
 
 def _find_evaluation_conflicts(config: RunConfig) -> Iterator[str]:
     evaluation = config.evaluation
-    if any(reward.floor is not None for reward in evaluation.held_out_rewards):
-        yield (
-            "evaluation.held_out_rewards: a floor affects selection only; set it under rewards, with weight 0 if you "
-            "do not train on that reward"
-        )
     if len(set(evaluation.guidance_scales)) < len(evaluation.guidance_scales):
         yield "evaluation.guidance_scales: a scale is listed twice; remove one"
     if evaluation.on_reward_hacking == "rollback" and not evaluation.held_out_rewards:
@@ -880,8 +864,6 @@ def _find_pruning_conflicts(config: RunConfig) -> Iterator[str]:
             yield "sampling.pruning: drafts start from noise, so only the first stage can have `draft: true`"
         if any(stage.tiny_vae for stage in sampling.pruning) and not sampling.tiny_vae:
             yield "sampling.pruning: a stage has `tiny_vae: true`, so set sampling.tiny_vae to a tiny autoencoder"
-    if sampling.pruning and any(reward.floor is not None for reward in config.rewards):
-        yield "sampling.pruning ranks previews without the floors of rewards; remove one of them"
 
 
 def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
@@ -905,8 +887,6 @@ def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
     training = config.training
     if training.optimizer == "prodigy" and training.learning_rate != "auto" and training.learning_rate < 0.1:
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
-    if training.snr_gamma is not None and training.error_space == "noise":
-        yield "training.snr_gamma already weights errors as errors of the noise; remove training.error_space"
     if model.device == "cpu" and "fp16" in (model.dtype, training.precision):
         yield "fp16 needs a GPU; on the CPU, set model.dtype and training.precision to bf16 or fp32"
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 import torch
 
 from .policy import Policy
-from .types import Batch, Example, Group, NoiseLevel, Phase, RoundReport
+from .types import Batch, Example, Group, Phase, RoundReport
 
 TrainsOn = Literal["samples", "own samples", "samples and data", "data", "rollouts"]
 """Where the training examples of an algorithm come from.
@@ -160,18 +160,6 @@ class Algorithm(ABC):
             The phase of the round. By default, every round generates new samples.
         """
         return Phase(sampled_round=round)
-
-    def noise(self, round: int, steps: int) -> NoiseLevel | None:
-        """Return the noise level at which a round samples its trajectories.
-
-        Args:
-            round: the number of the round, from 1.
-            steps: the number of denoising steps in a trajectory.
-
-        Returns:
-            One level for all steps, one for each step, or None to keep no trajectories. By default, `noise_level`.
-        """
-        return self.noise_level
 
     def num_samples_needed(self, samples_per_prompt: int) -> int:
         """Return how many samples of each prompt `select` needs.

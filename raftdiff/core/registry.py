@@ -26,7 +26,6 @@ from types import SimpleNamespace
 from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from .errors import ConfigError, MissingExtraError, short_repr
-from .renames import find_new_name
 
 _ValueT = TypeVar("_ValueT")
 
@@ -85,11 +84,8 @@ def suggest_name(name: str, names: Collection[str]) -> str:
         names: the valid names.
 
     Returns:
-        A suffix for an error message. It gives the new name if `name` was renamed, otherwise the most similar name. It
-        is "" if no name is similar.
+        A suffix for an error message with the most similar name, or "" if no name is similar.
     """
-    if new_name := find_new_name(name, names):
-        return f"; it was renamed to {new_name!r}"
     closest = find_closest_name(name, names)
     return f"; did you mean {closest!r}?" if closest else ""
 
@@ -133,8 +129,7 @@ def validate_options(
     for name in options:
         if name in parameters:
             continue
-        # An old name is an error even if **kwargs would accept it.
-        if not takes_kwargs or find_new_name(name, parameters):
+        if not takes_kwargs:
             available = ", ".join(parameters) or "none"
             raise ConfigError(f"{where} has no option {name!r}{suggest_name(name, parameters)} (it has {available})")
     for name, parameter in parameters.items():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -139,14 +139,11 @@ def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torc
 class RewardCombination:
     """Settings for combining the raw scores of several rewards into the one that selection ranks by.
 
-    RewardCombination(weights={"clip": 1.0, "aesthetic": 0.5}, method="worst-case", floors={"clip": 24.0})
+    RewardCombination(weights={"clip": 1.0, "aesthetic": 0.5}, method="worst-case")
     """
 
     weights: Mapping[str, float]
     method: CombineMethod = "standardized"
-    floors: Mapping[str, float] = field(default_factory=dict)
-    """Lowest acceptable raw score of a reward, or the highest one if its weight is negative. Samples that miss a floor
-    rank below all others."""
     moments: Mapping[str, Moments] = field(default_factory=dict)
     """Running statistics of each reward, which all methods but `sum` and `standardized` standardize with. A reward
     without them is standardized over the samples."""
@@ -164,7 +161,7 @@ def combine_rewards(
     Args:
         samples: the N samples of the round.
         values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
-        combination: the weights, the method and the floors.
+        combination: the weights and the method.
 
     Returns:
         The scored samples, in order. The reward of a sample is None if it lacks a score with a nonzero weight.
@@ -181,10 +178,9 @@ def combine_rewards(
                 reward=scalarize(z, combination.weights, combination.method),
                 log_ratio=sample.completion.log_ratio if sample.completion else 0.0,
                 objectives=z,
-                missed_floors=_find_missed_floors(scores, combination),
             )
         )
-    return _penalize_missed_floors(scored_samples)
+    return scored_samples
 
 
 def _compute_objectives(values: Mapping[str, torch.Tensor], combination: RewardCombination) -> dict[str, torch.Tensor]:
@@ -201,48 +197,6 @@ def _compute_objectives(values: Mapping[str, torch.Tensor], combination: RewardC
             value_N = standardize(values[name], combination.moments.get(name))
         objectives[name] = weight * value_N
     return objectives
-
-
-def _find_missed_floors(scores: Mapping[str, float], combination: RewardCombination) -> tuple[str, ...]:
-    """Return the rewards whose floor a sample misses. A missing score misses its floor."""
-    missed = []
-    for name, floor in combination.floors.items():
-        score = scores.get(name, math.nan)
-        lower_is_better = combination.weights.get(name, 0.0) < 0
-        meets_floor = score <= floor if lower_is_better else score >= floor
-        if not meets_floor:
-            missed.append(name)
-    return tuple(missed)
-
-
-def _penalize_missed_floors(samples: Sequence[ScoredSample]) -> list[ScoredSample]:
-    """Lower the rewards of samples that miss a floor, so that they rank below all others.
-
-    All of them are lowered by the same amount. Afterwards the best of them is at least one std of all rewards, and at
-    least `STD_FLOOR`, below the worst of the others.
-    """
-    rewards = []
-    passing = []
-    failing = []
-    for scored in samples:
-        if scored.reward is None:
-            continue
-        rewards.append(scored.reward)
-        if scored.missed_floors:
-            failing.append(scored.reward)
-        else:
-            passing.append(scored.reward)
-    if not passing or not failing:
-        return list(samples)
-
-    gap = max(float(np.std(rewards)), STD_FLOOR)
-    shift = min(0.0, min(passing) - max(failing) - gap)
-    penalized = []
-    for scored in samples:
-        if scored.reward is not None and scored.missed_floors:
-            scored = replace(scored, reward=scored.reward + shift)
-        penalized.append(scored)
-    return penalized
 
 
 def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
@@ -341,26 +295,18 @@ class ObjectiveAgreement:
     """Pearson correlations over the samples that have all objectives. NaN for an objective that does not vary."""
     disagreement: float
     """Fraction of prompts on which the objectives disagree about the best sample."""
-    missed_floors: Mapping[str, float]
-    """Fraction of samples that miss each floor."""
 
     @property
     def rows(self) -> list[tuple[str, tuple[float, ...]]]:
         """The name of each objective with its row of the correlation matrix."""
         return list(zip(self.names, self.correlation, strict=True))
 
-    @property
-    def watched(self) -> dict[str, float]:
-        """The entries of `missed_floors` for the rewards that have a floor and no weight."""
-        return {name: fraction for name, fraction in self.missed_floors.items() if name not in self.names}
 
-
-def compare_objectives(groups: Sequence[Group], floors: Sequence[str] = ()) -> ObjectiveAgreement | None:
+def compare_objectives(groups: Sequence[Group]) -> ObjectiveAgreement | None:
     """Measure how well the objectives of a round agree.
 
     Args:
         groups: the scored samples of each prompt.
-        floors: the names of the rewards that have a floor.
 
     Returns:
         The statistics, or None if fewer than two rewards have a weight or no sample has a reward.
@@ -380,14 +326,10 @@ def compare_objectives(groups: Sequence[Group], floors: Sequence[str] = ()) -> O
         correlation_RR = np.corrcoef(np.array(rows), rowvar=False)
 
     num_disagreements = sum(not _has_common_best(group.scored) for group in scored_groups)
-    missed_floors = {}
-    for name in floors:
-        missed_floors[name] = sum(name in scored.missed_floors for scored in samples) / len(samples)
     return ObjectiveAgreement(
         names=names,
         correlation=tuple(tuple(row) for row in correlation_RR.tolist()),
         disagreement=num_disagreements / len(scored_groups),
-        missed_floors=missed_floors,
     )
 
 

@@ -122,8 +122,7 @@ def select_hybrid(groups: Sequence[Group], keep: int, *, key: Key = reward_key) 
 def select_pareto_front(groups: Sequence[Group]) -> list[ScoredSample]:
     """Select the samples of each prompt that no other sample dominates.
 
-    A sample dominates another one if it is at least as good in every objective and better in one. Samples that miss a
-    floor are only considered if all samples of the prompt miss one.
+    A sample dominates another one if it is at least as good in every objective and better in one.
 
     Args:
         groups: the scored samples of each prompt.
@@ -134,9 +133,8 @@ def select_pareto_front(groups: Sequence[Group]) -> list[ScoredSample]:
     selected = []
     for group in groups:
         ranked = rank_group(group)
-        candidates = [scored for scored in ranked if not scored.missed_floors] or ranked
-        for scored in candidates:
-            if not any(_dominates(other, scored) for other in candidates):
+        for scored in ranked:
+            if not any(_dominates(other, scored) for other in ranked):
                 selected.append(scored)
     return selected
 

@@ -28,7 +28,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.policy import RankFn, Sampler
 from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.types import NoiseLevel, Phase, Prompt, Sample
+from raftdiff.core.types import Phase, Prompt, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
 from raftdiff.functional.validity import check_finite
@@ -232,7 +232,7 @@ def sample_round(
             )
 
     sampler = run.teacher or run.policy
-    noise_level = run.algorithm.noise(round, run.config.trajectory_length)
+    noise_level = run.algorithm.noise_level
     with session.trainer.use_ema(), session.stage(round, "sample", len(jobs)):
         samples = run_jobs(
             run,
@@ -259,7 +259,7 @@ def run_jobs(
     stop: StopRequest,
     rewards: Sequence[WeightedReward] = (),
     guidance_scale: float | None = None,
-    noise_level: NoiseLevel | None = None,
+    noise_level: float | None = None,
     pruning: Sequence[PruningStage] = (),
 ) -> list[Sample]:
     """Generate and store the samples of the jobs that are not in the store yet. All processes must call this.

@@ -18,26 +18,15 @@ def build_combination(config: RunConfig, reports: Sequence[RoundReport], *, samp
 
     Args:
         config: the configuration of the run.
-        reports: the reports of the run. They provide the base model's means, for floors that are set to `base`, and the
-            running statistics from when the samples were scored.
+        reports: the reports of the run. They provide the running statistics from when the samples were scored.
         sampled_round: the round that generated the samples.
 
     Returns:
-        The weights, method, floors and statistics to combine with. It has no statistics if no report covers the round.
+        The weights, method and statistics to combine with. It has no statistics if no report covers the round.
     """
-    base_metrics = reports[0].evaluations[0].metrics if reports and reports[0].evaluations else {}
-    floors = {}
-    for reward in config.rewards:
-        name = reward.reported_name
-        if reward.floor == "base":
-            if name in base_metrics:
-                floors[name] = base_metrics[name].mean
-        elif reward.floor is not None:
-            floors[name] = reward.floor
     return RewardCombination(
         weights={reward.reported_name: reward.weight for reward in config.rewards},
         method=config.combine,
-        floors=floors,
         moments=next((report.moments for report in reports if report.phase.sampled_round == sampled_round), {}),
     )
 

@@ -132,7 +132,7 @@ def _generate(run: Run, job: Sample) -> Sample:
     sampler = teacher or run.policy
     # Encodings are cached, and on a GPU their rounding depends on the batch. This is the evaluation's first batch.
     sampler.encode(run.held_out[: config.sampling.batch_size])
-    noise_level = run.algorithm.noise(1, config.trajectory_length)
+    noise_level = run.algorithm.noise_level
     with sampler.use_size(job.size):
         [sample] = sampler.sample([job.prompt], [job.seed], noise_level=noise_level)
     return replace(sample, id=job.id)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftdiff.reporting.tables import format_bytes, format_estimate
+from raftdiff.reporting.tables import format_estimate
 from raftdiff.runtime.terminal import Console, Table
 
-from .cluster import Cluster, count_gradient_bytes, count_shards, estimate_all_reduce_seconds, estimate_stage_seconds
 from .plan import Plan
 from .summary import list_warnings
 
@@ -105,44 +104,3 @@ def _describe_evaluations(plan: Plan) -> str:
     if settings.guidance_scales:
         line += ", at guidance " + ", ".join(f"{scale:g}" for scale in settings.guidance_scales)
     return line
-
-
-def print_cluster_times(plan: Plan, clusters: Sequence[Cluster], bandwidth: float, console: Console) -> None:
-    """Print the time of a run on each cluster, and what limits its speedup.
-
-    Args:
-        plan: a plan with a `speed`.
-        clusters: one for each column of the table.
-        bandwidth: of the network between machines, in Gbit/s.
-        console: where to print.
-    """
-    console.print(_build_cluster_table(plan, clusters, bandwidth))
-    max_processes = max(cluster.processes for cluster in clusters)
-    for stage in plan.stages:
-        num_shards, reason = count_shards(plan, stage)
-        if num_shards < max_processes:
-            console.print(f"{stage}: at most {num_shards} processes have work, because {reason}", soft_wrap=True)
-    console.print(
-        f"exchange: {format_bytes(count_gradient_bytes(plan))} of gradients in each step, between machines with "
-        f"{bandwidth:g} Gbit/s (--bandwidth) and no latency; within a machine it is not counted",
-        soft_wrap=True,
-    )
-
-
-def _build_cluster_table(plan: Plan, clusters: Sequence[Cluster], bandwidth: float) -> Table:
-    rows = {}
-    for stage in plan.stages:
-        rows[stage] = [estimate_stage_seconds(plan, stage, cluster.processes) for cluster in clusters]
-    rows["exchange"] = [estimate_all_reduce_seconds(plan, cluster, bandwidth) for cluster in clusters]
-    totals = [sum(column) for column in zip(*rows.values(), strict=True)]
-
-    table = Table("processes")
-    for cluster in clusters:
-        table.add_column(f"{cluster.processes:,}", justify="right")
-    table.add_row("machines", *(str(cluster.machines) for cluster in clusters))
-    for stage, row in rows.items():
-        cells = [format_estimate(seconds) if seconds else "" for seconds in row]
-        table.add_row(stage, *cells)
-    table.add_row("total", *map(format_estimate, totals), style="bold")
-    table.add_row("speedup", *(f"{plan.total_seconds / total:.1f}x" for total in totals))
-    return table

@@ -273,10 +273,9 @@ class Plan:
 
     def _count_drift_probe(self, num_steps: int) -> StageWork:
         """Count the passes of `DriftProbe`: an error, and two predictions at the start and in each measurement."""
-        error_rows = 2 if self.config.training.guidance_scale > 1 else 1
         prediction_rows = 2 if self.is_guided else 1
         num_predictions = 2 * (1 + count_drift_measurements(num_steps))
-        return StageWork(passes=NUM_PROBE_SAMPLES * (error_rows + num_predictions * prediction_rows))
+        return StageWork(passes=NUM_PROBE_SAMPLES * (1 + num_predictions * prediction_rows))
 
     def _count_examples(self, number: int, phase: Phase) -> tuple[int, int]:
         """Return the number of training examples of a round, and the number of samples in each."""

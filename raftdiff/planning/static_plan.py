@@ -7,7 +7,6 @@ from dataclasses import replace
 from statistics import fmean
 from typing import TYPE_CHECKING
 
-import numpy as np
 import torch
 
 from raftdiff.assembly.checks import InputCounts
@@ -131,7 +130,6 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     """Count the denoiser passes for one image, by stage."""
     trains_on_trajectories = algorithm.noise_level is not None
     sampling_rows = _count_guidance_rows(guidance_scale)
-    training_rows = _count_guidance_rows(config.training.guidance_scale)
 
     num_steps = config.trajectory_length if trains_on_trajectories else config.sampling.num_inference_steps
     passes = {}
@@ -141,15 +139,12 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     evaluation_scales = config.evaluation.guidance_scales or [guidance_scale]
     evaluation_rows = fmean(_count_guidance_rows(scale) for scale in evaluation_scales)
     passes["evaluate"] = config.sampling.num_inference_steps * evaluation_rows
-    passes["log-ratio"] = 2 * training_rows
-    passes["judge"] = 4 * NUM_NOISE_DRAWS * training_rows  # both sides of a pair, with the policy and the reference
+    passes["log-ratio"] = 2
+    passes["judge"] = 4 * NUM_NOISE_DRAWS  # both sides of a pair, with the policy and the reference
 
     passes["train"] = algorithm.passes(config.trajectory_length)
     if trains_on_trajectories or algorithm.trains_on == "rollouts":
         passes["train"] *= sampling_rows
-    elif training_rows > 1:
-        unconditional_passes = passes["train"] - 2  # without the backward pass, which counts as two
-        passes["train"] += unconditional_passes
     return passes
 
 
@@ -183,12 +178,10 @@ def make_dummy_trajectory(config: RunConfig, algorithm: Algorithm, scheduler: Sc
     from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
 
     steps = config.trajectory_length
-    noise = algorithm.noise(1, steps)
-    if noise is None:
+    if algorithm.noise_level is None:
         return None
     schedule = NoiseSchedule(scheduler)
-    noise_T = torch.tensor(np.broadcast_to(noise, steps))
-    log_prob_T = torch.where(noise_T > 0, 0.0, torch.nan)
+    log_prob_T = torch.zeros(steps)
     if not schedule.is_flow_matching and schedule.last_alpha_bar == 1:
         log_prob_T[-1] = torch.nan
     end = torch.tensor([0.0 if schedule.is_flow_matching else -1.0])

@@ -7,7 +7,6 @@ from raftdiff.core.registry import MODELS
 from raftdiff.loop.budget import count_steps_and_rows
 from raftdiff.reporting.tables import format_bytes, format_estimate
 
-from .cluster import estimate_stage_seconds
 from .plan import Plan
 
 # Thresholds of the warnings.
@@ -49,14 +48,12 @@ def format_time_range(plan: Plan, processes: int = 1) -> str:
 
     Args:
         plan: the plan of the run.
-        processes: the number of processes that share the work.
+        processes: the number of processes, which are assumed to share the work evenly.
 
     Returns:
         For example `3 h`, or `2 h to 7 h` if the time depends on calibration.
     """
-    times = []
-    for case in (plan.best_case or plan, plan):
-        times.append(sum(estimate_stage_seconds(case, stage, processes) for stage in case.stages))
+    times = [case.total_seconds / processes for case in (plan.best_case or plan, plan)]
     shortest = format_estimate(min(times))
     longest = format_estimate(max(times))
     return longest if shortest == longest else f"{shortest} to {longest}"

@@ -52,7 +52,6 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     rows = result.rows
     costs = sum_stage_costs(reports)
     pairs = pair_samples(before, after, MAX_PAIRS)
-    rewards_with_floors = [reward.reported_name for reward in config.rewards if reward.floor is not None]
     match_store = MatchStore(result.folder)
     matches = match_store.read_matches(result.exported.round)
     html = render_page(
@@ -67,7 +66,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         num_matches=len(matches),
         charts=draw_charts(reports, config.trained_rewards),
         pruning_charts=draw_pruning_charts(reports),
-        objectives=compare_objectives(groups, rewards_with_floors),
+        objectives=compare_objectives(groups),
         trends=_compute_trends(config, reports),
         extremes=_view_extremes(groups),
         costs=costs,

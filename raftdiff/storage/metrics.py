@@ -10,7 +10,6 @@ from pathlib import Path
 import pydantic
 
 from raftdiff.core.errors import DataError
-from raftdiff.core.renames import describe_old_run
 from raftdiff.core.types import RoundReport
 
 from .checkpoints import CheckpointManager
@@ -68,8 +67,6 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
         except (ValueError, RecursionError) as error:  # pydantic's errors are ValueErrors
             reason = " ".join(str(error).split())[:200]
             raise DataError(f"{path}, line {number}: not a round report ({reason}); {_restore_hint(path)}") from error
-        if "ledger" in values:  # pydantic ignores unknown fields
-            raise DataError(describe_old_run(path, "ledger", "costs"))
     return reports
 
 

@@ -287,7 +287,7 @@ def _get_evaluation_settings(config: RunConfig) -> tuple[object, ...]:
     )
     evaluation = config.evaluation.model_dump(exclude={"every", "held_out_rewards"})
     scorers = (*config.rewards, *config.evaluation.held_out_rewards)
-    rewards = {reward.reported_name: reward.model_dump(exclude={"weight", "floor"}) for reward in scorers}
+    rewards = {reward.reported_name: reward.model_dump(exclude={"weight"}) for reward in scorers}
     initial_lora = config.adapter.init_from if config.adapter.reference == "start" else None
     model = (config.model, initial_lora, config.training.precision)
     return model, config.seed, config.prompts.source, config.references, sampling, evaluation, rewards

@@ -70,12 +70,6 @@ def test_all_pairs_mode_pairs_every_better_with_every_worse_sample():
     assert select_pair_ids(Dpo(pairing="all"), *GROUPS) == [*a, ("b-0", "b-1"), ("b-0", "b-2"), ("b-1", "b-2")]
 
 
-def test_pairs_below_margin_are_dropped():
-    assert select_pair_ids(Dpo(min_margin=2.0), *GROUPS) == [("a-1", "a-0"), ("b-0", "b-2")]
-    assert select_pair_ids(Dpo(min_margin=2.5), *GROUPS) == [("a-1", "a-0")]
-    assert select_pair_ids(Dpo(pairing="all", min_margin=1.5), GROUPS[1]) == [("b-0", "b-2"), ("b-1", "b-2")]
-
-
 def test_pairs_exclude_ties_and_failed_samples(caplog: pytest.LogCaptureFixture):
     flat, failed = make_group("a", 0.1, 0.1, 0.1), make_group("b", 2.0, None, math.nan)
     with caplog.at_level(logging.INFO):

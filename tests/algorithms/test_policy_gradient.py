@@ -138,17 +138,6 @@ def test_last_flow_matching_step_is_opt_in():
     assert steps(0.0, steps_per_sample=2) == [0, 1, 0]
 
 
-def test_noise_window_slides_over_rounds():
-    """Over the 5 steps before the last, in places 0 to 2, then back to the first."""
-    windowed = PolicyGradient(noise_level=0.7, window=3, window_rounds=2)
-    found = [[step for step, level in enumerate(windowed.noise(round, 6)) if level] for round in range(1, 8)]
-    assert found == [[0, 1, 2]] * 2 + [[1, 2, 3]] * 2 + [[2, 3, 4]] * 2 + [[0, 1, 2]]
-    assert windowed.noise(1, 6) == [0.7, 0.7, 0.7, 0.0, 0.0, 0.0]
-    everywhere = PolicyGradient(noise_level=0.7, window=3, last_step=True)
-    assert [bool(level) for level in everywhere.noise(4, 6)] == [False] * 3 + [True] * 3
-    assert PolicyGradient(noise_level=0.7).noise(4, 6) == 0.7
-
-
 # -- the loss ----------------------------------------------------------------------------------------------------------
 
 
@@ -274,39 +263,13 @@ class DriftingPolicy(GaussianStepPolicy):
 
     def log_prob_and_drift(self, samples: Sequence[Sample], steps: Sequence[int]) -> tuple[torch.Tensor, ...]:
         drift = (self.color.square().mean() / 2).expand(len(samples), 1)
-        return self.log_prob(samples, steps), drift, torch.ones(len(samples), 1)
-
-
-def test_grpo_guard_ratio_matches_formula():
-    """log p - log p_old + D is the mean of noise times change, without the bias of -D that the change alone brings."""
-    policy = DriftingPolicy()
-    batch = make_walk_batch(policy, 1.0, -2.0, updates=1)
-    with torch.no_grad():
-        policy.color += 0.3
-    loss_B, metrics = PolicyGradient(form="normalized", clip=9.0).loss(policy, batch)
-    ratios = [math.exp(0.3 * float(s.latents.mean())) for s in batch.samples if s.latents is not None]
-    assert metrics["ratio"].tolist() == pytest.approx(ratios)
-    assert metrics["drift"].tolist() == pytest.approx([0.045] * 2)
-    assert loss_B.tolist() == pytest.approx([-ratios[0], 2 * ratios[1]])
-
-
-def test_grpo_guard_divides_by_step_length():
-    """Steps of 6 and 2 have the relative lengths 1.5 and .5."""
-    policy = DriftingPolicy()
-    batch = make_walk_batch(policy, 1.0)
-    [example] = batch.examples
-    walk = example.sample.trajectory
-    assert walk is not None
-    longer = replace(walk, times=torch.tensor([8.0, 2.0, 0.0]))
-    batch = replace(batch, examples=[replace(example, sample=replace(example.sample, trajectory=longer))])
-    loss_B, _ = PolicyGradient(form="normalized").loss(policy, batch)
-    assert loss_B.item() == pytest.approx(-1 / 1.5)
+        return self.log_prob(samples, steps), drift
 
 
 def test_irreproducible_noise_stops_run():
     policy = DriftingPolicy()
     batch = make_walk_batch(policy, 1.0)
-    policy.log_prob_and_drift = lambda *_: (policy.log_prob(*_), torch.ones(1, 1), torch.ones(1, 1))
+    policy.log_prob_and_drift = lambda *_: (policy.log_prob(*_), torch.ones(1, 1))
     with pytest.raises(TrainingError, match=r"drifted by 1.0e\+00.*set form: clipped"):
         PolicyGradient(form="divergence").loss(policy, batch)
 
@@ -384,15 +347,6 @@ def test_pipeline_resume_is_exact(tmp_path):
     assert [r.training for r in resumed.reports] == [r.training for r in whole.reports]
 
 
-def test_run_trains_on_noise_window_of_each_round(tmp_path):
-    options = POLICY_GRADIENT["algorithm"] | {"options": {"clip": 1e-3, "window": 1}}
-    result = run_rounds(make_pipeline_run(make_tiny_config(tmp_path, **POLICY_GRADIENT | {"algorithm": options})))
-    store = SampleStore(result.folder)
-    trained = [{example.step for example in store.read_selection(round)} for round in (1, 2)]
-    assert trained == [{0}, {1}]
-    assert all(sample.steps == [1] for sample in store.read_samples(2))
-
-
 def test_toy_model_default_scheduler_is_rejected_early(tmp_path):
     pipeline = make_tiny_pipeline()
     pipeline.scheduler = DPMSolverMultistepScheduler.from_config(pipeline.scheduler.config)
@@ -408,7 +362,6 @@ def test_toy_model_default_scheduler_is_rejected_early(tmp_path):
     ("settings", "options", "words"),
     [
         ({"sampling": {"trajectory_steps": 5}}, {"steps_per_sample": 6}, "at most the 5 sampling steps"),
-        ({"sampling": {"trajectory_steps": 5}}, {"window": 5}, "window must be at most 4 of the 5 sampling steps"),
         ({"sampling": {"trajectory_sampler": "cps"}}, {"last_step": True}, "last_step must be false"),
         ({"training": {"ema_decay": 0.9}}, {}, "ema_decay must be 0"),
         ({"adapter": {"dropout": 0.1}}, {}, "dropout must be 0"),

@@ -85,33 +85,16 @@ def test_min_reward_filters_selection():
     assert select(Raft(min_reward=9.5), GROUPS) == []
 
 
-def test_min_margin_filters_prompts():
-    # Best above mean: a 5 - 3 = 2, b 9 - 8 = 1, c 4 - 2 = 2.
-    assert select_ids(Raft(min_margin=1.5), GROUPS) == ["a-1", "c-2"]
-    assert select_ids(Raft(min_margin=2.0), GROUPS) == ["a-1", "c-2"]
-    assert select_ids(Raft(min_margin=2.5), GROUPS) == []
-    assert select_ids(Raft(min_margin=1.5, selection="global"), GROUPS) == []
-    control = select(Raft(min_margin=1.5, selection="random"), GROUPS)
-    assert [example.sample.prompt.text for example in control] == ["a", "c"]
-
-
-def test_min_margin_does_not_count_failed_samples():
-    # Over the scored ones the mean is 4 and the margin 1; a failure taken for 0 would make it 5 - 8/3.
-    assert select_ids(Raft(min_margin=1.5), [make_group("a", 3.0, None, 5.0)]) == []
-    assert select_ids(Raft(min_margin=1.0), [make_group("a", 3.0, None, 5.0)]) == ["a-2"]
-
-
-def test_constant_group_keeps_first_sample_without_min_margin():
+def test_constant_group_keeps_first_sample():
     flat = [make_group("a", 0.1, 0.1, 0.1)]
     assert select_ids(Raft(), flat) == ["a-0"]
-    assert select_ids(Raft(min_margin=1e-6), flat) == []
 
 
 def test_unscored_prompts_are_skipped_and_reported(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
         assert select_ids(Raft(), [make_group("a red circle", None, None), make_group("b", 1.0, None)]) == ["b-0"]
     assert "'a red circle'" in caplog.text and "1 prompts" in caplog.text
-    assert select(Raft(min_margin=1.0), [make_group("a", None)]) == select(Raft(), []) == []
+    assert select(Raft(), [make_group("a", None)]) == select(Raft(), []) == []
 
 
 def test_loss_ignores_reward_and_kl():

@@ -30,7 +30,7 @@ def make_bf16_config(tmp_path, options: dict[str, Any], **settings: Any):
     )
 
 
-@pytest.mark.parametrize("form", ["clipped", "divergence", "normalized"])
+@pytest.mark.parametrize("form", ["clipped", "divergence"])
 def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
     policy = make_pipeline_run(make_bf16_config(tmp_path, {"form": form})).policy
     samples = policy.sample([Prompt(text=text) for text in PROMPTS], range(4), noise_level=1.0)
@@ -53,7 +53,7 @@ def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
         assert any(gradient.any() for gradient in gradients)
 
 
-@pytest.mark.parametrize("form", ["clipped", "divergence", "normalized"])
+@pytest.mark.parametrize("form", ["clipped", "divergence"])
 def test_default_clip_range_is_widened_to_rounding(tmp_path, form, caplog):
     config = make_bf16_config(tmp_path, {"form": form})
     run = make_pipeline_run(config)

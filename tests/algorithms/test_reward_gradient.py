@@ -261,7 +261,6 @@ def test_nondifferentiable_reward_is_rejected_early(tmp_path: Path):
             "at most the 5 sampling steps",
         ),
         ({"algorithm": {"options": {"last_steps": 2, "variant": "draft-lv"}}}, "must be 1 with variant: draft-lv"),
-        ({"rewards": [{"name": "clip", "floor": 20.0}]}, "must not have a floor"),
     ],
 )
 def test_incompatible_settings_are_rejected(settings: dict, words: str):

@@ -18,7 +18,6 @@ import yaml
 from gradio_client import Client
 from PIL import Image
 
-from raftdiff.cli.doctor import tune
 from raftdiff.config.loading import load_config
 from support.cli import run_cli
 from support.families import make_pipeline
@@ -222,19 +221,6 @@ def test_gpu_without_bf16_trains_in_fp16(save_model, tmp_path: Path):
 def test_plan_measures_on_gpu(save_model, tmp_path: Path):
     config = write_config(tmp_path, IMAGE_RUN, model={"path": save_model("sd")})
     assert "cuda" in call_on_gpu("plan", config, "--probe")
-
-
-def test_doctor_tunes_on_gpu(save_model, tmp_path: Path, monkeypatch):
-    config = write_config(tmp_path, IMAGE_RUN, model={"path": save_model("sd")})
-    choices = [("training.micro_batch_size", 1), ("model.channels_last", False)]
-    assert set(choices) < set(tune.list_choices(load_config(config)))
-    monkeypatch.setattr(tune, "list_choices", lambda config: choices)  # compiling would take minutes
-
-    output = call_on_gpu("doctor", "--tune", config, "--minutes", 10)
-
-    rows = {line.split("  ")[0]: line for line in output.splitlines()}
-    assert "x " in rows["training.micro_batch_size: 1"]
-    assert "x " in rows["model.channels_last: false"]
 
 
 def test_app_generates_images_of_sample(save_model, tmp_path: Path):

@@ -26,9 +26,6 @@ OPTIONS = {
         "--allow-code",
         "--no-probe",
         "--gpu",
-        "--processes",
-        "--nodes",
-        "--bandwidth",
         "--rounds",
     ],
     "show-config": [
@@ -63,13 +60,11 @@ OPTIONS = {
     "score": ["path", "--reward", "--option"],
     "export": ["folder", "--format", "--dtype", "--merged", "--output", "--push-to-hub"],
     "evaluate": ["folder", "--prompts", "--seeds", "--guidance", "--allow-code"],
-    "rescore": ["folder", "--weights", "--combine", "--floor", "--show", "--out", "--allow-code"],
-    "merge": ["folders", "--grid", "--baselines", "--prompts", "--seeds", "--out", "--allow-code"],
     "compare": ["file", "--allow-code"],
     "feedback": ["folder", "--principles", "--judge", "--option", "--pairs-per-prompt", "--rounds", "--name", "--seed"],
     "preference train": ["folder", "--name", "--principles", "--model", "--lora-rank", "--held-out", "--no-margins"],
     "preference weights": ["folder", "--name", "--overall"],
-    "doctor": ["--json", "--tune", "run.yaml", "--preset", "--minutes"],
+    "doctor": ["--json"],
     "report": ["folder"],
     "app": [
         "--runs",
@@ -198,3 +193,10 @@ def test_output_to_full_disk_is_reported(capsys):
         "raftdiff: cannot use the output or a temporary file: No space left on device; check the path, its permissions "
         "and its disk\n"
     )
+
+
+def test_help_fits_one_screen_and_starts_with_commands_of_new_user():
+    lines = run_cli("--help").out.splitlines()
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+    assert lines.index("get started:") < lines.index("use a finished run:") < lines.index("more:")

@@ -180,10 +180,6 @@ def test_path_options_expand_tilde(tmp_path, finished_run, monkeypatch):
     assert (tmp_path / "home" / "images" / "scores.csv").is_file() and not (tmp_path / "~").exists()
 
 
-def test_negative_prompt_count_is_rejected(tmp_path):
-    assert "must be 0 or more, not -1" in run_cli_failing("rescore", tmp_path, "--show=-1")
-
-
 @pytest.mark.parametrize("option", ["--batch-size", "--height", "--width"])
 def test_zero_size_is_rejected(tmp_path, option):
     assert "must be 1 or more, not 0" in run_cli_failing(

@@ -16,6 +16,7 @@ from raftdiff.config.loading import (
     list_presets,
     load_config,
     load_preset,
+    load_saved_config,
     parse_config,
 )
 from raftdiff.config.schema import TEXT_ONLY, RunConfig, SamplingConfig, find_inapplicable_settings
@@ -262,3 +263,12 @@ def test_path_settings_expand_tilde(tmp_path, monkeypatch):
     assert "adapter.init_from is inside" in get_error_message(
         {"output": "~/runs", "adapter": {"init_from": "~/runs/run/lora"}}
     )
+
+
+def test_saved_run_may_have_removed_settings_only_at_their_defaults(tmp_path):
+    file = tmp_path / "config.yaml"
+    file.write_text("rewards: [{name: jpeg, floor: null}]\ntraining: {guidance_scale: 1.0, error_space: prediction}")
+    assert load_saved_config(file).trained_rewards == ["jpeg"]
+    file.write_text("training: {guidance_scale: 3.0}")
+    with pytest.raises(ConfigError, match="guidance_scale"):
+        load_saved_config(file)

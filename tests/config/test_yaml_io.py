@@ -115,11 +115,10 @@ def test_large_invalid_value_is_truncated_in_error(tmp_path, key):
         ["show-config", "{file}"],
         ["compare", "{file}"],
         ["feedback", "{run}", "--judge", "oracle", "--principles", "{file}"],
-        ["rescore", "{run}", "--weights", "{file}"],
-        ["rescore", "{corrupt}", "--weights", "clip=1"],
+        ["export", "{corrupt}"],
         ["score", "{run}", "--reward", "clip", "--option", "clip.model={text}"],
     ],
-    ids=["run", "compare", "principles", "weights", "run folder", "option"],
+    ids=["run", "compare", "principles", "run folder", "option"],
 )
 def test_commands_report_invalid_yaml_in_one_line(tmp_path, capsys, arguments):
     text = "a: 1\na: 2\n"

@@ -116,7 +116,7 @@ def test_running_moments_update_per_reward():
 # ------------------------------------------------------------------------------------------------ a round's objectives
 
 
-def make_group(text: str, *rows: tuple[float, float], missed: tuple[int, ...] = ()) -> Group:
+def make_group(text: str, *rows: tuple[float, float]) -> Group:
     prompt = Prompt(text=text)
     samples = tuple(
         ScoredSample(
@@ -124,7 +124,6 @@ def make_group(text: str, *rows: tuple[float, float], missed: tuple[int, ...] = 
             scores={},
             reward=a + b,
             objectives={"a": a, "b": b},
-            missed_floors=("b",) if k in missed else (),
         )
         for k, (a, b) in enumerate(rows)
     )
@@ -135,11 +134,10 @@ def test_disagreement_means_no_sample_is_best_in_all_objectives():
     groups = [
         make_group("agree", (1.0, 1.0), (0.0, 0.0)),
         make_group("tie", (1.0, 1.0), (1.0, 0.0)),
-        make_group("differ", (1.0, 0.0), (0.0, 1.0), missed=(0,)),
+        make_group("differ", (1.0, 0.0), (0.0, 1.0)),
     ]
-    found = compare_objectives(groups, floors=["b"])
+    found = compare_objectives(groups)
     assert found.disagreement == pytest.approx(1 / 3)
-    assert found.missed_floors == pytest.approx({"b": 1 / 6})
 
 
 def test_correlation_spans_whole_round():

@@ -256,11 +256,10 @@ def test_vmpo_keeps_top_half_with_mean_weight_1():
     assert vmpo_weights([0.5], 0.1) == [1.0]
 
 
-def make_objective_group(text: str, *rows: tuple[float, ...], missed: tuple[int, ...] = ()) -> Group:
+def make_objective_group(text: str, *rows: tuple[float, ...]) -> Group:
     found = make_group(text, *(sum(row) for row in rows))
     samples = [
-        replace(s, objectives=dict(zip("abc", row, strict=False)), missed_floors=("a",) if k in missed else ())
-        for k, (s, row) in enumerate(zip(found.samples, rows, strict=True))
+        replace(s, objectives=dict(zip("abc", row, strict=False))) for s, row in zip(found.samples, rows, strict=True)
     ]
     return replace(found, samples=tuple(samples))
 
@@ -272,9 +271,3 @@ def test_pareto_front_keeps_nondominated_samples():
     assert get_ids(select_pareto_front([make_objective_group("q", (1.0, 1.0, 1.0), (0.0, 1.0, 1.0)), front]))[:1] == [
         "q-0"
     ]
-
-
-def test_pareto_front_prefers_samples_above_floor():
-    rows = ((9.0, 9.0), (1.0, 2.0), (2.0, 1.0))
-    assert get_ids(select_pareto_front([make_objective_group("p", *rows, missed=(0,))])) == ["p-1", "p-2"]
-    assert get_ids(select_pareto_front([make_objective_group("p", *rows, missed=(0, 1, 2))])) == ["p-0"]

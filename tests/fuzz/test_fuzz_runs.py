@@ -1,4 +1,4 @@
-"""Run folders with a corrupt file, and files of reward weights for `raftdiff rescore`."""
+"""Run folders with a corrupt file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftdiff.app.runs import RunIndex
 from raftdiff.app.tabs.pages import render_runs
 from support.cli import run_cli
 from support.disk import CORRUPTIONS, corrupt_file
-from support.fuzzing import allow_clear_error, assert_short_line, splices, temporary_folder, yaml_files
+from support.fuzzing import allow_clear_error, assert_short_line, splices, temporary_folder
 
 pytestmark = pytest.mark.slow
 
@@ -96,7 +96,7 @@ def test_corrupt_run_is_shown_or_rejected(run, data):
         with allow_clear_error():
             render_runs([RunIndex(output).open("run")], None, None)
         check_command("report", folder)
-        check_command("rescore", folder, "--weights", "jpeg=2")
+        check_command("export", folder, "--round=1")
 
 
 @settings(max_examples=settings().max_examples // 5)  # each input trains a round
@@ -107,11 +107,3 @@ def test_corrupt_run_resumes_to_same_lora_or_is_rejected(run, resumed_lora, data
         corrupt_one_file(data, folder)
         difference = run.resume_copy(folder) - resumed_lora
         assert difference.norm() / resumed_lora.norm() < MAX_RELATIVE_ERROR
-
-
-@given(content=yaml_files(WEIGHTS) | yaml_files(REWARDS))
-def test_rescore_weights_are_used_or_rejected(run, content):
-    with temporary_folder() as folder:
-        file = folder / "weights.yaml"
-        file.write_bytes(content)
-        check_command("rescore", run.folder, "--weights", file)

@@ -11,7 +11,6 @@ from raftdiff.core.types import RoundReport
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
 from raftdiff.storage.samples import SampleStore
-from raftdiff.workflows.rescore import rescore_run
 from support.tiny_runs import make_three_weights_run, make_tiny_config, read_exported_adapter
 
 ROUNDS = 5
@@ -73,10 +72,3 @@ def test_replay_and_resume_keep_required_samples(tmp_path):
 def test_replay_requires_kept_samples():
     with pytest.raises(ValueError, match="set keep_samples: selected"):
         make_config(Path("runs"), "none", algorithm=REPLAY)
-
-
-def test_rescore_skips_rounds_with_deleted_samples(runs, caplog):
-    config = runs["none"].config
-    rounds = rescore_run(config, weights={"redness": 2.0}).rounds
-    assert [rescored.round for rescored in rounds] == [3, 4, 5]
-    assert "discarded" in caplog.text

@@ -1,8 +1,7 @@
-"""Runs with several rewards: running statistics, floors and fronts survive a kill; stored samples are ranked again."""
+"""Runs with several rewards: running statistics and fronts survive a kill, and reward hacking is noticed."""
 
 from __future__ import annotations
 
-import csv
 import os
 import signal
 from collections.abc import Sequence
@@ -12,14 +11,9 @@ from typing import Any
 
 import pytest
 import torch
-import yaml
-from rich.console import Console
 
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.cli.main import main
-from raftdiff.cli.rescore import parse_floors, parse_weights
 from raftdiff.config.schema import RewardConfig
-from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import WeightedReward
 from raftdiff.functional import objectives
 from raftdiff.loop.rounds import run_rounds
@@ -28,9 +22,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import build_metric_rows
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
-from raftdiff.workflows.rescore import rescore_run
 from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config, read_exported_adapter, redness
 
 TWO = [{"name": "redness"}, {"name": "greenness", "weight": 0.5}]
@@ -78,8 +70,8 @@ def test_running_statistics_cover_all_rounds(tmp_path):
 
 
 def test_resume_with_running_statistics_is_exact(tmp_path):
-    floored = [{"name": "redness"}, {"name": "greenness", "weight": 0.5, "floor": "base"}]
-    settings = {"rewards": floored, "combine": "soft-max-min"}
+    rewards = [{"name": "redness"}, {"name": "greenness", "weight": 0.5}]
+    settings = {"rewards": rewards, "combine": "soft-max-min"}
     whole = run_to_end(make_tiny_config(tmp_path / "whole", **settings))
     for stage in ("score", "train", "evaluate"):
         config = make_tiny_config(tmp_path / stage, **settings)
@@ -95,20 +87,6 @@ def test_running_statistics_count_reused_samples_once(tmp_path):
     result = run_to_end(make_tiny_config(tmp_path, rewards=TWO, combine="max-median", rounds=3, algorithm=rest))
     assert [r.phase.sampled_round for r in result.reports[1:]] == [1, 1, 3]
     assert [r.moments["redness"].count for r in result.reports[1:]] == [8, 8, 16]
-
-
-def test_floor_at_base_level_filters_samples(tmp_path):
-    rewards = [{"name": "redness"}, {"name": "greenness", "weight": 0, "floor": "base"}]
-    result = run_to_end(make_tiny_config(tmp_path, rewards=rewards, rounds=1, sampling={"samples_per_prompt": 8}))
-    level = result.base[0].metrics["greenness"].mean
-    how = build_combination(make_tiny_config(tmp_path, rewards=rewards), result.reports, sampled_round=1)
-    assert how.floors == {"greenness": level}
-    store = SampleStore(result.folder)
-    selected = {example.sample.id for example in store.read_selection(1)}
-    for group in load_scores(store, 1, how):
-        above = [s for s in group.samples if s.scores["greenness"] >= level]
-        best = max(above, key=lambda s: s.scores["redness"])
-        assert best.sample.id in selected
 
 
 def test_pareto_selection_trains_on_per_prompt_front(tmp_path):
@@ -234,84 +212,3 @@ def test_size_and_detail_rewards_are_statistics(name, options):
 def test_rollback_without_held_out_rewards_is_rejected(tmp_path):
     with pytest.raises(ValueError, match="rollback needs held-out rewards"):
         make_tiny_config(tmp_path, evaluation={"on_reward_hacking": "rollback"})
-
-
-# ------------------------------------------------------------------------------------------------ rescore
-
-
-@pytest.fixture(scope="module")
-def two_reward_config(tmp_path_factory):
-    config = make_tiny_config(tmp_path_factory.mktemp("two"), rewards=TWO, sampling={"samples_per_prompt": 6})
-    run_to_end(config)
-    return config
-
-
-def test_rescore_with_same_settings_reproduces_selection(two_reward_config):
-    for rescored in rescore_run(two_reward_config).rounds:
-        assert not rescored.added and not rescored.removed
-        assert [e.sample.id for e in rescored.after] == [e.sample.id for e in rescored.before]
-
-
-def test_rescore_with_new_weights_matches_new_run(two_reward_config, tmp_path):
-    result = rescore_run(two_reward_config, weights={"redness": 0.0, "greenness": 2.0}, combine="worst-case")
-    found = result.rounds
-    other = run_to_end(result.config.model_copy(update={"output": str(tmp_path), "rounds": 1}))
-    trained = SampleStore(other.folder).read_selection(1)
-    assert [e.sample.id for e in found[0].after] == [e.sample.id for e in trained]
-    assert found[0].added and len(found[0].added) == len(found[0].removed)
-    greens = {s: scored.scores["greenness"] for s, scored in found[0].scored.items()}
-    for after in found[0].after:
-        of_prompt = [greens[i] for i, s in found[0].scored.items() if s.sample.prompt.id == after.sample.prompt.id]
-        assert greens[after.sample.id] == max(of_prompt)
-
-
-def test_rescore_adds_and_removes_floor(two_reward_config):
-    floored = rescore_run(two_reward_config, floors={"greenness": 1e9})
-    assert floored.config.rewards[1].floor == 1e9
-    assert rescore_run(two_reward_config, floors={"greenness": "1e9"}).config == floored.config
-    assert not any(r.added for r in floored.rounds)  # all miss it alike
-    assert rescore_run(floored.config, floors={"greenness": None}).config == two_reward_config
-
-
-def test_rescore_accepts_all_weight_sources(tmp_path):
-    plain, rewards = tmp_path / "plain.yaml", tmp_path / "weights.yaml"
-    plain.write_text("redness: 2\ngreenness: -0.5\n")
-    listed = [{"name": "preference", "label": "color", "weight": 1.5, "options": {}}]
-    rewards.write_text(yaml.safe_dump({"overall": "overall", "rewards": listed}))
-    assert parse_weights([str(plain), "redness=3"]) == {"redness": "3", "greenness": -0.5}
-    assert parse_weights([str(rewards)]) == {"color": 1.5}
-    with pytest.raises(ConfigError, match="no such file; give NAME=VALUE or a YAML file"):
-        parse_weights([str(tmp_path / "missing.yaml")])
-    assert parse_floors(["a=base", "b=none", "c=0.5"]) == {"a": "base", "b": None, "c": "0.5"}
-
-
-def test_rescore_rejects_invalid_input(two_reward_config, tmp_path):
-    with pytest.raises(ConfigError, match="no reward 'rednes'; did you mean 'redness'"):
-        rescore_run(two_reward_config, weights={"rednes": 1.0})
-    for wrong in ("much", "nan", None):
-        with pytest.raises(ConfigError, match=r"rescore: rewards\.0\.weight: Input should be a "):
-            rescore_run(two_reward_config, weights={"redness": wrong})
-    with pytest.raises(ConfigError, match="a weight other than 0"):
-        rescore_run(two_reward_config, weights={"redness": 0.0, "greenness": 0.0})
-    with pytest.raises(DataError, match="has no round yet"):
-        rescore_run(make_tiny_config(tmp_path))
-    ranked = make_tiny_config(tmp_path, algorithm={"options": {"kl_beta": 1.0}})
-    with pytest.raises(ConfigError, match="log-ratio"):
-        rescore_run(ranked)
-
-
-def test_rescore_command_prints_means_and_writes_samples(two_reward_config, tmp_path):
-    recorded = Console(record=True, width=200)
-    out = tmp_path / "samples.csv"
-    arguments = ["--weights", "redness=0", "greenness=1", "--combine", "weighted-linear", "--out", str(out)]
-    assert main(["rescore", str(two_reward_config.folder), *arguments], recorded) == 0
-    text = recorded.export_text()
-    found = rescore_run(two_reward_config, weights={"redness": 0, "greenness": 1}, combine="weighted-linear").rounds
-    new = sum(len(r.added) for r in found)
-    assert f"{new} of 8 selected samples would be different ({new / 8:.0%}), over 2 rounds" in text
-    rows = list(csv.DictReader(out.open()))
-    assert len(rows) == 48 and sum(int(row["would_be"]) for row in rows) == 8
-    means = {side: [float(r["greenness"]) for r in rows if int(r[side])] for side in ("selected", "would_be")}
-    assert sum(means["would_be"]) > sum(means["selected"])
-    assert f"{sum(means['would_be']) / 8:.4g}" in text
-    assert len(read_metrics(two_reward_config.folder / "metrics.jsonl")) == 3  # nothing is touched

@@ -130,16 +130,6 @@ def test_evaluate_rejects_edited_examples(finished, tmp_path):
         raftdiff.evaluate_lora(config, pipeline=make_tiny_pipeline(), rewards={"redness": Redness()})
 
 
-def test_merge_scores_each_run_with_its_examples_and_baseline(finished, tmp_path):
-    blue = write_examples(tmp_path / "images", 5, BLUE)
-    config = make_tiny_config(tmp_path, name="blue", rounds=1, references=blue, **TOY_REFERENCE_REWARDS)
-    results = [finished, raftdiff.run_rounds(make_pipeline_run(config))]
-    merged = raftdiff.evaluate_mixtures([finished.config, config], grid=1, pipeline=make_tiny_pipeline())
-    for result in results:
-        scores = merged.base.per_sample[f"reference-similarity ({result.config.name})"]
-        assert scores == pytest.approx(result.base[0].per_sample["reference-similarity"], abs=2e-3)
-
-
 def test_align_warns_of_near_copies_even_after_examples_are_gone(finished, tmp_path):
     assert "near copies" not in repr(finished)
     folder = write_examples(tmp_path / "images", 2, RED)

@@ -45,7 +45,6 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.report import rewrite_report
-from raftdiff.workflows.rescore import rescore_run
 from support.align import align
 from support.disk import CORRUPTIONS, corrupt_file
 from support.tiny_runs import (
@@ -195,7 +194,7 @@ def test_align_returns_loadable_lora(tmp_path):
 
 
 def test_cost_tracker_counts_all_denoiser_rows(tmp_path):
-    guided = {"sampling": {"guidance_scale": 2.0}, "training": {"guidance_scale": 2.0}}
+    guided = {"sampling": {"guidance_scale": 2.0}}
     config = make_tiny_config(tmp_path, rounds=1, **guided, evaluation={"guidance_scales": [1.0]})
     base, first = run_pipeline_to_end(config).reports
     cost = {stage.stage: stage.passes for stage in first.costs}
@@ -792,18 +791,6 @@ def test_report_lists_missing_data(tmp_path, two_rounds, pattern, lost):
     assert "the report shows the others" in note
 
 
-def test_rescore_skips_incomplete_round(tmp_path, two_rounds, caplog):
-    config = copy_run(two_rounds, tmp_path)
-    assert [r.round for r in rescore_run(config).rounds] == [1, 2]
-    file = find_first_file(config.folder, "scores/round-0002/*.parquet")
-    file.write_bytes(file.read_bytes()[:-1])
-    assert [r.round for r in rescore_run(config).rounds] == [1]
-    assert "round 2: the store has only 0 of 8 scored samples" in caplog.text and "it is not rescored" in caplog.text
-    find_first_file(config.folder, "selections/round-0001.parquet").unlink()
-    with pytest.raises(DataError, match="no round whose samples and scores are stored"):
-        rescore_run(config)
-
-
 @pytest.mark.parametrize("part", ["samples", "metrics.jsonl", "lora", "evaluation/guidance-1"])
 def test_symlink_in_run_folder_is_not_written_through(tmp_path, one_round, part):
     config = copy_run(one_round, tmp_path)
@@ -856,7 +843,6 @@ def test_corrupt_run_folder_resumes_exactly_or_is_rejected(tmp_path, before_repl
         corrupt_file(rng, rng.choice(files), files, how)
         for act in (
             lambda c=config: rewrite_report(c.folder),
-            lambda c=config: rescore_run(c),
             lambda c=config: outcomes.update({read_exported_adapter(run_to_end(c, resume=True).folder) == straight: 1}),
         ):
             try:

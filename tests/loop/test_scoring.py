@@ -229,27 +229,6 @@ class TestCombination:
         found = self.rewards_of(method="worst-case", weights={"a": 1.0, "b": 1.0})
         assert found == pytest.approx([-unit, 0, -unit])
 
-    def test_samples_below_floor_rank_last_in_order(self):
-        # alone a ranks 1, 2, 3; b must reach 20, which the last does not: it goes one deviation, sqrt(2/3), below 1
-        found = self.rewards_of(method="sum", weights={"a": 1.0, "b": 0.0}, floors={"b": 20.0})
-        assert found == pytest.approx([1.0, 2.0, 1.0 - math.sqrt(2 / 3)])
-        # of two below, the better stays the better: 2 and 3 move down together
-        found = self.rewards_of(method="sum", weights={"a": 1.0, "b": 0.0}, floors={"b": 30.0})
-        assert found == pytest.approx([1.0, -math.sqrt(2 / 3), 1.0 - math.sqrt(2 / 3)])
-
-    def test_floor_is_ceiling_for_negative_weight(self):
-        found = self.rewards_of(method="sum", weights={"a": -1.0, "b": 0.0}, floors={"a": 2.0})
-        assert found[:2] == [-1.0, -2.0] and found[2] < -2.0
-
-    def test_floors_that_none_or_all_miss_change_nothing(self):
-        for floor in (0.0, 99.0):
-            assert self.rewards_of(method="sum", weights={"a": 1.0, "b": 0.0}, floors={"b": floor}) == [1, 2, 3]
-
-    def test_failed_score_misses_floor(self):
-        values = {"a": torch.tensor([1.0, 2.0]), "b": torch.tensor([5.0, NAN])}
-        how = RewardCombination(weights={"a": 1.0, "b": 0.0}, method="sum", floors={"b": 5.0})
-        assert [s.missed_floors for s in combine_rewards(make_samples(2), values, how)] == [(), ("b",)]
-
 
 def test_constant_reward_is_reported(tmp_path, caplog):
     run_rounds(

@@ -536,14 +536,14 @@ def test_nonfinite_latents_are_flagged():
 
 
 def test_nonlinear_guidance_is_rejected_where_formula_is_needed():
-    policy = make_policy("sd-eps", call_kwargs={"guidance_rescale": 0.7}, training_guidance_scale=4.0)
+    policy = make_policy("sd-eps", call_kwargs={"guidance_rescale": 0.7})
+    x_t = torch.stack([sample.latents for sample in policy.sample(PROMPTS, SEEDS)])
+    t_B = torch.full((3,), 500)
     with pytest.raises(ConfigError, match="guidance_rescale: 0"):
-        policy.per_sample_loss(*make_batch(policy))
-    plain = make_policy("sd-eps", training_guidance_scale=4.0)
-    samples, noise = make_batch(plain)
-    passes = plain.passes
-    plain.per_sample_loss(samples, noise)
-    assert plain.passes == passes + 3 * (3 + 1)  # the check is not counted
+        policy.runner.predict_guided(x_t, t_B, PROMPTS, 4.0)
+    plain = make_policy("sd-eps")
+    plain.runner.predict_guided(x_t, t_B, PROMPTS, 4.0)
+    assert plain.passes == 3 * 2 * 3  # both branches with gradients; the check is not counted
 
 
 def test_pipeline_with_lora_is_rejected():
@@ -875,9 +875,9 @@ def test_noise_draw_depends_only_on_generator():
 
 @each_kind
 @pytest.mark.parametrize("negative", [None, "a blue circle"])
-def test_training_guidance_and_prompt_dropout_match_formula(family: str, negative: str | None):
+def test_prompt_dropout_matches_formula(family: str, negative: str | None):
     call = {} if negative is None else {"negative_prompt": negative}
-    policy = make_policy(family, call_kwargs=call, training_guidance_scale=4.0)
+    policy = make_policy(family, call_kwargs=call)
     samples, noise = make_batch(policy)
     noise = TrainingNoise(eps=noise.eps, quantile_B=noise.quantile_B, dropped_B=torch.tensor([False, True, False]))
     x0 = torch.stack([s.latents for s in samples])
@@ -887,12 +887,6 @@ def test_training_guidance_and_prompt_dropout_match_formula(family: str, negativ
         with_prompt = policy.runner.predict(x_t, t_B, PROMPTS)
         without = policy.runner.predict(x_t, t_B, [UnconditionalPrompt()] * 3)
         empty = policy.runner.predict(x_t, t_B, [EMPTY_PROMPT] * 3) if negative else without
-        guided = without + 4.0 * (with_prompt - without)
-        guided[1] = empty[1]
-        expected_B = (guided - target).square().flatten(1).mean(1)
+        with_prompt[1] = empty[1]
+        expected_B = (with_prompt - target).square().flatten(1).mean(1)
         torch.testing.assert_close(policy.per_sample_loss(samples, noise), expected_B, atol=1e-6, rtol=1e-5)
-
-
-def test_training_loss_is_unguided_by_default():
-    assert make_policy("sd-eps", guidance_scale=3.0).training_guidance_scale == 1.0
-    assert make_policy("sd-eps", guidance_scale=3.0, training_guidance_scale=3.0).training_guidance_scale == 3.0

@@ -208,11 +208,13 @@ def test_guidance_is_rejected_if_unsupported(family):
 
 
 @parametrize_families(GUIDED_BY_ANOTHER_FORMULA)
-def test_training_guidance_is_rejected_for_nonstandard_formula(family):
-    policy = make_policy(family, guidance_scale=4.0, training_guidance_scale=4.0)
+def test_guided_prediction_is_rejected_for_nonstandard_formula(family):
+    policy = make_policy(family, guidance_scale=4.0)
     perturb_adapter(policy)
+    [sample] = policy.sample(make_prompts(family)[:1], SEEDS[:1])
+    t_B = policy.schedule.timesteps(torch.tensor([0.5]), "uniform")
     with pytest.raises(ConfigError, match="more to its guided predictions than u"):
-        policy.per_sample_loss(*make_batch(policy, family))
+        policy.runner.predict_guided(sample.latents[None], t_B, [sample.prompt], 4.0)
 
 
 # -- training ----------------------------------------------------------------------------------------------------------

@@ -89,7 +89,7 @@ def policies(request) -> list[Any]:
     """The policies of the standard and the modular pipeline, with the same weights and LoRA."""
     family = request.param
     scale = 1.0 if family == "flux" else 3.0  # its blocks have no guider
-    settings = {"guidance_scale": scale, "training_guidance_scale": scale, "caption_dropout": 0.5}
+    settings = {"guidance_scale": scale, "caption_dropout": 0.5}
     adapter = AdapterConfig(rank=2, text_encoders=family == "flux")
     pair = []
     for pipeline in (make_pipeline(family), convert_to_modular(make_pipeline(family))):

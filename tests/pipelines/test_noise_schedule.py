@@ -6,15 +6,12 @@ import pytest
 import torch
 from diffusers import DDPMScheduler, FlowMatchEulerDiscreteScheduler
 from diffusers.training_utils import compute_density_for_timestep_sampling
-from pydantic import ValidationError
 
-from raftdiff.config.schema import AdapterConfig, RunConfig
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
 from support import tiny_models
-from support.rounding import assert_different, assert_same
 
 every_parameterisation = pytest.mark.parametrize("prediction", ["epsilon", "v_prediction", "sample", "flow"])
 T_B = torch.tensor([0, 1])
@@ -41,39 +38,6 @@ def test_target_recovers_clean_latents(prediction: str):
 @pytest.mark.parametrize(
     ("prediction", "expected"),
     [
-        ("epsilon", [1.0, 1.0]),
-        ("v_prediction", [0.64, 0.32]),  # alpha^2
-        ("sample", [0.64 / 0.36, 0.32 / 0.68]),  # (alpha / sigma)^2
-        ("flow", [1.0, 0.25]),  # (1 - t)^2
-    ],
-)
-def test_noise_weight_matches_parameterization(prediction: str, expected: list[float]):
-    assert make_schedule(prediction).noise_weight(T_B).tolist() == pytest.approx(expected, abs=1e-6)
-
-
-@every_parameterisation
-def test_weighted_prediction_loss_equals_noise_loss(prediction: str):
-    """alpha^2 |dv|^2 = |de|^2, (alpha / sigma)^2 |dx_0|^2 = |de|^2, and for flow matching (1 - t)^2 |dv|^2 = |de|^2."""
-    x0, noise, predicted_noise = sample_normal(0), sample_normal(1), sample_normal(2)
-    schedule = make_schedule(prediction)
-    x_t, target = schedule.diffuse(x0, noise, T_B)
-    signal, spread = torch.tensor([0.8, 0.32**0.5]).view(2, 1, 1, 1), torch.tensor([0.6, 0.68**0.5]).view(2, 1, 1, 1)
-    if prediction == "flow":
-        signal, spread = torch.tensor([1.0, 0.5]).view(2, 1, 1, 1), torch.tensor([0.0, 0.5]).view(2, 1, 1, 1)
-    implied_x0 = (x_t - spread * predicted_noise) / signal
-    predicted = {
-        "epsilon": predicted_noise,
-        "v_prediction": signal * predicted_noise - spread * implied_x0,
-        "sample": implied_x0,
-        "flow": predicted_noise - implied_x0,
-    }[prediction]
-    loss_B = (predicted - target).square().mean((1, 2, 3)) * schedule.noise_weight(T_B)
-    torch.testing.assert_close(loss_B, (predicted_noise - noise).square().mean((1, 2, 3)), atol=1e-4, rtol=1e-5)
-
-
-@pytest.mark.parametrize(
-    ("prediction", "expected"),
-    [
         ("epsilon", [0.6, 0.68**0.5]),  # sigma
         ("v_prediction", [0.0, 0.0]),  # alpha sigma - sigma alpha
         ("sample", [0.8, 0.32**0.5]),  # alpha
@@ -84,37 +48,6 @@ def test_optimal_prediction_is_linear_for_gaussian_data(prediction: str, expecte
     x_t = sample_normal(0)
     found = make_schedule(prediction).optimal_prediction(x_t, T_B)
     torch.testing.assert_close(found, x_t * torch.tensor(expected).view(2, 1, 1, 1), atol=1e-5, rtol=0)
-
-
-@pytest.mark.parametrize("family", ["sd-eps", "sd-v", "sd3"])
-def test_noise_space_policy_loss_matches_noise_error(family: str):
-    """The noise is recovered from the clean latents that the policy takes its input for: (x_t - alpha x_0) / sigma."""
-    settings = {"num_inference_steps": 2, "guidance_scale": 1.0, "caption_dropout": 0.0}
-    call = {"height": 16, "width": 16}
-    policy = DiffusionPolicy(
-        tiny_models.FAMILIES[family](), AdapterConfig(rank=2), call_kwargs=call, error_space="noise", **settings
-    )
-    samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")], [1, 2])
-    noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
-    with torch.no_grad():
-        loss_B, denoised = policy.per_sample_loss(samples, noise), policy.denoise(samples, noise)
-        policy.error_space = "prediction"
-        plain_B = policy.per_sample_loss(samples, noise)
-    schedule = policy.schedule
-    t_B = schedule.timesteps(noise.quantile_B, "uniform")
-    one, zero = torch.ones(2, 1, 1, 1), torch.zeros(2, 1, 1, 1)
-    signal, spread = schedule.diffuse(one, zero, t_B)[0], schedule.diffuse(zero, one, t_B)[0]
-    predicted_noise = noise.eps + signal / spread * (denoised.x0 - denoised.predicted_x0)
-    torch.testing.assert_close(loss_B, (predicted_noise - noise.eps).square().mean((1, 2, 3)), atol=1e-4, rtol=1e-3)
-    (assert_same if family == "sd-eps" else assert_different)(loss_B, plain_B)
-
-
-def test_min_snr_and_exact_weights_exclude_each_other():
-    """Min-SNR weighs the error of every parameterisation as one of the noise: both would do so twice."""
-    for error_space, snr_gamma in (("noise", None), ("prediction", 5.0)):
-        RunConfig.model_validate({"training": {"error_space": error_space, "snr_gamma": snr_gamma}})
-    with pytest.raises(ValidationError, match="remove training.error_space"):
-        RunConfig.model_validate({"training": {"error_space": "noise", "snr_gamma": 5.0}})
 
 
 def test_min_snr_is_rejected_for_flow_matching():

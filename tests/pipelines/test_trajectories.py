@@ -210,21 +210,6 @@ def test_cps_requires_flow_matching():
 
 
 @every_family
-def test_steps_outside_noise_window_are_deterministic(family: str):
-    policy, level = make_perturbed_policy(family), get_noise_level(family)
-    samples = policy.sample(PROMPTS, SEEDS, noise_level=[0.0, level, *[0.0] * (STEPS - 2)])
-    plain = policy.sample(PROMPTS, SEEDS, noise_level=0.0)
-    for one, other in zip(samples, plain, strict=True):
-        assert one.trajectory is not None and other.trajectory is not None
-        assert one.steps == [1] and one.trajectory.noise_level == level
-        torch.testing.assert_close(one.trajectory.states[1], other.trajectory.states[1], atol=1e-5, rtol=1e-4)
-        assert (one.trajectory.states[2] - other.trajectory.states[2]).abs().max() > 1e-3
-    torch.testing.assert_close(
-        policy.log_prob(samples, [1] * 3).squeeze(1), get_old_log_prob(samples, 1), atol=1e-5, rtol=0
-    )
-
-
-@every_family
 def test_step_kl_matches_gaussian_kl(family: str):
     policy = make_perturbed_policy(family)
     samples = generate_samples(policy, family)
@@ -449,12 +434,12 @@ def test_step_drift_is_kl_from_sampled_step(family: str):
     """Whose mean is found from the sample's seed alone."""
     policy = make_perturbed_policy(family)
     samples = generate_samples(policy, family)
-    log_prob_B1, drift_B1, std_B1 = policy.log_prob_and_drift(samples, [0, 1, 2])
-    assert drift_B1.max() < 1e-6 and drift_B1.shape == log_prob_B1.shape == std_B1.shape == (3, 1)
+    log_prob_B1, drift_B1 = policy.log_prob_and_drift(samples, [0, 1, 2])
+    assert drift_B1.max() < 1e-6 and drift_B1.shape == log_prob_B1.shape == (3, 1)
     _, old_mean, std = policy._step_distribution(samples, [0, 1, 2])
     for p in policy.parameters():
         p.data *= 1.5
-    log_prob_B1, drift_B1, _ = policy.log_prob_and_drift(samples, [0, 1, 2])
+    log_prob_B1, drift_B1 = policy.log_prob_and_drift(samples, [0, 1, 2])
     _, mean, _ = policy._step_distribution(samples, [0, 1, 2])
     torch.testing.assert_close(drift_B1[:, 0], gaussian_kl(mean, old_mean, std), rtol=1e-2, atol=1e-7)
     assert drift_B1.min() > 1e-6

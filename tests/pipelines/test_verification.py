@@ -126,7 +126,6 @@ def test_wrong_backward_pass_in_first_blocks_is_rejected(factor: float, tmp_path
         {"adapter": {"dropout": 0.9}},
         {"adapter": {"method": "dora"}},
         {"adapter": {"method": "full", "rank": None}},
-        {"training": {"guidance_scale": 5.0}},
     ],
 )
 def test_settings_that_change_gradients_raise_no_alarm(settings: dict[str, Any], tmp_path: Path):

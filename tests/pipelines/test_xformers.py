@@ -65,10 +65,9 @@ def test_xformers_without_attention_is_reported_before_weights_load(monkeypatch,
         load_model(ModelConfig(path=str(tmp_path / "no-weights"), attention="xformers"))
 
 
-@pytest.mark.parametrize("command", [["train"], ["doctor", "--tune"]])
-def test_xformers_that_cannot_be_imported_gets_one_line_also_with_sdpa(monkeypatch, command):
+def test_xformers_that_cannot_be_imported_gets_one_line_also_with_sdpa(monkeypatch):
     monkeypatch.setitem(sys.modules, "xformers.ops", None)
-    assert "pip uninstall xformers" in run_cli_failing(*command, "--preset", "demo", code=1)
+    assert "pip uninstall xformers" in run_cli_failing("train", "--preset", "demo", code=1)
 
 
 def test_xformers_on_cpu_is_rejected_before_weights_load(tmp_path):

@@ -24,7 +24,6 @@ from raftdiff.core.registry import ALGORITHMS
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.planning.cluster import Cluster, estimate_all_reduce_seconds, estimate_stage_seconds
 from raftdiff.planning.display import format_plan_details
 from raftdiff.planning.plan import PerformanceEstimate, Plan, StageWork
 from raftdiff.planning.probe import LONG_PROBE_STEPS, build_measured_plan
@@ -81,11 +80,9 @@ WITH_EMA = ONE_EPOCH | {"ema_decay": 0.9}
     [
         # 3 steps of 2 rows, or an epoch on what is selected of 4 prompts x 2 samples, in 2 denoising steps
         ("raft", {}, 6, 3),
-        ("raft", {"training": {"guidance_scale": 3.0}}, 6, 3 + 1),
         ("rest", {"training": ONE_EPOCH}, 4, 3),
         ("rwr", {"training": ONE_EPOCH}, 8, 3),
         ("dpo", {}, 6 * 2, 3 + 1),  # both sides of a pair, with the policy and with the reference
-        ("dpo", {"training": {"guidance_scale": 3.0}}, 6 * 2, 3 + 1 + 1 + 1),
         ("policy-gradient", {"training": ONE_EPOCH}, 8 * 1, 3),  # the last step of the toy model has no noise
         ("nft", {"training": WITH_EMA}, 8, 3 + 1 + 1),
         ("nft", {"training": WITH_EMA, "algorithm": {"options": {"kl_weight": 0.0}}}, 8, 3 + 1),
@@ -220,7 +217,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "policy-gradient": {
         "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "trajectory_steps": 3},
         "training": ONE_EPOCH,
-        "algorithm": {"options": {"window": 1, "kl_beta": 0.1}},
+        "algorithm": {"options": {"steps_per_sample": 1, "kl_beta": 0.1}},
     },
     "ram": {
         "sampling": {"samples_per_prompt": 3, "pruning": [{"after": 1, "keep": 1}]},
@@ -296,9 +293,6 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
     assert re.fullmatch(
         r"On this CPU: about .+, .+ of memory, .+ of disk, 16 images, 6 updates\.", format_summary(made)
     )
-    # A round is 2 batches, and so is an evaluation; a step has 2 rows.
-    halved = {stage: estimate_stage_seconds(made, stage, 4) / seconds for stage, seconds in made.seconds.items()}
-    assert halved["sample"] == halved["train"] == 0.5 and halved["score"] == 0.25
     assert made.speed.parameters == sum(t.numel() for t in make_pipeline_run(config).policy.adapter_state().values())
 
 
@@ -343,14 +337,6 @@ def test_time_is_measured_seconds_times_counts(tmp_path):
     assert made.seconds == {"sample": 16.0, "score": 8.0, "train": 24.0, "evaluate": 36.0}
 
 
-def test_multi_node_plan_counts_gradient_sync(tmp_path):
-    speed = PerformanceEstimate(seconds={}, parameters=10**9, source="")
-    made = replace(plan(make_tiny_config(tmp_path)), speed=speed)
-    # In each of 6 steps, a ring of 4 sends 3/2 of 4 GB at 8 Gbit/s, which is 1 GB a second.
-    assert estimate_all_reduce_seconds(made, Cluster(4, 2), 8.0) == pytest.approx(6 * 6.0)
-    assert estimate_all_reduce_seconds(made, Cluster(4), 8.0) == 0
-
-
 SDXL = {
     "name": "taste",
     "rounds": 4,
@@ -373,8 +359,7 @@ SDXL = {
 def test_command_prints_summary_first(monkeypatch, tmp_path):
     monkeypatch.setenv("COLUMNS", "80")
     (file := tmp_path / "run.yaml").write_text(json.dumps(SDXL), encoding="utf-8")
-    spread = ["--processes", "8", "64", "--nodes", "1", "8", "--bandwidth", "10"]
-    shown = run_cli("plan", file, "--gpu", "rtx3090", *spread).out
+    shown = run_cli("plan", file, "--gpu", "rtx3090").out
     first, source, *others = shown.splitlines()
     assert re.fullmatch(
         r"On an RTX 3090: about [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, 8 updates\.",
@@ -387,9 +372,6 @@ def test_command_prints_summary_first(monkeypatch, tmp_path):
         "evaluations take 53% of all passes",
         "each round takes all 1,397 prompts, so 2,794 images",
     ]
-    assert re.search(r"processes +1 +8 +64\s+machines +1 +1 +8\s", shown)
-    assert "train: at most 8 processes have work, because a step has 8 rows (training.batch_size)" in shown
-    assert "exchange: 93 MB of gradients in each step, between machines with 10 Gbit/s" in shown
 
 
 def test_overtrained_rows_warn(tmp_path):
@@ -403,8 +385,6 @@ def test_overtrained_rows_warn(tmp_path):
 def test_invalid_options_are_rejected():
     assert "--probe" in run_cli_failing("plan", "--gpu", "H100", "--probe")
     assert "--gpu 'rtx 4091' is not known; did you mean 'RTX 4090'?" in run_cli_failing("plan", "--gpu", "rtx 4091")
-    assert "each machine needs at least one process" in run_cli_failing("plan", "--processes", "2", "--nodes", "4")
-    assert "one number for each of --processes" in run_cli_failing("plan", "--processes", "2", "4", "--nodes", "2")
 
 
 @pytest.mark.parametrize(

@@ -345,15 +345,13 @@ def test_report_without_training_samples_has_no_best_and_worst(tmp_path):
     assert "extremes" not in Page(render_report_html(tmp_path, groups=[])).values("id")
 
 
-def test_multi_reward_section_shows_correlations_trends_and_floors(tmp_path):
-    def scored(oracle: float, size: float, *missed: str) -> ScoredSample:
+def test_multi_reward_section_shows_correlations_and_trends(tmp_path):
+    def scored(oracle: float, size: float) -> ScoredSample:
         objectives = {"oracle": oracle, "<b>size</b>": size}
-        return ScoredSample(
-            sample=make_text_sample("a cat"), scores={}, reward=0.0, objectives=objectives, missed_floors=missed
-        )
+        return ScoredSample(sample=make_text_sample("a cat"), scores={}, reward=0.0, objectives=objectives)
 
-    apart = Group(prompt=Prompt(text="a"), samples=(scored(1, 0, "small"), scored(0, 1)))
-    same = Group(prompt=Prompt(text="b"), samples=(scored(1, 1, "small"), scored(0, 0, "small", "oracle")))
+    apart = Group(prompt=Prompt(text="a"), samples=(scored(1, 0), scored(0, 1)))
+    same = Group(prompt=Prompt(text="b"), samples=(scored(1, 1), scored(0, 0)))
     fallen = dataclasses.replace(make_round_report(1), evaluations=(make_evaluation(1.0, 0.5, 0.2, gain=0.5),))
     html = render_report_html(
         tmp_path,
@@ -361,17 +359,15 @@ def test_multi_reward_section_shows_correlations_trends_and_floors(tmp_path):
         verdict=Verdict(kind="healthy", message="Well.", best=1),
         groups=[apart, apart, apart, same],
         rewards=[
-            {"name": "oracle", "floor": 0.1},
+            {"name": "oracle"},
             {"name": "jpeg", "label": "<b>size</b>"},
-            {"name": "small", "weight": 0, "floor": 1},
         ],
     )
     page = Page(html)
     text = " ".join(page.text.split())
     assert "objectives" in page.values("id")
     assert "For 75% of the prompts, no single sample is best on every reward." in text
-    assert f"oracle falls 12% 1.00 {MINUS}0.50 <b>size</b> stalls {MISSING_VALUE} {MINUS}0.50 1.00" in text
-    assert "Samples below the floor, for rewards with weight 0: small 62%." in text
+    assert f"oracle falls 1.00 {MINUS}0.50 <b>size</b> stalls {MINUS}0.50 1.00" in text
 
 
 def test_untrusted_text_is_escaped(tmp_path):

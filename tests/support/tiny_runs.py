@@ -24,7 +24,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.policy import DenoiserOutput, Policy
 from raftdiff.core.reward import DifferentiableReward, WeightedReward
-from raftdiff.core.types import Example, NoiseLevel, Prompt, Sample, TrainingNoise
+from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.reward_models.function import FunctionReward
@@ -87,7 +87,7 @@ class ThreeWeights(Policy):
         seeds: Sequence[int],
         *,
         guidance_scale: float | None = None,
-        noise_level: NoiseLevel | None = None,
+        noise_level: float | None = None,
     ) -> list[Sample]:
         self.passes += len(prompts)
         return [self._one(prompt, seed) for prompt, seed in zip(prompts, seeds, strict=True)]

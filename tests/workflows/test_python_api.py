@@ -14,7 +14,6 @@ import pytest
 import raftdiff
 from raftdiff.config.loading import load_preset
 from raftdiff.config.overrides import override_config
-from support.cli import run_cli
 
 ROOT = Path(__file__).resolve().parents[2]
 WORKFLOWS = [
@@ -80,10 +79,3 @@ def test_export_rejects_unknown_choices(argument, hub):
 
 def test_lora_file_refers_to_its_run(hub):
     assert raftdiff.export_lora("runs/demo/lora/pytorch_lora_weights.safetensors") == Path("runs/demo/lora")
-
-
-def test_merge_command_accepts_lora_folder_of_baseline(hub):
-    result = run_cli("merge", "runs/demo", "runs/jpeg", "--grid", 1, "--baselines", "runs/jpeg/lora")
-    assert "runs/merge/merge.html" in result.out, result.err
-    rows = Path("runs/merge/merge.csv").read_text().splitlines()
-    assert [row.split(",")[0] for row in rows] == ["mixture", "base", "1 demo", "1 jpeg", "jpeg"]

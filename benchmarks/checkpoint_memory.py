@@ -17,8 +17,8 @@ from diffusers import UNet2DConditionModel
 
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
+from raftdiff.loop.evaluation import evaluate_base
 from raftdiff.loop.publish import finish_run, publish_base
-from raftdiff.loop.rounds import evaluate_base
 from raftdiff.loop.run import Session
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.runtime.interrupts import StopRequest

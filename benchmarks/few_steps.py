@@ -23,7 +23,7 @@ import raftdiff
 from raftdiff.assembly.build import build
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import load_prompts
-from raftdiff.loop.rounds import evaluate_base
+from raftdiff.loop.evaluation import evaluate_base
 from raftdiff.loop.run import Session
 from raftdiff.runtime.interrupts import handle_stop_signals
 from raftdiff.storage.files import publish_folder, write_file

@@ -16,9 +16,9 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import serialize_source
+from raftdiff.loop.evaluation import evaluate_policy, evaluate_run
 from raftdiff.loop.fingerprints import check_same_examples
 from raftdiff.loop.references import restore_baseline
-from raftdiff.loop.rounds import evaluate_policy, evaluate_run
 from raftdiff.loop.run import Run
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.sharding import is_sharded

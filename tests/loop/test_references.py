@@ -17,7 +17,7 @@ from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import DataError, ResumeError
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
-from raftdiff.loop.rounds import evaluate_run
+from raftdiff.loop.evaluation import evaluate_run
 from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
 from raftdiff.storage.samples import SampleStore, open_baseline_store, open_evaluation_store
 from support.cli import run_cli, run_cli_failing

@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from raftdiff.config.schema import AdapterConfig
-from raftdiff.loop.rounds import evaluate_run, run_rounds
+from raftdiff.loop.evaluation import evaluate_run
+from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.scheduler_patches import record_steps
 from support.families import make_batch, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same

@@ -1,0 +1,259 @@
+"""Evaluate the base model and the policy on the held-out prompts, with the same seeds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+
+import torch
+from accelerate import Accelerator
+
+from raftdiff.config.loading import load_saved_config
+from raftdiff.config.schema import CombineMethod
+from raftdiff.core.errors import ResumeError
+from raftdiff.core.reward import Features, WeightedReward
+from raftdiff.core.types import Evaluation, RoundReport, Sample
+from raftdiff.functional.diversity import compute_diversity, group_by_prompt
+from raftdiff.functional.evaluation import summarize_evaluation
+from raftdiff.functional.objectives import compute_base_moments, compute_combined_reward, compute_moments
+from raftdiff.functional.validity import check_any_valid, check_finite
+from raftdiff.functional.verdict import choose_export_round, compute_run_verdict
+from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.runtime.distributed import detect_lost_peers, parallel_map, shared_temporary_directory
+from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
+from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.storage.metrics import read_finished_reports
+from raftdiff.storage.sample_shards import read_tensors
+from raftdiff.storage.samples import FULL_SIZE_DIR, SampleStore
+
+from . import early_stopping, sampling, scoring
+from .base_cache import cache_base_images
+from .budget import configure_full_size
+from .held_out_pairs import add_pair_accuracy
+from .log_ratios import compute_text_log_ratios
+from .publish import display_round, republish_round
+from .references import record_nearest_examples, restore_baseline, set_baselines
+from .run import Run, Session, load_export_adapter
+
+
+def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
+    """Evaluate the policy, with its EMA weights if it has any, if that is due, or a few samples suggest harm.
+
+    Args:
+        session: the run in progress.
+        round: the round that was just trained.
+        earlier: the reports of the base model and of the earlier rounds.
+
+    Returns:
+        An evaluation for each guidance scale, or an empty tuple if none is due.
+    """
+    config = session.config
+    round_passes = int(session.trainer.all_reduce_sum(session.cost_tracker.passes))
+    total_passes = count_training_passes(earlier) + round_passes
+    is_last = round == config.rounds or total_passes >= (config.budget or math.inf)
+    is_due = round % config.evaluation.every == 0
+    with session.trainer.use_ema():
+        if not (is_due or is_last or early_stopping.screen(session, earlier[0].evaluations[0])):
+            return ()
+        return _evaluate_all_scales(session, round, earlier[0].evaluations)
+
+
+def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
+    """Evaluate the base model.
+
+    Args:
+        session: the run in progress.
+
+    Returns:
+        An evaluation for each guidance scale.
+    """
+    set_baselines(session)
+    with session.run.policy.reference():
+        return _evaluate_all_scales(session, 0)
+
+
+def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
+    """Evaluate the base model and a checkpoint of a run on `run.held_out`.
+
+    Prompts, seeds and guidance scales may differ from those of the run. Nothing is written to the run folder.
+
+    Args:
+        run: the run. The checkpoint's adapter is loaded into its policy.
+        round: the round of the checkpoint. Defaults to the one that the run exports.
+
+    Returns:
+        The evaluations of the base model and those of the adapter, one for each guidance scale.
+
+    Raises:
+        ResumeError: the run has no finished round, or the checkpoint is missing or corrupt.
+    """
+    folder = run.config.folder
+    reports = read_finished_reports(folder)
+    if len(reports) < 2:
+        raise ResumeError(f"{folder} has no finished round to evaluate")
+    verdict = compute_run_verdict(load_saved_config(folder / "config.yaml").evaluation, reports)
+    round = round or choose_export_round(reports, verdict).round
+    checkpoint = CheckpointManager(folder / "checkpoints").load(round)
+    run.policy.load_adapter(load_export_adapter(checkpoint))
+    for reward in run.reference_rewards:
+        restore_baseline(reward, folder)
+    return evaluate_policy(run, round)
+
+
+@detect_lost_peers()
+@default_torch_state()
+def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
+    """Evaluate the reference and the current policy on `run.held_out`, without a run folder.
+
+    With `adapter.init_from` and `adapter.reference: base`, this evaluates a LoRA from any trainer in the same way as
+    a run evaluates its result.
+
+    Args:
+        run: the run.
+        round: the round number to display.
+
+    Returns:
+        The evaluations of the reference and those of the policy, one for each guidance scale.
+    """
+    # The processes exchange samples and scores through files.
+    directory = shared_temporary_directory(run.accelerator, run.config.folder.parent)
+    with directory as scratch, handle_stop_signals() as stop, run.offloading:
+        config = run.config.model_copy(update={"output": scratch})
+        session = Session(replace(run, config=config), stop)
+        base = evaluate_base(session)
+        return base, _evaluate_all_scales(session, round, base)
+
+
+def evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+    """Evaluate the last round, which was published without an evaluation, and publish it again."""
+    last = reports[-1]
+    session.restore_trainer(session.load_checkpoint(last.round))  # the policy may be some steps into the next round
+    with session.trainer.use_ema():
+        evaluations = _evaluate_all_scales(session, last.round, reports[0].evaluations)
+    report = replace(last, evaluations=evaluations, costs=(*last.costs, *session.collect_costs()))
+    republish_round(session, report, reports[:-1])
+    display_round(session.run, report, reports[:-1])
+    return report
+
+
+def evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+    """Evaluate the base model and the round to export at `evaluation.full_size`, and publish the last round again."""
+    run = session.run
+    last = reports[-1]
+    exported_round = choose_export_round(reports, compute_run_verdict(run.config.evaluation, reports)).round
+    resized = Session(replace(run, config=configure_full_size(run.config), held_out_data=()), session.stop)
+    resized.cost_tracker = session.cost_tracker
+    if session.exchanges_files:
+        resized.store = SampleStore(resized.folder, f"{session.store.remote_uri}/{FULL_SIZE_DIR}")
+    with run.policy.reference():
+        base = _evaluate_all_scales(resized, 0)
+    run.policy.load_adapter(load_export_adapter(session.load_checkpoint(exported_round)))
+    aligned = _evaluate_all_scales(resized, exported_round, base)
+
+    session.restore_trainer(session.load_checkpoint(last.round))
+    report = replace(last, full_size=(*base, *aligned), costs=(*last.costs, *session.collect_costs()))
+    republish_round(session, report, reports[:-1])
+    return report
+
+
+def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+    """Evaluate the policy at each guidance scale, with its gains over `base`, which is empty for the base model."""
+    run = session.run
+    stop = session.stop
+    weights = session.reward_weights
+    jobs = sampling.make_held_out_jobs(run.config, run.held_out)
+    rewards = [*run.rewards, *run.held_out_rewards]
+    features = run.features or _find_features(rewards)
+    judges = _find_judges(rewards, weights)
+    steps_per_scale = len(jobs) * (1 + len(rewards))  # each sample is generated, then scored by each reward
+    run.display.stage(round, "evaluate", steps_per_scale * len(session.guidance_scales))
+
+    evaluations = []
+    for index, scale in enumerate(session.guidance_scales):
+        with session.cost_tracker.stage("evaluate"):
+            store = session.open_evaluation_store(scale)
+            base_evaluation = base[index] if base else None
+            with nullcontext() if base else cache_base_images(session, jobs, scale):
+                samples = sampling.run_jobs(
+                    run, run.policy, jobs, store, round, stop=stop, rewards=rewards, guidance_scale=scale
+                )
+                check_finite(samples, run.config, trained_rounds=round)
+            if not base:
+                check_any_valid(samples)
+            values = scoring.compute_reward_values(run, samples, rewards, store, round, stop=stop)
+            evaluation = summarize_evaluation(
+                samples,
+                _add_combined_reward(values, weights, run.config.combine, base_evaluation),
+                guidance_scale=scale,
+                diversity=_compute_prompt_diversity(samples, features, run.accelerator),
+                kl=compute_text_log_ratios(run, samples, is_base=not base, stop=stop),
+                judges=judges,
+                base=base_evaluation,
+            )
+            evaluations.append(evaluation)
+            if index == 0:  # the scale that reports show
+                record_nearest_examples(session, round, samples)
+            if base:
+                _restore_base_samples(run, jobs, store, scale, stop)
+    if run.held_out_data:  # the accuracy does not depend on the guidance scale
+        evaluations[0] = add_pair_accuracy(session, round, evaluations[0])
+    return tuple(evaluations)
+
+
+def _find_features(rewards: Sequence[WeightedReward]) -> Features | None:
+    """Return the features of the first reward that has any."""
+    for weighted in rewards:
+        if weighted.reward.features:
+            return weighted.reward.features
+    return None
+
+
+def _find_judges(rewards: Sequence[WeightedReward], weights: Mapping[str, float]) -> list[str]:
+    """Return the names of the rewards that are neither trained on nor plain statistics."""
+    names = []
+    for weighted in rewards:
+        reward = weighted.reward
+        if not weights.get(reward.name) and not reward.is_statistic:
+            names.append(reward.name)
+    return names
+
+
+def _add_combined_reward(
+    values: dict[str, torch.Tensor], weights: Mapping[str, float], combine: CombineMethod, base: Evaluation | None
+) -> dict[str, torch.Tensor]:
+    """Return `values` with the combined reward, [N], as "reward", unless no reward has a weight.
+
+    Unless `combine` is `sum`, each reward is standardized by the base model's mean and std, so that all rounds share a
+    scale. The mean combined reward of the base model is then 0 under a weighted sum.
+    """
+    if base:
+        base_moments = compute_base_moments(base, weights)
+    else:  # these are the values of the base model
+        base_moments = {name: compute_moments(values[name]) for name in weights}
+    if not any(weights.values()):
+        return values
+    return {"reward": compute_combined_reward(values, weights, combine, base_moments), **values}
+
+
+def _restore_base_samples(
+    run: Run, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float, stop: StopRequest
+) -> None:
+    """Generate the base model's held-out samples again if some are corrupt or missing, because reports show them."""
+    if sampling.count_stored(jobs, store, 0, run.accelerator) < len(jobs):
+        with run.policy.reference():
+            sampling.run_jobs(run, run.policy, jobs, store, 0, stop=stop, guidance_scale=guidance_scale)
+
+
+def _compute_prompt_diversity(
+    samples: Sequence[Sample], features: Features | None, accelerator: Accelerator
+) -> dict[str, float]:
+    """Compute the diversity of the samples of each prompt, by the prompt's id."""
+    groups = group_by_prompt(samples)
+
+    def compute_for_prompt(prompt_id: str) -> float:
+        return compute_diversity(read_tensors(groups[prompt_id]), features)
+
+    return parallel_map(accelerator, list(groups), compute_for_prompt)

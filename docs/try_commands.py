@@ -43,6 +43,7 @@ PARSED_ALONE = {
     r"raftdiff resume\b": "it takes as long as training",
     r"raftdiff compare\b|tools\.shapes (train|check)|benchmarks": "it takes minutes to days",
     r"examples/(my_reward|my_algorithm)\.py": "it takes minutes, and tests/project/test_examples.py runs its parts",
+    r"examples/minimal_raft\.py": "tests/project/test_examples.py runs it",
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
     r"demo (photos|bias)|examples/(translation|short_answers|principles|yes_or_no)": "`make test-hub` runs it in small",
     r"examples/reference_images|--reward reference-similarity": "it needs the hub, and `make test-hub` covers it",

@@ -43,9 +43,8 @@ def train(
     num_pairs = len(samples) // 2
     sign_B = torch.tensor([1.0] * num_pairs + [-1.0] * num_pairs, device=policy.device)
     generator = torch.Generator().manual_seed(round)
-    noises = [
-        policy.draw_noise(samples[:num_pairs], generator).rows(2 * [*range(num_pairs)]) for _ in range(NUM_EPOCHS)
-    ]
+    pair_indices = 2 * list(range(num_pairs))
+    noises = [policy.draw_noise(samples[:num_pairs], generator).rows(pair_indices) for _ in range(NUM_EPOCHS)]
     with torch.no_grad():
         old_predictions = [policy.denoise(samples, noise).prediction for noise in noises]
 

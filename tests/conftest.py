@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 os.environ |= {"HF_HUB_DISABLE_TELEMETRY": "1", "TOKENIZERS_PARALLELISM": "false"}
@@ -34,6 +34,26 @@ def temporary_plan_cache(tmp_path_factory) -> Iterator[None]:
     """Keep plans out of the user's cache. Setting XDG_CACHE_HOME would also hide the downloaded models."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftdiff.planning.cache.get_cache_path", tmp_path_factory.mktemp("cache").joinpath)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def verify_model() -> Iterator[Callable]:
+    """Skip the measurements of the trial step, which take a third of a tiny run, and leave no trace in it."""
+    from raftdiff.loop import trial
+
+    original = trial.verify_model
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(trial, "verify_model", lambda run, sample: None)
+        yield original
+
+
+@pytest.fixture(autouse=True)
+def verify_if_marked(request, verify_model) -> Iterator[None]:
+    """Take those measurements in the tests with the marker `verifies`."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("verifies"):
+            patch.setattr("raftdiff.loop.trial.verify_model", verify_model)
         yield
 
 

@@ -92,8 +92,13 @@ def run_trial_step(run: Run) -> None:
             with _report_errors(f"the loss of algorithm {run.config.algorithm.name} or its backward pass"):
                 _backpropagate(run, example)
         if sample is not None:
-            with _report_errors("the verification of the model"):
-                run.policy.verify(sample)
+            verify_model(run, sample)
+
+
+def verify_model(run: Run, sample: Sample) -> None:
+    """Call `Policy.verify`, and report any other exception than its own in one line."""
+    with _report_errors("the verification of the model"):
+        run.policy.verify(sample)
 
 
 def _generate_and_score(run: Run) -> Sample | None:

@@ -32,6 +32,8 @@ from support.tiny_runs import (
 )
 from support.tiny_text import PPO, make_text_config, make_text_run
 
+pytestmark = pytest.mark.verifies
+
 
 class BrokenLoss(Raft):
     def loss(self, policy: Any, batch: Batch) -> Any:

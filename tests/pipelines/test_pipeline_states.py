@@ -49,7 +49,8 @@ from support.tiny_text import make_tiny_language_model
 
 pytestmark = NEEDS_GPU
 
-ALGORITHMS = ["raft", "grpo", "reward-gradient"]
+# The measurements of the trial step are the same for all algorithms.
+ALGORITHMS = [pytest.param("raft", marks=pytest.mark.verifies), "grpo", "reward-gradient"]
 SIZE = {"height": 16, "width": 16}
 
 
@@ -217,6 +218,7 @@ def test_pipeline_loaded_with_device_map_trains(family: str, algorithm: str, tmp
     assert_trained(run(pipeline, tmp_path, algorithm))
 
 
+@pytest.mark.verifies
 def test_language_model_prepared_for_kbit_training_gets_no_note(tmp_path: Path):
     make_tiny_language_model().save_pretrained(tmp_path / "model")
     quantization = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_compute_dtype=torch.bfloat16)

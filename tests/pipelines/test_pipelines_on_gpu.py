@@ -82,6 +82,7 @@ def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> R
 
 
 @pytest.mark.parametrize(("family", "precision"), PRECISIONS.items())
+@pytest.mark.verifies
 def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
     """With offloading and pruning, pipelines ask offloaded modules for their device."""
     pipeline = move_to_gpu(make_pipeline(family), precision)

@@ -112,6 +112,7 @@ def test_lora_from_quantized_transformer_loads_on_unquantized(
     )
 
 
+@pytest.mark.verifies
 def test_quantized_run_exports_lora_that_merges_into_unquantized(save_model, tmp_path: Path):
     model = {
         "path": save_model("flux"),
@@ -227,6 +228,7 @@ def test_quantized_language_model_samples_trains_and_exports(
     LanguagePolicy(make_tiny_language_model(), AdapterConfig(init_from=str(tmp_path)))
 
 
+@pytest.mark.verifies
 def test_preloaded_quantized_llm_is_aligned(save_model, tmp_path: Path):
     model = load_language_model(ModelConfig(path=save_model("text"), modality="text", quantization="int8"))
     settings = {"output": str(tmp_path), "tracker": "none", "sampling": {"max_new_tokens": 4, "samples_per_prompt": 2}}

@@ -22,6 +22,8 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 from support.tiny_text import make_text_config, make_text_run, make_tiny_language_model
 
+pytestmark = pytest.mark.verifies
+
 
 def build_run(family: str, pipeline: Any, output: Path, **settings: Any) -> raftdiff.Run:
     config = make_tiny_config(output, rounds=1, model={"call_kwargs": CALLS[family]}, **settings)

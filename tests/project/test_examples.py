@@ -135,6 +135,7 @@ def test_pipeline_example_aligns_saved_pipeline(align_any_pipeline, tmp_path):
 
 def test_minimal_raft_improves_toy_model(monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(str(EXAMPLES))
-    base_reward, *_, aligned_reward = importlib.import_module("minimal_raft").main(tmp_path)
+    monkeypatch.setattr("minimal_raft.NUM_ROUNDS", 1)
+    base_reward, aligned_reward = importlib.import_module("minimal_raft").main(tmp_path)
     assert aligned_reward > base_reward + 0.3
     assert (tmp_path / "pytorch_lora_weights.safetensors").is_file()

@@ -119,7 +119,8 @@ def check_gradient_predicts_loss(policy: PipelinePolicy, sample: Sample) -> None
             norms = {parameter: _compute_gradient_norm(parameter) for parameter in parameters}
             if not loss or not math.isfinite(loss + sum(norms.values())):
                 return
-            _check_without_gradient([parameter for parameter in parameters if not norms[parameter]], measure_loss)
+            untrained = [parameter for parameter in parameters if not norms[parameter]]
+            _check_without_gradient(untrained, measure_loss, policy.machine_epsilon)
             trained = [parameter for parameter in parameters if norms[parameter]]
             middle = len(trained) // 2
             for position, group in (("first", trained[:middle]), ("last", trained[middle:])):
@@ -134,14 +135,17 @@ def _compute_gradient_norm(parameter: torch.nn.Parameter) -> float:
     return 0.0 if parameter.grad is None else float(parameter.grad.norm()) / LOSS_SCALE
 
 
-def _check_without_gradient(parameters: Sequence[torch.nn.Parameter], measure_loss: Callable[[], torch.Tensor]) -> None:
+def _check_without_gradient(
+    parameters: Sequence[torch.nn.Parameter], measure_loss: Callable[[], torch.Tensor], epsilon: float
+) -> None:
     """Check that the loss does not depend on the parameters that have no gradient."""
     if not parameters:
         return
     loss_B = measure_loss()
     with _perturb(parameters, 10 * PERTURBATION_STD):  # a loss averages most of a random change away
         change = compute_relative_error(measure_loss(), loss_B)
-    if _exceeds_noise(change, loss_B, measure_loss):
+    # A change that has no effect in exact arithmetic may still change how the model rounds.
+    if change > epsilon and _exceeds_noise(change, loss_B, measure_loss):
         raise ConfigError(
             f"some trained layers get no gradient, although changing them changes the loss by {100 * change:.2g}%, so "
             "they would never learn: usually a quantization library computes under torch.no_grad(); load the model "

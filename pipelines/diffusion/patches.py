@@ -238,3 +238,18 @@ def make_safe_decode(vae: AutoencoderKL) -> Callable[..., DecoderOutput]:
         return type(outputs[0])(sample=images)
 
     return decode
+
+
+def enable_expert_gradients(denoiser: torch.nn.Module) -> None:
+    """Put mixtures of experts in training mode whenever gradients are enabled.
+
+    In evaluation mode, those of HiDream run their experts under `no_grad`, which also cuts the gradient of earlier
+    layers. Their children stay in evaluation mode.
+    """
+
+    def follow_grad_mode(module: torch.nn.Module, args: tuple) -> None:
+        module.training = torch.is_grad_enabled()
+
+    for module in denoiser.modules():
+        if hasattr(module, "moe_infer"):
+            module.register_forward_pre_hook(follow_grad_mode)

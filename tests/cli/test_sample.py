@@ -8,11 +8,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import yaml
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
+from raftdiff.assembly.build import build
+from raftdiff.loop.rounds import run_rounds
 from support.cli import run_cli, run_cli_failing
+from support.tiny_runs import make_tiny_config
 
 
 def test_sample_and_score_write_images_and_scores(tmp_path, model, finished_run):
@@ -39,15 +41,11 @@ def test_sample_and_score_write_images_and_scores(tmp_path, model, finished_run)
 
 
 @pytest.fixture
-def portrait_run(tmp_path, finished_run) -> Path:
+def portrait_run(tmp_path, model) -> Path:
     """The folder of a finished run with a size, a scheduler, a negative prompt and an argument of its own."""
-    shutil.copytree(finished_run, tmp_path / "portrait")
-    file = tmp_path / "portrait" / "config.yaml"
-    config = yaml.safe_load(file.read_text(encoding="utf-8"))
-    config["model"] |= {"height": 32, "width": 16, "scheduler": "DDIMScheduler"}
-    config["model"] |= {"negative_prompt": "blur", "call_kwargs": {"eta": 0.5}}
-    file.write_text(yaml.safe_dump(config), encoding="utf-8")
-    return tmp_path / "portrait"
+    settings = {"path": str(model), "height": 32, "width": 16, "scheduler": "DDIMScheduler"}
+    settings |= {"negative_prompt": "blur", "call_kwargs": {"eta": 0.5}}
+    return run_rounds(build(make_tiny_config(tmp_path, rounds=1, model=settings, rewards=["jpeg"]))).folder
 
 
 def test_lora_defaults_to_sampling_settings_of_run(tmp_path, portrait_run):

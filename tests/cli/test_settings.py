@@ -214,7 +214,6 @@ def test_dotted_reward_name_takes_options():
         "demo text --seed -1",
         "sample --prompts cat --seeds 0",
         f"sample --prompts cat --first-seed {2**64}",
-        "merge a b --seeds -1",
         "data images --size 0",
         "data images --limit 0",
     ],

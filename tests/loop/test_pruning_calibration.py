@@ -133,10 +133,7 @@ def test_measured_plan_gives_range_of_times(tmp_path, monkeypatch):
     plan = build_measured_plan(make_run(make_config(tmp_path, rounds=2, batch_size=4)))
     assert plan.best_case.total_seconds < plan.total_seconds
 
-    def estimate_stage_seconds(case, stage, processes):
-        return (7200 if case is plan else 1800) / len(case.stages)
-
-    monkeypatch.setattr("raftdiff.planning.summary.estimate_stage_seconds", estimate_stage_seconds)
+    monkeypatch.setattr(type(plan), "total_seconds", property(lambda case: 7200 if case is plan else 1800))
     summary = format_summary(plan, 1)
     assert "about 30 min to 2 h" in summary
     assert "64 images" in summary

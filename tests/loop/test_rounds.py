@@ -201,7 +201,7 @@ def test_cost_tracker_counts_all_denoiser_rows(tmp_path):
     cost = {stage.stage: stage.passes for stage in first.costs}
     assert {stage.stage: stage.passes for stage in base.costs} == {"evaluate": 4 * 2}  # prompts x steps
     assert cost["sample"] == 4 * 2 * 2 * 2  # prompts x samples x steps x (with and without the prompt)
-    assert cost["train"] == 3 * 2 * (3 + 1)  # steps x batch x (there and back with the prompt, there without)
+    assert cost["train"] == 3 * 2 * 3  # steps x batch x (forward and backward, without guidance)
     assert cost["evaluate"] == 4 * 2
     assert cost["score"] == cost["select"] == 0
 

@@ -548,7 +548,7 @@ def test_nonlinear_guidance_is_rejected_where_formula_is_needed():
 
 def test_pipeline_with_lora_is_rejected():
     policy = make_policy("sd-eps")
-    with pytest.raises(ConfigError, match="already carries the LoRA 'raftdiff'.*unload_lora_weights"):
+    with pytest.raises(ConfigError, match="already carries the adapter 'raftdiff'.*unload_lora_weights"):
         DiffusionPolicy(policy.pipeline)
     pipeline = build("sd-eps")
     pipeline.unet.add_adapter(LoraConfig(target_modules=["to_q"]), adapter_name="style")

@@ -106,7 +106,7 @@ def test_pruning_is_calibrated_with_offloading(family: str, precision: str, tmp_
     prompts = [f"{count} red circles" for count in range(MIN_CALIBRATION_PROMPTS)]
     settings = {
         "model": {"offload": "stages", **CALLS[family]},
-        "sampling": {"pruning": "auto", "num_inference_steps": 8, "batch_size": 16},
+        "sampling": {"pruning": "auto", "samples_per_prompt": 3, "num_inference_steps": 8, "batch_size": 24},
         "training": {"precision": precision},
     }
 
@@ -313,10 +313,9 @@ def align_and_watch(output: Path, offload: str, algorithm: str = "raft") -> tupl
         nonlocal has_started
         has_started = True
 
-    # The caller has put all models on the GPU. They leave it before the first denoising step.
+    # The caller has put all models on the GPU. They leave it in the trial step, after the UNet has been probed.
     has_started = False
-    first_model = pipeline.unet if algorithm == "raft" else reward_model.visual  # rollouts probe the UNet earlier
-    first_model.register_forward_pre_hook(start)
+    reward_model.visual.register_forward_pre_hook(start)
     watch("unet", pipeline.unet)
     watch("text_encoder", pipeline.text_encoder)
     watch("vae", pipeline.vae.decoder)

@@ -11,13 +11,14 @@ from diffusers import FlowMatchLCMScheduler
 from peft import LoKrConfig, inject_adapter_in_model
 
 import raftdiff
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.trial import run_trial_step
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.reporting.result import Result
-from support.families import CALLS, PROMPTS, SEEDS, make_pipeline, make_policy, perturb_adapter
+from support.families import CALLS, FAMILIES, PROMPTS, SEEDS, make_pipeline, make_policy, make_prompts, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 from support.tiny_text import make_text_config, make_text_run, make_tiny_language_model
@@ -132,6 +133,16 @@ def test_wrong_backward_pass_in_first_blocks_is_rejected(factor: float, tmp_path
 )
 def test_settings_that_change_gradients_raise_no_alarm(settings: dict[str, Any], tmp_path: Path):
     run_trial_step(build_run("sd-eps", make_pipeline("sd-eps"), tmp_path, **settings))
+
+
+@pytest.mark.parametrize(
+    "family", [name if name == "hidream" else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES]
+)
+def test_every_family_passes_with_all_linear_layers(family: str):
+    """HiDream's experts compute without gradients, unless they are in training mode."""
+    policy = make_policy(family, adapter=AdapterConfig(rank=2, targets="linear"))
+    [sample] = policy.sample(make_prompts(family)[:1], SEEDS[:1])
+    policy.verify(sample)
 
 
 # -- the adapter changes the sample, and the file gives that sample ----------------------------------------------------

@@ -21,11 +21,11 @@ from raftdiff.data.user_data import IndexFilter
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
-from . import verification
 from .lora.adapter import Adapter
 from .lora.files import get_quantized_format, hash_base_weights, hash_lora_weights
 from .lora.lora import Lora, check_state
 from .sampler import PipelineSampler
+from .verification import Verifier
 
 if TYPE_CHECKING:
     from raftdiff.core.algorithm import Algorithm
@@ -126,9 +126,13 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Measure the gradients, the effect of a LoRA, and its export. See `Policy.verify`."""
         if is_sharded(self.denoiser):  # steps and files would need the whole weights in each process
             return
-        verification.check_gradient_predicts_loss(self, sample)
+        self._verifier.check_gradient_predicts_loss(sample)
         if isinstance(self.adapter, Lora):
-            verification.check_adapter_takes_effect(self)
+            self._verifier.check_adapter_takes_effect()
+
+    @property
+    def _verifier(self) -> Verifier:
+        return Verifier(policy=self, adapter=self.adapter, probe=self.probe, machine_epsilon=self.machine_epsilon)
 
     def _attach_lora(self, make_lora: Callable[[], Lora], *, check_base: bool) -> None:
         """Set `adapter`, and optionally check that the model is unchanged while it is disabled."""
@@ -140,7 +144,7 @@ class PipelinePolicy(PipelineSampler, Policy):
         self.adapter = make_lora()
         self.denoiser.eval()  # peft adds layers in training mode
         if original_output is not None:
-            verification.check_base_unchanged(self, original_output)
+            self._verifier.check_base_unchanged(original_output)
 
     def adapter_state(self) -> dict[str, torch.Tensor]:
         """Copy the trained tensors to the CPU. See `Policy.adapter_state`."""

@@ -9,21 +9,19 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
 
 import torch
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample
 from raftdiff.runtime.sharding import swap_parameters
 
+from .lora.adapter import Adapter
 from .lora.lora import compute_relative_error
-
-if TYPE_CHECKING:
-    from .policy import PipelinePolicy
 
 PERTURBATION_STD = 0.01  # of each value of a LoRA; this changes the weights of a large model by about a tenth
 MIN_RELATIVE_CHANGE = 1e-5  # smaller changes of an output are rounding, even in fp32
@@ -34,101 +32,109 @@ MAX_SLOPE_RATIO = 2  # between the measured and the predicted change of the loss
 MAX_SLOPE_SPREAD = 0.2  # of the measured slopes, relative to the largest; more is rounding or curvature
 
 
-def check_reproducible(policy: PipelinePolicy, sample: Sample) -> None:
-    """Check that two generations from the prompt and the seed of a sample give the same image."""
+@dataclass(frozen=True, kw_only=True)
+class Verifier:
+    """The measurements on one policy."""
 
-    def generate() -> torch.Tensor:
-        with policy.use_size(sample.size):
-            [repeated] = policy.sample([sample.prompt], [sample.seed])
-        assert repeated.image is not None
-        return repeated.image
+    policy: Policy
+    adapter: Adapter
+    probe: Callable[[], torch.Tensor]
+    """Returns the model's output for a fixed input."""
+    machine_epsilon: float
+    """Of the coarsest dtype that the model computes in."""
 
-    image = generate()
-    if sample.image is not None and torch.equal(image, sample.image):
-        return
-    error = compute_relative_error(generate(), image)  # the sample may be a teacher's, or that of a trajectory
-    # The kernels of a GPU may add in any order, and one level of a pixel is 0.4%.
-    if error > max(math.sqrt(policy.machine_epsilon), 1 / 255):
-        raise ConfigError(
-            f"the same prompt and seed gave two images that differ by {error:.0%}, so evaluations would report noise "
-            "as a gain: usually a scheduler or a patch draws from torch's global generator, or keeps state between "
-            "calls; choose another model.scheduler, or remove the patch"
-        )
+    def check_reproducible(self, sample: Sample) -> None:
+        """Check that two generations from the prompt and the seed of a sample give the same image."""
 
+        def generate() -> torch.Tensor:
+            with self.policy.use_size(sample.size):
+                [repeated] = self.policy.sample([sample.prompt], [sample.seed])
+            assert repeated.image is not None
+            return repeated.image
 
-@torch.no_grad()
-def check_base_unchanged(policy: PipelinePolicy, original_output: torch.Tensor) -> None:
-    """Check that the model without its adapter gives `original_output`, which `probe` gave before it had one."""
-    with policy.adapter.disabled():
-        output = policy.probe()
-        error = compute_relative_error(output, original_output)
-        if _exceeds_noise(error, output, policy.probe):
-            raise ConfigError(
-                f"adding a LoRA changed the output of this model by {error:.1%} even while it is disabled, so the run "
-                "would not start from your model: usually another adapter or a patch was switched off; merge that into "
-                "the weights, or remove it"
-            )
-
-
-@torch.no_grad()
-def check_adapter_takes_effect(policy: PipelinePolicy) -> None:
-    """Check that a change of the LoRA changes the output, and that sampling and the exported file give that output."""
-    output = policy.probe()
-    with _perturb(policy.adapter.parameters(), PERTURBATION_STD):
-        changed_output = policy.probe()
-        effect = compute_relative_error(output, changed_output)
-        if not math.isfinite(effect):
+        image = generate()
+        if sample.image is not None and torch.equal(image, sample.image):
             return
-        if not _exceeds_noise(effect, changed_output, policy.probe):
+        error = compute_relative_error(generate(), image)  # the sample may be a teacher's, or that of a trajectory
+        # The kernels of a GPU may add in any order, and one level of a pixel is 0.4%.
+        if error > max(math.sqrt(self.machine_epsilon), 1 / 255):
             raise ConfigError(
-                "changing the LoRA does not change the model's output, so training would have no effect: usually the "
-                "model is traced or caches its outputs, or does not use these layers; pass it without that "
-                "optimization, or choose other adapter.targets"
+                f"the same prompt and seed gave two images that differ by {error:.0%}, so evaluations would report "
+                "noise as a gain: usually a scheduler or a patch draws from torch's global generator, or keeps state "
+                "between calls; choose another model.scheduler, or remove the patch"
             )
-
-        with policy.sampling(None):
-            error = compute_relative_error(policy.probe(), changed_output)
-        if error > effect / 2 + 2 * math.sqrt(policy.machine_epsilon):
-            policy.adapter.can_merge = False  # only a speed-up, which a patched layer may not see
-
-        with TemporaryDirectory() as scratch:
-            difference = policy.export(Path(scratch))
-    if difference:
-        raise ConfigError(
-            f"a LoRA of this model does not reproduce it when it is saved and loaded again ({difference}): usually "
-            "diffusers or peft cannot load these layers; update them, or choose other adapter.targets"
-        )
-
-
-def check_gradient_predicts_loss(policy: PipelinePolicy, sample: Sample) -> None:
-    """Compare the gradient of a sample's loss with finite differences, separately in the first and the last layers."""
-    noise = policy.draw_noise([sample], torch.Generator().manual_seed(0))
-    noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
-    parameters = policy.adapter.parameters()
 
     @torch.no_grad()
-    def measure_loss() -> torch.Tensor:
-        return policy.per_sample_loss([sample], noise)
+    def check_base_unchanged(self, original_output: torch.Tensor) -> None:
+        """Check that the model without its adapter gives `original_output`, which `probe` gave before it had one."""
+        with self.adapter.disabled():
+            output = self.probe()
+            error = compute_relative_error(output, original_output)
+            if _exceeds_noise(error, output, self.probe):
+                raise ConfigError(
+                    f"adding a LoRA changed the output of this model by {error:.1%} even while it is disabled, so the "
+                    "run would not start from your model: usually another adapter or a patch was switched off; merge "
+                    "that into the weights, or remove it"
+                )
 
-    try:
-        with policy.adapter.without_dropout():
-            loss_B = policy.per_sample_loss([sample], noise)
-            if loss_B.requires_grad:
-                policy.backward(LOSS_SCALE * loss_B.sum())
-            loss = float(loss_B.detach())
-            norms = {parameter: _compute_gradient_norm(parameter) for parameter in parameters}
-            if not loss or not math.isfinite(loss + sum(norms.values())):
+    @torch.no_grad()
+    def check_adapter_takes_effect(self) -> None:
+        """Check that a change of the LoRA changes the output, and that sampling and the export give that output."""
+        output = self.probe()
+        with _perturb(self.adapter.parameters(), PERTURBATION_STD):
+            changed_output = self.probe()
+            effect = compute_relative_error(output, changed_output)
+            if not math.isfinite(effect):
                 return
-            untrained = [parameter for parameter in parameters if not norms[parameter]]
-            _check_without_gradient(untrained, measure_loss, policy.machine_epsilon)
-            trained = [parameter for parameter in parameters if norms[parameter]]
-            middle = len(trained) // 2
-            for position, group in (("first", trained[:middle]), ("last", trained[middle:])):
-                if group:
-                    _check_slope(position, group, loss, measure_loss)
-    finally:
-        for parameter in policy.parameters():
-            parameter.grad = None
+            if not _exceeds_noise(effect, changed_output, self.probe):
+                raise ConfigError(
+                    "changing the LoRA does not change the model's output, so training would have no effect: usually "
+                    "the model is traced or caches its outputs, or does not use these layers; pass it without that "
+                    "optimization, or choose other adapter.targets"
+                )
+
+            with self.adapter.sampling(None):
+                error = compute_relative_error(self.probe(), changed_output)
+            if error > effect / 2 + 2 * math.sqrt(self.machine_epsilon):
+                self.adapter.can_merge = False  # only a speed-up, which a patched layer may not see
+
+            with TemporaryDirectory() as scratch:
+                difference = self.policy.export(Path(scratch))
+        if difference:
+            raise ConfigError(
+                f"a LoRA of this model does not reproduce it when it is saved and loaded again ({difference}): usually "
+                "diffusers or peft cannot load these layers; update them, or choose other adapter.targets"
+            )
+
+    def check_gradient_predicts_loss(self, sample: Sample) -> None:
+        """Compare the gradient of a sample's loss with finite differences, in the first and in the last layers."""
+        noise = self.policy.draw_noise([sample], torch.Generator().manual_seed(0))
+        noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
+        parameters = self.adapter.parameters()
+
+        @torch.no_grad()
+        def measure_loss() -> torch.Tensor:
+            return self.policy.per_sample_loss([sample], noise)
+
+        try:
+            with self.adapter.without_dropout():
+                loss_B = self.policy.per_sample_loss([sample], noise)
+                if loss_B.requires_grad:
+                    self.policy.backward(LOSS_SCALE * loss_B.sum())
+                loss = float(loss_B.detach())
+                norms = {parameter: _compute_gradient_norm(parameter) for parameter in parameters}
+                if not loss or not math.isfinite(loss + sum(norms.values())):
+                    return
+                untrained = [parameter for parameter in parameters if not norms[parameter]]
+                _check_without_gradient(untrained, measure_loss, self.machine_epsilon)
+                trained = [parameter for parameter in parameters if norms[parameter]]
+                middle = len(trained) // 2
+                for position, group in (("first", trained[:middle]), ("last", trained[middle:])):
+                    if group:
+                        _check_slope(position, group, loss, measure_loss)
+        finally:
+            for parameter in self.policy.parameters():
+                parameter.grad = None
 
 
 def _compute_gradient_norm(parameter: torch.nn.Parameter) -> float:

@@ -553,7 +553,7 @@ def test_pipeline_with_lora_is_rejected():
     pipeline = build("sd-eps")
     pipeline.unet.add_adapter(LoraConfig(target_modules=["to_q"]), adapter_name="style")
     assert not remove_policy_lora(pipeline)
-    with pytest.raises(ConfigError, match="already carries the LoRA 'style'"):
+    with pytest.raises(ConfigError, match="already carries the adapter 'style'"):
         DiffusionPolicy(pipeline)
 
 

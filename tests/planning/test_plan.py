@@ -204,7 +204,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "raft": {
         "rounds": 3,
         "sampling": {"guidance_scale": 2.0},
-        "training": ONE_EPOCH | {"guidance_scale": 2.0},
+        "training": ONE_EPOCH,
         "algorithm": {"replay": 0.3, "options": {"kl_beta": 0.1, "norm_weight": 0.1}},
         "evaluation": {"guidance_scales": [2.0, 1.0], "every": 2},
         "data": write_captioned_images,

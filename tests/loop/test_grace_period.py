@@ -63,8 +63,12 @@ def test_second_signal_stops_training_step_at_once(tmp_path):
 
 def test_slow_checkpoint_of_round_is_finished(tmp_path):
     class SlowCheckpoint(ThreeWeights):
+        is_signaled = False
+
         def adapter_state(self):
-            outlast_grace_period()
+            if not self.is_signaled:  # the round's LoRA and its checkpoint both read the state
+                self.is_signaled = True
+                outlast_grace_period()
             return super().adapter_state()
 
     config = make_tiny_config(tmp_path)

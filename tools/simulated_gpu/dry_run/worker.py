@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, replace
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import IO, Any, NoReturn
 from unittest import mock
@@ -67,7 +67,8 @@ def skip_values(tracker: UsageTracker) -> None:
     mock.patch("raftdiff.storage.files.sha256", new=lambda path: f"{path.stat().st_size:064x}").start()
     # An exported LoRA is still reloaded and run, but its outputs cannot be compared with those of the trained one.
     wrap_in_context("raftdiff.pipelines.lora.lora:Lora.check", shape_kernels.skip_arithmetic)
-    mock.patch("raftdiff.pipelines.lora.lora.compute_relative_error", new=lambda *_: 0.0).start()
+    skip_comparison = partial(mock.patch, "raftdiff.pipelines.lora.lora.compute_relative_error", new=lambda *_: 0.0)
+    wrap_in_context("raftdiff.pipelines.lora.lora:Lora.check", skip_comparison)
 
 
 def _write_hole(file: IO[bytes], tensor: torch.Tensor) -> None:

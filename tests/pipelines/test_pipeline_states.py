@@ -222,7 +222,9 @@ def test_pipeline_loaded_with_device_map_trains(family: str, algorithm: str, tmp
 def test_language_model_prepared_for_kbit_training_gets_no_note(tmp_path: Path):
     make_tiny_language_model().save_pretrained(tmp_path / "model")
     quantization = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_compute_dtype=torch.bfloat16)
-    model = AutoModelForCausalLM.from_pretrained(tmp_path / "model", quantization_config=quantization, device_map=GPU)
+    model = AutoModelForCausalLM.from_pretrained(
+        tmp_path / "model", quantization_config=quantization, device_map=GPU, use_kernels=False
+    )
     model = prepare_model_for_kbit_training(model)
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "model")
     settings = {"reward": lambda texts, prompts: [len(text) for text in texts], "sampling": {"max_new_tokens": 4}}

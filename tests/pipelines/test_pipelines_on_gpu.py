@@ -315,7 +315,7 @@ def align_and_watch(output: Path, offload: str, algorithm: str = "raft") -> tupl
 
     # The caller has put all models on the GPU. They leave it in the trial step, after the UNet has been probed.
     has_started = False
-    reward_model.visual.register_forward_pre_hook(start)
+    pipeline.vae.decoder.register_forward_pre_hook(start)
     watch("unet", pipeline.unet)
     watch("text_encoder", pipeline.text_encoder)
     watch("vae", pipeline.vae.decoder)

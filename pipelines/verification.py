@@ -24,8 +24,9 @@ from .lora.adapter import Adapter
 from .lora.lora import compute_relative_error
 
 PERTURBATION_STD = 0.01  # of each value of a LoRA; this changes the weights of a large model by about a tenth
+LARGE_PERTURBATION_STDS = (0.1, 1.0)  # a loss averages most of a change away; the second may overflow in fp16
 MIN_RELATIVE_CHANGE = 1e-5  # smaller changes of an output are rounding, even in fp32
-NOISE_FACTOR = 5  # a change counts if it is this many times the difference between two identical passes
+NOISE_FACTOR = 5  # a change counts if it is this many times the rounding, or the spread of identical passes
 LOSS_SCALE = 1024  # so that gradients do not underflow in fp16
 PREDICTED_CHANGES = (1e-2, 2e-3, 4e-4)  # of the loss, relative to its value: one for each step size that is tried
 MAX_SLOPE_RATIO = 2  # between the measured and the predicted change of the loss, either way
@@ -148,15 +149,16 @@ def _check_without_gradient(
     if not parameters:
         return
     loss_B = measure_loss()
-    with _perturb(parameters, 10 * PERTURBATION_STD):  # a loss averages most of a random change away
-        change = compute_relative_error(measure_loss(), loss_B)
-    # A change that has no effect in exact arithmetic may still change how the model rounds.
-    if change > epsilon and _exceeds_noise(change, loss_B, measure_loss):
-        raise ConfigError(
-            f"some trained layers get no gradient, although changing them changes the loss by {100 * change:.2g}%, so "
-            "they would never learn: usually a quantization library computes under torch.no_grad(); load the model "
-            "without it, for example with model.quantization"
-        )
+    for std in LARGE_PERTURBATION_STDS:
+        with _perturb(parameters, std):
+            change = compute_relative_error(measure_loss(), loss_B)
+        # A change that has no effect in exact arithmetic may still change how the model rounds.
+        if change > NOISE_FACTOR * epsilon and _exceeds_noise(change, loss_B, measure_loss):
+            raise ConfigError(
+                f"some trained layers get no gradient, although changing them changes the loss by {change:.2%}, so "
+                "they would never learn: usually a quantization library computes under torch.no_grad(); load the model "
+                "without it, for example with model.quantization"
+            )
 
 
 def _check_slope(

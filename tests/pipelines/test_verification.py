@@ -97,12 +97,13 @@ def test_noise_from_global_generator_is_rejected(tmp_path: Path):
 # -- the gradient predicts the change of the loss ----------------------------------------------------------------------
 
 
-def test_layer_that_computes_without_gradients_is_rejected(tmp_path: Path):
-    pipeline = make_pipeline("flux")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_layer_that_computes_without_gradients_is_rejected(dtype: torch.dtype, tmp_path: Path):
+    pipeline = make_pipeline("flux").to(dtype)
     layer = pipeline.transformer.proj_out
     layer.forward = torch.no_grad()(layer.forward)
     with pytest.raises(ConfigError, match="get no gradient, although"):
-        run_trial_step(build_run("flux", pipeline, tmp_path, adapter={"targets": ["to_q", "to_v", "proj_out"]}))
+        run_trial_step(build_run("flux", pipeline, tmp_path, adapter={"targets": "linear"}))
 
 
 def test_language_model_with_detached_block_is_rejected(tmp_path: Path):

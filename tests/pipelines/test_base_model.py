@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from test_read_lora import write_lora
 
 from raftdiff.assembly.build import build
-from raftdiff.config.schema import ModelConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
@@ -31,7 +31,7 @@ from raftdiff.pipelines.lora.files import get_quantized_format
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.workflows.export import export_merged
 from support import tiny_models
-from support.families import assert_trains, generate_reference, make_pipeline, make_policy
+from support.families import PROMPTS, assert_trains, generate_reference, make_pipeline, make_policy
 from support.original_format import has_same_weights, write_checkpoint, write_configuration
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_tiny_config, redness
@@ -204,7 +204,9 @@ def test_gguf_transformer_trains_and_approximates_unquantized(tmp_path: Path):
     assert get_quantized_format(loaded.transformer) == "Q8_0"
     apart = (generate_reference(loaded, "flux") - generate_reference(pipeline, "flux")).abs()
     assert 0 < apart.max() < 0.02
-    assert_trains("flux", make_policy("flux", loaded))
+    policy = make_policy("flux", loaded, adapter=AdapterConfig(rank=2, targets="linear"), check_base=True)
+    policy.verify(policy.sample(PROMPTS[:1], [0])[0])
+    assert_trains("flux", policy)
     with raises_one_line(r"model\.loras cannot be merged into quantized weights: .*", ConfigError):
         load_pipeline(ModelConfig(**model, loras=[{"path": "style.safetensors"}]))
 

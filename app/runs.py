@@ -11,6 +11,7 @@ from typing import TypeVar
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
+from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import suggest_name
 from raftdiff.core.types import Group, RoundReport, Sample, ScoredSample
 from raftdiff.functional.verdict import Verdict, compute_run_verdict
@@ -41,10 +42,10 @@ class RunIndex:
         root = self.folder.resolve()
         paths = []
         for depth in range(1, MAX_DEPTH + 1):
-            for config_path in self.folder.glob("*/" * depth + "config.yaml"):
+            for config_path in self.folder.glob("*/" * depth + RELATIVE_PATHS.config.name):
                 if config_path.parent.resolve().is_relative_to(root):
                     paths.append(config_path.parent)
-        paths.sort(key=lambda path: (-_get_mtime(path / "metrics.jsonl"), str(path)))
+        paths.sort(key=lambda path: (-_get_mtime(RunPaths(path).metrics), str(path)))
         return [path.relative_to(self.folder).as_posix() for path in paths]
 
     def open(self, name: str) -> RunFolder:
@@ -111,16 +112,17 @@ class RunFolder:
 
     def __init__(self, path: Path, name: str):
         self.path = path
+        self.paths = RunPaths(path)
         self.name = name
-        if not (path / "config.yaml").is_file():  # opening a pipe could block forever
-            raise ConfigError(f"{path / 'config.yaml'} is not a regular file; remove it")
+        if not self.paths.has_run:  # opening a pipe could block forever
+            raise ConfigError(f"{self.paths.config} is not a regular file; remove it")
         self.config: RunConfig = read_run_config(path)
-        self.reports: list[RoundReport] = read_metrics(path / "metrics.jsonl")
+        self.reports: list[RoundReport] = read_metrics(self.paths.metrics)
 
     @property
     def signature(self) -> tuple:
         """A value that changes whenever the run must be rendered again."""
-        return (self.name, _get_mtime(self.path / "metrics.jsonl"), tuple(self.rounds), self.state)
+        return (self.name, _get_mtime(self.paths.metrics), tuple(self.rounds), self.state)
 
     @property
     def state(self) -> str:
@@ -137,7 +139,7 @@ class RunFolder:
 
         Trying to take the lock could keep a run from starting, so this reads /proc/locks.
         """
-        lock_file = self.path / "lock"
+        lock_file = self.paths.lock
         lock_table = Path("/proc/locks")
         if not (lock_file.exists() and lock_table.exists()):
             return False
@@ -150,7 +152,7 @@ class RunFolder:
     @property
     def lora(self) -> Path | None:
         """The folder of the finished LoRA. None for a run without one, and for language models."""
-        path = self.path / "lora"
+        path = self.paths.lora
         is_image_lora = self.config.adapter.method != "full" and self.config.model.modality == "image"
         return path if is_image_lora and any(path.glob("*.safetensors")) else None
 
@@ -194,7 +196,7 @@ class RunFolder:
         """The held-out samples at the first guidance scale."""
         if self.evaluated:
             return open_evaluation_store(self.path, self.evaluated[0].evaluations[0].guidance_scale)
-        return SampleStore(next((self.path / "evaluation").glob("guidance-*"), self.path / "evaluation"))
+        return SampleStore(next(iter(self.paths.list_evaluations()), self.paths.evaluation))
 
     def list_samples_by_round(
         self, prompts: Sequence[str] = ()
@@ -292,8 +294,8 @@ def draw_run_charts(runs: Sequence[RunFolder]) -> list[Chart]:
 
 
 def _list_samples(store: SampleStore, round: int) -> list[Sample]:
-    folder = store.samples_folder / f"round-{round:04d}"
-    return list(_list_samples_cached(store.samples_folder.parent, round, _get_mtime(folder)))
+    folder = store.paths.samples / f"round-{round:04d}"
+    return list(_list_samples_cached(store.paths.folder, round, _get_mtime(folder)))
 
 
 @lru_cache(maxsize=64)

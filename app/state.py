@@ -12,6 +12,7 @@ from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig, SamplingConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
+from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt
 from raftdiff.data.prompts import load_prompts
@@ -100,7 +101,7 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
         finished_runs = [run for run in runs.iter_readable(warnings) if run.lora]
         model = _choose_model(config.base or DEFAULT_MODEL, finished_runs)
         source_runs = [run for run in finished_runs if _uses_same_components(run, model)]
-        files = [LoraFile(name=run.name, path=run.path / "lora") for run in source_runs[:MAX_LORAS]]
+        files = [LoraFile(name=run.name, path=run.paths.lora) for run in source_runs[:MAX_LORAS]]
     if model.modality != "image":
         raise ConfigError(
             f"{model.path} generates text, but the app compares images; omit --lora, and see its runs in the Runs tab"
@@ -163,10 +164,10 @@ def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | Non
         run = RunFolder(resolve_run_folder(path), path.resolve().name)
         lora = SavedRun(config=run.config, round=round).find_lora()
         return LoraFile(name=f"{run.path.resolve().name}-round-{round}", path=lora), run
-    folder = path / "lora" if (path / "config.yaml").is_file() else path
+    folder = RunPaths(path).lora if RunPaths(path).has_run else path
     if not (folder.is_dir() or folder.suffix == ".safetensors") or not folder.exists():
         raise WeightsError(f"{path} has no LoRA; give a run folder, a LoRA folder or a .safetensors file")
-    if folder.name == "lora" and (folder.parent / "config.yaml").is_file():
+    if folder.name == RELATIVE_PATHS.lora.name and RunPaths(folder.parent).has_run:
         name = folder.parent.resolve().name
         return LoraFile(name=name, path=folder), RunFolder(folder.parent, name)
     return LoraFile(name=folder.resolve().stem, path=folder), None

@@ -149,7 +149,7 @@ def align(
 
 def _inherit_hold_out(config: RunConfig) -> RunConfig:
     """Take `evaluation.hold_out` from the run to resume, unless it is given."""
-    saved_path = config.folder / "config.yaml"
+    saved_path = config.paths.config
     if "hold_out" in config.evaluation.model_fields_set or not saved_path.is_file():
         return config
     hold_out = load_saved_config(saved_path).evaluation.hold_out

@@ -30,6 +30,7 @@ import torch
 from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.layout import RunPaths
 from raftdiff.storage.files import remove, write_file
 from raftdiff.storage.metrics import is_finished
 
@@ -136,7 +137,7 @@ class TrainingQueue:
             raise ConfigError(f"{name} is {state}")
         if is_finished(self.runs / name):
             raise ConfigError(f"{name} is finished; `raftdiff resume {self.runs / name} --rounds N` adds rounds")
-        if not queued and not (self.runs / name / "config.yaml").exists():
+        if not queued and not RunPaths(self.runs / name).has_run:
             raise ConfigError(f"there is no run {name!r} to resume")
         write_file(self.folder / name / "waiting", b"")
 
@@ -237,7 +238,7 @@ class TrainingQueue:
         self._processes.append(process)
 
     def _command(self, name: str) -> list[str]:
-        if (self.runs / name / "config.yaml").exists():
+        if RunPaths(self.runs / name).has_run:
             return [sys.executable, "-m", "raftdiff", "resume", str(self.runs / name)]
         return [sys.executable, "-m", "raftdiff.train", str(self.folder / name / "run.yaml")]
 

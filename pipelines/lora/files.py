@@ -15,7 +15,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
 from raftdiff.core.errors import WeightsError
-from raftdiff.storage.checkpoints import ROUNDS_DIR
+from raftdiff.core.layout import RunPaths
 from raftdiff.storage.files import find_corruption
 
 METADATA_PREFIX = "raftdiff."  # of our keys in the header of a safetensors file
@@ -159,10 +159,11 @@ def find_lora_file(path: Path) -> Path:
         WeightsError: there is no such file, there are several, or the folder has changed since it was written.
     """
     folder = path if path.is_dir() else path.parent
-    if (folder / "optimizer.safetensors").is_file() and folder.parent.name == "checkpoints":
+    run_paths = RunPaths(folder.parent.parent)
+    if (folder / "optimizer.safetensors").is_file() and folder.parent == run_paths.checkpoints:
         raise WeightsError(
             f"{path} belongs to a checkpoint, whose weights lack the scale of the LoRA; the LoRA of each round is in "
-            f"{folder.parent.parent / ROUNDS_DIR}"
+            f"{run_paths.rounds}"
         )
     corruption = find_corruption(folder)
     if corruption:

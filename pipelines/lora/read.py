@@ -20,6 +20,7 @@ from safetensors.torch import load_file
 
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import Kwargs
 
 from .files import base_differs, find_lora_file, read_header, read_shapes, suppress_lora_warnings
@@ -332,8 +333,8 @@ def find_initial_lora(adapter: AdapterConfig) -> Path | None:
     if adapter.init_from is None:
         return None
     path = Path(adapter.init_from)
-    if (path / "config.yaml").is_file():  # a run folder
-        path /= "lora"
+    if RunPaths(path).has_run:
+        path = RunPaths(path).lora
     ranks = {}
     for key, tensor in read_shapes(find_lora_file(path)).items():
         name = to_peft_name(key)

@@ -280,7 +280,7 @@ def _build_load_snippet(config: RunConfig, policy: PipelinePolicy) -> str:
         statements.append("import raftdiff")
         for lora in config.model.loras:
             statements.append(f"raftdiff.load_lora(pipe, {lora.path!r}, {lora.weight:g})")
-    statements.append(policy.load_snippet(str(config.folder / "lora")))
+    statements.append(policy.load_snippet(str(config.paths.lora)))
     return "; ".join(statements)
 
 

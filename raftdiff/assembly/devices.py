@@ -261,7 +261,7 @@ def _choose_reward_dtype(reward: RewardConfig, device: torch.device, *, allow_co
 def _load_existing_config(config: RunConfig) -> RunConfig | None:
     """Load the config.yaml in the run folder. Returns None if it is missing or invalid."""
     try:
-        return load_config(config.folder / "config.yaml")
+        return load_config(config.paths.config)
     except RaftdiffError:
         return None
 

@@ -9,12 +9,12 @@ from dataclasses import asdict
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Interval, Json
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
 from raftdiff.runtime.terminal import Console, Table
 from raftdiff.workflows.feedback import LabelCounts, label_run
 from raftdiff.workflows.preference_models import (
-    MODELS_FOLDER,
     WEIGHTS_FILE,
     fit_principle_weights,
     train_preference_models,
@@ -87,7 +87,7 @@ def _train_models(args: Namespace, console: Console) -> None:
     for report in reports:
         table.add_row(report.principle.name, f"{report.pairs} pairs", *_format_accuracy(report.accuracy))
     console.print(table)
-    console.print(f"models  {args.folder / MODELS_FOLDER}")
+    console.print(f"models  {RunPaths(args.folder).preference_models}")
 
 
 def _fit_weights(args: Namespace, console: Console) -> None:
@@ -100,7 +100,7 @@ def _fit_weights(args: Namespace, console: Console) -> None:
     if result.overall in result.alone:
         table.add_row(f"{result.overall}, alone", "", *_format_accuracy(result.alone[result.overall]))
     console.print(table)
-    console.print(f"weights {args.folder / MODELS_FOLDER / WEIGHTS_FILE}")
+    console.print(f"weights {RunPaths(args.folder).preference_models / WEIGHTS_FILE}")
 
 
 def _format_accuracy(accuracy: Interval) -> tuple[str, str]:

@@ -16,6 +16,7 @@ from raftdiff.config.loading import PRESETS_DIR, load_config, load_preset, valid
 from raftdiff.config.overrides import format_generation_settings, read_run_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import model_path
 from raftdiff.functional.verdict import MIN_DIVERSITY
 from raftdiff.loop.resume import check_unused
@@ -85,7 +86,7 @@ def _run_public_demo(args: Namespace, console: Console) -> None:
     comparison = compare_methods(config.model_copy(update=overrides), make_display=partial(TerminalDisplay, console))
     print_comparison(comparison, console)
     [run] = comparison.outcomes
-    console.print(f"LoRA    {run.config.folder / 'lora'}; its {MODEL_CARD_FILE} shows how to load it", soft_wrap=True)
+    console.print(f"LoRA    {run.config.paths.lora}; its {MODEL_CARD_FILE} shows how to load it", soft_wrap=True)
 
 
 def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = False, resume: bool = False) -> Result:
@@ -133,10 +134,11 @@ def download_run(uri: str, output: Path) -> Path:
     """
     uri = uri.rstrip("/")
     folder = output / uri.rpartition("/")[2]
+    config_uri = f"{uri}/{RELATIVE_PATHS.config}"
     # The process group is initialized only once, and its backend depends on the run's `model.device`.
     with TemporaryDirectory() as scratch:
-        config_file = Path(scratch) / "config.yaml"
-        download_path(config_file, f"{uri}/config.yaml")
+        config_file = RunPaths(Path(scratch)).config
+        download_path(config_file, config_uri)
         config = load_config(config_file) if config_file.is_file() else RunConfig()  # `fetch_run` reports a missing one
     accelerator = build_accelerator(config)
     with accelerator.main_process_first():
@@ -144,7 +146,7 @@ def download_run(uri: str, output: Path) -> Path:
             fetch_run(uri, folder)
     with accelerator.local_main_process_first():
         if accelerator.is_local_main_process and not accelerator.is_main_process:
-            download_path(folder / "config.yaml", f"{uri}/config.yaml")
+            download_path(RunPaths(folder).config, config_uri)
     return folder
 
 

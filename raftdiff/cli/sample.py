@@ -23,6 +23,7 @@ from raftdiff.config.loading import parse_config
 from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, SamplingError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import is_registered_source
 from raftdiff.functional.validity import NON_FINITE_REASONS, check_finite
@@ -96,7 +97,7 @@ def run(args: Namespace, console: Console) -> None:
 def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
     """Open the run that trained --lora, if there is one."""
     run_folder = resolve_run_folder(args.lora) if args.lora else None
-    if run_folder and (run_folder / "config.yaml").is_file():
+    if run_folder and RunPaths(run_folder).has_run:
         return open_run(run_folder, round=args.round, model=args.model)
     if args.round is not None:
         raise ConfigError("--round chooses among the LoRAs of a run: give its folder with --lora")
@@ -108,7 +109,7 @@ def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
 def _find_lora(args: Namespace, saved: SavedRun | None) -> Path | None:
     """Return the file or folder that --lora names, or the LoRA of the run that it names."""
     path = Path(args.lora) if args.lora else None
-    if path and saved and (args.round is not None or (path / "config.yaml").is_file()):
+    if path and saved and (args.round is not None or RunPaths(path).has_run):
         return saved.find_lora()
     return path
 

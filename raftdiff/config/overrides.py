@@ -33,6 +33,7 @@ from raftdiff.config.schema import (
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.fields import PathString
+from raftdiff.core.layout import RunPaths
 
 _STRING_TYPES = (str, str | None, PathString, PathString | None)
 
@@ -307,7 +308,7 @@ def read_run_config(folder: Path) -> RunConfig:
         DataError: the folder has no config.yaml.
         ConfigError: as in `load_saved_config`.
     """
-    path = folder / "config.yaml"
+    path = RunPaths(folder).config
     if not path.is_file():
         raise DataError(f"{folder} is not a run folder: it has no config.yaml")
     config = load_saved_config(path)

@@ -34,6 +34,7 @@ from raftdiff.core.fields import (
     PruningStage,
     UnitInterval,
 )
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.registry import ALGORITHM_ALIASES
 
 from .yaml_io import read_yaml
@@ -720,6 +721,11 @@ class RunConfig(BaseConfig):
     def folder(self) -> Path:
         """The run folder, `output/name`."""
         return Path(os.path.expanduser(self.output)) / self.name
+
+    @property
+    def paths(self) -> RunPaths:
+        """The files and folders in the run folder."""
+        return RunPaths(self.folder)
 
     @property
     def trained_rewards(self) -> list[str]:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from raftdiff.config.schema import ImageSize, RunConfig, TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
-from raftdiff.storage.samples import FULL_SIZE_DIR
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out pair of images, the same for every model
 NUM_PROBE_SAMPLES = 8  # on which the drift is measured
@@ -84,7 +83,7 @@ def configure_full_size(config: RunConfig) -> RunConfig:
     evaluation = {"seeds_per_prompt": 1, "guidance_scales": config.evaluation.guidance_scales[:1]}
     changes = {
         "output": str(config.folder),
-        "name": FULL_SIZE_DIR,
+        "name": config.paths.full_size.name,
         "sampling": config.sampling.model_copy(update=sampling),
         "evaluation": config.evaluation.model_copy(update=evaluation),
     }

@@ -44,8 +44,6 @@ from .sampling import generate_missing, make_rank_fn, make_round_jobs
 
 logger = logging.getLogger(__name__)
 
-PRUNING_FILE = "pruning.json"  # in the run folder
-PRUNING_DIR = "pruning"  # in the run folder
 # A change of these invalidates the measurements.
 MEASURED_SETTINGS = {"pruning", "samples_per_prompt", "num_inference_steps", "tiny_vae"}
 MIN_AUDITED_PROMPTS = 3
@@ -54,7 +52,7 @@ AUDIT_WINDOW = 8  # the number of latest audits that count, because the model ch
 
 @dataclass(frozen=True, kw_only=True)
 class _Measurement:
-    """One entry of `PRUNING_FILE`."""
+    """One entry of pruning.json."""
 
     round: int
     stage: Literal["calibrate", "audit"]
@@ -74,8 +72,8 @@ class _StageRewards:
     """
 
     def __init__(self, session: Session, round: int):
-        remote_uri = session.store.remote_uri and f"{session.store.remote_uri}/{PRUNING_DIR}"
-        self._store = SampleStore(session.folder / PRUNING_DIR, remote_uri)
+        remote_uri = session.store.remote_uri and f"{session.store.remote_uri}/{session.paths.stage_rewards.name}"
+        self._store = SampleStore(session.paths.stage_rewards, remote_uri)
         self._round = round
         self._name = hashlib.sha256(str(_dump_settings(session)).encode()).hexdigest()[:12]
 
@@ -114,7 +112,7 @@ def choose_pruning(
         The schedule, which is empty to finish all candidates, and the estimates for `RoundReport.schedules`.
 
     Raises:
-        DataError: `PRUNING_FILE` is corrupt.
+        DataError: pruning.json is corrupt.
         ConfigError: it has an invalid schedule.
     """
     settings = session.config.sampling
@@ -128,7 +126,7 @@ def choose_pruning(
     elif measurement := _measure_if_due(session, history, round, prompts):
         history.append(measurement)
         if session.is_main:
-            write_file(session.folder / PRUNING_FILE, _MEASUREMENTS.dump_json(history))
+            write_file(session.paths.pruning, _MEASUREMENTS.dump_json(history))
             _log_outcome(session, history)
         session.wait_for_everyone()
     return _get_schedule(settings, history) or [], _list_estimates(history, round)
@@ -370,7 +368,7 @@ def _dump_settings(session: Session) -> dict[str, Json]:
 
 def _load_measurements(session: Session) -> list[_Measurement]:
     """Read the measurements that were made with the current settings, oldest first."""
-    path = session.folder / PRUNING_FILE
+    path = session.paths.pruning
     content_by_rank = {}
     try:
         if session.is_main and path.exists():  # other machines may have separate run folders

@@ -13,6 +13,7 @@ from accelerate import Accelerator
 from raftdiff.config.loading import load_saved_config
 from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import ResumeError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Evaluation, RoundReport, Sample
 from raftdiff.functional.diversity import compute_diversity, group_by_prompt
@@ -27,7 +28,7 @@ from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.sample_shards import read_tensors
-from raftdiff.storage.samples import FULL_SIZE_DIR, SampleStore
+from raftdiff.storage.samples import SampleStore
 
 from . import early_stopping, sampling, scoring
 from .base_cache import cache_base_images
@@ -94,9 +95,9 @@ def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, 
     reports = read_finished_reports(folder)
     if len(reports) < 2:
         raise ResumeError(f"{folder} has no finished round to evaluate")
-    verdict = compute_run_verdict(load_saved_config(folder / "config.yaml").evaluation, reports)
+    verdict = compute_run_verdict(load_saved_config(RunPaths(folder).config).evaluation, reports)
     round = round or choose_export_round(reports, verdict).round
-    checkpoint = CheckpointManager(folder / "checkpoints").load(round)
+    checkpoint = CheckpointManager(RunPaths(folder).checkpoints).load(round)
     run.policy.load_adapter(load_export_adapter(checkpoint))
     for reward in run.reference_rewards:
         restore_baseline(reward, folder)
@@ -147,7 +148,7 @@ def evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> Roun
     resized = Session(replace(run, config=configure_full_size(run.config), held_out_data=()), session.stop)
     resized.cost_tracker = session.cost_tracker
     if session.exchanges_files:
-        resized.store = SampleStore(resized.folder, f"{session.store.remote_uri}/{FULL_SIZE_DIR}")
+        resized.store = SampleStore(resized.folder, f"{session.store.remote_uri}/{resized.folder.name}")
     with run.policy.reference():
         base = _evaluate_all_scales(resized, 0)
     run.policy.load_adapter(load_export_adapter(session.load_checkpoint(exported_round)))

@@ -17,6 +17,7 @@ import torch
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, ResumeError, truncate
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.runtime.distributed import all_gather
@@ -26,8 +27,6 @@ from raftdiff.storage.metrics import read_metrics
 from .run import Run, Session
 from .scoring import score_in_batches
 
-FINGERPRINTS_FILE = "fingerprints.json"  # in the run folder
-SCHEDULER_DIR = "scheduler"  # in the run folder: the scheduler of a pipeline that the user has loaded
 BASE_MODEL = "the base model (model.path, adapter.init_from)"
 EXAMPLE_IMAGES = "the example images (references)"
 EVALUATION_PROMPTS = "the evaluation prompts (evaluation.prompts, evaluation.hold_out)"
@@ -125,7 +124,7 @@ def save_fingerprints(folder: Path, fingerprints: Mapping[str, str]) -> None:
         folder: the run folder.
         fingerprints: the result of `compute_fingerprints`.
     """
-    path = folder / FINGERPRINTS_FILE
+    path = RunPaths(folder).fingerprints
     content = json.dumps({"sha256": CHECKSUM_PLACEHOLDER.decode(), "inputs": fingerprints}, indent=2)
     write_file(path, add_checksum(path, content.encode()))
 
@@ -140,7 +139,7 @@ def load_fingerprints(folder: Path) -> dict[str, str] | None:
         What `save_fingerprints` wrote, or None if the file is missing or corrupt.
     """
     try:
-        return json.loads(read_verified(folder / FINGERPRINTS_FILE))["inputs"]
+        return json.loads(read_verified(RunPaths(folder).fingerprints))["inputs"]
     except OSError:
         return None
 
@@ -228,10 +227,10 @@ def _recorded_fingerprints(session: Session) -> dict[str, str]:
     if recorded is not None:
         return recorded
     session.run.display.log(
-        f"{session.folder / FINGERPRINTS_FILE} is missing or corrupt, so changes to prompts and models may go unnoticed"
+        f"{session.paths.fingerprints} is missing or corrupt, so changes to prompts and models may go unnoticed"
     )
     try:
-        reports = read_metrics(session.metrics_path)
+        reports = read_metrics(session.paths.metrics)
     except DataError:  # it is restored from the checkpoint later
         return {}
     if not reports:

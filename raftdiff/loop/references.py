@@ -61,7 +61,7 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
     samples = store.list_samples(0)
     if len(samples) < NUM_BASELINE_SAMPLES:
         raise DataError(
-            f"reward {reward.name!r} needs the samples in {store.samples_folder}, and some are missing or corrupt: "
+            f"reward {reward.name!r} needs the samples in {store.paths.samples}, and some are missing or corrupt: "
             f"`raftdiff resume {run_folder}` generates them again"
         )
     reward.set_baseline(_read_valid_images(samples))

@@ -14,18 +14,15 @@ from accelerate import Accelerator
 from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ResumeError, mask_passwords
+from raftdiff.core.layout import RunPaths
 from raftdiff.runtime.distributed import all_gather
-from raftdiff.storage.checkpoints import ROUNDS_DIR, Checkpoint
+from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_os_errors, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
-from raftdiff.storage.reference_matches import MATCHES_DIR
-from raftdiff.storage.samples import FULL_SIZE_DIR, SampleStore, open_baseline_store
+from raftdiff.storage.samples import SampleStore, open_baseline_store
 
-from .calibration import PRUNING_DIR, PRUNING_FILE
 from .fingerprints import (
-    FINGERPRINTS_FILE,
-    SCHEDULER_DIR,
     check_fingerprints,
     check_rewards_unchanged,
     compute_fingerprints,
@@ -33,29 +30,10 @@ from .fingerprints import (
 )
 from .references import set_baselines
 from .run import Display, Run, Session, get_reward_sources
-from .sampling import choose_prompts, count_stored, get_round_prompts_path, make_round_jobs
+from .sampling import choose_prompts, count_stored, make_round_jobs
 from .trial import probe_servers, run_trial_step
 
 logger = logging.getLogger(__name__)
-
-# What a run writes to its folder, besides `lock`.
-RUN_FILES = ("config.yaml", "copied.json", FINGERPRINTS_FILE, PRUNING_FILE, "metrics.jsonl", "report.html")
-RUN_SUBFOLDERS = (
-    "checkpoints",
-    "evaluation",
-    FULL_SIZE_DIR,
-    "lora",
-    "input_images",
-    MATCHES_DIR,
-    "prompts",
-    PRUNING_DIR,
-    ROUNDS_DIR,
-    "samples",
-    SCHEDULER_DIR,
-    "scores",
-    "selections",
-    "tensorboard",
-)
 
 
 def check_unused(folder: Path) -> None:
@@ -67,7 +45,7 @@ def check_unused(folder: Path) -> None:
     Raises:
         ResumeError: it already contains one.
     """
-    if (folder / "config.yaml").exists():
+    if RunPaths(folder).has_run:
         raise ResumeError(
             f"{folder} already contains a run: continue it with `raftdiff resume {folder}`, or choose another --name "
             "(in Python, pass resume=True or overwrite=True to `align`)"
@@ -84,7 +62,7 @@ def discard_run(folder: Path) -> None:
         RunLockedError: a process is writing to it.
         StorageError: it cannot be deleted.
     """
-    if (folder / "config.yaml").exists():
+    if RunPaths(folder).has_run:
         with RunLock(folder), wrap_os_errors(folder):
             remove(folder)
 
@@ -106,13 +84,13 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     """
     run = session.run
     folder = session.folder
-    config_file = folder / "config.yaml"
-    check_writable(folder, files=RUN_FILES, folders=RUN_SUBFOLDERS)
+    paths = session.paths
+    check_writable(files=paths.files, folders=paths.folders)
     if not resume:
         check_unused(folder)
     _set_up_file_exchange(session)
 
-    started = config_file.exists()
+    started = paths.has_run
     if resume and not started:
         raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
     checkpoint = _find_checkpoint_to_resume(session) if started else None
@@ -135,11 +113,11 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             clean_staging(folder)
             save_fingerprints(folder, fingerprints)
             if run.scheduler_config:
-                write_file(folder / SCHEDULER_DIR / "scheduler_config.json", run.scheduler_config.encode())
+                write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
             _discard_later_samples(folder, session.store, checkpoint.round if checkpoint else 0)
         if session.maintains_folder:
-            _restore_metrics(session.metrics_path, checkpoint, run.display)
-            write_file(config_file, dump_config(run.config).encode())
+            _restore_metrics(session.paths.metrics, checkpoint, run.display)
+            write_file(paths.config, dump_config(run.config).encode())
     session.wait_for_everyone()
 
     if checkpoint is None:
@@ -170,7 +148,9 @@ def _gather_folder_views(folder: Path, accelerator: Accelerator) -> dict[int, _F
     if accelerator.is_main_process:
         write_file(marker, b"")
     marker = folder / all_gather({rank: marker.name})[0]
-    view = _FolderView(socket.gethostname(), sees_main_folder=marker.exists(), has_lock_file=(folder / "lock").exists())
+    view = _FolderView(
+        socket.gethostname(), sees_main_folder=marker.exists(), has_lock_file=RunPaths(folder).lock.exists()
+    )
     views = all_gather({rank: view})
     if accelerator.is_main_process:
         remove(marker)
@@ -186,6 +166,7 @@ def _set_up_file_exchange(session: Session) -> None:
     """
     accelerator = session.run.accelerator
     folder = session.folder
+    paths = session.paths
     if accelerator.num_processes == 1:
         return
     views = _gather_folder_views(folder, accelerator)
@@ -212,13 +193,13 @@ def _set_up_file_exchange(session: Session) -> None:
     session.update_remote_copy(required=True)
     sees_main_folder = views[accelerator.process_index].sees_main_folder
     if not sees_main_folder:
-        for name in (*RUN_FILES, *RUN_SUBFOLDERS):  # left over from an earlier start
+        for path in (*paths.files, *paths.folders):  # left over from an earlier start
             with suppress(FileNotFoundError):  # another process of this machine was faster
-                remove(folder / name)
+                remove(path)
     session.wait_for_everyone()
     session.enable_file_exchange(sees_main_folder=sees_main_folder)
-    for name in ("config.yaml", "metrics.jsonl", "checkpoints", "prompts"):
-        session.fetch_from_main(folder / name)
+    for path in (paths.config, paths.metrics, paths.checkpoints, paths.prompts):
+        session.fetch_from_main(path)
     session.wait_for_everyone()
 
 
@@ -255,7 +236,7 @@ def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
             skip_messages = []
 
     # The metrics of round 1 are written just before its checkpoint, so two lines do not imply that one existed.
-    num_reports = _read_bytes_or_empty(session.metrics_path).count(b"\n")
+    num_reports = _read_bytes_or_empty(session.paths.metrics).count(b"\n")
     is_past_first_round = num_reports > 2 or any(round > 1 for round in session.store.rounds())
     if checkpoint is None and (skip_messages or is_past_first_round):
         raise ResumeError(f"{session.folder}: no checkpoint can be read; start a new run with another --name")
@@ -267,7 +248,7 @@ def _check_settings(config: RunConfig, checkpoint: Checkpoint | None, display: D
     folder = config.folder
     # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
     original_folder = checkpoint.folder if checkpoint else folder
-    original = load_saved_config(original_folder / "config.yaml")
+    original = load_saved_config(RunPaths(original_folder).config)
     if checkpoint and config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
@@ -291,13 +272,13 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     run = session.run
     if run.algorithm.needs_log_ratio:
         return "its log-ratios must be measured before its first step"
-    reports = parse_metrics(checkpoint.file(session.metrics_path.name), session.metrics_path)
+    reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
     phase = run.algorithm.phase(checkpoint.round + 1, reports)
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
         return None
 
     round = phase.sampled_round
-    if run.writer is not None and not get_round_prompts_path(session.folder, round).exists():
+    if run.writer is not None and not session.paths.round_prompts(round).exists():
         return "its prompts are missing"
     prompts = choose_prompts(session, round) if run.algorithm.samples else []
     jobs = make_round_jobs(run.config, prompts, round)
@@ -353,7 +334,7 @@ def _discard_later_samples(folder: Path, store: SampleStore, round: int) -> None
     The training samples of the next round stay: they are still valid, because the checkpoint's model generated them.
     """
     _discard_rounds_after(store, round + 1)
-    for evaluation_folder in [*folder.glob("evaluation/guidance-*"), *folder.glob(f"{FULL_SIZE_DIR}/evaluation/*")]:
+    for evaluation_folder in [*store.paths.list_evaluations(), *RunPaths(store.paths.full_size).list_evaluations()]:
         remote_uri = store.remote_uri and f"{store.remote_uri}/{evaluation_folder.relative_to(folder).as_posix()}"
         _discard_rounds_after(SampleStore(evaluation_folder, remote_uri), round)
 

@@ -62,24 +62,20 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading:
             return _run_session(Session(run, stop, lock), resume=resume)
     except Interrupted as interrupt:
-        advice = f"continue with {run.resume_hint}" if _has_started(run.config) else "nothing was written yet"
+        advice = f"continue with {run.resume_hint}" if run.config.paths.has_run else "nothing was written yet"
         raise Interrupted(interrupt.signum, advice) from None
     except (OutageError, PeerError) as error:
         raise type(error)(f"{error}; {_format_resume_advice(run)}") from error
     except StorageError as error:
-        if error.retry_hint and _has_started(run.config):  # the same command would now fail, as the folder has a run
+        if error.retry_hint and run.config.paths.has_run:  # the same command would now fail, as the folder has a run
             error.retry_hint = f"continue with {run.resume_hint}"
         raise
-
-
-def _has_started(config: RunConfig) -> bool:
-    return (config.folder / "config.yaml").exists()
 
 
 def _format_resume_advice(run: Run) -> str:
     """Return how to resume a run that lost its object store or one of its processes."""
     config = run.config
-    if not _has_started(config):
+    if not config.paths.has_run:
         return "run the same command again"
     advice = f"continue with {run.resume_hint}"
     if run.accelerator.num_processes > 1:
@@ -113,7 +109,7 @@ def _run_session(session: Session, *, resume: bool) -> Result:
 
 
 def _train_and_export(session: Session, first_step: int) -> Result:
-    reports = read_metrics(session.metrics_path)
+    reports = read_metrics(session.paths.metrics)
     encode_prompts_ahead(session, first_round=max(1, len(reports)))
     if not reports:
         reports = [publish_base(session, evaluation.evaluate_base(session))]

@@ -196,9 +196,9 @@ class Session:
         self.config = run.config
         self.stop = stop
         self.folder = run.config.folder
-        self.metrics_path = self.folder / "metrics.jsonl"
+        self.paths = run.config.paths
         self.store = SampleStore(self.folder)
-        self.checkpoints = CheckpointManager(self.folder / "checkpoints")
+        self.checkpoints = CheckpointManager(self.paths.checkpoints)
         self.cost_tracker = CostTracker(self._count_work)
         self.report_budget = TimeBudget(MAX_REPORT_TIME_FRACTION)
         self.wait_for_everyone = run.accelerator.wait_for_everyone
@@ -372,15 +372,15 @@ class Session:
             "rewards": get_reward_sources(run),
             "diversity": run.features and run.features.weights_from,
             # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
-            "load_snippet": run.load_snippet.replace(str(self.folder / "lora"), PATH_PLACEHOLDER),
+            "load_snippet": run.load_snippet.replace(str(self.paths.lora), PATH_PLACEHOLDER),
             "overlap_warning": run.overlap_warning,
         }
         rounds_to_keep = _find_export_candidates(self.config, reports)
         if run.can_go_back and compute_run_verdict(self.config.evaluation, reports).best == 0:
             rounds_to_keep.append(0)
         extra_files = {
-            "config.yaml": dump_config(self.config).encode(),
-            self.metrics_path.name: self.metrics_path.read_bytes(),
+            self.paths.config.name: dump_config(self.config).encode(),
+            self.paths.metrics.name: self.paths.metrics.read_bytes(),
         }
         self.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, to_cpu=gather_to_cpu)
 

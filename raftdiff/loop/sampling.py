@@ -16,7 +16,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from queue import Full, Queue
 from threading import Lock, Thread
 
@@ -137,7 +136,7 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     if run.writer is None:
         return prompts
 
-    path = get_round_prompts_path(session.folder, round)
+    path = session.paths.round_prompts(round)
     with session.stage(round, "write", len(prompts)):
         if session.is_main and not path.exists():
             save_prompts(path, run.writer(prompts, round=round))
@@ -148,19 +147,6 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     return load_prompts(
         path, image_arguments={name for prompt in prompts for name in prompt.input_images}, verbatim=True
     )
-
-
-def get_round_prompts_path(folder: Path, round: int) -> Path:
-    """Return where the prompt writer's prompts of a round are saved.
-
-    Args:
-        folder: the run folder.
-        round: the round number.
-
-    Returns:
-        The path of a JSON Lines file, which may not exist yet.
-    """
-    return folder / "prompts" / f"round-{round:04d}.jsonl"
 
 
 def count_stored(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> int:
@@ -226,7 +212,7 @@ def sample_round(
         num_stored = count_stored(jobs, store, round, run.accelerator)
         if num_stored < len(jobs):
             raise DataError(
-                f"{store.samples_folder} has {num_stored} of the {len(jobs)} samples of round {round}: a shard is "
+                f"{store.paths.samples} has {num_stored} of the {len(jobs)} samples of round {round}: a shard is "
                 "corrupt or missing, or sampling.samples_per_prompt has changed, and the model that generated them has "
                 f"since been trained further; set that back, or else {RESTORE_HINT}"
             )

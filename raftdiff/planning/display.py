@@ -22,7 +22,7 @@ def print_plan_details(plan: Plan, console: Console) -> None:
     console.print()
     for line in format_plan_details(plan):
         console.print(line, soft_wrap=True)
-    if (plan.config.folder / "config.yaml").exists():
+    if plan.config.paths.has_run:
         console.print(f"{plan.config.folder} already contains a run: choose another --name to train this one")
 
 

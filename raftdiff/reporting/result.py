@@ -14,6 +14,7 @@ from PIL import Image
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, MissingExtraError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
 from raftdiff.functional.verdict import (
     MIN_COUNT_TO_ACT,
@@ -23,7 +24,7 @@ from raftdiff.functional.verdict import (
     get_export_evaluations,
 )
 from raftdiff.storage.reference_matches import MatchStore
-from raftdiff.storage.samples import FULL_SIZE_DIR, open_evaluation_store
+from raftdiff.storage.samples import open_evaluation_store
 
 from .charts import build_held_out_curves, draw_chart
 from .images import make_pair_grid, pair_samples, view_pair
@@ -86,12 +87,12 @@ class Result:
     @property
     def lora_path(self) -> Path:
         """The folder of the best round's adapter, in the format of diffusers or peft."""
-        return self.folder / "lora"
+        return RunPaths(self.folder).lora
 
     @property
     def report_path(self) -> Path:
         """The report, one HTML file."""
-        return self.folder / "report.html"
+        return RunPaths(self.folder).report
 
     @property
     def base(self) -> tuple[Evaluation, ...]:
@@ -143,7 +144,7 @@ class Result:
 
     def list_full_size_pairs(self) -> Sequence[tuple[Sample, Sample]]:
         """Return samples of the base model and of the exported round at `evaluation.full_size`, if there are any."""
-        store = open_evaluation_store(self.folder / FULL_SIZE_DIR, self.base[0].guidance_scale)
+        store = open_evaluation_store(RunPaths(self.folder).full_size, self.base[0].guidance_scale)
         return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), MAX_PAIRS)
 
     @property

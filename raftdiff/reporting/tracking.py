@@ -131,7 +131,7 @@ def build_tracker(config: RunConfig, accelerator: Accelerator) -> Tracker:
     if config.tracker == "none" or not accelerator.is_main_process:
         return Tracker()
     if config.tracker == "tensorboard":
-        return _TensorBoardTracker(config.folder / "tensorboard")
+        return _TensorBoardTracker(config.paths.tensorboard)
     return _WandbTracker(config)
 
 

@@ -21,13 +21,7 @@ from .files import publish_folder, read_meta, remove, verify_manifest
 from .tensor_files import TensorFile, compute_file_size, write_tensors
 
 RESTORE_HINT = "restore it from a backup, or start a new run with another --name"  # for files that cannot be recreated
-ROUNDS_DIR = "rounds"  # in the run folder: the LoRA of each round, which outlasts its checkpoint
 _CHECKPOINT_NAME = re.compile(r"round-(\d{4,})-step-(\d{5,})")
-
-
-def get_round_lora_path(run_folder: Path, round: int) -> Path:
-    """Return the folder of the LoRA from the end of a round, which may not exist."""
-    return run_folder / ROUNDS_DIR / f"round-{round:04d}"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -207,25 +207,23 @@ def wrap_read_errors(where: str | Path) -> Iterator[None]:
         raise DataError(f"{truncate(str(where))}: cannot be read: {reason}{advice}") from None
 
 
-def check_writable(folder: Path, *, files: Collection[str] = (), folders: Collection[str] = ()) -> None:
-    """Check that a run can write to these names in `folder`.
+def check_writable(*, files: Collection[Path] = (), folders: Collection[Path] = ()) -> None:
+    """Check that a run can write to these paths.
 
     Args:
-        folder: the run folder.
-        files: names that must be files, if they exist.
-        folders: names that must be folders, if they exist.
+        files: paths that must be files, if they exist.
+        folders: paths that must be folders, if they exist.
 
     Raises:
-        StorageError: a name, or anything below it, is a symbolic link, which could lead anywhere, or a pipe or device,
-            which could block forever; or a name is a folder instead of a file or a file instead of a folder.
+        StorageError: a path, or anything below it, is a symbolic link, which could lead anywhere, or a pipe or device,
+            which could block forever; or a path is a folder instead of a file or a file instead of a folder.
     """
-    for name in (*files, *folders):
-        path = folder / name
+    for path in (*files, *folders):
         _check_not_link_or_device(path)
         for descendant in path.rglob("*"):
             _check_not_link_or_device(descendant)
         actual = "folder" if path.is_dir() else "file"
-        expected = "folder" if name in folders else "file"
+        expected = "folder" if path in folders else "file"
         if path.exists() and actual != expected:
             raise StorageError(
                 f"{path} is a {actual}, but a run needs a {expected} there: remove it, or choose another name"

@@ -13,6 +13,7 @@ from pathlib import Path
 from filelock import FileLock, Timeout, lock_descriptor, unlock_descriptor
 
 from raftdiff.core.errors import DISK_FULL_ERRNOS, RunLockedError, StorageError
+from raftdiff.core.layout import RunPaths
 
 from .files import make_folder, make_write_error
 
@@ -32,7 +33,7 @@ class RunLock:
     """
 
     def __init__(self, run_folder: Path) -> None:
-        self.path = run_folder / "lock"
+        self.path = RunPaths(run_folder).lock
         self._lock = FileLock(
             self.path, blocking=False, thread_local=False, preserve_lock_file=True, on_acquired=self._write_owner
         )

@@ -10,6 +10,7 @@ from pathlib import Path
 import pydantic
 
 from raftdiff.core.errors import DataError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import RoundReport
 
 from .checkpoints import CheckpointManager
@@ -80,10 +81,10 @@ def is_finished(run_folder: Path) -> bool:
         DataError: as in `read_metrics`.
     """
     try:
-        rounds = read_meta(run_folder / "lora")["rounds"]
+        rounds = read_meta(RunPaths(run_folder).lora)["rounds"]
     except (OSError, KeyError):  # `verify_manifest` reports a corrupt manifest when the LoRA is used
-        return (run_folder / "lora" / MANIFEST).exists()
-    return all(report.round <= rounds for report in read_metrics(run_folder / "metrics.jsonl"))
+        return (RunPaths(run_folder).lora / MANIFEST).exists()
+    return all(report.round <= rounds for report in read_metrics(RunPaths(run_folder).metrics))
 
 
 def read_finished_reports(run_folder: Path) -> list[RoundReport]:
@@ -98,9 +99,9 @@ def read_finished_reports(run_folder: Path) -> list[RoundReport]:
     Raises:
         DataError: a report was changed or is missing, there is none yet, or `read_metrics` fails.
     """
-    path = run_folder / "metrics.jsonl"
+    path = RunPaths(run_folder).metrics
     data = _read_complete_lines(path)
-    checkpoint, _ = CheckpointManager(run_folder / "checkpoints").load_latest()
+    checkpoint, _ = CheckpointManager(RunPaths(run_folder).checkpoints).load_latest()
     if checkpoint and not data.startswith(checkpoint.file(path.name)):
         raise DataError(f"{path} is not as it was when {checkpoint.folder} was written; {_restore_hint(path)}")
     reports = parse_metrics(data, path)

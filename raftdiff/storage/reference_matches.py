@@ -10,11 +10,11 @@ from pathlib import Path
 
 from PIL import Image
 
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.references import ReferenceMatch
 
 from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 
-MATCHES_DIR = "nearest_examples"  # in the run folder
 THUMBNAIL_SIDE = 256
 
 
@@ -26,7 +26,7 @@ class MatchStore:
     """
 
     def __init__(self, run_folder: Path):
-        self.folder = run_folder / MATCHES_DIR
+        self.folder = RunPaths(run_folder).nearest_examples
 
     def write_matches(self, round: int, matches: Mapping[str, ReferenceMatch]) -> None:
         """Write the matches of a round atomically, with a checksum.

@@ -18,6 +18,7 @@ import pyarrow as pa
 import torch
 
 from raftdiff.core.errors import DataError
+from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.types import (
     Completion,
     Example,
@@ -88,7 +89,6 @@ SHARD_SCHEMA = pa.schema(
         "sha256": CHECKSUM_PLACEHOLDER,
     },
 )
-INPUT_IMAGES_DIR = "input_images"  # next to the folder `samples`
 
 
 def to_arrow(round: int, samples: Sequence[Sample]) -> bytes:
@@ -300,11 +300,11 @@ def _to_sample(row: JsonObject, prompt: Prompt, location: SampleLocation) -> Sam
 
 def _to_input_image(location: SampleLocation, sha256: str, height: int, width: int) -> InputImage:
     # The shard is `<store>/samples/<round>/<file>`, and the image is `<store>/input_images/<sha256>`.
-    file = location.file.parents[2] / INPUT_IMAGES_DIR / sha256
+    file = RunPaths(location.file.parents[2]).input_images / sha256
     remote_uri = ""
     if location.remote_uri:
         store_uri = location.remote_uri.rsplit("/", 3)[0]
-        remote_uri = f"{store_uri}/{INPUT_IMAGES_DIR}/{sha256}"
+        remote_uri = f"{store_uri}/{RELATIVE_PATHS.input_images}/{sha256}"
     return InputImage(file=file, sha256=sha256, size=(height, width), remote_uri=remote_uri)
 
 

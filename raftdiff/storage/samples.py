@@ -21,17 +21,17 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftdiff.core.errors import DataError
+from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.types import Example, JsonObject, Sample
 
 from . import shared_files
 from .checkpoints import RESTORE_HINT
 from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_file, read_verified, remove, write_file
 from .images import read_image_bytes
-from .sample_shards import INPUT_IMAGES_DIR, list_shard, read_tensors, to_arrow
+from .sample_shards import list_shard, read_tensors, to_arrow
 
 logger = logging.getLogger(__name__)
 
-FULL_SIZE_DIR = "full-size"  # of a run folder, for the evaluation at `evaluation.full_size`
 SCORES_SCHEMA = pa.schema({"sample_id": pa.string(), "value": pa.float64()})
 SELECTION_SCHEMA = pa.schema(
     {
@@ -63,9 +63,7 @@ class SampleStore:
 
     def __init__(self, run_folder: Path, remote_uri: str = "") -> None:
         self.remote_uri = remote_uri
-        self.samples_folder = run_folder / "samples"
-        self.input_images_folder = run_folder / INPUT_IMAGES_DIR
-        self._folder = run_folder
+        self.paths = RunPaths(run_folder)
         self._verified: dict[Path, tuple[int, int]] = {}
         """The size and modification time of each shard when its checksum was verified."""
         self._stored_input_images: set[str] = set()
@@ -96,7 +94,7 @@ class SampleStore:
             for image in chain.from_iterable(sample.prompt.input_images.values()):
                 if image.sha256 in self._stored_input_images:
                     continue
-                path = self.input_images_folder / image.sha256
+                path = self.paths.input_images / image.sha256
                 if not path.exists():
                     shared_files.write(path, read_image_bytes(image), self._uri(path))
                 self._stored_input_images.add(image.sha256)
@@ -107,7 +105,7 @@ class SampleStore:
         Args:
             round: the number of the round.
         """
-        folder = self._round_folder("samples", round)
+        folder = _get_round_path(self.paths.samples, round)
         return [shard for _, shard, _ in _list_shard_files(folder, "part-*.arrow", self._uri(folder))]
 
     def list_shard(self, round: int, shard: int) -> list[Sample] | None:
@@ -161,7 +159,7 @@ class SampleStore:
 
     def rounds(self) -> list[int]:
         """List the rounds that have samples, in order. The samples may be corrupt."""
-        folders = shared_files.list_names(self.samples_folder, "round-*", self._uri(self.samples_folder))
+        folders = shared_files.list_names(self.paths.samples, "round-*", self._uri(self.paths.samples))
         rounds = sorted(int(match[1]) for match in map(_ROUND_NAME.fullmatch, folders) if match)
         return [round for round in rounds if self.shards(round)]
 
@@ -179,7 +177,7 @@ class SampleStore:
             sample_ids: the ids of the scored samples.
             values: the raw score of each, or NaN if the reward failed.
         """
-        path = self._round_folder("scores", round) / f"{quote(reward_name, safe='')}-{shard:05d}.parquet"
+        path = _get_round_path(self.paths.scores, round) / f"{quote(reward_name, safe='')}-{shard:05d}.parquet"
         scores = [float(value) for value in values]
         table = pa.table([list(sample_ids), scores], schema=SCORES_SCHEMA)
         write_table(path, table, self._uri(path))
@@ -195,7 +193,7 @@ class SampleStore:
             has not scored are absent.
         """
         scores: dict[str, dict[str, float]] = {}
-        folder = self._round_folder("scores", round)
+        folder = _get_round_path(self.paths.scores, round)
         for name, table in read_shards(folder, "*.parquet", self._uri(folder)):
             reward_scores = scores.setdefault(unquote(name), {})
             sample_ids = table["sample_id"].to_pylist()
@@ -212,7 +210,7 @@ class SampleStore:
             round: the round of the samples.
             reward_name: the name of the reward.
         """
-        folder = self._round_folder("scores", round)
+        folder = _get_round_path(self.paths.scores, round)
         files = _list_shard_files(folder, "*.parquet", self._uri(folder))
         shards = [shard for name, shard, _ in files if unquote(name) == reward_name]
         return max(shards, default=-1) + 1
@@ -227,7 +225,7 @@ class SampleStore:
             examples: the examples. Those with samples from elsewhere, such as the user's data, are not written.
             sampled_round: the round that generated their samples.
         """
-        folder = self._round_folder("samples", sampled_round)
+        folder = _get_round_path(self.paths.samples, sampled_round)
         examples = [example for example in examples if _is_stored_in(example, folder)]
         # Column by column: with policy gradients, a selection has a row for each step of each sample.
         columns: dict[str, Iterable[object]] = {
@@ -332,13 +330,13 @@ class SampleStore:
             round: the number of the round, in both stores.
         """
         folders = (
-            source._round_folder("samples", round),
-            source._round_folder("scores", round),
-            source.input_images_folder,
+            _get_round_path(source.paths.samples, round),
+            _get_round_path(source.paths.scores, round),
+            source.paths.input_images,
         )
         for folder in folders:
             for file in sorted(folder.glob("[!.]*")):  # hidden files are unfinished writes
-                target = self._folder / file.relative_to(source._folder)
+                target = self.paths.folder / file.relative_to(source.paths.folder)
                 write_file(target, read_file(file))
 
     def discard_round(self, round: int) -> None:
@@ -349,23 +347,20 @@ class SampleStore:
         """
         for path in (
             self._selection_path(round),
-            self._round_folder("scores", round),
-            self._round_folder("samples", round),
+            _get_round_path(self.paths.scores, round),
+            _get_round_path(self.paths.samples, round),
         ):
             shared_files.remove(path, self._uri(path))
 
-    def _round_folder(self, subfolder: str, round: int) -> Path:
-        return self._folder / subfolder / f"round-{round:04d}"
-
     def _shard_path(self, round: int, shard: int) -> Path:
-        return self._round_folder("samples", round) / f"part-{shard:05d}.arrow"
+        return _get_round_path(self.paths.samples, round) / f"part-{shard:05d}.arrow"
 
     def _selection_path(self, round: int) -> Path:
-        return self._round_folder("selections", round).with_suffix(".parquet")
+        return _get_round_path(self.paths.selections, round).with_suffix(".parquet")
 
     def _uri(self, path: Path) -> str:
         """Return the remote URI of a path in the store, or an empty string if the store is local."""
-        return _join_uri(self.remote_uri, path.relative_to(self._folder).as_posix())
+        return _join_uri(self.remote_uri, path.relative_to(self.paths.folder).as_posix())
 
     def _verify_shard(self, path: Path) -> None:
         """Raise OSError if a shard does not match its checksum. An unchanged file is read only once."""
@@ -387,7 +382,7 @@ def open_evaluation_store(run_folder: Path, guidance_scale: float, remote_uri: s
     Returns:
         The store. Its round 0 has the samples of the base model.
     """
-    folder = f"evaluation/guidance-{guidance_scale:g}"
+    folder = RELATIVE_PATHS.evaluation_at(guidance_scale).as_posix()
     return SampleStore(run_folder / folder, _join_uri(remote_uri, folder))
 
 
@@ -401,8 +396,12 @@ def open_baseline_store(run_folder: Path, remote_uri: str = "") -> SampleStore:
     Returns:
         The store. It has only round 0.
     """
-    folder = "evaluation/baseline"
+    folder = RELATIVE_PATHS.baseline.as_posix()
     return SampleStore(run_folder / folder, _join_uri(remote_uri, folder))
+
+
+def _get_round_path(folder: Path, round: int) -> Path:
+    return folder / f"round-{round:04d}"
 
 
 def _join_uri(remote_uri: str, name: str) -> str:

@@ -218,7 +218,7 @@ def compare_methods(
     for method, run_config in runs:
         device = resolve_device(run_config, build_accelerator(run_config))
         run_config = resolve_dtypes(apply_recipe(run_config, allow_code=allow_code), device)  # as it is saved
-        saved_path = run_config.folder / "config.yaml"
+        saved_path = run_config.paths.config
         is_started = saved_path.exists()
         if is_started and dump_config(load_saved_config(saved_path)) != dump_config(run_config):
             raise ResumeError(f"{run_config.folder} holds a run with other settings; give the comparison a new name")
@@ -366,7 +366,7 @@ def read_outcome(method: str, config: RunConfig) -> RunOutcome:
     Returns:
         Its reports and evaluation samples. The images stay on disk.
     """
-    reports = read_metrics(config.folder / "metrics.jsonl")
+    reports = read_metrics(config.paths.metrics)
     evaluated = [report for report in reports if report.evaluations]
     store = open_evaluation_store(config.folder, evaluated[0].evaluations[0].guidance_scale)
     return RunOutcome(

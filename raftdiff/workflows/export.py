@@ -18,6 +18,7 @@ from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, StorageError, WeightsError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
@@ -31,7 +32,6 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.torch_state import default_torch_state
-from raftdiff.storage.checkpoints import ROUNDS_DIR
 from raftdiff.storage.files import (
     MANIFEST,
     publish_folder,
@@ -304,7 +304,8 @@ def _check_output_folder(target: Path) -> None:
     # The LoRA and the checkpoints of a run have valid manifests too.
     resolved = target.resolve()
     for folder in (resolved, resolved.parent):
-        if folder.name in ("lora", "checkpoints", ROUNDS_DIR) and (folder.parent / "config.yaml").is_file():
+        paths = RunPaths(folder.parent)
+        if paths.has_run and folder in (paths.lora, paths.checkpoints, paths.rounds):
             raise ConfigError(f"output {target} belongs to the run {folder.parent}; give a new folder")
 
 

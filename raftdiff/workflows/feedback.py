@@ -28,6 +28,7 @@ from scipy.stats import binomtest
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.schema import check_folder_name
 from raftdiff.core.errors import ConfigError, DataError, ScoringError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Json, Sample
 from raftdiff.functional.diversity import group_by_prompt
 from raftdiff.functional.preferences import Preference
@@ -156,7 +157,7 @@ def label_run(
     store = FeedbackStore(run_folder, name)
     pairs = store.choose_pairs(per_prompt=pairs_per_prompt, rounds=rounds, seed=seed)
     _check_modality(pairs[0][0], loaded_principles)
-    check_writable(run_folder, folders=("feedback",))
+    check_writable(folders=[RunPaths(run_folder).feedback])
 
     judge_options = judge_options or {}
     if isinstance(judge, str):
@@ -284,7 +285,7 @@ class FeedbackStore:
 
     def __init__(self, run_folder: Path, name: str = "labels") -> None:
         check_folder_name("name", name)
-        self.folder = run_folder / "feedback" / name
+        self.folder = RunPaths(run_folder).feedback / name
         self._run_folder = run_folder
         self._metadata_path = self.folder / "metadata.json"
         self._sample_store = SampleStore(run_folder)
@@ -367,7 +368,7 @@ class FeedbackStore:
                 chosen.extend(pairs[index] for index in indices)
         if not chosen:
             raise DataError(
-                f"{self._sample_store.samples_folder} has no prompt with two samples; `raftdiff train` generates them"
+                f"{self._sample_store.paths.samples} has no prompt with two samples; `raftdiff train` generates them"
             )
         return chosen
 
@@ -441,7 +442,7 @@ class FeedbackStore:
                 "%d of %d preferences are lost: their samples in %s are missing",
                 num_lost,
                 num_lost + len(preferences),
-                self._sample_store.samples_folder,
+                self._sample_store.paths.samples,
             )
         return preferences
 

@@ -20,6 +20,7 @@ import yaml
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.registry import suggest_name
 from raftdiff.core.types import Interval
 from raftdiff.functional.preferences import (
@@ -45,7 +46,6 @@ from .runs import RunLike, resolve_run_config, resolve_run_folder
 
 logger = logging.getLogger(__name__)
 
-MODELS_FOLDER = "preference"  # in the run folder
 WEIGHTS_FILE = "weights.yaml"  # in the folder of the models
 
 
@@ -86,7 +86,7 @@ def train_preference_models(
         config = config.model_copy(update={"model": "shapes"})
     device = device or get_default_device()
     run_folder = resolve_run_folder(run)
-    check_writable(run_folder, folders=(MODELS_FOLDER,))
+    check_writable(folders=[RunPaths(run_folder).preference_models])
     store = FeedbackStore(run_folder, name)
     metadata = store.read_metadata()
     labeled = {principle.name: principle for principle in metadata.principles}
@@ -101,7 +101,7 @@ def train_preference_models(
         if not preferences:
             logger.warning("every pair is a tie for %s, so it gets no preference model", principle)
             continue
-        folder = run_folder / MODELS_FOLDER / principle
+        folder = RunPaths(run_folder).preference_models / principle
         report = train_preference_model(preferences, labeled[principle], folder, config, device=device, origin=origin)
         reports.append(report)
     if not reports:
@@ -159,8 +159,8 @@ def fit_principle_weights(
     """
     device = device or get_default_device()
     run_folder = resolve_run_folder(run)
-    models_folder = run_folder / MODELS_FOLDER
-    check_writable(run_folder, folders=(MODELS_FOLDER,))
+    models_folder = RunPaths(run_folder).preference_models
+    check_writable(folders=[RunPaths(run_folder).preference_models])
     preferences = FeedbackStore(run_folder, name).read_preferences(overall)
     if not preferences:
         raise DataError(f"no pair of {run_folder} has an overall preference: label the principle {overall!r} too")

@@ -37,7 +37,7 @@ def rewrite_report(run: RunLike) -> Result:
     """
     config = resolve_run_config(run)
     result = Result.from_reports(config, read_finished_reports(config.folder))
-    checkpoint, notes = CheckpointManager(config.folder / "checkpoints").load_latest()
+    checkpoint, notes = CheckpointManager(config.paths.checkpoints).load_latest()
     if checkpoint is not None and "load_snippet" in checkpoint.meta:
         load_snippet = checkpoint.meta["load_snippet"].replace(PATH_PLACEHOLDER, str(result.lora_path))
         result = replace(result, load_snippet=load_snippet, overlap_warning=checkpoint.meta["overlap_warning"])

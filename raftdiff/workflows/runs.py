@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.storage.checkpoints import ROUNDS_DIR
+from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 
 RunLike = str | Path | RunConfig
 """A run folder, the LoRA in it, or the configuration of a run."""
@@ -30,14 +30,14 @@ def resolve_run_folder(run: RunLike) -> Path:
     if isinstance(run, RunConfig):
         return run.folder
     path = expand_path(run)
-    if (path / "config.yaml").is_file():
+    if RunPaths(path).has_run:
         return path
     parents = [path.parent, path.parent.parent] if path.is_file() else [path.parent]
-    if parents[-1].name == ROUNDS_DIR:
+    if parents[-1].name == RELATIVE_PATHS.rounds.name:
         parents.append(parents[-1].parent)
     for parent in parents:
         # Any project can have a config.yaml, so a parent folder needs metrics too.
-        if (parent / "config.yaml").is_file() and (parent / "metrics.jsonl").is_file():
+        if RunPaths(parent).has_run and RunPaths(parent).metrics.is_file():
             return parent
     return path
 

@@ -16,9 +16,8 @@ from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError, truncate
 from raftdiff.core.types import Sample
 from raftdiff.functional.verdict import choose_export_round, compute_run_verdict
-from raftdiff.loop.fingerprints import SCHEDULER_DIR, find_changed_components
+from raftdiff.loop.fingerprints import find_changed_components
 from raftdiff.runtime.precision import DTYPES
-from raftdiff.storage.checkpoints import get_round_lora_path
 from raftdiff.storage.files import verify_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports, read_metrics
 from raftdiff.storage.sample_shards import read_tensors
@@ -73,11 +72,11 @@ class SavedRun:
         """
         folder = self.config.folder
         if self.round is not None:
-            lora = get_round_lora_path(folder, self.find_round())
+            lora = self.config.paths.round_lora(self.find_round())
             if reason := verify_manifest(lora):
                 raise WeightsError(f"{lora} has no LoRA: {reason}; choose another round")
             return lora
-        lora = folder / "lora"
+        lora = self.config.paths.lora
         if reason := verify_manifest(lora):
             raise WeightsError(
                 f"{lora} has no finished LoRA: {reason}; `raftdiff resume {folder}` writes it, or choose a --round"
@@ -166,7 +165,7 @@ class SavedRun:
 
     def _read_base_sample(self) -> tuple[Sample, float] | None:
         """Return the first valid evaluation sample of the base model with its guidance scale, if any is stored."""
-        for report in read_metrics(self.config.folder / "metrics.jsonl")[:1]:
+        for report in read_metrics(self.config.paths.metrics)[:1]:
             guidance_scale = report.evaluations[0].guidance_scale
             for sample in open_evaluation_store(self.config.folder, guidance_scale).list_samples(0):
                 if sample.invalid_reason is None:
@@ -221,8 +220,8 @@ def open_run(
         settings |= {"quantization": None, "device": "auto"}
     elif model is None:
         _check_loadable(config)
-        if (config.folder / SCHEDULER_DIR).is_dir():
-            settings["scheduler"] = str(config.folder / SCHEDULER_DIR)
+        if (config.paths.scheduler).is_dir():
+            settings["scheduler"] = str(config.paths.scheduler)
     config = config.model_copy(update={"model": ModelConfig.model_validate(settings)})
 
     with nullcontext() if pipeline is None else _borrow(pipeline) as borrowed:

@@ -211,9 +211,7 @@ def test_auto_calibrates_again_after_failed_audit(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("last_file", "max_left"), [("samples/round-0001/part-00000.arrow", 32), (calibration.PRUNING_FILE, 0)]
-)
+@pytest.mark.parametrize(("last_file", "max_left"), [("samples/round-0001/part-00000.arrow", 32), ("pruning.json", 0)])
 def test_resume_during_or_after_calibration_is_exact(tmp_path, reference_run, last_file, max_left):
     config = reference_run.config.model_copy(update={"output": str(tmp_path)})
 
@@ -231,7 +229,7 @@ def test_resume_during_or_after_calibration_is_exact(tmp_path, reference_run, la
 
 def test_corrupt_file_of_measurements_is_reported(tmp_path, reference_run):
     config = copy_run(reference_run.config, tmp_path, until=1)
-    (config.folder / calibration.PRUNING_FILE).write_text("[{")
+    (config.folder / "pruning.json").write_text("[{")
     with pytest.raises(DataError, match="pruning.json .* delete it"):
         run_rounds(make_run(config), resume=True)
 
@@ -251,7 +249,7 @@ def test_processes_choose_one_schedule_even_if_they_see_different_files(tmp_path
     choose_pruning = calibration.choose_pruning
 
     def read_with_outdated_listing(store, round):
-        is_outdated = torch.distributed.get_rank() == 1 and store.samples_folder.parent.name == calibration.PRUNING_DIR
+        is_outdated = torch.distributed.get_rank() == 1 and store.paths.folder.name == "pruning"
         return {} if is_outdated else read_scores(store, round)
 
     def choose_and_check(*args):

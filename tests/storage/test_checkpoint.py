@@ -580,24 +580,27 @@ def test_symlinks_and_wrong_file_types_are_rejected(tmp_path):
     (tmp_path / "samples").mkdir()
     (tmp_path / "config.yaml").write_bytes(b"")
     (tmp_path / "notes").symlink_to("/")  # no part of a run
-    parts = {"files": ("config.yaml", "metrics.jsonl"), "folders": ("samples", "evaluation")}
-    check_writable(tmp_path, **parts)
+    parts = {
+        "files": (tmp_path / "config.yaml", tmp_path / "metrics.jsonl"),
+        "folders": (tmp_path / "samples", tmp_path / "evaluation"),
+    }
+    check_writable(**parts)
     for name, reason in (("evaluation", "symbolic link"), ("samples/round-0001", "symbolic link")):
         (tmp_path / name).symlink_to(tmp_path / "elsewhere")
         with pytest.raises(StorageError, match=f"{name} is a {reason}"):
-            check_writable(tmp_path, **parts)
+            check_writable(**parts)
         (tmp_path / name).unlink()
     os.mkfifo(tmp_path / "samples" / "part")
     with pytest.raises(StorageError, match="samples/part is neither a file nor a folder"):
-        check_writable(tmp_path, **parts)
+        check_writable(**parts)
     (tmp_path / "samples" / "part").unlink()
     (tmp_path / "evaluation").write_bytes(b"")
     with pytest.raises(StorageError, match="evaluation is a file, but a run needs a folder there"):
-        check_writable(tmp_path, **parts)
+        check_writable(**parts)
     (tmp_path / "evaluation").unlink()
     (tmp_path / "metrics.jsonl").mkdir()
     with pytest.raises(StorageError, match=r"metrics\.jsonl is a folder, but a run needs a file there"):
-        check_writable(tmp_path, **parts)
+        check_writable(**parts)
 
 
 def test_lock_on_full_disk_error_omits_unknown_size(tmp_path):

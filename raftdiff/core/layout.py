@@ -1,0 +1,185 @@
+"""The layout of a run folder. No other module names its files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class RunPaths:
+    """The files and folders of a run, none of which need exist. docs/design.md#a-run-folder shows their content.
+
+    >>> RunPaths(Path("runs/demo")).round_lora(3).as_posix()
+    'runs/demo/rounds/round-0003'
+    """
+
+    folder: Path
+
+    @property
+    def has_run(self) -> bool:
+        """Whether a run has started in the folder."""
+        return self.config.is_file()
+
+    # -- files ----------------------------------------------------------------------------------------------------
+
+    @property
+    def config(self) -> Path:
+        """Every setting, with its value."""
+        return self.folder / "config.yaml"
+
+    @property
+    def metrics(self) -> Path:
+        """One line for each round. Round 0 is the base model."""
+        return self.folder / "metrics.jsonl"
+
+    @property
+    def report(self) -> Path:
+        """The report, with its images inside."""
+        return self.folder / "report.html"
+
+    @property
+    def fingerprints(self) -> Path:
+        """Hashes of the prompts and models that the run started with."""
+        return self.folder / "fingerprints.json"
+
+    @property
+    def pruning(self) -> Path:
+        """The rewards and schedules of calibrations and audits."""
+        return self.folder / "pruning.json"
+
+    @property
+    def upload_record(self) -> Path:
+        """The URI of the remote copy, and the state of each file when it was uploaded."""
+        return self.folder / "copied.json"
+
+    @property
+    def lock(self) -> Path:
+        """The file that a process locks while it writes to the folder."""
+        return self.folder / "lock"
+
+    # -- folders --------------------------------------------------------------------------------------------------
+
+    @property
+    def lora(self) -> Path:
+        """The exported adapter and its model card."""
+        return self.folder / "lora"
+
+    @property
+    def rounds(self) -> Path:
+        """The LoRA of each round, which outlasts its checkpoint."""
+        return self.folder / "rounds"
+
+    @property
+    def checkpoints(self) -> Path:
+        """The training state of recent rounds."""
+        return self.folder / "checkpoints"
+
+    @property
+    def scheduler(self) -> Path:
+        """The scheduler of a pipeline that the user has loaded."""
+        return self.folder / "scheduler"
+
+    @property
+    def tensorboard(self) -> Path:
+        """The curves of the default tracker."""
+        return self.folder / "tensorboard"
+
+    @property
+    def prompts(self) -> Path:
+        """The prompts of the prompt writer."""
+        return self.folder / "prompts"
+
+    @property
+    def samples(self) -> Path:
+        """The samples of each round."""
+        return self.folder / "samples"
+
+    @property
+    def scores(self) -> Path:
+        """Their raw rewards."""
+        return self.folder / "scores"
+
+    @property
+    def selections(self) -> Path:
+        """The training examples of each round."""
+        return self.folder / "selections"
+
+    @property
+    def input_images(self) -> Path:
+        """The input images of the prompts, each named by its SHA-256."""
+        return self.folder / "input_images"
+
+    @property
+    def evaluation(self) -> Path:
+        """The stores of held-out samples."""
+        return self.folder / "evaluation"
+
+    @property
+    def full_size(self) -> Path:
+        """The evaluation at `evaluation.full_size`, which is laid out as a run folder."""
+        return self.folder / "full-size"
+
+    @property
+    def stage_rewards(self) -> Path:
+        """The rewards of drafts and previews, from which a calibration resumes."""
+        return self.folder / "pruning"
+
+    @property
+    def nearest_examples(self) -> Path:
+        """The nearest example image of each evaluation sample."""
+        return self.folder / "nearest_examples"
+
+    @property
+    def feedback(self) -> Path:
+        """The labels of AI judges."""
+        return self.folder / "feedback"
+
+    @property
+    def preference_models(self) -> Path:
+        """The models that were trained on these labels."""
+        return self.folder / "preference"
+
+    @property
+    def baseline(self) -> Path:
+        """The store of the base model's samples that rewards with example images subtract."""
+        return self.evaluation / "baseline"
+
+    def evaluation_at(self, guidance_scale: float) -> Path:
+        """Return the store of the held-out samples at a guidance scale."""
+        return self.evaluation / f"guidance-{guidance_scale:g}"
+
+    def list_evaluations(self) -> list[Path]:
+        """List the existing stores of held-out samples, one for each guidance scale."""
+        return sorted(self.evaluation.glob("guidance-*"))
+
+    def round_lora(self, round: int) -> Path:
+        """Return the folder of the LoRA from the end of a round."""
+        return self.rounds / f"round-{round:04d}"
+
+    def round_prompts(self, round: int) -> Path:
+        """Return the JSON Lines file of the prompts that were written for a round."""
+        return self.prompts / f"round-{round:04d}.jsonl"
+
+    # -- what training writes, apart from the lock ----------------------------------------------------------------
+
+    @property
+    def files(self) -> list[Path]:
+        """The files."""
+        return [self.config, self.metrics, self.report, self.fingerprints, self.pruning, self.upload_record]
+
+    @property
+    def sample_folders(self) -> list[Path]:
+        """The folders with samples, scores and selections, which all processes write to."""
+        return [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.full_size]
+
+    @property
+    def folders(self) -> list[Path]:
+        """All folders."""
+        models = [self.lora, self.rounds, self.checkpoints, self.scheduler]
+        records = [self.tensorboard, self.prompts, self.stage_rewards, self.nearest_examples]
+        return [*self.sample_folders, *models, *records]
+
+
+RELATIVE_PATHS = RunPaths(Path())
+"""The same paths relative to the run folder, for URIs, glob patterns and the copies inside a checkpoint."""

@@ -17,8 +17,9 @@ from diffusers import UNet2DConditionModel
 
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
+from raftdiff.loop.checkpointing import load_checkpoint, restore_trainer, save_checkpoint
 from raftdiff.loop.evaluation import evaluate_base
-from raftdiff.loop.publish import finish_run, publish_base
+from raftdiff.loop.publishing import finish_run, publish_base
 from raftdiff.loop.run import Session
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.runtime.interrupts import StopRequest
@@ -77,10 +78,10 @@ def measure(width: int, output: Path) -> dict[str, int]:
     trainer.optimizer.zero_grad()
 
     weights = sum(parameter.nbytes for parameter in trainer.parameters)
-    save = measure_peak(lambda: session.save_checkpoint(0, 0, reports))
+    save = measure_peak(lambda: save_checkpoint(session, 0, 0, reports))
     trainer.optimizer.state.clear()
     trainer.ema = []
-    load = measure_peak(lambda: session.restore_trainer(session.load_checkpoint(0))) - 3 * weights
+    load = measure_peak(lambda: restore_trainer(session, load_checkpoint(session, 0))) - 3 * weights
     export = measure_peak(lambda: finish_run(session, reports))
     return {"weights": weights, "save": save, "load": load, "export": export}
 

@@ -24,7 +24,7 @@ from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Example, Prompt
-from raftdiff.loop.training import Trainer
+from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 
 from .common import parse_args, print_table

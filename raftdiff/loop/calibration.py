@@ -355,8 +355,7 @@ def _finish_all(session: Session, round: int, jobs: Sequence[Sample], stages: Se
         return samples
 
     batch_size = max(1, run.config.sampling.batch_size // group_size) * group_size
-    with session.trainer.use_ema():
-        generate_missing(run, sampler, jobs, session.store, round, batch_size, generate, stop=session.stop)
+    generate_missing(run, sampler, jobs, session.store, round, batch_size, generate, stop=session.stop)
 
 
 # -- the file ---------------------------------------------------------------------------------------------------------

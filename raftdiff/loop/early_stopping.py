@@ -15,8 +15,12 @@ from raftdiff.functional.objectives import compute_base_moments, compute_combine
 from raftdiff.functional.verdict import compute_run_verdict, compute_verdict, describe_harm, lacks_signal
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.runtime.distributed import (
+    all_reduce_sum,
+)
 
 from .budget import NUM_SCREENING_SAMPLES, get_stop_reason, screens_rounds
+from .checkpointing import load_checkpoint, restore_trainer
 from .run import Run, Session
 from .sampling import make_held_out_jobs
 from .scoring import score_in_batches
@@ -68,7 +72,7 @@ def recover(session: Session, phase: Phase, reports: Sequence[RoundReport], *, f
     if last_round in harms and first_step == 0:
         evaluated = [report for report in reports if report.evaluations]
         best_round = evaluated[compute_run_verdict(run.config.evaluation, reports).best].round
-        session.restore_trainer(session.load_checkpoint(best_round))
+        restore_trainer(session, load_checkpoint(session, best_round))
         origin = f"round {best_round}" if best_round else "the base model"
         action = f"going back to {origin}, with {factor:g} times the step size"
         run.display.log(f"round {last_round}: {harms[last_round]}; {action}")
@@ -125,5 +129,5 @@ def screen(session: Session, base: Evaluation) -> bool:
     weights = session.reward_weights
     reward_N = compute_combined_reward(values, weights, run.config.combine, compute_base_moments(base, weights))
     gain_N = reward_N - torch.tensor(base.per_sample["reward"])[indices]
-    gain = session.trainer.all_reduce_sum(float(gain_N.nanmean()))
+    gain = all_reduce_sum(run.accelerator, float(gain_N.nanmean()))
     return not gain >= 0  # NaN if no sample could be scored

@@ -22,7 +22,12 @@ from raftdiff.functional.objectives import compute_base_moments, compute_combine
 from raftdiff.functional.validity import check_any_valid, check_finite
 from raftdiff.functional.verdict import choose_export_round, compute_run_verdict
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.runtime.distributed import detect_lost_peers, parallel_map, shared_temporary_directory
+from raftdiff.runtime.distributed import (
+    all_reduce_sum,
+    detect_lost_peers,
+    parallel_map,
+    shared_temporary_directory,
+)
 from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.checkpoints import CheckpointManager
@@ -33,15 +38,16 @@ from raftdiff.storage.samples import SampleStore
 from . import early_stopping, sampling, scoring
 from .base_cache import cache_base_images
 from .budget import configure_full_size
+from .checkpointing import load_checkpoint, load_export_adapter, restore_trainer
 from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
-from .publish import display_round, republish_round
+from .publishing import display_round, republish_round
 from .references import record_nearest_examples, restore_baseline, set_baselines
-from .run import Run, Session, load_export_adapter
+from .run import Run, Session
 
 
 def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
-    """Evaluate the policy, with its EMA weights if it has any, if that is due, or a few samples suggest harm.
+    """Evaluate the policy if that is due, or if a few samples suggest harm.
 
     Args:
         session: the run in progress.
@@ -52,14 +58,13 @@ def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tu
         An evaluation for each guidance scale, or an empty tuple if none is due.
     """
     config = session.config
-    round_passes = int(session.trainer.all_reduce_sum(session.cost_tracker.passes))
+    round_passes = int(all_reduce_sum(session.run.accelerator, session.cost_tracker.passes))
     total_passes = count_training_passes(earlier) + round_passes
     is_last = round == config.rounds or total_passes >= (config.budget or math.inf)
     is_due = round % config.evaluation.every == 0
-    with session.trainer.use_ema():
-        if not (is_due or is_last or early_stopping.screen(session, earlier[0].evaluations[0])):
-            return ()
-        return _evaluate_all_scales(session, round, earlier[0].evaluations)
+    if not (is_due or is_last or early_stopping.screen(session, earlier[0].evaluations[0])):
+        return ()
+    return _evaluate_all_scales(session, round, earlier[0].evaluations)
 
 
 def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
@@ -131,7 +136,7 @@ def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], t
 def evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
-    session.restore_trainer(session.load_checkpoint(last.round))  # the policy may be some steps into the next round
+    restore_trainer(session, load_checkpoint(session, last.round))  # the policy may be some steps into the next round
     with session.trainer.use_ema():
         evaluations = _evaluate_all_scales(session, last.round, reports[0].evaluations)
     report = replace(last, evaluations=evaluations, costs=(*last.costs, *session.collect_costs()))
@@ -151,10 +156,10 @@ def evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> Roun
         resized.store = SampleStore(resized.folder, f"{session.store.remote_uri}/{resized.folder.name}")
     with run.policy.reference():
         base = _evaluate_all_scales(resized, 0)
-    run.policy.load_adapter(load_export_adapter(session.load_checkpoint(exported_round)))
+    run.policy.load_adapter(load_export_adapter(load_checkpoint(session, exported_round)))
     aligned = _evaluate_all_scales(resized, exported_round, base)
 
-    session.restore_trainer(session.load_checkpoint(last.round))
+    restore_trainer(session, load_checkpoint(session, last.round))
     report = replace(last, full_size=(*base, *aligned), costs=(*last.costs, *session.collect_costs()))
     republish_round(session, report, reports[:-1])
     return report

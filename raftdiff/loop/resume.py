@@ -22,6 +22,7 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
+from .checkpointing import get_reward_sources, restore_trainer
 from .fingerprints import (
     check_fingerprints,
     check_rewards_unchanged,
@@ -29,7 +30,7 @@ from .fingerprints import (
     save_fingerprints,
 )
 from .references import set_baselines
-from .run import Display, Run, Session, get_reward_sources
+from .run import Display, Run, Session
 from .sampling import choose_prompts, count_stored, make_round_jobs
 from .trial import probe_servers, run_trial_step
 
@@ -122,7 +123,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
 
     if checkpoint is None:
         return 0
-    session.restore_trainer(checkpoint)
+    restore_trainer(session, checkpoint)
     position = f"round {checkpoint.round}"
     if checkpoint.step:
         position += f" and {checkpoint.step} steps"

@@ -2,20 +2,10 @@
 
 from __future__ import annotations
 
-import signal
-from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
-from functools import partial
 
-import numpy as np
-
-from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, SamplingError, StorageError
-from raftdiff.core.policy import ImagePolicy
-from raftdiff.core.types import Example, Group, Phase, Prompt, RoundReport
-from raftdiff.functional.objectives import compute_base_moments
-from raftdiff.functional.selection import compute_mix_counts
+from raftdiff.core.types import RoundReport
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.distributed import detect_lost_peers
 from raftdiff.runtime.hub_kernels import block_hub_kernels
@@ -24,15 +14,12 @@ from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
-from raftdiff.storage.samples import SampleStore
 
-from . import calibration, early_stopping, evaluation, sampling, scoring
-from .budget import NUM_PROBE_SAMPLES, count_steps_and_rows
-from .drift import DriftProbe
+from . import calibration, early_stopping, evaluation, sampling, scoring, selection, training
 from .prompt_encoding import encode_prompts_ahead
-from .publish import finish_run, publish_base, publish_round, summarize_round
+from .publishing import finish_run, publish_base, publish_round, summarize_round
 from .resume import start_or_resume
-from .run import LoggingDisplay, Run, Session
+from .run import Run, Session
 
 
 @block_hub_kernels()
@@ -147,166 +134,16 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
             return reason
         phase = early_stopping.recover(session, run.algorithm.phase(round, reports), reports, first_step=first_step)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
-        pruning, schedules = calibration.choose_pruning(session, phase, prompts)
-        samples = sampling.sample_round(session, phase, prompts, pruning)
+        with session.trainer.use_ema():  # a run that averages its weights also samples with the average
+            pruning, schedules = calibration.choose_pruning(session, phase, prompts)
+            samples = sampling.sample_round(session, phase, prompts, pruning)
         groups, moments = scoring.score_round(session, phase, samples, reports)
-        examples = select(session, round, phase, prompts, groups, reports)
-        training = train(session, round, phase, examples, reports, first_step=first_step)
-        evaluations = evaluation.evaluate(session, round, reports)
-        report = summarize_round(session, round, phase, groups, moments, examples, training, evaluations, schedules)
+        examples = selection.select(session, round, phase, prompts, groups, reports)
+        metrics = training.train(session, round, phase, examples, reports, first_step=first_step)
+        with session.trainer.use_ema():
+            evaluations = evaluation.evaluate(session, round, reports)
+        report = summarize_round(session, round, phase, groups, moments, examples, metrics, evaluations, schedules)
         publish_round(session, report, reports)
         reports.append(report)
         first_step = 0
     return None
-
-
-# -- the stages of a round --------------------------------------------------------------------------------------------
-
-
-def select(
-    session: Session,
-    round: int,
-    phase: Phase,
-    prompts: Sequence[Prompt],
-    groups: Sequence[Group],
-    reports: Sequence[RoundReport],
-) -> Sequence[Example]:
-    """Choose the examples to train on, and record which of the round's samples are among them.
-
-    Args:
-        session: the run in progress.
-        round: the round number.
-        phase: the round's position in the schedule of the algorithm.
-        prompts: the prompts of the round.
-        groups: the scored samples by prompt.
-        reports: the reports of the base model and of the earlier rounds.
-
-    Returns:
-        The algorithm's selection, followed by replayed and user-supplied examples. If the algorithm trains on rollouts,
-        the examples have only prompts and seeds; if it trains on data, they are `run.data`.
-    """
-    run = session.run
-    if run.algorithm.trains_on == "rollouts":
-        return [Example(sample=job) for job in sampling.make_round_jobs(run.config, prompts, round)]
-    if run.algorithm.trains_on == "data":
-        return run.data
-    with session.cost_tracker.stage("select"):
-        examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
-        if session.is_main:
-            session.store.write_selection(round, examples, sampled_round=phase.sampled_round)
-        replayed_rounds = [report.round for report in reports[1:]] if run.config.algorithm.replay else []
-        replay_buffer = _ReplayBuffer(session.store, replayed_rounds)
-        data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
-        return _mix_examples(examples, replay_buffer, data, run.config, round)
-
-
-def _mix_examples(
-    examples: Sequence[Example],
-    replay_buffer: Sequence[Example],
-    data: Sequence[Example],
-    config: RunConfig,
-    round: int,
-) -> Sequence[Example]:
-    """Append random examples of earlier rounds and of the user's data, each in its configured fraction."""
-    data_fraction = config.data.mix_ratio if config.data else 0.0
-    pools = [(replay_buffer, config.algorithm.replay), (data, data_fraction)]
-    counts = compute_mix_counts(len(examples), [(len(pool), fraction) for pool, fraction in pools])
-    for pool_index, (pool, _) in enumerate(pools):
-        count = counts[pool_index]
-        if count:
-            rng = np.random.default_rng([config.seed, round, pool_index])
-            indices = rng.choice(len(pool), size=count, replace=count > len(pool))
-            drawn = [pool[index] for index in indices]
-            examples = [*examples, *drawn]
-    return examples
-
-
-class _ReplayBuffer(Sequence[Example]):
-    """The examples that earlier rounds selected, read from the store on access."""
-
-    def __init__(self, store: SampleStore, rounds: Sequence[int]):
-        self._store = store
-        self._rounds = rounds
-        sizes = [store.selection_size(round) for round in rounds]
-        self._offsets = np.cumsum([0, *sizes])
-
-    def __len__(self) -> int:
-        return int(self._offsets[-1])
-
-    def __getitem__(self, index: int) -> Example:  # type: ignore[override]
-        round_index = int(np.searchsorted(self._offsets, index, side="right")) - 1
-        index_in_round = index - int(self._offsets[round_index])
-        [example] = self._store.read_selection(self._rounds[round_index], [index_in_round])
-        return example
-
-
-def train(
-    session: Session,
-    round: int,
-    phase: Phase,
-    examples: Sequence[Example],
-    reports: Sequence[RoundReport],
-    *,
-    first_step: int,
-) -> dict[str, float]:
-    """Take the optimizer steps of a round, with a checkpoint every `training.save_every_steps`.
-
-    Args:
-        session: the run in progress.
-        round: the round number.
-        phase: the round's position in the schedule of the algorithm.
-        examples: the examples to train on.
-        reports: the reports of the base model and of the earlier rounds.
-        first_step: the optimizer step to resume from.
-
-    Returns:
-        The mean metrics of the round. See `Trainer.train`.
-
-    Raises:
-        Interrupted: a process was asked to stop. A checkpoint is saved first.
-    """
-    run = session.run
-    trainer = session.trainer
-    save_every = run.config.training.save_every_steps
-
-    def after_step(step: int, metrics: Mapping[str, float]) -> None:
-        run.display.advance(1, metrics)
-        # All processes must agree to stop: one that continued alone would wait for the others forever.
-        should_stop = trainer.all_reduce_sum(1.0 if session.stop else 0.0) > 0
-        if should_stop or (save_every and step % save_every == 0):
-            session.save_checkpoint(round - 1, step, reports)
-        if should_stop:
-            session.wait_for_everyone()
-            if not session.stop:  # only another process received the signal
-                session.stop.signum = signal.SIGTERM.value
-            session.stop.check()
-
-    reward = None
-    if run.algorithm.trains_on == "rollouts":
-        base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
-        reward = partial(scoring.compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
-        reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps, _ = count_steps_and_rows(run.config.training, len(examples))
-    with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
-        return trainer.train(
-            examples,
-            round=round,
-            learning_rate=phase.learning_rate,
-            first_step=first_step,
-            after_step=after_step,
-            reward=reward,
-            make_probe=partial(_make_drift_probe, session),
-        )
-
-
-def _make_drift_probe(session: Session, policy: ImagePolicy) -> DriftProbe:
-    """Build the probe of a round from held-out samples of the base model, which every run has."""
-    run = replace(session.run, display=LoggingDisplay())
-    jobs = sampling.make_held_out_jobs(run.config, run.held_out)
-    store = session.open_evaluation_store()
-    scale = session.guidance_scales[0]
-    with policy.reference():  # in case some are no longer stored
-        samples = sampling.run_jobs(run, policy, jobs, store, 0, stop=session.stop, guidance_scale=scale)
-    valid = [sample for sample in samples if sample.invalid_reason is None]
-    chosen = [valid[row * len(valid) // NUM_PROBE_SAMPLES] for row in range(NUM_PROBE_SAMPLES)]
-    return DriftProbe(policy, chosen, run.config.sampling.batch_size)

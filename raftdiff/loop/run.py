@@ -6,36 +6,33 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Protocol
 
-import torch
 from accelerate import Accelerator
 
-from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
-from raftdiff.functional.verdict import choose_export_round, compute_run_verdict, find_best_held_out
-from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
+from raftdiff.runtime.distributed import (
+    all_reduce_sum,
+)
 from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.sharding import gather_to_cpu, should_shard
 from raftdiff.storage import shared_files
 from raftdiff.storage.cache import Cache
-from raftdiff.storage.checkpoints import Checkpoint, CheckpointManager
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
-from raftdiff.storage.tensor_files import get_write_order
 
 from .budget import follows_drift
-from .training import Trainer
+from .trainer import Trainer
 
 logger = logging.getLogger(__name__)
 
@@ -258,7 +255,7 @@ class Session:
 
     def collect_costs(self) -> tuple[StageCost, ...]:
         """Return the costs of the stages since the last call, with the work summed over all processes."""
-        all_reduce = self.trainer.all_reduce_sum
+        all_reduce = partial(all_reduce_sum, self.run.accelerator)
         return tuple(
             replace(
                 cost,
@@ -341,103 +338,3 @@ class Session:
         if self._download_uri:
             relative_path = path.relative_to(self.folder).as_posix()
             shared_files.download_path(path, f"{self._download_uri}/{relative_path}")
-
-    # -- checkpoints ----------------------------------------------------------------------------------------------
-
-    def save_checkpoint(self, round: int, step: int, reports: Sequence[RoundReport]) -> None:
-        """Save a checkpoint.
-
-        All processes must call this, because sharded state has to be gathered. The main process writes the files.
-
-        Args:
-            round: the number of finished rounds.
-            step: the number of optimizer steps taken in the next round.
-            reports: the reports of the base model and of the finished rounds.
-        """
-        run = self.run
-        if not self.is_main and not should_shard(run.accelerator):
-            return
-        state = self.trainer.state()
-        if not self.is_main:
-            for tensors in state.values():  # join each gather of the main process, in the same order
-                for name in get_write_order(tensors):
-                    gather_to_cpu(tensors[name])
-            return
-
-        self.check_lock()
-        meta = {
-            "fingerprint": run.policy.fingerprint(),
-            "data": run.data_fingerprint,
-            "parts": sorted(state),
-            "rewards": get_reward_sources(run),
-            "diversity": run.features and run.features.weights_from,
-            # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
-            "load_snippet": run.load_snippet.replace(str(self.paths.lora), PATH_PLACEHOLDER),
-            "overlap_warning": run.overlap_warning,
-        }
-        rounds_to_keep = _find_export_candidates(self.config, reports)
-        if run.can_go_back and compute_run_verdict(self.config.evaluation, reports).best == 0:
-            rounds_to_keep.append(0)
-        extra_files = {
-            self.paths.config.name: dump_config(self.config).encode(),
-            self.paths.metrics.name: self.paths.metrics.read_bytes(),
-        }
-        self.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, to_cpu=gather_to_cpu)
-
-    def load_checkpoint(self, round: int) -> Checkpoint:
-        """Open the checkpoint from the end of a round, downloading it if necessary.
-
-        Args:
-            round: the round number.
-
-        Returns:
-            The checkpoint. Pass it to `restore_trainer` to continue training from it.
-
-        Raises:
-            ResumeError: it is missing or corrupt.
-        """
-        self.fetch_from_main(self.checkpoints.path(round))
-        return self.checkpoints.load(round)
-
-    def restore_trainer(self, checkpoint: Checkpoint) -> None:
-        """Restore the adapter and the rest of the training state.
-
-        Args:
-            checkpoint: the checkpoint to continue from.
-        """
-        self.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
-
-
-def _find_export_candidates(config: RunConfig, reports: Sequence[RoundReport]) -> list[int]:
-    """Return the round that would be exported now and, if rollback is enabled, the one that a rollback would export."""
-    verdict = compute_run_verdict(config.evaluation, reports)
-    rounds = [choose_export_round(reports, verdict).round]
-    if config.evaluation.on_reward_hacking == "rollback":
-        evaluated = [report for report in reports if report.evaluations]
-        best_index = find_best_held_out([report.evaluations[0] for report in evaluated])
-        rounds.append(evaluated[best_index].round)
-    return rounds
-
-
-def get_reward_sources(run: Run) -> dict[str, str | None]:
-    """Return where the model weights of each reward come from.
-
-    Args:
-        run: the run.
-
-    Returns:
-        `Reward.weights_from` of each training and held-out reward, by its name.
-    """
-    return {weighted.reward.name: weighted.reward.weights_from for weighted in (*run.rewards, *run.held_out_rewards)}
-
-
-def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
-    """Load the adapter weights to export.
-
-    Args:
-        checkpoint: a checkpoint of the run.
-
-    Returns:
-        The tensors by name: the EMA weights if the checkpoint has them, otherwise the trained ones.
-    """
-    return checkpoint.tensors("ema" if "ema" in checkpoint.meta["parts"] else "adapter")

@@ -187,7 +187,7 @@ def sample_round(
 ) -> list[Sample]:
     """Generate the samples of round `phase.sampled_round`, or list them if they are stored already.
 
-    The teacher samples if there is one; otherwise the policy does, with its EMA weights if it has any.
+    The teacher samples if there is one; otherwise the policy does.
 
     Args:
         session: the run in progress.
@@ -219,7 +219,7 @@ def sample_round(
 
     sampler = run.teacher or run.policy
     noise_level = run.algorithm.noise_level
-    with session.trainer.use_ema(), session.stage(round, "sample", len(jobs)):
+    with session.stage(round, "sample", len(jobs)):
         samples = run_jobs(
             run,
             sampler,

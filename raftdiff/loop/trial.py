@@ -22,13 +22,16 @@ from raftdiff.core.types import Example, Group, Moments, Phase, Sample, ScoredSa
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import is_out_of_memory
-from raftdiff.runtime.distributed import all_gather, detect_lost_peers
+from raftdiff.runtime.distributed import (
+    any_process,
+    detect_lost_peers,
+)
 from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
 
 from .run import Run
 from .sampling import make_held_out_jobs, make_round_jobs
 from .scoring import compute_differentiable_reward, score_in_batches
-from .training import Trainer
+from .trainer import Trainer
 
 MAX_ATTEMPTS = 8  # to generate a sample that is valid and can be scored
 MAX_FALSE_ALARM_RATE = 0.01  # that a reward which fails on the fraction `max_failed` of samples fails in all attempts
@@ -112,11 +115,11 @@ def _generate_and_score(run: Run) -> Sample | None:
         with _report_errors("sampling"):
             sample = _generate(run, job)
         samples.append(sample)
-        if _any_process(run, sample.invalid_reason is not None):
+        if any_process(run.accelerator, sample.invalid_reason is not None):
             continue
         valid_sample = sample
         failure = _try_scoring(run, sample)
-        if not _any_process(run, failure is not None):
+        if not any_process(run.accelerator, failure is not None):
             return sample
         if failure is not None:
             failures.append(failure)
@@ -214,11 +217,6 @@ def _backpropagate(run: Run, example: Example) -> None:
             trainer.backpropagate(example, reward)
     finally:
         trainer.optimizer.zero_grad(set_to_none=True)
-
-
-def _any_process(run: Run, condition: bool) -> bool:
-    """Return whether a condition holds in any process, so that all of them take the same branch."""
-    return any(all_gather({run.accelerator.process_index: condition}).values())
 
 
 @contextmanager

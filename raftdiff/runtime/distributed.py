@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -76,6 +77,56 @@ def all_gather(local: Mapping[Key, Value]) -> dict[Key, Value]:
     for results in gather_object([dict(local)]):
         merged.update(results)
     return merged
+
+
+def all_reduce_sum(accelerator: Accelerator, value: float) -> float:
+    """Sum a number over all processes, in float64. All of them must call this."""
+    if accelerator.num_processes == 1:
+        return value
+    tensor = torch.tensor(value, dtype=torch.float64, device=accelerator.device)
+    return accelerator.reduce(tensor, "sum").item()
+
+
+def all_reduce_mean(accelerator: Accelerator, value: float) -> float:
+    """Average a number over all processes. All of them must call this."""
+    return all_reduce_sum(accelerator, value) / accelerator.num_processes
+
+
+def any_process(accelerator: Accelerator, condition: bool) -> bool:
+    """Return whether a condition holds in any process, so that all take the same branch. All must call this."""
+    return all_reduce_sum(accelerator, float(condition)) > 0
+
+
+def all_reduce_metrics(accelerator: Accelerator, sums: Mapping[str, float]) -> dict[str, float]:
+    """Sum numbers by name over all processes. All of them must call this, and each may lack some of the names."""
+    if accelerator.num_processes == 1:
+        return dict(sums)
+    sums_by_rank = gather_object([dict(sums)])
+    totals = {}
+    for name in sorted(set().union(*sums_by_rank)):
+        totals[name] = math.fsum(rank_sums.get(name, 0.0) for rank_sums in sums_by_rank)
+    return totals
+
+
+def all_reduce_gradients(accelerator: Accelerator, parameters: Sequence[torch.nn.Parameter]) -> None:
+    """Sum the gradients over all processes in one all-reduce. A parameter without a gradient gets zeros first.
+
+    DistributedDataParallel would do this too, but it wraps the denoiser, and the pipeline needs the original.
+    """
+    from torch.distributed.tensor import DTensor  # slow to import, and only training needs it
+
+    for parameter in parameters:
+        if parameter.grad is None:
+            parameter.grad = torch.zeros_like(parameter)
+    # FSDP2 has already summed the gradients of sharded parameters.
+    replicated = [parameter for parameter in parameters if not isinstance(parameter, DTensor)]
+    if accelerator.num_processes == 1 or not replicated:
+        return
+    flat = torch.cat([parameter.grad.flatten() for parameter in replicated])  # type: ignore[union-attr]
+    flat = accelerator.reduce(flat, "sum")
+    gradients = flat.split([parameter.numel() for parameter in replicated])
+    for parameter, gradient in zip(replicated, gradients, strict=True):
+        parameter.grad = gradient.view_as(parameter)
 
 
 @contextmanager

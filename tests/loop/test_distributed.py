@@ -31,7 +31,7 @@ from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Session
 from raftdiff.loop.scoring import compute_reward_values
-from raftdiff.loop.training import Trainer
+from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.diffusion.configuration import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward

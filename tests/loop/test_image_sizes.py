@@ -13,7 +13,7 @@ from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ConfigError
 from raftdiff.functional.seeds import choose_image_sizes
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.training import Trainer
+from raftdiff.loop.trainer import Trainer
 from raftdiff.planning.probe import build_measured_plan
 from raftdiff.storage.samples import SampleStore
 from support.data import write_preferences

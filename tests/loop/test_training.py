@@ -18,7 +18,7 @@ from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
 from raftdiff.loop.budget import count_steps_and_rows
-from raftdiff.loop.training import Trainer
+from raftdiff.loop.trainer import Trainer
 from support.rounding import assert_same
 
 

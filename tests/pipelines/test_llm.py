@@ -30,7 +30,7 @@ from raftdiff.algorithms.dpo import Dpo
 from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Example, Prompt, Sample, pad_rows
-from raftdiff.loop.training import Trainer
+from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.language import sampler
 from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy

@@ -31,7 +31,7 @@ from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, Traini
 from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, WeightsError
 from raftdiff.core.types import Example
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.training import Trainer
+from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.diffusion.attention import get_attention_api, set_attention_backend
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline, offload_components
 from raftdiff.pipelines.diffusion.introspection import get_size_multiple

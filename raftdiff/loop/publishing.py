@@ -31,8 +31,9 @@ from raftdiff.storage.files import publish_folder, sort_header, write_file
 from raftdiff.storage.metrics import append_metrics
 from raftdiff.storage.samples import SampleStore
 
+from .checkpointing import load_checkpoint, load_export_adapter, save_checkpoint
 from .report import write_run_report
-from .run import Run, Session, load_export_adapter
+from .run import Run, Session
 
 MAX_TRACKED_PROMPTS = 8  # held-out prompts whose images are sent to the experiment tracker
 MAX_TRUNCATED_FRACTION = 0.5  # of the held-out texts; above it, a warning is logged
@@ -141,7 +142,7 @@ def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> Round
         _log_to_tracker(session.run.tracker, report, session.open_evaluation_store())
     if session.run.can_go_back:
         with session.stop.deferred():
-            session.save_checkpoint(0, 0, [report])
+            save_checkpoint(session, 0, 0, [report])
     display_round(session.run, report)
     return report
 
@@ -164,7 +165,7 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
             if run.config.adapter.method != "full":  # whole models are kept only in checkpoints
                 _save_round_lora(session, report.round)
             append_metrics(session.paths.metrics, report)
-        session.save_checkpoint(report.round, 0, reports)
+        save_checkpoint(session, report.round, 0, reports)
 
     if session.is_main:
         _discard_old_samples(run, session.store, reports, num_checkpoints=session.checkpoints.keep)
@@ -203,7 +204,7 @@ def republish_round(session: Session, report: RoundReport, earlier: Sequence[Rou
         lines = session.paths.metrics.read_bytes().splitlines(keepends=True)
         write_file(session.paths.metrics, b"".join(lines[:-1]))
         append_metrics(session.paths.metrics, report)
-    session.save_checkpoint(report.round, 0, [*earlier, report])
+    save_checkpoint(session, report.round, 0, [*earlier, report])
     session.wait_for_everyone()  # the others read the checkpoint next
 
 
@@ -272,7 +273,7 @@ def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:
     run = session.run
     result = _build_result(run, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
-        checkpoint = session.load_checkpoint(result.exported.round)
+        checkpoint = load_checkpoint(session, result.exported.round)
         run.policy.load_adapter(load_export_adapter(checkpoint))
     run.policy.gather()
 

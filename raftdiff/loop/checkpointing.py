@@ -1,0 +1,106 @@
+"""Save the training state of a run, and load it again."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from raftdiff.config.loading import dump_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.types import RoundReport
+from raftdiff.functional.verdict import choose_export_round, compute_run_verdict, find_best_held_out
+from raftdiff.reporting.model_card import PATH_PLACEHOLDER
+from raftdiff.runtime.sharding import gather_to_cpu, should_shard
+from raftdiff.storage.checkpoints import Checkpoint
+from raftdiff.storage.tensor_files import get_write_order
+
+from .run import Run, Session
+
+
+def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[RoundReport]) -> None:
+    """Save a checkpoint.
+
+    All processes must call this, because sharded state has to be gathered. The main process writes the files.
+
+    Args:
+        session: the run in progress.
+        round: the number of finished rounds.
+        step: the number of optimizer steps taken in the next round.
+        reports: the reports of the base model and of the finished rounds.
+    """
+    run = session.run
+    if not session.is_main and not should_shard(run.accelerator):
+        return
+    state = session.trainer.state()
+    if not session.is_main:
+        for tensors in state.values():  # join each gather of the main process, in the same order
+            for name in get_write_order(tensors):
+                gather_to_cpu(tensors[name])
+        return
+
+    session.check_lock()
+    meta = {
+        "fingerprint": run.policy.fingerprint(),
+        "data": run.data_fingerprint,
+        "parts": sorted(state),
+        "rewards": get_reward_sources(run),
+        "diversity": run.features and run.features.weights_from,
+        # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
+        "load_snippet": run.load_snippet.replace(str(session.paths.lora), PATH_PLACEHOLDER),
+        "overlap_warning": run.overlap_warning,
+    }
+    rounds_to_keep = _find_export_candidates(session.config, reports)
+    if run.can_go_back and compute_run_verdict(session.config.evaluation, reports).best == 0:
+        rounds_to_keep.append(0)
+    extra_files = {
+        session.paths.config.name: dump_config(session.config).encode(),
+        session.paths.metrics.name: session.paths.metrics.read_bytes(),
+    }
+    session.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, to_cpu=gather_to_cpu)
+
+
+def load_checkpoint(session: Session, round: int) -> Checkpoint:
+    """Open the checkpoint from the end of a round. Raises ResumeError if it is missing or corrupt."""
+    session.fetch_from_main(session.checkpoints.path(round))
+    return session.checkpoints.load(round)
+
+
+def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
+    """Restore the adapter and the rest of the training state."""
+    session.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
+
+
+def _find_export_candidates(config: RunConfig, reports: Sequence[RoundReport]) -> list[int]:
+    """Return the round that would be exported now and, if rollback is enabled, the one that a rollback would export."""
+    verdict = compute_run_verdict(config.evaluation, reports)
+    rounds = [choose_export_round(reports, verdict).round]
+    if config.evaluation.on_reward_hacking == "rollback":
+        evaluated = [report for report in reports if report.evaluations]
+        best_index = find_best_held_out([report.evaluations[0] for report in evaluated])
+        rounds.append(evaluated[best_index].round)
+    return rounds
+
+
+def get_reward_sources(run: Run) -> dict[str, str | None]:
+    """Return where the model weights of each reward come from.
+
+    Args:
+        run: the run.
+
+    Returns:
+        `Reward.weights_from` of each training and held-out reward, by its name.
+    """
+    return {weighted.reward.name: weighted.reward.weights_from for weighted in (*run.rewards, *run.held_out_rewards)}
+
+
+def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
+    """Load the adapter weights to export.
+
+    Args:
+        checkpoint: a checkpoint of the run.
+
+    Returns:
+        The tensors by name: the EMA weights if the checkpoint has them, otherwise the trained ones.
+    """
+    return checkpoint.tensors("ema" if "ema" in checkpoint.meta["parts"] else "adapter")

@@ -1,0 +1,92 @@
+"""Choose the training examples of a round."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.types import Example, Group, Phase, Prompt, RoundReport
+from raftdiff.functional.selection import compute_mix_counts
+from raftdiff.storage.samples import SampleStore
+
+from . import sampling
+from .run import Session
+
+
+def select(
+    session: Session,
+    round: int,
+    phase: Phase,
+    prompts: Sequence[Prompt],
+    groups: Sequence[Group],
+    reports: Sequence[RoundReport],
+) -> Sequence[Example]:
+    """Choose the examples to train on, and record which of the round's samples are among them.
+
+    Args:
+        session: the run in progress.
+        round: the round number.
+        phase: the round's position in the schedule of the algorithm.
+        prompts: the prompts of the round.
+        groups: the scored samples by prompt.
+        reports: the reports of the base model and of the earlier rounds.
+
+    Returns:
+        The algorithm's selection, followed by replayed and user-supplied examples. If the algorithm trains on rollouts,
+        the examples have only prompts and seeds; if it trains on data, they are `run.data`.
+    """
+    run = session.run
+    if run.algorithm.trains_on == "rollouts":
+        return [Example(sample=job) for job in sampling.make_round_jobs(run.config, prompts, round)]
+    if run.algorithm.trains_on == "data":
+        return run.data
+    with session.cost_tracker.stage("select"):
+        examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
+        if session.is_main:
+            session.store.write_selection(round, examples, sampled_round=phase.sampled_round)
+        replayed_rounds = [report.round for report in reports[1:]] if run.config.algorithm.replay else []
+        replay_buffer = _ReplayBuffer(session.store, replayed_rounds)
+        data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
+        return _mix_examples(examples, replay_buffer, data, run.config, round)
+
+
+def _mix_examples(
+    examples: Sequence[Example],
+    replay_buffer: Sequence[Example],
+    data: Sequence[Example],
+    config: RunConfig,
+    round: int,
+) -> Sequence[Example]:
+    """Append random examples of earlier rounds and of the user's data, each in its configured fraction."""
+    data_fraction = config.data.mix_ratio if config.data else 0.0
+    pools = [(replay_buffer, config.algorithm.replay), (data, data_fraction)]
+    counts = compute_mix_counts(len(examples), [(len(pool), fraction) for pool, fraction in pools])
+    for pool_index, (pool, _) in enumerate(pools):
+        count = counts[pool_index]
+        if count:
+            rng = np.random.default_rng([config.seed, round, pool_index])
+            indices = rng.choice(len(pool), size=count, replace=count > len(pool))
+            drawn = [pool[index] for index in indices]
+            examples = [*examples, *drawn]
+    return examples
+
+
+class _ReplayBuffer(Sequence[Example]):
+    """The examples that earlier rounds selected, read from the store on access."""
+
+    def __init__(self, store: SampleStore, rounds: Sequence[int]):
+        self._store = store
+        self._rounds = rounds
+        sizes = [store.selection_size(round) for round in rounds]
+        self._offsets = np.cumsum([0, *sizes])
+
+    def __len__(self) -> int:
+        return int(self._offsets[-1])
+
+    def __getitem__(self, index: int) -> Example:  # type: ignore[override]
+        round_index = int(np.searchsorted(self._offsets, index, side="right")) - 1
+        index_in_round = index - int(self._offsets[round_index])
+        [example] = self._store.read_selection(self._rounds[round_index], [index_in_round])
+        return example

@@ -72,8 +72,7 @@ class _StageRewards:
     """
 
     def __init__(self, session: Session, round: int):
-        remote_uri = session.store.remote_uri and f"{session.store.remote_uri}/{session.paths.stage_rewards.name}"
-        self._store = SampleStore(session.paths.stage_rewards, remote_uri)
+        self._store = SampleStore(session.paths.stage_rewards)
         self._round = round
         self._name = hashlib.sha256(str(_dump_settings(session)).encode()).hexdigest()[:12]
 

@@ -62,7 +62,7 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
 
 def load_checkpoint(session: Session, round: int) -> Checkpoint:
     """Open the checkpoint from the end of a round. Raises ResumeError if it is missing or corrupt."""
-    session.fetch_from_main(session.checkpoints.path(round))
+    session.remote.fetch(session.checkpoints.path(round))
     return session.checkpoints.load(round)
 
 

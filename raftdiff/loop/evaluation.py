@@ -133,7 +133,17 @@ def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], t
         return base, _evaluate_all_scales(session, round, base)
 
 
-def evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+def complete_last_report(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+    """Return the report of a run's last round, with the evaluations that are due only at the end."""
+    *earlier, last = reports
+    if not last.evaluations:  # the round was not known to be the last one when it was published
+        last = _evaluate_last_round(session, reports)
+    if session.config.evaluation.full_size and not last.full_size:
+        last = _evaluate_full_size(session, [*earlier, last])
+    return last
+
+
+def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
     restore_trainer(session, load_checkpoint(session, last.round))  # the policy may be some steps into the next round
@@ -145,15 +155,13 @@ def evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> Rou
     return report
 
 
-def evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+def _evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
     """Evaluate the base model and the round to export at `evaluation.full_size`, and publish the last round again."""
     run = session.run
     last = reports[-1]
     exported_round = choose_export_round(reports, compute_run_verdict(run.config.evaluation, reports)).round
     resized = Session(replace(run, config=configure_full_size(run.config), held_out_data=()), session.stop)
     resized.cost_tracker = session.cost_tracker
-    if session.exchanges_files:
-        resized.store = SampleStore(resized.folder, f"{session.store.remote_uri}/{resized.folder.name}")
     with run.policy.reference():
         base = _evaluate_all_scales(resized, 0)
     run.policy.load_adapter(load_export_adapter(load_checkpoint(session, exported_round)))

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from raftdiff.core.errors import truncate
+from raftdiff.core.errors import SamplingError, truncate
 from raftdiff.core.types import (
     Evaluation,
     Example,
@@ -173,7 +173,7 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
             with session.report_budget.spend(), _log_write_errors("the report", run.display.log):
                 write_run_report(_build_result(run, reports), session.store, warn=run.display.log)
         _log_to_tracker(run.tracker, report, session.open_evaluation_store())
-        session.update_remote_copy(required=session.exchanges_files)
+        session.remote.update()
     session.wait_for_everyone()
 
     display_round(run, report, earlier)
@@ -258,6 +258,18 @@ def _log_to_tracker(tracker: Tracker, report: RoundReport, evaluation_store: Sam
 
 
 # -- at the end of a run ----------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def export_if_sampling_fails(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
+    """Context manager that exports the best round so far if the model generates NaN, as a resume would fail too."""
+    try:
+        yield
+    except SamplingError as error:
+        if not any(report.evaluations for report in reports[1:]):
+            raise
+        result = finish_run(session, reports)
+        raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
 
 
 def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:

@@ -35,7 +35,7 @@ def set_baselines(session: Session) -> None:
     if not rewards:
         return
     jobs = make_baseline_jobs(run.config, run.prompts or run.held_out)
-    store = open_baseline_store(session.folder, session.store.remote_uri)
+    store = open_baseline_store(session.folder)
     with session.stage(0, "evaluate", len(jobs)), run.policy.reference():
         samples = run_jobs(run, run.policy, jobs, store, 0, stop=session.stop)
     check_finite(samples, run.config, trained_rounds=0)

@@ -24,7 +24,7 @@ def write_run_report(result: Result, store: SampleStore, *, warn: Callable[[str]
     Raises:
         StorageError: the report cannot be written.
     """
-    evaluation_store = open_evaluation_store(result.folder, result.base[0].guidance_scale, store.remote_uri)
+    evaluation_store = open_evaluation_store(result.folder, result.base[0].guidance_scale)
     base_samples = evaluation_store.list_samples(0)
     aligned_samples = evaluation_store.list_samples(result.exported.round)
 

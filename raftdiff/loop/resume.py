@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import logging
-import secrets
-import socket
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
-
-from accelerate import Accelerator
 
 from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import ResumeError, mask_passwords
+from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.runtime.distributed import all_gather
+from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_os_errors, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
+from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
 from .checkpointing import get_reward_sources, restore_trainer
@@ -88,8 +86,9 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     paths = session.paths
     check_writable(files=paths.files, folders=paths.folders)
     if not resume:
+        session.remote.check_unused()
         check_unused(folder)
-    _set_up_file_exchange(session)
+    session.remote.connect(has_data=bool(run.data))
 
     started = paths.has_run
     if resume and not started:
@@ -115,8 +114,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             save_fingerprints(folder, fingerprints)
             if run.scheduler_config:
                 write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
-            _discard_later_samples(folder, session.store, checkpoint.round if checkpoint else 0)
-        if session.maintains_folder:
+            _discard_later_samples(session.store, checkpoint.round if checkpoint else 0)
+        if session.remote.maintains_folder:
             _restore_metrics(session.paths.metrics, checkpoint, run.display)
             write_file(paths.config, dump_config(run.config).encode())
     session.wait_for_everyone()
@@ -131,89 +130,35 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     return checkpoint.step
 
 
-# -- several machines -------------------------------------------------------------------------------------------------
+@contextmanager
+def explain_how_to_resume(run: Run) -> Iterator[None]:
+    """Context manager that adds the command that continues the run to errors after which that helps."""
+    paths = run.config.paths
+    try:
+        yield
+    except Interrupted as interrupt:
+        advice = f"continue with {run.resume_hint}" if paths.has_run else "nothing was written yet"
+        raise Interrupted(interrupt.signum, advice) from None
+    except (OutageError, PeerError) as error:
+        raise type(error)(f"{error}; {_format_resume_advice(run)}") from error
+    except StorageError as error:
+        if error.retry_hint and paths.has_run:  # the same command would now fail, as the folder has a run
+            error.retry_hint = f"continue with {run.resume_hint}"
+        raise
 
 
-class _FolderView(NamedTuple):
-    """What one process finds at the path of the run folder."""
-
-    host: str
-    sees_main_folder: bool
-    has_lock_file: bool
-
-
-def _gather_folder_views(folder: Path, accelerator: Accelerator) -> dict[int, _FolderView]:
-    """Return each rank's view of the run folder. A marker file shows which ranks share that of the main process."""
-    rank = accelerator.process_index
-    marker = folder / f".seen.{secrets.token_hex(6)}.tmp"
-    if accelerator.is_main_process:
-        write_file(marker, b"")
-    marker = folder / all_gather({rank: marker.name})[0]
-    view = _FolderView(
-        socket.gethostname(), sees_main_folder=marker.exists(), has_lock_file=RunPaths(folder).lock.exists()
-    )
-    views = all_gather({rank: view})
-    if accelerator.is_main_process:
-        remove(marker)
-    return views
-
-
-def _set_up_file_exchange(session: Session) -> None:
-    """Let the processes exchange files through `remote_uri` if they do not all see the main process's run folder.
-
-    Raises:
-        ResumeError: they do not, and there is no `remote_uri`, the run has user-supplied data, or another machine has
-            a different run in this folder.
-    """
-    accelerator = session.run.accelerator
-    folder = session.folder
-    paths = session.paths
-    if accelerator.num_processes == 1:
-        return
-    views = _gather_folder_views(folder, accelerator)
-    separate_views = [view for view in views.values() if not view.sees_main_folder]
-    if not separate_views:
-        return
-
-    separate_hosts = sorted({view.host for view in separate_views})
-    problem = f"{folder} is not the same folder on {', '.join(separate_hosts)} as on {views[0].host}"
-    if session.config.remote_uri is None:
-        raise ResumeError(
-            f"{problem}: set `output` to a disk that all machines share, or `remote_uri` to a URI that all can access"
-        )
-    if session.run.data:
-        raise ResumeError(f"{problem}: your own data needs an `output` on a disk that all machines share")
-    former_main_hosts = sorted({view.host for view in separate_views if view.has_lock_file})
-    if former_main_hosts:
-        raise ResumeError(
-            f"{problem}, and {', '.join(former_main_hosts)} was the main machine of a run there: delete it, or choose "
-            "another --name"
-        )
-
-    session.check_remote_copy_unused()
-    session.update_remote_copy(required=True)
-    sees_main_folder = views[accelerator.process_index].sees_main_folder
-    if not sees_main_folder:
-        for path in (*paths.files, *paths.folders):  # left over from an earlier start
-            with suppress(FileNotFoundError):  # another process of this machine was faster
-                remove(path)
-    session.wait_for_everyone()
-    session.enable_file_exchange(sees_main_folder=sees_main_folder)
-    for path in (paths.config, paths.metrics, paths.checkpoints, paths.prompts):
-        session.fetch_from_main(path)
-    session.wait_for_everyone()
-
-
-def _check_same_checkpoint(checkpoint: Checkpoint | None, folder: Path, rank: int, remote_uri: str) -> None:
-    """Raise ResumeError if the processes found different checkpoints, which would deadlock them."""
-    name = checkpoint.folder.name if checkpoint else "none"
-    names = all_gather({rank: name})
-    other_names = sorted(set(names.values()) - {names[0]})
-    if other_names:
-        raise ResumeError(
-            f"the newest checkpoint is {names[0]} in {folder}, but {other_names[0]} in its copy: delete "
-            f"{folder} and continue with `raftdiff resume {remote_uri}`"
-        )
+def _format_resume_advice(run: Run) -> str:
+    """Return how to resume a run that lost its object store or one of its processes."""
+    config = run.config
+    if not config.paths.has_run:
+        return "run the same command again"
+    advice = f"continue with {run.resume_hint}"
+    if run.accelerator.num_processes > 1:
+        advice += " under the same launcher"
+    if config.remote_uri and not run.has_user_objects:
+        url = RemoteCopy(config.folder, config.remote_uri).remote_uri
+        advice += f", or on new machines with `raftdiff resume {url}`"
+    return advice
 
 
 # -- choosing the checkpoint ------------------------------------------------------------------------------------------
@@ -223,8 +168,7 @@ def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
     """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
     run = session.run
     checkpoint, skip_messages = session.checkpoints.load_latest()
-    if session.store.remote_uri:
-        _check_same_checkpoint(checkpoint, session.folder, run.accelerator.process_index, session.store.remote_uri)
+    session.remote.check_same_checkpoint(checkpoint)
     _check_settings(run.config, checkpoint, run.display)
     for message in skip_messages:
         run.display.log(message)
@@ -329,15 +273,14 @@ def _restore_metrics(metrics_path: Path, checkpoint: Checkpoint | None, display:
         write_file(metrics_path, saved)
 
 
-def _discard_later_samples(folder: Path, store: SampleStore, round: int) -> None:
+def _discard_later_samples(store: SampleStore, round: int) -> None:
     """Discard the samples and evaluations of the rounds after `round`.
 
     The training samples of the next round stay: they are still valid, because the checkpoint's model generated them.
     """
     _discard_rounds_after(store, round + 1)
     for evaluation_folder in [*store.paths.list_evaluations(), *RunPaths(store.paths.full_size).list_evaluations()]:
-        remote_uri = store.remote_uri and f"{store.remote_uri}/{evaluation_folder.relative_to(folder).as_posix()}"
-        _discard_rounds_after(SampleStore(evaluation_folder, remote_uri), round)
+        _discard_rounds_after(SampleStore(evaluation_folder), round)
 
 
 def _discard_rounds_after(store: SampleStore, last_round: int) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Protocol
 
 from accelerate import Accelerator
@@ -22,16 +21,16 @@ from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.distributed import (
     all_reduce_sum,
+    detect_lost_peers,
 )
-from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.storage import shared_files
+from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
-from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
 from .budget import follows_drift
+from .remote_folder import RemoteFolder
 from .trainer import Trainer
 
 logger = logging.getLogger(__name__)
@@ -205,9 +204,8 @@ class Session:
         """The weight of each training reward by its name."""
         self.guidance_scales = run.config.evaluation.guidance_scales or [run.policy.guidance_scale]
         """The guidance scales of evaluations. The first one decides which round is best."""
+        self.remote = RemoteFolder(run.config, run.accelerator)
         self._lock = lock
-        self._remote_copy = RemoteCopy(self.folder, run.config.remote_uri)
-        self._download_uri = ""  # set if this process cannot see the run folder of the main process
 
     @cached_property
     def trainer(self) -> Trainer:
@@ -235,7 +233,7 @@ class Session:
         """
         if guidance_scale is None:
             guidance_scale = self.guidance_scales[0]
-        return open_evaluation_store(self.folder, guidance_scale, self.store.remote_uri)
+        return open_evaluation_store(self.folder, guidance_scale)
 
     # -- progress and costs ---------------------------------------------------------------------------------------
 
@@ -278,8 +276,6 @@ class Session:
             "scorings": sum(weighted.reward.scorings for weighted in (*run.rewards, *run.held_out_rewards)),
         }
 
-    # -- the run folder and its remote copy -----------------------------------------------------------------------
-
     def check_lock(self) -> None:
         """Check that this process still holds the lock, if it took one. Call this before publishing anything.
 
@@ -289,52 +285,12 @@ class Session:
         if self._lock is not None:
             self._lock.check()
 
-    def check_remote_copy_unused(self) -> None:
-        """Check in the main process that the remote copy of this new run would not overwrite that of another run.
 
-        Raises:
-            ResumeError: it would.
-        """
-        if self.is_main:
-            self._remote_copy.check_new()
-
-    def update_remote_copy(self, *, required: bool) -> None:
-        """Update the remote copy of the run folder from the main process, if the run has one.
-
-        Args:
-            required: whether to retry through an outage. Otherwise, a failure is only logged.
-
-        Raises:
-            OutageError: the update is required, and the object store stayed unreachable.
-        """
-        if self.is_main:
-            self._remote_copy.update(with_samples=not self.exchanges_files, required=required)
-
-    @property
-    def exchanges_files(self) -> bool:
-        """Whether other machines read this run's files from the remote copy, because they share no disk."""
-        return bool(self.store.remote_uri)
-
-    def enable_file_exchange(self, *, sees_main_folder: bool) -> None:
-        """Exchange files through the remote copy, because not all processes see the run folder of the main process.
-
-        Args:
-            sees_main_folder: whether this process sees it.
-        """
-        self.store = SampleStore(self.folder, self._remote_copy.remote_uri)
-        self._download_uri = "" if sees_main_folder else self._remote_copy.remote_uri
-
-    @property
-    def maintains_folder(self) -> bool:
-        """Whether this process keeps a run folder up to date: the main one, and those that do not see its folder."""
-        return self.is_main or bool(self._download_uri)
-
-    def fetch_from_main(self, path: Path) -> None:
-        """Download a file or folder of the main process from the remote copy, unless this process already sees it.
-
-        Args:
-            path: a path inside the run folder.
-        """
-        if self._download_uri:
-            relative_path = path.relative_to(self.folder).as_posix()
-            shared_files.download_path(path, f"{self._download_uri}/{relative_path}")
+@contextmanager
+def open_session(run: Run) -> Iterator[Session]:
+    """Context manager that locks the run folder, handles stop signals, and offloads frozen models."""
+    lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
+    with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading:
+        session = Session(run, stop, lock)
+        with closing(session.remote):
+            yield session

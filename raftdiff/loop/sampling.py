@@ -140,9 +140,9 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     with session.stage(round, "write", len(prompts)):
         if session.is_main and not path.exists():
             save_prompts(path, run.writer(prompts, round=round))
-            session.update_remote_copy(required=session.exchanges_files)
+            session.remote.update()
         session.wait_for_everyone()
-        session.fetch_from_main(path)
+        session.remote.fetch(path)
     run.display.advance(len(prompts))
     return load_prompts(
         path, image_arguments={name for prompt in prompts for name in prompt.input_images}, verbatim=True

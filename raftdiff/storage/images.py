@@ -59,6 +59,6 @@ def read_image_bytes(image: InputImage) -> bytes:
     Raises:
         DataError: the file cannot be read.
     """
-    download_if_missing(image.file, image.remote_uri)
+    download_if_missing(image.file)
     with wrap_read_errors(f"the input image {image.file} of a prompt"):
         return image.file.read_bytes()

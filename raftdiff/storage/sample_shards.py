@@ -18,7 +18,7 @@ import pyarrow as pa
 import torch
 
 from raftdiff.core.errors import DataError
-from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import (
     Completion,
     Example,
@@ -109,13 +109,12 @@ def to_arrow(round: int, samples: Sequence[Sample]) -> bytes:
     return content.getvalue()
 
 
-def list_shard(file: Path, shard: int, remote_uri: str = "") -> list[Sample]:
+def list_shard(file: Path, shard: int) -> list[Sample]:
     """List the samples of a shard, without verifying its checksum.
 
     Args:
         file: the Arrow file.
         shard: its index in the round.
-        remote_uri: the URI of the file, if other machines may need to download it.
 
     Returns:
         The samples. Their images, latents and trajectory states are on the meta device; see `read_tensors`.
@@ -130,7 +129,7 @@ def list_shard(file: Path, shard: int, remote_uri: str = "") -> list[Sample]:
     samples = []
     for index, stored_row in enumerate(rows):
         row = empty_row | stored_row
-        location = SampleLocation(file, shard, index, remote_uri)
+        location = SampleLocation(file, shard, index)
         key = (row["prompt"], row["prompt_messages"], row["prompt_metadata"], row["input_images"])
         if key not in prompts:
             prompts[key] = _to_prompt(row, location)
@@ -199,7 +198,7 @@ def _read_tensor(
     """Read the column `name` of a sample, and add its memory-mapped file to `open_shards`."""
     location = sample.location
     assert location is not None
-    download_if_missing(location.file, location.remote_uri)  # outside of `try`: an outage is not corruption
+    download_if_missing(location.file)  # outside of `try`: an outage is not corruption
     try:
         if location.file not in open_shards:
             open_shards[location.file] = pa.ipc.open_file(pa.memory_map(str(location.file))).get_batch(0)
@@ -301,11 +300,7 @@ def _to_sample(row: JsonObject, prompt: Prompt, location: SampleLocation) -> Sam
 def _to_input_image(location: SampleLocation, sha256: str, height: int, width: int) -> InputImage:
     # The shard is `<store>/samples/<round>/<file>`, and the image is `<store>/input_images/<sha256>`.
     file = RunPaths(location.file.parents[2]).input_images / sha256
-    remote_uri = ""
-    if location.remote_uri:
-        store_uri = location.remote_uri.rsplit("/", 3)[0]
-        remote_uri = f"{store_uri}/{RELATIVE_PATHS.input_images}/{sha256}"
-    return InputImage(file=file, sha256=sha256, size=(height, width), remote_uri=remote_uri)
+    return InputImage(file=file, sha256=sha256, size=(height, width))
 
 
 def _to_struct(record: Trajectory | Completion | None) -> JsonObject | None:

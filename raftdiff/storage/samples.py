@@ -21,7 +21,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftdiff.core.errors import DataError
-from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Example, JsonObject, Sample
 
 from . import shared_files
@@ -54,15 +54,14 @@ class SampleStore:
     """The samples, scores and selections of one run.
 
     Images, latents, texts and tokens are read back exactly as they were written. All writes are atomic and raise
-    StorageError if the disk is full. Writing a shard again replaces it.
+    StorageError if the disk is full. Writing a shard again replaces it. Machines without a shared disk exchange the
+    files as `shared_files` describes.
 
     Args:
         run_folder: the folder that contains `samples`, `scores` and `selections`.
-        remote_uri: the URI through which the processes exchange files, if they do not see the same run folder.
     """
 
-    def __init__(self, run_folder: Path, remote_uri: str = "") -> None:
-        self.remote_uri = remote_uri
+    def __init__(self, run_folder: Path) -> None:
         self.paths = RunPaths(run_folder)
         self._verified: dict[Path, tuple[int, int]] = {}
         """The size and modification time of each shard when its checksum was verified."""
@@ -85,8 +84,8 @@ class SampleStore:
         path = self._shard_path(round, shard)
         self._store_input_images(samples)
         content = add_checksum(path, to_arrow(round, samples))
-        shared_files.write(path, content, self._uri(path))
-        return list_shard(path, shard, self._uri(path))
+        shared_files.write(path, content)
+        return list_shard(path, shard)
 
     def _store_input_images(self, samples: Sequence[Sample]) -> None:
         """Copy the input images into the store, so that the samples can be read without the user's files."""
@@ -96,7 +95,7 @@ class SampleStore:
                     continue
                 path = self.paths.input_images / image.sha256
                 if not path.exists():
-                    shared_files.write(path, read_image_bytes(image), self._uri(path))
+                    shared_files.write(path, read_image_bytes(image))
                 self._stored_input_images.add(image.sha256)
 
     def shards(self, round: int) -> list[int]:
@@ -106,7 +105,7 @@ class SampleStore:
             round: the number of the round.
         """
         folder = _get_round_path(self.paths.samples, round)
-        return [shard for _, shard, _ in _list_shard_files(folder, "part-*.arrow", self._uri(folder))]
+        return [shard for _, shard, _ in _list_shard_files(folder, "part-*.arrow")]
 
     def list_shard(self, round: int, shard: int) -> list[Sample] | None:
         """Verify one shard and list its samples.
@@ -119,15 +118,15 @@ class SampleStore:
             The samples as `list_samples` returns them, or None if the shard is missing or corrupt.
         """
         path = self._shard_path(round, shard)
-        shared_files.download_if_missing(path, self._uri(path))
+        shared_files.download_if_missing(path)
         try:
             self._verify_shard(path)
-            return list_shard(path, shard, self._uri(path))
+            return list_shard(path, shard)
         except FileNotFoundError:
             return None
         except OSError as error:  # corrupt, a folder in its place, a disk that fails
             logger.warning("%s is ignored: %s", path, error.strerror)
-            if self.remote_uri:  # another machine may write it again
+            if shared_files.is_exchanged(path):  # another machine may write it again
                 remove(path)
             return None
 
@@ -159,7 +158,7 @@ class SampleStore:
 
     def rounds(self) -> list[int]:
         """List the rounds that have samples, in order. The samples may be corrupt."""
-        folders = shared_files.list_names(self.paths.samples, "round-*", self._uri(self.paths.samples))
+        folders = shared_files.list_names(self.paths.samples, "round-*")
         rounds = sorted(int(match[1]) for match in map(_ROUND_NAME.fullmatch, folders) if match)
         return [round for round in rounds if self.shards(round)]
 
@@ -180,7 +179,7 @@ class SampleStore:
         path = _get_round_path(self.paths.scores, round) / f"{quote(reward_name, safe='')}-{shard:05d}.parquet"
         scores = [float(value) for value in values]
         table = pa.table([list(sample_ids), scores], schema=SCORES_SCHEMA)
-        write_table(path, table, self._uri(path))
+        write_table(path, table)
 
     def read_scores(self, round: int) -> dict[str, dict[str, float]]:
         """Read the raw scores of a round.
@@ -194,7 +193,7 @@ class SampleStore:
         """
         scores: dict[str, dict[str, float]] = {}
         folder = _get_round_path(self.paths.scores, round)
-        for name, table in read_shards(folder, "*.parquet", self._uri(folder)):
+        for name, table in read_shards(folder, "*.parquet"):
             reward_scores = scores.setdefault(unquote(name), {})
             sample_ids = table["sample_id"].to_pylist()
             values = table["value"].to_pylist()
@@ -211,7 +210,7 @@ class SampleStore:
             reward_name: the name of the reward.
         """
         folder = _get_round_path(self.paths.scores, round)
-        files = _list_shard_files(folder, "*.parquet", self._uri(folder))
+        files = _list_shard_files(folder, "*.parquet")
         shards = [shard for name, shard, _ in files if unquote(name) == reward_name]
         return max(shards, default=-1) + 1
 
@@ -238,7 +237,7 @@ class SampleStore:
         }
         arrays = [pa.array(columns[field.name], field.type, size=len(examples)) for field in SELECTION_SCHEMA]
         path = self._selection_path(round)
-        write_table(path, pa.Table.from_arrays(arrays, schema=SELECTION_SCHEMA), self._uri(path))
+        write_table(path, pa.Table.from_arrays(arrays, schema=SELECTION_SCHEMA))
 
     def read_selection(self, round: int, rows: Sequence[int] | None = None) -> list[Example]:
         """Read the examples that `write_selection` wrote.
@@ -307,13 +306,13 @@ class SampleStore:
             kept = [sample for sample in samples if sample.id in selected_ids]
             if not kept:
                 path = self._shard_path(round, shard)
-                shared_files.remove(path, self._uri(path))
+                shared_files.remove(path)
             elif len(kept) < len(samples):
                 self.write_samples(round, shard, read_tensors(kept))
 
     def _read_selection(self, round: int) -> pa.Table:
         path = self._selection_path(round)
-        table = _read_table(path, self._uri(path))
+        table = _read_table(path)
         if table is None:
             raise DataError(
                 f"{path} is corrupt or missing, and a new selection would change the adapter; {RESTORE_HINT}"
@@ -350,17 +349,13 @@ class SampleStore:
             _get_round_path(self.paths.scores, round),
             _get_round_path(self.paths.samples, round),
         ):
-            shared_files.remove(path, self._uri(path))
+            shared_files.remove(path)
 
     def _shard_path(self, round: int, shard: int) -> Path:
         return _get_round_path(self.paths.samples, round) / f"part-{shard:05d}.arrow"
 
     def _selection_path(self, round: int) -> Path:
         return _get_round_path(self.paths.selections, round).with_suffix(".parquet")
-
-    def _uri(self, path: Path) -> str:
-        """Return the remote URI of a path in the store, or an empty string if the store is local."""
-        return _join_uri(self.remote_uri, path.relative_to(self.paths.folder).as_posix())
 
     def _verify_shard(self, path: Path) -> None:
         """Raise OSError if a shard does not match its checksum. An unchanged file is read only once."""
@@ -371,41 +366,33 @@ class SampleStore:
             self._verified[path] = state
 
 
-def open_evaluation_store(run_folder: Path, guidance_scale: float, remote_uri: str = "") -> SampleStore:
+def open_evaluation_store(run_folder: Path, guidance_scale: float) -> SampleStore:
     """Open the store of a run's evaluation samples.
 
     Args:
         run_folder: the run folder.
         guidance_scale: the guidance scale of the evaluation.
-        remote_uri: the URI of the run folder, as in `SampleStore`.
 
     Returns:
         The store. Its round 0 has the samples of the base model.
     """
-    folder = RELATIVE_PATHS.evaluation_at(guidance_scale).as_posix()
-    return SampleStore(run_folder / folder, _join_uri(remote_uri, folder))
+    return SampleStore(RunPaths(run_folder).evaluation_at(guidance_scale))
 
 
-def open_baseline_store(run_folder: Path, remote_uri: str = "") -> SampleStore:
+def open_baseline_store(run_folder: Path) -> SampleStore:
     """Open the store of the base model's samples for `ReferenceReward.set_baseline`.
 
     Args:
         run_folder: the run folder.
-        remote_uri: the URI of the run folder, as in `SampleStore`.
 
     Returns:
         The store. It has only round 0.
     """
-    folder = RELATIVE_PATHS.baseline.as_posix()
-    return SampleStore(run_folder / folder, _join_uri(remote_uri, folder))
+    return SampleStore(RunPaths(run_folder).baseline)
 
 
 def _get_round_path(folder: Path, round: int) -> Path:
     return folder / f"round-{round:04d}"
-
-
-def _join_uri(remote_uri: str, name: str) -> str:
-    return f"{remote_uri}/{name}" if remote_uri else ""
 
 
 def _is_stored_in(example: Example, folder: Path) -> bool:
@@ -424,10 +411,10 @@ def _get_shard_index(sample: Sample) -> int:
     return sample.location.shard
 
 
-def _list_shard_files(folder: Path, pattern: str, remote_uri: str) -> list[tuple[str, int, Path]]:
+def _list_shard_files(folder: Path, pattern: str) -> list[tuple[str, int, Path]]:
     """Return the prefix, index and path of each file named `<prefix>-<index>`, sorted."""
     files = []
-    for name in shared_files.list_names(folder, pattern, remote_uri):
+    for name in shared_files.list_names(folder, pattern):
         match = _SHARD_NAME.fullmatch(name)
         if match:
             prefix, index = match.groups()
@@ -435,13 +422,12 @@ def _list_shard_files(folder: Path, pattern: str, remote_uri: str) -> list[tuple
     return sorted(files)
 
 
-def write_table(path: Path, table: pa.Table, remote_uri: str = "") -> None:
+def write_table(path: Path, table: pa.Table) -> None:
     """Write a parquet file atomically, with an embedded checksum.
 
     Args:
         path: the file.
         table: its content. The checksum replaces the metadata of the schema.
-        remote_uri: the URI to upload the file to, if any.
 
     Raises:
         StorageError: the file cannot be written.
@@ -449,29 +435,28 @@ def write_table(path: Path, table: pa.Table, remote_uri: str = "") -> None:
     sink = pa.BufferOutputStream()
     pq.write_table(table.replace_schema_metadata({"sha256": CHECKSUM_PLACEHOLDER}), sink, compression="zstd")
     content = add_checksum(path, sink.getvalue().to_pybytes())
-    shared_files.write(path, content, remote_uri)
+    shared_files.write(path, content)
 
 
-def read_shards(folder: Path, pattern: str, remote_uri: str = "") -> Iterator[tuple[str, pa.Table]]:
+def read_shards(folder: Path, pattern: str) -> Iterator[tuple[str, pa.Table]]:
     """Read the files `<prefix>-<index>.parquet` that `write_table` wrote. Corrupt ones are skipped with a warning.
 
     Args:
         folder: their folder.
         pattern: a glob pattern for the file names.
-        remote_uri: the URI of the folder, if other machines write to it.
 
     Yields:
         The prefix and the table of each file, sorted by prefix and index.
     """
-    for name, _, path in _list_shard_files(folder, pattern, remote_uri):
-        table = _read_table(path, _join_uri(remote_uri, path.name))
+    for name, _, path in _list_shard_files(folder, pattern):
+        table = _read_table(path)
         if table is not None:
             yield name, table
 
 
-def _read_table(path: Path, remote_uri: str) -> pa.Table | None:
+def _read_table(path: Path) -> pa.Table | None:
     """Read a table that `write_table` wrote. Returns None, with a warning, if it is corrupt or missing."""
-    shared_files.download_if_missing(path, remote_uri)
+    shared_files.download_if_missing(path)
     try:
         return pq.ParquetFile(pa.BufferReader(read_verified(path))).read()  # `pq.read_table` would import pandas
     except OSError as error:

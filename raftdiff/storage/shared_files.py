@@ -1,8 +1,8 @@
 """Files that the processes of a run share.
 
 If its machines share no disk, each has its own run folder. Files that other machines need are also uploaded to an
-object store, and downloaded when they are read. Each function takes the fsspec URI of its file or folder there, which
-is empty if all processes see the same run folder.
+object store, and downloaded when they are read. `exchange_files` turns this on for a folder. For paths anywhere else,
+the functions that take no URI use only the local disk.
 
 Requests are retried while the object store is unreachable. After `MAX_OUTAGE_S` they raise OutageError.
 """
@@ -14,8 +14,8 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -46,21 +46,60 @@ TRANSIENT_ERRORS = {
 TRANSIENT_ERRNOS = {errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH}
 TRANSIENT_HTTP_STATUSES = {408, 429, 500, 502, 503, 504}
 
+_uri_by_folder: dict[Path, str] = {}
 
-def write(path: Path, data: bytes, remote_uri: str) -> None:
-    """Write a file atomically, and upload it.
 
-    Args:
-        path: the local file.
-        data: its new content.
-        remote_uri: the URI of the file, or "" to write it only locally.
+@contextmanager
+def exchange_files(folder: Path, remote_uri: str) -> Iterator[None]:
+    """Context manager in which this process shares the files in a folder through the fsspec URI of another."""
+    _uri_by_folder[folder] = remote_uri
+    try:
+        yield
+    finally:
+        del _uri_by_folder[folder]
 
-    Raises:
-        StorageError: the write or the upload fails.
-    """
+
+def is_exchanged(path: Path) -> bool:
+    """Return whether other machines access a path through an object store."""
+    return _find_uri(path) is not None
+
+
+def _find_uri(path: Path) -> str | None:
+    for folder, remote_uri in _uri_by_folder.items():
+        if path.is_relative_to(folder):
+            return f"{remote_uri}/{path.relative_to(folder).as_posix()}"
+    return None
+
+
+def write(path: Path, data: bytes) -> None:
+    """Write a file atomically, and upload it if it is exchanged. Raises StorageError if either fails."""
     files.write_file(path, data)
-    if remote_uri:
+    if remote_uri := _find_uri(path):
         upload_file(path, remote_uri)
+
+
+def remove(path: Path) -> None:
+    """Delete a file or folder if it exists, and its remote copy if it is exchanged."""
+    files.remove(path)
+    if remote_uri := _find_uri(path):
+        remove_remote(remote_uri)
+
+
+def list_names(folder: Path, pattern: str) -> list[str]:
+    """List the names in a folder that match a glob pattern, in any order. If it is exchanged, those of all machines."""
+    if remote_uri := _find_uri(folder):
+        return [name for name in list_remote_names(remote_uri) if fnmatch(name, pattern)]
+    return [path.name for path in folder.glob(pattern)]
+
+
+def download_if_missing(path: Path) -> None:
+    """Download an exchanged file unless it exists locally. Raises StorageError if the download fails."""
+    remote_uri = _find_uri(path)
+    if remote_uri and not path.exists():
+        download_path(path, remote_uri)
+
+
+# -- requests to an object store --------------------------------------------------------------------------------------
 
 
 def upload_file(path: Path, remote_uri: str, *, retry: bool = True) -> None:
@@ -82,60 +121,19 @@ def upload_file(path: Path, remote_uri: str, *, retry: bool = True) -> None:
     _request(remote_uri, upload, retry=retry)
 
 
-def remove(path: Path, remote_uri: str, *, retry: bool = True) -> None:
-    """Delete a file or folder and its remote copy, if they exist.
-
-    Args:
-        path: the local file or folder.
-        remote_uri: its URI, or "" to delete it only locally.
-        retry: whether to retry during an outage.
-
-    Raises:
-        StorageError: the remote copy cannot be deleted.
-    """
-    files.remove(path)
-    if remote_uri:
-        with suppress(FileNotFoundError):
-            _request(
-                remote_uri, lambda filesystem, remote_path: filesystem.rm(remote_path, recursive=True), retry=retry
-            )
-
-
-def list_names(folder: Path, pattern: str, remote_uri: str) -> list[str]:
-    """List the entries of a shared folder.
-
-    Args:
-        folder: the local folder.
-        pattern: a glob pattern for the names.
-        remote_uri: the URI of the folder, or "" to list the local one.
-
-    Returns:
-        The matching names, in any order. Empty if the folder does not exist.
-
-    Raises:
-        StorageError: the remote folder cannot be listed.
-    """
-    if not remote_uri:
-        return [path.name for path in folder.glob(pattern)]
-    paths: list[str] = []
+def remove_remote(remote_uri: str, *, retry: bool = True) -> None:
+    """Delete a remote file or folder, if it exists. With `retry`, wait through an outage."""
     with suppress(FileNotFoundError):
+        _request(remote_uri, lambda filesystem, remote_path: filesystem.rm(remote_path, recursive=True), retry=retry)
+
+
+def list_remote_names(remote_uri: str) -> list[str]:
+    """List the names in a remote folder, in any order. Empty if it does not exist."""
+    try:
         paths = _request(remote_uri, lambda filesystem, remote_path: filesystem.ls(remote_path, detail=False))
-    names = [PurePosixPath(path).name for path in paths]
-    return [name for name in names if fnmatch(name, pattern)]
-
-
-def download_if_missing(path: Path, remote_uri: str) -> None:
-    """Download a file unless it exists locally.
-
-    Args:
-        path: the local file.
-        remote_uri: its URI, or "" to do nothing.
-
-    Raises:
-        StorageError: the download fails.
-    """
-    if remote_uri and not path.exists():
-        download_path(path, remote_uri)
+    except FileNotFoundError:
+        return []
+    return [PurePosixPath(path).name for path in paths]
 
 
 def download_path(path: Path, remote_uri: str) -> None:

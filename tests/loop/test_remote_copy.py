@@ -167,14 +167,23 @@ def make_s3_error(code: str, status: int) -> Exception:
 )
 def test_transient_errors_are_retried(tmp_path, failures, error):
     failures += [error, error]
-    shared_files.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
-    assert (tmp_path / "there").read_bytes() == b"data"
+    with shared_files.exchange_files(tmp_path / "here", f"flaky://{tmp_path}/there"):
+        shared_files.write(tmp_path / "here" / "file", b"data")
+    assert (tmp_path / "there" / "file").read_bytes() == b"data"
 
 
 def test_permanent_errors_are_not_retried(tmp_path, failures):
     failures.append(make_s3_error("AccessDenied", 403))
-    with pytest.raises(StorageError):
-        shared_files.write(tmp_path / "here", b"data", f"flaky://{tmp_path}/there")
+    with pytest.raises(StorageError), shared_files.exchange_files(tmp_path, f"flaky://{tmp_path}/there"):
+        shared_files.write(tmp_path / "file", b"data")
+
+
+def test_only_files_in_an_exchanged_folder_are_uploaded(tmp_path):
+    with shared_files.exchange_files(tmp_path / "run", (tmp_path / "store").as_uri()):
+        shared_files.write(tmp_path / "run" / "during", b"")
+        shared_files.write(tmp_path / "run-2" / "beside", b"")
+    shared_files.write(tmp_path / "run" / "after", b"")
+    assert [path.name for path in (tmp_path / "store").rglob("*")] == ["during"]
 
 
 def test_single_machine_trains_through_lasting_outage_and_fails_at_last_copy(tmp_path, failures, monkeypatch):

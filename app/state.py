@@ -8,7 +8,7 @@ from os.path import expanduser
 from pathlib import Path
 
 from raftdiff.assembly.prompts import load_model_prompts
-from raftdiff.assembly.rewards import build_reward
+from raftdiff.assembly.rewards import bind_references, build_reward
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig, SamplingConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
@@ -268,7 +268,7 @@ def _build_rewards(
             if config.reported_name in rewards:
                 continue
             try:
-                reward = build_image_reward(run_config.bind_references(config), device)
+                reward = build_image_reward(bind_references(run_config, config), device)
                 restore_baseline(reward, run_config.folder)
                 rewards[config.reported_name] = reward
             except RaftdiffError as error:

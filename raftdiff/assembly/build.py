@@ -6,15 +6,16 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
+from accelerate import Accelerator
 
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import describe_references, load_references
 from raftdiff.loop.run import Display, LoggingDisplay, Run
@@ -99,11 +100,7 @@ def build(
     algorithm = check_run(
         config, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code
     )
-    trains_on_prompts = algorithm.trains_on != "data"
-    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=trains_on_prompts)
-    if not config.evaluation.prompts and held_out != prompts:
-        total = len(prompts) + len(held_out)
-        display.log(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
+    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data")
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     if not is_user_pipeline:
@@ -111,68 +108,31 @@ def build(
     data_summary = find_user_data(config, algorithm, accelerator)
     num_examples = 0 if data_summary is None else data_summary.num_examples
     before_loading(algorithm, InputCounts(len(prompts), len(held_out), num_examples))
-    per_round = config.prompts.per_round
-    if trains_on_prompts and per_round and per_round < len(prompts):
-        display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
+    _log_inputs(config, algorithm, prompts, held_out, display)
     _log_ignored_settings(config, algorithm, display)
-    if config.model.training_adapter and not is_user_pipeline:
-        from raftdiff.pipelines.diffusion.training_adapter import check_training_adapter
-
-        check_training_adapter(config.model)
-    if config.references:
-        display.log(describe_references(load_references(config.references)))
+    _check_training_adapter(config.model, is_user_pipeline=is_user_pipeline)
     writer = _build_prompt_writer(config, prompts, held_out, device)
 
-    # The policy and the teacher.
+    # The models.
     pipeline, offloading = _prepare_pipeline(config, pipeline, device, sharded=sharded)
     cache = Cache(config.output)
     if accelerator.is_main_process:
         cache.trim(config.cache_gb * 1e9)
     check_base = is_user_pipeline and trains and not sharded  # no other library has patched a model that is loaded here
     policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head, check_base=check_base)
-    initial_lora = config.adapter.init_from
-    if initial_lora:
-        baseline = "it" if config.adapter.reference == "start" else "the base model without it"
-        display.log(f"training starts from the LoRA {initial_lora}, and evaluations compare with {baseline}")
-    teacher = _build_teacher(
-        config, policy, prompts, load_device="cpu" if sharded else str(device), compute_device=device
-    )
+    teacher = _build_teacher(config, policy, prompts, load_device="cpu" if sharded else str(device), device=device)
     policy.check_run(algorithm, teacher)
     policy.check_prompts([*prompts, *held_out])
     if sharded:
-        for sampler in (policy, teacher):
-            if sampler is not None and sampler.denoiser is not None:
-                shard_model(sampler, accelerator)
+        _shard_samplers([policy, teacher], accelerator)
     policy.open_prompt_cache(cache, f"prompts encoded for {config.model.path}")  # the encoders are on their device now
-
-    # The rewards and the diversity metric.
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
-    make_reward = partial(
-        build_reward, run_config=config, device=str(device), reward_objects=reward_objects, allow_code=allow_code
-    )
-    trained_rewards = [make_reward(reward) for reward in config.rewards]
-    # open_clip moves a model to the GPU in fp32 and casts it there, so the other rewards make room meanwhile.
-    while_loading = OffloadManager(device)
-    if offloading is not None and config.evaluation.held_out_rewards:
-        for weighted in trained_rewards:
-            while_loading.add(weighted.reward.models, "rewards")
-    with while_loading:
-        held_out_rewards = [make_reward(reward) for reward in config.evaluation.held_out_rewards]
-    features = None
-    if config.evaluation.lpips is not None:
-        from raftdiff.reward_models.lpips import Lpips
-
-        features = Lpips(config.evaluation.lpips, device=str(device))
+    scorers = _build_scorers(config, device, reward_objects, offloads=offloading is not None, allow_code=allow_code)
     if offloading is not None:
-        for weighted in trained_rewards:
-            offloading.add(weighted.reward.models, "rewards")
-        for weighted in held_out_rewards:
-            offloading.add(weighted.reward.models, "held_out_rewards", on_disk=True)  # only evaluations use them
-        if features is not None:
-            offloading.add(features.models, "rewards")
+        _offload_scorers(offloading, scorers)
         if algorithm.trains_on == "rollouts":
-            differentiable = [weighted.reward for weighted in trained_rewards]
+            differentiable = [weighted.reward for weighted in scorers.trained]
             onload_for_reward_gradients(offloading, config.model, pipeline, differentiable, device)
 
     data, held_out_data, data_fingerprint = read_user_data(
@@ -182,9 +142,9 @@ def build(
         config=config,
         policy=policy,
         algorithm=algorithm,
-        rewards=trained_rewards,
-        held_out_rewards=held_out_rewards,
-        features=features,
+        rewards=scorers.trained,
+        held_out_rewards=scorers.held_out,
+        features=scorers.features,
         prompts=prompts,
         held_out=held_out,
         data=data,
@@ -218,6 +178,23 @@ def _configure_backends(config: RunConfig, device: torch.device, display: Displa
         torch.backends.cudnn.benchmark = config.data is None or not config.data.aspect_ratio_buckets
 
 
+def _log_inputs(
+    config: RunConfig, algorithm: Algorithm, prompts: Sequence[Prompt], held_out: Sequence[Prompt], display: Display
+) -> None:
+    """Log how the run uses its prompts, its example images and the LoRA that it starts from."""
+    if not config.evaluation.prompts and held_out != prompts:
+        total = len(prompts) + len(held_out)
+        display.log(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
+    per_round = config.prompts.per_round
+    if algorithm.trains_on != "data" and per_round and per_round < len(prompts):
+        display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
+    if config.references:
+        display.log(describe_references(load_references(config.references)))
+    if initial_lora := config.adapter.init_from:
+        baseline = "it" if config.adapter.reference == "start" else "the base model without it"
+        display.log(f"training starts from the LoRA {initial_lora}, and evaluations compare with {baseline}")
+
+
 def _log_ignored_settings(config: RunConfig, algorithm: Algorithm, display: Display) -> None:
     """Log the trajectory settings that have no effect, if the algorithm does not train on trajectories."""
     if algorithm.noise_level is not None:
@@ -228,6 +205,14 @@ def _log_ignored_settings(config: RunConfig, algorithm: Algorithm, display: Disp
         display.log(f"algorithm {name} ignores sampling.trajectory_steps: images take {steps} steps")
     if config.sampling.trajectory_sampler != "sde":
         display.log(f"algorithm {name} ignores sampling.trajectory_sampler, which is for policy-gradient")
+
+
+def _check_training_adapter(model: ModelConfig, *, is_user_pipeline: bool) -> None:
+    """Compare a training adapter with the model's configuration, before the model's weights are loaded."""
+    if model.training_adapter and not is_user_pipeline:
+        from raftdiff.pipelines.diffusion.training_adapter import check_training_adapter
+
+        check_training_adapter(model)
 
 
 def _build_prompt_writer(
@@ -263,6 +248,52 @@ def _prepare_pipeline(
     return pipeline, offloading
 
 
+def _shard_samplers(samplers: Sequence[Sampler | None], accelerator: Accelerator) -> None:
+    """Shard the denoisers that run in this process."""
+    for sampler in samplers:
+        if sampler is not None and sampler.denoiser is not None:
+            shard_model(sampler, accelerator)
+
+
+class _Scorers(NamedTuple):
+    """The frozen models that measure samples."""
+
+    trained: list[WeightedReward]
+    held_out: list[WeightedReward]
+    features: Features | None
+
+
+def _build_scorers(
+    config: RunConfig, device: torch.device, reward_objects: Mapping[str, Reward], *, offloads: bool, allow_code: bool
+) -> _Scorers:
+    """Load the rewards and the diversity metric onto the device."""
+    make_reward = partial(
+        build_reward, run_config=config, device=str(device), reward_objects=reward_objects, allow_code=allow_code
+    )
+    trained = [make_reward(reward) for reward in config.rewards]
+    # open_clip moves a model to the GPU in fp32 and casts it there, so the other rewards make room meanwhile.
+    while_loading = OffloadManager(device)
+    if offloads and config.evaluation.held_out_rewards:
+        for weighted in trained:
+            while_loading.add(weighted.reward.models, "rewards")
+    with while_loading:
+        held_out = [make_reward(reward) for reward in config.evaluation.held_out_rewards]
+    if config.evaluation.lpips is None:
+        return _Scorers(trained, held_out, features=None)
+    from raftdiff.reward_models.lpips import Lpips
+
+    return _Scorers(trained, held_out, Lpips(config.evaluation.lpips, device=str(device)))
+
+
+def _offload_scorers(offloading: OffloadManager, scorers: _Scorers) -> None:
+    for weighted in scorers.trained:
+        offloading.add(weighted.reward.models, "rewards")
+    for weighted in scorers.held_out:
+        offloading.add(weighted.reward.models, "held_out_rewards", on_disk=True)  # only evaluations use them
+    if scorers.features is not None:
+        offloading.add(scorers.features.models, "rewards")
+
+
 def _serialize_scheduler(pipeline: object) -> str | None:
     """Return the configuration of a pipeline's scheduler, unless diffusers could not build the scheduler from it."""
     import diffusers
@@ -290,7 +321,7 @@ def _build_teacher(
     prompts: Sequence[Prompt],
     *,
     load_device: str,
-    compute_device: torch.device,
+    device: torch.device,
 ) -> Sampler | None:
     """Build the model that samples instead of the policy, if one is configured."""
     if config.algorithm.teacher is None:
@@ -300,7 +331,7 @@ def _build_teacher(
         defaults = {name: ModelConfig.model_fields[name].default for name in WEIGHT_SETTINGS}
         model = config.model.model_copy(update={**defaults, "path": config.algorithm.teacher, "device": "auto"})
         teacher_config = config.model_copy(update={"model": model})
-        return build_sampler(teacher_config, load_model(model, load_device), device=compute_device)
+        return build_sampler(teacher_config, load_model(model, load_device), device=device)
     from raftdiff.pipelines.language.policy import LanguagePolicy
     from raftdiff.pipelines.language.served import ServedModel
 

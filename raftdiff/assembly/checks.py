@@ -16,7 +16,7 @@ from raftdiff.core.reward import DifferentiableReward, Reward
 from raftdiff.data.references import load_references
 
 from .recipe import apply_recipe, create_algorithm
-from .rewards import resolve_reward_class
+from .rewards import bind_references, resolve_reward_class
 
 
 class InputCounts(NamedTuple):
@@ -49,7 +49,7 @@ def check_rewards(
         if reward.name in reward_objects:
             reward_class = type(reward_objects[reward.name])
         else:
-            reward_class, _ = resolve_reward_class(config.bind_references(reward), allow_code=allow_code)
+            reward_class, _ = resolve_reward_class(bind_references(config, reward), allow_code=allow_code)
         is_trained = reward in config.rewards and reward.weight != 0
         if needs_gradients and is_trained:
             if not issubclass(reward_class, DifferentiableReward):
@@ -124,7 +124,7 @@ def _check_references(config: RunConfig, reward_objects: Mapping[str, Reward]) -
     checked = set()
     for reward in (*config.rewards, *config.evaluation.held_out_rewards):
         if reward.name == REFERENCE_REWARD:
-            values = config.bind_references(reward).options["references"]
+            values = bind_references(config, reward).options["references"]
             references = validate_settings(ReferencesConfig, values, where=f"rewards: {reward.name}: references")
             if references not in checked:
                 load_references(references)

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from raftdiff.config.schema import RewardConfig, RunConfig
+from raftdiff.config.schema import REFERENCE_REWARD, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.registry import REWARDS, validate_options
@@ -119,7 +119,7 @@ def build_reward(
         instance = copy.copy(instance)  # a run sets its baseline
     if instance is None:
         if run_config is not None:
-            reward = run_config.bind_references(reward)
+            reward = bind_references(run_config, reward)
         reward_class, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
         reward_device = get_reward_device(reward)
         instance = reward_class(**options)
@@ -133,6 +133,31 @@ def build_reward(
         instance.name = reward.reported_name
         instance.frames = frames
     return WeightedReward(reward=instance, weight=reward.weight)
+
+
+def bind_references(config: RunConfig, reward: RewardConfig) -> RewardConfig:
+    """Give a reward the example images of a run, if it takes examples and has none of its own.
+
+    Args:
+        config: the settings of the run.
+        reward: one of `rewards` or `evaluation.held_out_rewards`.
+
+    Returns:
+        The settings to build the reward from.
+
+    Raises:
+        ConfigError: the reward needs examples, and the run has none.
+    """
+    if not reward.uses_run_references:
+        return reward
+    if config.references is None:
+        raise ConfigError(
+            f"the reward {REFERENCE_REWARD} needs example images: give their folder with --references FOLDER, or "
+            "drop them into the app's Train tab"
+        )
+    is_held_out = reward not in config.rewards and config.references.eval_fraction > 0
+    defaults = {"references": config.references.model_dump(), "split": "held-out" if is_held_out else "train"}
+    return reward.model_copy(update={"options": defaults | reward.options})
 
 
 def resolve_reward_class(

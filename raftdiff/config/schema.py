@@ -686,29 +686,6 @@ class RunConfig(BaseConfig):
             return evaluation
         return evaluation.model_copy(update={"held_out_rewards": judges})
 
-    def bind_references(self, reward: RewardConfig) -> RewardConfig:
-        """Give a reward the run's example images, if it takes examples and has none of its own.
-
-        Args:
-            reward: one of `rewards` or `evaluation.held_out_rewards`.
-
-        Returns:
-            The settings to build the reward from.
-
-        Raises:
-            ConfigError: the reward needs examples, and the run has none.
-        """
-        if not reward.uses_run_references:
-            return reward
-        if self.references is None:
-            raise ConfigError(
-                f"the reward {REFERENCE_REWARD} needs example images: give their folder with --references FOLDER, or "
-                "drop them into the app's Train tab"
-            )
-        is_held_out = reward not in self.rewards and self.references.eval_fraction > 0
-        defaults = {"references": self.references.model_dump(), "split": "held-out" if is_held_out else "train"}
-        return reward.model_copy(update={"options": defaults | reward.options})
-
     @model_validator(mode="after")
     def _check_consistency(self) -> RunConfig:
         check_folder_name("name", self.name)

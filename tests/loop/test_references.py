@@ -11,6 +11,7 @@ import yaml
 from torchvision.transforms.v2.functional import to_pil_image
 
 import raftdiff
+from raftdiff.assembly.rewards import bind_references
 from raftdiff.config.loading import dump_config
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
@@ -30,8 +31,8 @@ def test_references_add_reward_and_judge_once():
     config = RunConfig(model="owner/model", references="images")
     [reward] = config.rewards
     [judge] = config.evaluation.held_out_rewards
-    assert config.bind_references(reward).options["split"] == "train"
-    assert config.bind_references(judge).options["split"] == "held-out"
+    assert bind_references(config, reward).options["split"] == "train"
+    assert bind_references(config, judge).options["split"] == "held-out"
     assert RunConfig.model_validate(yaml.safe_load(dump_config(config))) == config
     assert override_config(config, references={"eval_fraction": 0}).evaluation.held_out_rewards == []
 

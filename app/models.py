@@ -349,16 +349,15 @@ class ModelManager:
                 raise ConfigError(f"{name} {size}: this model needs a multiple of {self.size_multiple} pixels")
             if size is not None:
                 call_kwargs[name] = size
-        sampler = _Sampler(
+        progress_bar = _ProgressBar(progress, self.device_queue, num_images=num_images)
+        return _Sampler(
             self.pipeline,
             num_inference_steps=settings.steps,
             guidance_scale=settings.guidance,
             batch_size=self._batch_size,
             call_kwargs=call_kwargs,
+            progress_context=partial(progress_bar.patch_pipeline, self.pipeline),
         )
-        progress_bar = _ProgressBar(progress, self.device_queue, num_images=num_images)
-        sampler.runner.progress_context = partial(progress_bar.patch_pipeline, self.pipeline)
-        return sampler
 
     def _add_to_cache(self, key: tuple, image: GeneratedImage) -> None:
         """Cache an image, and evict the least recently used ones beyond `MAX_CACHED_PIXELS`."""

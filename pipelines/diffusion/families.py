@@ -4,7 +4,7 @@ Most pipelines need no row. `get_family` starts from the defaults of `Family`, d
 pipeline's attributes and arguments, and then applies the row of its class. So community pipelines and the families of
 later diffusers releases work without one. Add a row for what cannot be detected, or is detected wrongly.
 
-What a pipeline or its scheduler merely has or lacks, such as a VAE or an argument, is checked where it is used.
+What can only be measured, such as whether a pipeline takes a timestep for each row, is measured where it is used.
 """
 
 from __future__ import annotations
@@ -69,6 +69,16 @@ class Family:
     # The remaining fields are detected, unless a row sets them.
     call_kwargs: Mapping[str, object] = field(default_factory=dict)
     """Arguments of every call, unless `model.call_kwargs` overrides them. Detected: `AUTO_ADJUST_ARGUMENTS` are off."""
+    gradient_call_kwargs: Mapping[str, object] = field(default_factory=dict)
+    """Further arguments of calls that sample with gradients."""
+    takes_max_area: bool = False
+    """Whether the pipeline rescales the requested size to the argument `max_area`."""
+    has_linear_shift: bool = False
+    """Whether the `mu` that the pipeline passes to its scheduler is the timestep shift, and not its logarithm."""
+    has_safety_checker: bool = False
+    """Whether the pipeline passes its images through `run_safety_checker`."""
+    has_watermark: bool = False
+    """Whether the pipeline adds a watermark whenever invisible-watermark is installed."""
     is_video: bool = False
     """Whether the pipeline generates videos. Its VAE does not show this: some image models use a video VAE."""
     is_flow_map: bool = False
@@ -142,8 +152,15 @@ def _detect_family(pipeline: Any, pipeline_class: type) -> Family:
     has_movq = hasattr(pipeline, "movq")  # Kandinsky
     is_pixel_space = getattr(pipeline, "vae", None) is None  # DDPM
     transformer_config = getattr(getattr(pipeline, "transformer", None), "config", None)
+    scheduler_config = getattr(getattr(pipeline, "scheduler", None), "config", {})
     return Family(
         call_kwargs={name: False for name in AUTO_ADJUST_ARGUMENTS if name in parameters},
+        # Qwen-Image 2.1 fills its KV cache in the first step, which may have no gradients.
+        gradient_call_kwargs={"use_kv_cache": False} if "use_kv_cache" in parameters else {},
+        takes_max_area="max_area" in parameters,  # Flux Kontext
+        has_linear_shift=scheduler_config.get("time_shift_type") == "linear",  # CogView 4
+        has_safety_checker=hasattr(pipeline, "run_safety_checker"),  # SD 1, LCM, HunyuanDiT
+        has_watermark=hasattr(pipeline, "watermark"),  # SDXL
         is_video=hasattr(pipeline, "video_processor"),  # Wan, CogVideoX, HunyuanVideo, LTX-Video, Mochi and others
         is_flow_map=getattr(transformer_config, "flow_map", False),  # the distilled FLUX.3
         vae_alias="movq" if has_movq else None,

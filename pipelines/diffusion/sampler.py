@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 import torch
 from diffusers import AutoencoderTiny, DiffusionPipeline
@@ -66,6 +66,7 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs: extra arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
         precision: the compute dtype of trajectories and of training.
         tiny_vae: the Hub id or folder of a tiny autoencoder. It is loaded when a stage of pruning first needs it.
+        **runner_options: the other keyword arguments of `PipelineRunner`.
 
     Raises:
         ConfigError: the pipeline is not text-to-image, or does not support a setting.
@@ -89,11 +90,14 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs: Kwargs | None = None,
         precision: Literal["fp32", "bf16", "fp16"] = "fp32",
         tiny_vae: str | None = None,
+        **runner_options: Any,
     ):
         call_kwargs = call_kwargs or {}
         self.precision = DTYPES[precision]
         self.pipeline = add_prompt_interface(pipeline)
-        self.runner = PipelineRunner(self.pipeline, call_kwargs, self.precision)
+        self.runner = PipelineRunner(
+            self.pipeline, call_kwargs, self.precision, num_inference_steps=num_inference_steps, **runner_options
+        )
         self.denoiser = self.runner.denoiser
         self.num_inference_steps = num_inference_steps
         self.trajectory_steps = trajectory_steps or num_inference_steps
@@ -157,9 +161,9 @@ class DiffusionSampler(PipelineSampler):
             call_kwargs=build_call_kwargs(config),
             precision=resolve_dtype(config.training.precision, device or get_device(pipeline)),
             tiny_vae=sampling.tiny_vae,
+            trains_encoders=config.adapter.text_encoders,
             **kwargs,
         )
-        sampler.runner.prompts.trains_encoders = config.adapter.text_encoders
         is_on_device = device in (None, sampler.device)
         if is_on_device:
             sampler._check_text_encoders()
@@ -175,7 +179,7 @@ class DiffusionSampler(PipelineSampler):
     def open_prompt_cache(self, cache: Cache, about: str) -> None:
         """Use the entry of the cache that these encoders have filled. See `PipelineSampler.open_prompt_cache`."""
         runner = self.runner
-        if runner.prompts.trains_encoders or isinstance(self.pipeline, LabelPipeline):
+        if runner.trains_encoders or isinstance(self.pipeline, LabelPipeline):
             return
         encoder_hash = hash_encoders(self.pipeline, input_images=runner.input_images.encodes)
         batcher = AdaptiveBatcher(1, self.batch_size_label, self.memory_advice)  # for its error if memory runs out
@@ -311,7 +315,7 @@ class DiffusionSampler(PipelineSampler):
 
     def encode(self, prompts: Sequence[Prompt]) -> None:
         """Encode new prompts together on a GPU, so that text encoders can then be offloaded. See `Sampler.encode`."""
-        if self.device.type != "cpu" and not self.runner.prompts.trains_encoders:
+        if self.device.type != "cpu" and not self.runner.trains_encoders:
             self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
 
     def _sample_batch(

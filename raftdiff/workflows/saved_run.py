@@ -181,8 +181,8 @@ class SavedRun:
             num_inference_steps=self.config.sampling.num_inference_steps,
             guidance_scale=guidance_scale,
             call_kwargs=build_call_kwargs(self.config),
+            mixed_dtypes=self.config.adapter.method == "full",
         )
-        sampler.runner.mixed_dtypes = self.config.adapter.method == "full"
         with sampler.use_size(sample.size if self.config.sampling.sizes else ()):
             [generated] = sampler.sample([sample.prompt], [sample.seed])
         assert generated.image is not None

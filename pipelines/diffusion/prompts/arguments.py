@@ -358,3 +358,13 @@ class IpAdapterImages(NamedTuple):
 
 class PerPromptImages(list[IpAdapterImages]):
     """The IP-Adapter images of each prompt in a batch. Pipelines themselves take one set for all prompts of a call."""
+
+
+def repeat_timesteps(module: torch.nn.Module, args: tuple, kwargs: Kwargs) -> tuple[tuple, Kwargs]:
+    """Forward pre-hook that repeats timesteps to one per row. PRX passes only one for each branch of guidance."""
+    timestep = kwargs.get("timestep")
+    if isinstance(timestep, torch.Tensor) and timestep.dim() == 1:
+        batch_size = len(get_denoiser_input(args, kwargs))
+        if 1 < len(timestep) < batch_size:
+            kwargs["timestep"] = timestep.repeat_interleave(batch_size // len(timestep))
+    return args, kwargs

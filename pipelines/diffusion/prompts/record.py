@@ -35,18 +35,25 @@ class PromptCache:
         signature: the signature of the pipeline's `encode_prompt`.
         folder: where to store the encodings on disk, so that other runs and processes can use them.
         batched: whether `encode_prompt` is faster for a batch than for its prompts one by one.
+        trains_encoders: whether the text encoders are trained or switch LoRAs. Encodings are then cached for a single
+            call only, and may have gradients.
     """
 
-    def __init__(self, signature: inspect.Signature, folder: Path | None = None, *, batched: bool = True):
+    def __init__(
+        self,
+        signature: inspect.Signature,
+        folder: Path | None = None,
+        *,
+        batched: bool = True,
+        trains_encoders: bool = False,
+    ):
         self._batched = batched
         self._signature = signature
         self._last_batch_size = 1
         self._row_encoders: dict[tuple, _RowEncoder] = {}
         self._guidance_argument = next((name for name in GUIDANCE_THRESHOLDS if name in signature.parameters), None)
         self.encodings = EncodingCache(folder)
-        self.trains_encoders = False
-        """Whether the text encoders are trained or switch LoRAs. Encodings are then cached for a single call only, and
-        may have gradients."""
+        self.trains_encoders = trains_encoders
         self.negative_by_second_call = self._guidance_argument is None
         """Whether the pipeline encodes the negative prompt in a second call, like any prompt (FLUX, Qwen-Image)."""
 

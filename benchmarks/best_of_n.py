@@ -73,7 +73,7 @@ def show_pruning(policy: Policy, prompts: Sequence[Prompt], rewards: Sequence[We
         name = ", then ".join(f"{keep} after step {after}" for after, keep in stages)
         rows.append([name, f"{(policy.passes - passes) / whole:.0%}", f"{gain:.0%}", f"{same:.0%}"])
     columns = ["candidates left", "passes", "gain of the best of 8", "the same image"]
-    print_table(f"\nRejecting candidates early, in {policy.num_inference_steps} steps", columns, rows)
+    print_table(f"\nRejecting candidates early, in {policy.sampler.num_inference_steps} steps", columns, rows)
 
 
 def score_previews(rewards: Sequence[WeightedReward], previews: Sequence[Sample]) -> list[float | None]:

@@ -78,7 +78,7 @@ def main() -> None:
         rows.append([stage.signal, str(2 * stage.after), *format_gains(signal_PK, reward_PK)])
 
     policy = build_policy(config, load_model(config.model))
-    policy.num_inference_steps = STEPS
+    policy.sampler.num_inference_steps = STEPS
     rewards = [build_reward(reward) for reward in config.rewards]
     prompts = load_prompts(config.prompts.source)[: options.groups]
     with FlopCounterMode(display=False) as counter:

@@ -53,7 +53,7 @@ def main() -> None:
         return decoded[-1]
 
     policy.denoiser.register_forward_hook(predicted)
-    steps = policy.num_inference_steps
+    steps = policy.sampler.num_inference_steps
     pruning = [PruningStage(after=after, keep=K) for after in range(1, steps)]
     every = [prompt for prompt in prompts for _ in range(K)]
     rank(policy.sample_best(every, [*range(K)] * len(prompts), pruning=pruning, rank=rank))

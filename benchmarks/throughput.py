@@ -229,7 +229,7 @@ def make_samplers(policy: DiffusionPolicy, load: Workload) -> dict[str, Callable
             prompts = rows()
             for start in range(0, len(prompts), batch):
                 pipeline(
-                    num_inference_steps=policy.num_inference_steps,
+                    num_inference_steps=policy.sampler.num_inference_steps,
                     generator=[torch.Generator().manual_seed(s) for s in seeds[start : start + batch]],
                     output_type="pt",
                     **policy.runner.arguments(prompts[start : start + batch], 1.0),
@@ -319,7 +319,7 @@ class BareDenoiser:
         self.scale = float(given.flatten()[0] / t_B[0])
 
     def __call__(self, x: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
-        precision = self.policy.precision
+        precision = self.policy.sampler.precision
         x = x.to(self.denoiser.dtype)
         t_B = t_B if self.scale == 1 else t_B * self.scale
         with torch.autocast(x.device.type, precision, enabled=precision != torch.float32):

@@ -221,7 +221,7 @@ def make_training_steps(policy: LanguagePolicy, load: Workload) -> tuple[dict[st
 def make_completions(policy: LanguagePolicy, asked: list[Prompt], length: int) -> list[Sample]:
     """The prompts with completions of one length, of words by chance."""
     rng = np.random.default_rng(1)
-    return policy.encode_outputs(asked, [" ".join(rng.choice(list(COLORS), length)) for _ in asked])
+    return policy.output_encoder.encode(asked, [" ".join(rng.choice(list(COLORS), length)) for _ in asked])
 
 
 def loss(policy: LanguagePolicy, samples: list[Sample]) -> torch.Tensor:
@@ -255,8 +255,8 @@ def plain_loss(policy: LanguagePolicy, inputs: dict[str, torch.Tensor]) -> torch
 
 def autocast(policy: LanguagePolicy) -> AbstractContextManager[Any]:
     """What transformers' Trainer has for LoRA, whose weights are in fp32."""
-    bf16 = policy.precision != torch.float32
-    return torch.autocast(policy.device.type, policy.precision) if bf16 else nullcontext()
+    bf16 = policy.sampler.precision != torch.float32
+    return torch.autocast(policy.device.type, policy.sampler.precision) if bf16 else nullcontext()
 
 
 # -- memory -----------------------------------------------------------------------------------------------------------

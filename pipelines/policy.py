@@ -1,11 +1,11 @@
-"""The base class of the image and text policies, which implements the adapter methods of `Policy`."""
+"""The base class of the image and text policies, which have a sampler and an adapter."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -13,17 +13,18 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import torch
 from diffusers import DiffusionPipeline
 
-from raftdiff.config.schema import DataConfig, Dtype
+from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import truncate
+from raftdiff.core.fields import PruningStage
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.data.user_data import IndexFilter
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
 from .lora.adapter import Adapter
 from .lora.files import get_quantized_format, hash_base_weights, hash_lora_weights
 from .lora.lora import Lora, check_state
+from .output_encoder import OutputEncoder
 from .sampler import PipelineSampler
 from .verification import Verifier
 
@@ -31,16 +32,23 @@ if TYPE_CHECKING:
     from raftdiff.core.algorithm import Algorithm
 
 
-class PipelinePolicy(PipelineSampler, Policy):
+class PipelinePolicy(Policy):
     """A policy that trains an adapter on one module of its pipeline. This is what `raftdiff train` builds.
 
-    The abstract methods are what setting up a run needs beyond `Policy`. The other methods delegate to `adapter`.
+    It generates with `sampler`, and keeps its trained weights in `adapter`. Subclasses compute the losses.
     """
 
-    sampler: ClassVar[type[PipelineSampler]]
-    """The class that samples from the same kind of model without an adapter."""
+    sampler_class: ClassVar[type[PipelineSampler]]
+    """The class of `sampler`, which also serves models without an adapter."""
+    sampler: PipelineSampler
     adapter: Adapter
     """The trained parameters: a LoRA, or all weights of a denoiser."""
+    output_encoder: OutputEncoder
+
+    def __init__(self, sampler: PipelineSampler):
+        self.sampler = sampler
+        self.pipeline = sampler.pipeline
+        self.denoiser: torch.nn.Module = sampler.denoiser
 
     # -- implemented by subclasses --------------------------------------------------------------------------------
 
@@ -57,46 +65,6 @@ class PipelinePolicy(PipelineSampler, Policy):
         """
 
     @abstractmethod
-    def read_user_data(
-        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, input_image_folder: Path
-    ) -> Iterator[tuple[Any, ...]]:
-        """Read the user's dataset row by row.
-
-        Args:
-            data: the location and settings of the dataset.
-            pairs: whether the rows are preference pairs.
-            wanted: a predicate on the zero-based row index. Other rows are skipped.
-            input_image_folder: the folder in which to store the input images of the prompts.
-
-        Returns:
-            An iterator of `(prompt, output)`, or of `(prompt, chosen, rejected)` with `pairs`.
-        """
-
-    @abstractmethod
-    def encode_outputs(self, prompts: Sequence[Prompt], outputs: Sequence[Any]) -> list[Sample]:
-        """Encode user-supplied outputs as training samples.
-
-        Args:
-            prompts: the prompt of each output.
-            outputs: images or texts, as `read_user_data` returns them.
-
-        Returns:
-            One sample for each output.
-        """
-
-    @abstractmethod
-    def output_encoder_hash(self) -> str:
-        """Return a hash of everything that `encode_outputs` depends on."""
-
-    @abstractmethod
-    def probe_output_encoder(self) -> torch.Tensor:
-        """Encode a fixed output, to check cached results of `encode_outputs`. All processes must call this.
-
-        Returns:
-            The encoding on the CPU, in the dtype that it was computed in.
-        """
-
-    @abstractmethod
     def probe(self) -> torch.Tensor:
         """Return the model's output for a fixed input, to compare two states of its adapter."""
 
@@ -104,11 +72,64 @@ class PipelinePolicy(PipelineSampler, Policy):
         """Warn that the file at `path` lacks some layers, because its format has no names for them. Optional."""
         return None
 
-    # -- the adapter ----------------------------------------------------------------------------------------------
+    # -- the sampler ----------------------------------------------------------------------------------------------
 
-    def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Let the adapter speed up forward passes without gradients. See `PipelineSampler.sampling`."""
-        return self.adapter.sampling(precision)
+    def sample(
+        self,
+        prompts: Sequence[Prompt],
+        seeds: Sequence[int],
+        *,
+        guidance_scale: float | None = None,
+        noise_level: float | None = None,
+    ) -> list[Sample]:
+        """Generate with the adapter. See `Sampler.sample`."""
+        return self.sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
+
+    def sample_best(self, prompts: Sequence[Prompt], seeds: Sequence[int], **options: Any) -> list[Sample]:
+        """Generate with the adapter, and prune candidates. See `Sampler.sample_best`."""
+        return self.sampler.sample_best(prompts, seeds, **options)
+
+    def resolve_stage(self, stage: PruningStage) -> PruningStage:
+        """See `Sampler.resolve_stage`."""
+        return self.sampler.resolve_stage(stage)
+
+    def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
+        """See `Sampler.use_size`."""
+        return self.sampler.use_size(size)
+
+    def encode(self, prompts: Sequence[Prompt]) -> None:
+        """See `Sampler.encode`."""
+        self.sampler.encode(prompts)
+
+    def length(self, prompt: Prompt) -> int:
+        """See `Sampler.length`."""
+        return self.sampler.length(prompt)
+
+    def other_modules(self) -> list[torch.nn.Module]:
+        """See `Sampler.other_modules`."""
+        return self.sampler.other_modules()
+
+    @property
+    def device(self) -> torch.device:
+        """The device that the model computes on."""
+        return self.sampler.device
+
+    @property
+    def guidance_scale(self) -> float:  # type: ignore[override]
+        """See `Policy.guidance_scale`."""
+        return self.sampler.guidance_scale
+
+    @property
+    def passes(self) -> int:  # type: ignore[override]
+        """The passes of sampling and of training. See `Sampler.passes`."""
+        return self.sampler.passes
+
+    @property
+    def decodes(self) -> int:  # type: ignore[override]
+        """See `Sampler.decodes`."""
+        return self.sampler.decodes
+
+    # -- the adapter ----------------------------------------------------------------------------------------------
 
     def parameters(self) -> list[torch.nn.Parameter]:
         """Return the adapter's parameters. See `Policy.parameters`."""
@@ -214,7 +235,7 @@ class PipelinePolicy(PipelineSampler, Policy):
     @property
     def machine_epsilon(self) -> float:
         """The machine epsilon of the coarsest dtype that a forward pass may compute in."""
-        dtypes = {self.adapter.denoiser.dtype, self.precision}
+        dtypes = {self.adapter.denoiser.dtype, self.sampler.precision}
         if self.device.type == "cuda":
             dtypes.add(torch.float16)  # fp32 may be computed in TF32, whose mantissa also has 10 bits
         if get_quantized_format(self.adapter.denoiser) == "LLM.int8":

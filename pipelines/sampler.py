@@ -23,12 +23,18 @@ from .pipeline_utils import get_device
 logger = logging.getLogger(__name__)
 
 Row = TypeVar("Row")
+SamplingContext = Callable[[torch.dtype | None], AbstractContextManager[None]]
+"""Returns a context manager that speeds up passes without gradients. Its argument is the compute dtype of training if
+log-probabilities are recorded, because training must reproduce them, and otherwise None."""
 
 
 class PipelineSampler(Sampler):
     """A sampler for a diffusers pipeline or a language model, with any LoRAs that are loaded into it.
 
     Subclasses implement `_sample_batch`.
+
+    Args:
+        sampling_context: entered around all sampling. By default, the loaded LoRAs are merged meanwhile.
     """
 
     pipeline: DiffusionPipeline
@@ -43,6 +49,14 @@ class PipelineSampler(Sampler):
     """What `batch_size` counts and its setting, for error messages: `images at once (sampling.batch_size)`."""
     memory_advice: ClassVar[str]
     """The settings that let a single sample fit into memory, for error messages."""
+
+    def __init__(self, sampling_context: SamplingContext | None = None):
+        self._sampling_context = sampling_context
+
+    def _speed_up_sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
+        if self._sampling_context is not None:
+            return self._sampling_context(precision)
+        return merge_temporarily([self.denoiser]) if precision is None else nullcontext()
 
     @torch.no_grad()
     def sample(
@@ -60,7 +74,7 @@ class PipelineSampler(Sampler):
             return self._sample_batch(prompts[rows], seeds[rows], scale, noise_level)
 
         records_log_probs = noise_level is not None or self.modality == "text"
-        with self.sampling(self.precision if records_log_probs else None):
+        with self._speed_up_sampling(self.precision if records_log_probs else None):
             return self.run_batched(len(prompts), sample_rows)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
@@ -93,17 +107,6 @@ class PipelineSampler(Sampler):
             The number of truncated prompts, and the limit in tokens. Both are 0 unless a subclass overrides this.
         """
         return 0, 0
-
-    def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Return a context manager that speeds up forward passes without gradients, for example by merging LoRAs.
-
-        Args:
-            precision: the compute dtype of training if log-probabilities are recorded, because training must reproduce
-                them. Otherwise None.
-        """
-        if precision is None:
-            return merge_temporarily([self.denoiser])
-        return nullcontext()
 
     def run_batched(self, rows: int, sample: Callable[[slice], Sequence[Row]]) -> list[Row]:
         """Process rows in batches that fit into memory, and keep the size that fits in `batch_size`.

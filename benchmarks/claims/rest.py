@@ -175,7 +175,7 @@ def cloning_of_texts_is_not_behind(runs: Mapping[str, Result]) -> Judgment:
     rows = []
     for loss, result in runs.items():
         policy = load_trained_policy(result)
-        policy.temperature = 0.2
+        policy.sampler.temperature = 0.2
         rows.append([loss, f"{score_exact_translations(policy, 4).mean():.3f}"])
     print_table("\nStrictly right at temperature 0.2", ["", "fraction"], rows)
     return cloning_is_not_behind(runs)

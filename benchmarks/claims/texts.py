@@ -130,7 +130,7 @@ def write_correct_translations(output: str) -> Path:
 def perplexity(policy: Any) -> float:
     """Perplexity per token of the correct translations of the held-out prompts."""
     prompts = load_prompts(unseen_prompts())
-    answers = policy.encode_outputs(prompts, [correct_translation(prompt.text) for prompt in prompts])
+    answers = policy.output_encoder.encode(prompts, [correct_translation(prompt.text) for prompt in prompts])
     tokens = sum(len(answer.completion.tokens_T) for answer in answers)
     return float(np.exp(negative_log_likelihoods(policy, answers).sum() / tokens))
 

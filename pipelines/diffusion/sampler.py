@@ -7,7 +7,7 @@ import inspect
 import logging
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, Literal, Self
@@ -20,7 +20,7 @@ from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, RankFn
 from raftdiff.core.types import Prompt, PruningInfo, Sample
 from raftdiff.pipelines.pipeline_utils import get_device
-from raftdiff.pipelines.sampler import PipelineSampler, warn_truncated
+from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext, warn_truncated
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_gather
 from raftdiff.runtime.memory import list_modules
@@ -66,6 +66,7 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs: extra arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
         precision: the compute dtype of trajectories and of training.
         tiny_vae: the Hub id or folder of a tiny autoencoder. It is loaded when a stage of pruning first needs it.
+        sampling_context: see `PipelineSampler`.
         **runner_options: the other keyword arguments of `PipelineRunner`.
 
     Raises:
@@ -90,8 +91,10 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs: Kwargs | None = None,
         precision: Literal["fp32", "bf16", "fp16"] = "fp32",
         tiny_vae: str | None = None,
+        sampling_context: SamplingContext | None = None,
         **runner_options: Any,
     ):
+        super().__init__(sampling_context)
         call_kwargs = call_kwargs or {}
         self.precision = DTYPES[precision]
         self.pipeline = add_prompt_interface(pipeline)
@@ -124,21 +127,13 @@ class DiffusionSampler(PipelineSampler):
             module.eval()
 
     @classmethod
-    def from_config(
-        cls,
-        config: RunConfig,
-        pipeline: DiffusionPipeline,
-        *,
-        device: torch.device | None = None,
-        **kwargs: object,
-    ) -> Self:
+    def from_config(cls, config: RunConfig, pipeline: DiffusionPipeline, *, device: torch.device | None = None) -> Self:
         """Configure a loaded pipeline with the settings of a run, and wrap it.
 
         Args:
             config: the settings of the run.
             pipeline: the loaded pipeline, which is modified in place.
             device: the device that the pipeline will compute on, if its weights are not there yet.
-            **kwargs: extra arguments for the constructor.
 
         Returns:
             The sampler.
@@ -146,34 +141,10 @@ class DiffusionSampler(PipelineSampler):
         Raises:
             ConfigError: the pipeline does not support a setting, or cannot sample with its scheduler.
         """
-        sampling = config.sampling
-        model = config.model
-        pipeline = add_prompt_interface(pipeline)
-        check_pipeline(pipeline)
-        configure_pipeline(pipeline, model, device, sampling.sizes, sampling.num_inference_steps)
-        sampler = cls(
-            pipeline,
-            num_inference_steps=sampling.num_inference_steps,
-            trajectory_steps=sampling.trajectory_steps,
-            trajectory_sampler=sampling.trajectory_sampler,
-            guidance_scale=sampling.guidance_scale,
-            batch_size=sampling.batch_size,
-            call_kwargs=build_call_kwargs(config),
-            precision=resolve_dtype(config.training.precision, device or get_device(pipeline)),
-            tiny_vae=sampling.tiny_vae,
-            trains_encoders=config.adapter.text_encoders,
-            **kwargs,
-        )
-        is_on_device = device in (None, sampler.device)
-        if is_on_device:
-            sampler._check_text_encoders()
-        if model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
-            sampler._check_scheduler(model.scheduler)
-            sampler._check_timesteps(sampler.runner.get_timesteps(sampler.num_inference_steps))
-        sampler._check_distilled_settings(is_guidance_set=sampling.guidance_scale is not None)
-        if sampling.pruning:
-            check_previews(pipeline.scheduler)
-        optimize_pipeline(pipeline, model)
+        pipeline = prepare_pipeline(config, pipeline, device)
+        sampler = cls(pipeline, **get_sampler_options(config, device or get_device(pipeline)))
+        sampler.check_settings(config, device)
+        optimize_pipeline(pipeline, config.model)
         return sampler
 
     def open_prompt_cache(self, cache: Cache, about: str) -> None:
@@ -192,6 +163,31 @@ class DiffusionSampler(PipelineSampler):
         return NoiseSchedule(self.pipeline.scheduler)
 
     # -- checks ---------------------------------------------------------------------------------------------------
+
+    def check_settings(
+        self,
+        config: RunConfig,
+        device: torch.device | None,
+        check_timesteps: Callable[[torch.Tensor], None] = lambda timesteps: None,
+    ) -> None:
+        """Raise ConfigError if the pipeline cannot sample as a run configures it.
+
+        Args:
+            config: the settings of the run.
+            device: as in `from_config`.
+            check_timesteps: a further check of the timesteps of sampling, [T].
+        """
+        is_on_device = device in (None, self.device)
+        if is_on_device:
+            self._check_text_encoders()
+        if config.model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
+            self._check_scheduler(config.model.scheduler)
+            timesteps = self.runner.get_timesteps(self.num_inference_steps)
+            check_timesteps(timesteps)
+            self._check_first_timestep(timesteps)
+        self._check_distilled_settings(is_guidance_set=config.sampling.guidance_scale is not None)
+        if config.sampling.pruning:
+            check_previews(self.pipeline.scheduler)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         """Reject unknown class labels, and warn about truncated prompts. See `PipelineSampler.check_prompts`."""
@@ -253,7 +249,7 @@ class DiffusionSampler(PipelineSampler):
             )
         logger.warning(message)
 
-    def _check_timesteps(self, timesteps: torch.Tensor) -> None:
+    def _check_first_timestep(self, timesteps: torch.Tensor) -> None:
         """Warn if the timesteps of sampling, [T], start where the model expects an almost clean image."""
         starts_from_image = hasattr(self.pipeline, "get_timesteps")  # image-to-image, inpainting
         if starts_from_image or is_edm(self.pipeline.scheduler):
@@ -362,7 +358,7 @@ class DiffusionSampler(PipelineSampler):
         """
         check_previews(self.pipeline.scheduler)
         states = _make_initial_states(prompts, seeds)
-        with self.sampling(None):
+        with self._speed_up_sampling(None):
             previews, _ = self._denoise_until(states, steps)
         return previews
 
@@ -382,7 +378,7 @@ class DiffusionSampler(PipelineSampler):
         states = _make_initial_states(prompts, seeds)
         rows = list(range(len(states)))  # the position in `prompts` of each remaining candidate
         samples: dict[int, Sample] = {}
-        with self.sampling(None):
+        with self._speed_up_sampling(None):
             for stage in pruning:
                 with decode_with(self._tiny_vae, self.pipeline.vae) if stage.tiny_vae else nullcontext():
                     if stage.draft:
@@ -505,6 +501,30 @@ class DiffusionSampler(PipelineSampler):
     def other_modules(self) -> list[torch.nn.Module]:
         """Return all modules of the pipeline except the denoiser. See `Sampler.other_modules`."""
         return [module for module in list_modules(self.pipeline) if module is not self.denoiser]
+
+
+def prepare_pipeline(config: RunConfig, pipeline: DiffusionPipeline, device: torch.device | None) -> DiffusionPipeline:
+    """Give a pipeline the scheduler and the memory settings of a run. Returns it, or a wrapper that takes prompts."""
+    pipeline = add_prompt_interface(pipeline)
+    check_pipeline(pipeline)
+    configure_pipeline(pipeline, config.model, device, config.sampling.sizes, config.sampling.num_inference_steps)
+    return pipeline
+
+
+def get_sampler_options(config: RunConfig, device: torch.device) -> Kwargs:
+    """Return the keyword arguments of `DiffusionSampler` for a run that computes on a device."""
+    sampling = config.sampling
+    return {
+        "num_inference_steps": sampling.num_inference_steps,
+        "trajectory_steps": sampling.trajectory_steps,
+        "trajectory_sampler": sampling.trajectory_sampler,
+        "guidance_scale": sampling.guidance_scale,
+        "batch_size": sampling.batch_size,
+        "call_kwargs": build_call_kwargs(config),
+        "precision": resolve_dtype(config.training.precision, device),
+        "tiny_vae": sampling.tiny_vae,
+        "trains_encoders": config.adapter.text_encoders,
+    }
 
 
 def build_call_kwargs(config: RunConfig) -> Kwargs:

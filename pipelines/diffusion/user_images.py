@@ -17,29 +17,32 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.images import CroppedImage, Size, make_aspect_ratio_buckets
 from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
+from raftdiff.pipelines.lora.files import hash_model_state
+from raftdiff.pipelines.output_encoder import OutputEncoder
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.sharding import is_sharded
 
 from .introspection import get_sample_size, is_video_pipeline
 from .patches import StopPipeline, can_overflow, patch_attribute
-from .replay import PipelineRunner
+from .sampler import DiffusionSampler
 from .scheduler_patches import ConstantScheduler, use_scheduler
 
 ENCODING_VERSION = 2
 """Part of the cache key of encoded images. Increase it when `UserImageEncoder.encode` returns other samples."""
 
 
-class UserImageEncoder:
+class UserImageEncoder(OutputEncoder):
     """Reads the user's images and encodes them to the latents that a pipeline denoises.
 
     Args:
-        runner: the runner of the pipeline.
+        sampler: the sampler of the pipeline.
         sizes: the heights and widths that the pipeline is called with. If empty, it has only its configured size.
     """
 
-    def __init__(self, runner: PipelineRunner, sizes: Sequence[Size] = ()):
-        self._runner = runner
-        self._pipeline = runner.pipeline
+    def __init__(self, sampler: DiffusionSampler, sizes: Sequence[Size] = ()):
+        self._sampler = sampler
+        self._runner = sampler.runner
+        self._pipeline = sampler.pipeline
         self._sizes = sizes
         self._is_pixel_space = getattr(self._pipeline, "vae", None) is None  # DDPM, for example
         self._layouts: dict[Size | None, LatentLayout] = {}
@@ -72,6 +75,16 @@ class UserImageEncoder:
         columns = InputImageColumns(input_images.names, required, input_image_folder)
         return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=columns)
 
+    def compute_hash(self) -> str:
+        """Hash the pipeline class, the VAE and the image sizes. See `OutputEncoder.compute_hash`."""
+        if self._is_pixel_space:
+            encoder = self._runner.denoiser.config.in_channels
+        else:
+            vae = self._pipeline.vae
+            encoder = f"{hash_model_state(vae)} {dict(vae.config)}"
+        key = f"{type(self._pipeline).__name__} {encoder} {self.sizes} {ENCODING_VERSION}"
+        return hashlib.sha256(key.encode()).hexdigest()
+
     def probe(self) -> torch.Tensor:
         """Encode an image of fixed noise, in the first of `sizes`.
 
@@ -84,7 +97,7 @@ class UserImageEncoder:
         self._reject_video_pipeline()
         generator = torch.Generator().manual_seed(0)
         image = torch.randint(256, (3, *self.sizes[0]), generator=generator, dtype=torch.uint8)
-        [sample] = self.encode([Prompt(text="")], [image], batch_size=1)
+        [sample] = self.encode([Prompt(text="")], [image])
         assert sample.latents is not None
         return sample.latents if self._is_pixel_space else sample.latents.to(self._pipeline.vae.dtype)
 
@@ -108,15 +121,12 @@ class UserImageEncoder:
         height, width = images.shape[-2:]
         return [(height, width)]
 
-    def encode(
-        self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor | CroppedImage], batch_size: int
-    ) -> list[Sample]:
+    def encode(self, prompts: Sequence[Prompt], images: Sequence[torch.Tensor | CroppedImage]) -> list[Sample]:
         """Encode images as training samples.
 
         Args:
             prompts: the prompt of each image.
             images: images from `read`, or uint8 [3, H, W] for those that were neither scaled nor cropped.
-            batch_size: the number of images to encode at once. It is reduced if the device runs out of memory.
 
         Returns:
             One sample for each image. Its latents are the mean of the VAE's posterior, in the layout that the family
@@ -126,7 +136,7 @@ class UserImageEncoder:
             ConfigError: the pipeline does not support the size of an image, or its latent layout cannot be inverted.
         """
         remedy = "set model.vae_tiling, or a 16-bit model.dtype"
-        batcher = AdaptiveBatcher(batch_size, "images encoded at once (sampling.batch_size)", remedy)
+        batcher = AdaptiveBatcher(self._sampler.batch_size, "images encoded at once (sampling.batch_size)", remedy)
         pixels = [image.pixels if isinstance(image, CroppedImage) else image for image in images]
         latents: dict[int, torch.Tensor] = {}
         for rows in group_indices(image.shape for image in pixels):

@@ -6,14 +6,12 @@ Completions of the same prompt share one copy of it (see `packing`), and logits 
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
@@ -21,11 +19,10 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
-from raftdiff.config.schema import AdapterConfig, DataConfig, RunConfig
-from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.config.schema import AdapterConfig, RunConfig
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs, Sampler, TextPolicy
-from raftdiff.core.types import Completion, Prompt, Sample, TrainingNoise, pad_rows
-from raftdiff.data.user_data import IndexFilter, load_texts
+from raftdiff.core.types import Prompt, Sample, TrainingNoise, pad_rows
 from raftdiff.functional.losses import kl_estimate
 from raftdiff.pipelines.lora.lora import Lora, check_state
 from raftdiff.pipelines.policy import PipelinePolicy
@@ -35,7 +32,8 @@ from raftdiff.runtime.sharding import is_sharded
 from .log_prob import token_log_prob
 from .model import LanguageModel, check_trainable, enable_gradient_checkpointing, load_language_model
 from .packing import PackingLimits, get_packing_limits, pack
-from .sampler import LanguageSampler, get_completion
+from .sampler import LanguageSampler, get_completion, prepare_model
+from .user_texts import PROBE_TEXT, UserTextEncoder
 
 if TYPE_CHECKING:
     from raftdiff.core.algorithm import Algorithm
@@ -63,14 +61,13 @@ LM_ATTENTION_MODULES = [
     "o",  # T5
 ]
 LARGE_LOGIT = 32  # logits of this magnitude are common, and rounding errors grow with the magnitude
-PROBE_TEXT = "The library will open again on Thursday, after a long summer in which nobody came to read."
 VALUE_HEAD_PREFIX = "value_head."  # of its keys in the adapter state
 
 TemperatureFn = Callable[[Sequence[Sample]], torch.Tensor]
 """Returns the temperature of each sample, [B]."""
 
 
-class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
+class LanguagePolicy(PipelinePolicy, TextPolicy):
     """A language model with a trainable LoRA.
 
     Args:
@@ -85,6 +82,13 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         ConfigError: the model cannot be trained, or does not support a setting.
     """
 
+    modality = "text"
+    sampler: LanguageSampler
+    sampler_class = LanguageSampler
+    output_encoder: UserTextEncoder
+    load = staticmethod(load_language_model)
+    shares_prompts = True
+
     def __init__(
         self,
         language_model: LanguageModel,
@@ -95,14 +99,17 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         check_base: bool = False,
         **sampling: Any,
     ):
-        super().__init__(language_model, **sampling)
+        super().__init__(LanguageSampler(language_model, sampling_context=self._speed_up_sampling, **sampling))
+        self.model = language_model.transformer
+        self.tokenizer = language_model.tokenizer
+        self.output_encoder = UserTextEncoder(self.sampler)
         adapter = adapter or AdapterConfig()
         check_trainable(self.model, adapter)
         self.model.requires_grad_(False)
         self._forward_args = inspect.signature(self.model.forward).parameters.keys()
         if gradient_checkpointing:
             enable_gradient_checkpointing(self.model)
-        task = "CAUSAL_LM" if self._encoder_decoder is None else "SEQ_2_SEQ_LM"
+        task = "CAUSAL_LM" if self.sampler.encoder_decoder is None else "SEQ_2_SEQ_LM"
         self._in_reference = False
         self.cache_reference(())
         self._checkpointed_layers = [
@@ -116,34 +123,34 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         self._attach_lora(make_lora, check_base=check_base)
         self._value_head = _build_value_head(self.model) if value_head else None
 
-    sampler = LanguageSampler
-    load = staticmethod(load_language_model)
-    shares_prompts = True
-
     @classmethod
-    def from_config(cls, config: RunConfig, language_model: LanguageModel, **options: Any) -> Self:
+    def from_config(
+        cls, config: RunConfig, language_model: LanguageModel, *, device: torch.device | None = None, **options: Any
+    ) -> Self:
         """Wrap a language model with the settings of a run. See `LanguageSampler.from_config`."""
+        sampling = prepare_model(config, language_model, device)
         checkpointing = config.model.gradient_checkpointing
-        return super().from_config(
-            config, language_model, adapter=config.adapter, gradient_checkpointing=checkpointing, **options
-        )
+        return cls(language_model, config.adapter, gradient_checkpointing=checkpointing, **sampling, **options)
 
     # -- sampling -------------------------------------------------------------------------------------------------
 
-    def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Speed up sampling, in fp32 by merging the LoRA. See `PipelineSampler.sampling`."""
+    def _speed_up_sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
+        """Speed up sampling, in fp32 by merging the LoRA. See `SamplingContext`."""
         # In fp32, merging changes log-probabilities by less than `log_prob_rounding`. But with a value head, sampling
         # also runs the base model, which needs the unmerged weights.
         is_fp32 = precision == torch.float32 and self.model.dtype == torch.float32
         can_merge = is_fp32 and self._value_head is None
-        return super().sampling(None if can_merge else precision)
+        return self.adapter.sampling(None if can_merge else precision)
 
-    def _sample_batch(
-        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
-    ) -> list[Sample]:
+    @torch.no_grad()
+    def sample(self, prompts: Sequence[Prompt], seeds: Sequence[int], **options: Any) -> list[Sample]:
+        """Generate completions, with their values if there is a value head. See `Sampler.sample`."""
         self._update_training_mode()
-        samples = super()._sample_batch(prompts, seeds, guidance_scale, noise_level)
-        return samples if self._value_head is None else self._add_values(samples)
+        samples = super().sample(prompts, seeds, **options)
+        if self._value_head is None:
+            return samples
+        with self._speed_up_sampling(self.sampler.precision):
+            return self.sampler.run_batched(len(samples), lambda rows: self._add_values(samples[rows]))
 
     def _add_values(self, samples: Sequence[Sample]) -> list[Sample]:
         """Return the samples with value estimates and reference log-probabilities, each [T], in their completions."""
@@ -279,14 +286,14 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         Returns:
             The logits that predict the N completion tokens, [N, V], and the hidden states before the LM head, [N, D].
         """
-        prompts = [self.prompt_tokens(sample.prompt) for sample in samples]
+        prompts = [self.sampler.prompt_tokens(sample.prompt) for sample in samples]
         has_repeated_prompts = len({sample.prompt.id for sample in samples}) < len(samples)
         # The first use of `_packing_limits` runs the model. Under FSDP all ranks must do so, whatever their samples.
         use_packing = is_sharded(self.model) or has_repeated_prompts
         completions = _get_completion_tokens(samples)
         limits = self._packing_limits if use_packing else PackingLimits()
         output = self._forward_tokens(prompts, completions, limits)
-        self._count_tokens(samples)
+        self.sampler.count_tokens(samples)
         return output
 
     def _forward_tokens(
@@ -294,7 +301,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Run the model on token ids, with the same result as `_forward`."""
         self._update_training_mode()
-        with self._autocast():
+        with self.sampler.autocast():
             inputs, logit_indices_N = self._prepare_training_inputs(prompts, completions, limits)
         if "use_cache" in self._forward_args:
             inputs["use_cache"] = False
@@ -307,7 +314,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
             return hidden_states[0][None], *args[1:]
 
         lm_head = self.model.get_output_embeddings()
-        with self._autocast(), lm_head.register_forward_pre_hook(select_hidden_states):
+        with self.sampler.autocast(), lm_head.register_forward_pre_hook(select_hidden_states):
             output = self.model(**inputs)
         return output.logits[0], hidden_states[0]
 
@@ -315,11 +322,11 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         self, prompts: Sequence[Sequence[int]], completions: Sequence[torch.Tensor], limits: PackingLimits
     ) -> tuple[Kwargs, torch.Tensor]:
         """Return the model's inputs, and the indices in their flattened rows that predict the completion tokens."""
-        if self._encoder_decoder is not None:
-            inputs = self._encoder_decoder.prepare(prompts, completions)
-            logit_indices_N = self._encoder_decoder.get_logit_indices(completions)
+        if self.sampler.encoder_decoder is not None:
+            inputs = self.sampler.encoder_decoder.prepare(prompts, completions)
+            logit_indices_N = self.sampler.encoder_decoder.get_logit_indices(completions)
             return inputs, to_device(logit_indices_N, self.device)
-        packed = pack(prompts, completions, limits, pad_token_id=self._pad_token_id, device=self.device)
+        packed = pack(prompts, completions, limits, pad_token_id=self.sampler.pad_token_id, device=self.device)
         inputs = {"input_ids": packed.input_ids, "attention_mask": packed.attention_mask(self.model.dtype)}
         if "position_ids" in self._forward_args:
             inputs["position_ids"] = packed.position_ids
@@ -328,7 +335,7 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
     @cached_property
     def _packing_limits(self) -> PackingLimits:
         """The model's packing limits. They disable packing if the model does not support it."""
-        if self._encoder_decoder is not None:  # its completions share the encoder's output instead
+        if self.sampler.encoder_decoder is not None:  # its completions share the encoder's output instead
             return PackingLimits()
         if "position_ids" in self._forward_args:
             limits = get_packing_limits(self.model)
@@ -365,88 +372,12 @@ class LanguagePolicy(LanguageSampler, TextPolicy, PipelinePolicy):
         for module in self._checkpointed_layers:
             module.training = torch.is_grad_enabled()
 
-    # -- user data ------------------------------------------------------------------------------------------------
-
     def check_run(self, algorithm: Algorithm, teacher: Sampler | None = None) -> None:
         """Raise ConfigError if the teacher has a different vocabulary. See `PipelinePolicy.check_run`."""
         if isinstance(teacher, LanguageSampler) and teacher.tokenizer.get_vocab() != self.tokenizer.get_vocab():
             raise ConfigError(
                 "algorithm.teacher: its vocabulary differs from that of model.path; use a model of the same family"
             )
-
-    def read_user_data(
-        self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, input_image_folder: Path
-    ) -> Iterator[tuple[Any, ...]]:
-        """Read prompts and completions with `load_texts`. See `PipelinePolicy.read_user_data`."""
-        return load_texts(data, pairs=pairs, wanted=wanted)
-
-    def output_encoder_hash(self) -> str:
-        """Hash the vocabulary, special tokens and chat template. See `PipelinePolicy.output_encoder_hash`."""
-        tokenizer = self.tokenizer
-        key = f"{sorted(tokenizer.get_vocab().items())} {tokenizer.special_tokens_map} {tokenizer.chat_template}"
-        key += f" {self.prompt_tokens.applies_template}"  # decides which token ends a completion
-        return hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
-
-    def probe_output_encoder(self) -> torch.Tensor:
-        """Tokenize a fixed text, followed by the EOS tokens. See `PipelinePolicy.probe_output_encoder`."""
-        tokens = self.tokenizer(text_target=PROBE_TEXT, add_special_tokens=False).input_ids
-        return torch.tensor([*tokens, *self._eos_token_ids])
-
-    def encode_outputs(self, prompts: Sequence[Prompt], texts: Sequence[str]) -> list[Sample]:
-        """Encode user-supplied completions as training samples.
-
-        Args:
-            prompts: the prompt of each completion.
-            texts: the completions.
-
-        Returns:
-            One sample for each text. Its tokens end as in `encode_completion`.
-
-        Raises:
-            ConfigError: a completion with its prompt is longer than the model's context.
-            DataError: a completion has no tokens.
-        """
-        return [self._encode_output(prompt, text) for prompt, text in zip(prompts, texts, strict=True)]
-
-    def _encode_output(self, prompt: Prompt, text: str) -> Sample:
-        digest = hashlib.sha256(f"{prompt.content}\0{text}".encode()).hexdigest()[:16]
-        completion = self.encode_completion(prompt, text)
-        return Sample(id=f"data-{digest}", prompt=prompt, seed=0, text=text, completion=completion)
-
-    def encode_completion(self, prompt: Prompt, text: str, *, finished: bool = True) -> Completion:
-        """Encode a text that this model did not sample.
-
-        Args:
-            prompt: the prompt that the text completes.
-            text: the completion.
-            finished: whether the text is complete rather than truncated. If so, it ends with the chat template's
-                end-of-turn token if the prompt is in that template, and otherwise with the EOS token.
-
-        Returns:
-            The completion, with NaN log-probabilities.
-
-        Raises:
-            ConfigError: the text with its prompt is longer than the model's context.
-            DataError: the text has no tokens.
-        """
-        tokens = self.tokenizer(text_target=text, add_special_tokens=False).input_ids
-        if not tokens:
-            raise DataError(f"the completion {text!r} of the prompt {prompt.text!r} has no tokens; remove it")
-        if finished and self._eos_token_ids:
-            tokens = self._add_end_token(prompt, tokens)
-        prompt_length = len(self.prompt_tokens(prompt))
-        self.prompt_tokens.check_length(prompt.text, prompt_length, len(tokens), "shorten the completion")
-        log_prob_T = torch.full((len(tokens),), torch.nan)
-        return Completion(tokens_T=torch.tensor(tokens), log_prob_T=log_prob_T, finished=finished)
-
-    def _add_end_token(self, prompt: Prompt, tokens: list[int]) -> list[int]:
-        """End the tokens of a completion with one end token. A templated text has its own, often before a newline."""
-        for index, token in enumerate(tokens):
-            if token in self._eos_token_ids and not self._decode(tokens[index + 1 :]).strip():
-                return tokens[: index + 1]
-        if self._end_of_turn_ids and self.prompt_tokens.is_chat(prompt):
-            return [*tokens, *self._end_of_turn_ids]
-        return [*tokens, self._eos_token_ids[0]]
 
     # -- the model and its adapter --------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, Prompt, Sample, pad_rows
 from raftdiff.pipelines.pipeline_utils import raise_recompile_limit
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
-from raftdiff.pipelines.sampler import PipelineSampler
+from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext
 from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
@@ -59,6 +59,7 @@ class LanguageSampler(PipelineSampler):
         chat: whether to apply the tokenizer's chat template, if it has one.
         compile: whether to compile the decoding steps, if transformers supports that for this model.
         precision: the compute dtype. Anything but fp32 uses autocast.
+        sampling_context: see `PipelineSampler`.
 
     Raises:
         ConfigError: the model does not generate text from text.
@@ -81,7 +82,9 @@ class LanguageSampler(PipelineSampler):
         chat: bool = True,
         compile: bool = False,
         precision: Dtype = "fp32",
+        sampling_context: SamplingContext | None = None,
     ):
+        super().__init__(sampling_context)
         self.pipeline = language_model
         self.tokenizer = language_model.tokenizer
         self.model = self.denoiser = language_model.transformer
@@ -95,25 +98,20 @@ class LanguageSampler(PipelineSampler):
         self.precision = DTYPES[precision]
         self.passes = 0
         self.prompt_tokens = PromptEncoder(self.tokenizer, self.model.config, max_new_tokens=max_new_tokens, chat=chat)
-        self._eos_token_ids = get_eos_token_ids(self.model, self.tokenizer)
+        self.eos_token_ids = get_eos_token_ids(self.model, self.tokenizer)
         template = self.prompt_tokens.template
-        self._end_of_turn_ids = [] if template is None else template.find_end_of_turn(self._eos_token_ids)
-        if self._end_of_turn_ids and self._end_of_turn_ids[-1] not in self._eos_token_ids:
-            self._eos_token_ids.append(self._end_of_turn_ids[-1])  # some generation configs lack it
-        self._pad_token_id = get_pad_token_id(self.tokenizer, self._eos_token_ids)
-        self._encoder_decoder = (
-            EncoderDecoderInputs(self.model, self._pad_token_id) if self.model.config.is_encoder_decoder else None
+        self.end_of_turn_ids = [] if template is None else template.find_end_of_turn(self.eos_token_ids)
+        if self.end_of_turn_ids and self.end_of_turn_ids[-1] not in self.eos_token_ids:
+            self.eos_token_ids.append(self.end_of_turn_ids[-1])  # some generation configs lack it
+        self.pad_token_id = get_pad_token_id(self.tokenizer, self.eos_token_ids)
+        self.encoder_decoder = (
+            EncoderDecoderInputs(self.model, self.pad_token_id) if self.model.config.is_encoder_decoder else None
         )
         self.model.eval()
 
     @classmethod
     def from_config(
-        cls,
-        config: RunConfig,
-        language_model: LanguageModel,
-        *,
-        device: torch.device | None = None,
-        **kwargs: object,
+        cls, config: RunConfig, language_model: LanguageModel, *, device: torch.device | None = None
     ) -> Self:
         """Wrap a language model with the settings of a run.
 
@@ -122,36 +120,14 @@ class LanguageSampler(PipelineSampler):
             language_model: the model, on its device, and its tokenizer.
             device: the device for which `training.precision` is resolved; by default that of the weights. The model is
                 not moved.
-            **kwargs: additional arguments of the constructor.
 
         Returns:
             The sampler.
 
         Raises:
-            ConfigError: the model is not a language model, or `model.attention` is not supported here. For a policy,
-                also if layers are offloaded.
+            ConfigError: see `prepare_model`.
         """
-        if not isinstance(language_model, LanguageModel):
-            raise ConfigError(f"{type(language_model).__name__} is not a language model: set model.modality to image")
-        transformer = language_model.transformer
-        device = device or next(transformer.parameters()).device
-        if config.model.attention != "sdpa":
-            set_attention(transformer, config.model.attention)
-        apply_autocast_to_4bit_layers(transformer)
-        precision = resolve_dtype(config.training.precision, device)
-        check_weights_dtype(transformer.dtype, DTYPES[precision], device)
-        return cls(
-            language_model,
-            temperature=config.sampling.temperature,
-            top_p=config.sampling.top_p,
-            max_new_tokens=config.sampling.max_new_tokens,
-            stop=config.sampling.stop,
-            batch_size=config.sampling.batch_size,
-            chat=config.model.chat_template,
-            compile=config.model.compile,
-            precision=precision,
-            **kwargs,
-        )
+        return cls(language_model, **prepare_model(config, language_model, device))
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         """Raise ConfigError if a prompt leaves no room for its completion. See `PipelineSampler.check_prompts`."""
@@ -170,7 +146,7 @@ class LanguageSampler(PipelineSampler):
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
     ) -> list[Sample]:
         """Generate completions. `guidance_scale` and `noise_level` do not apply to language models."""
-        with self._autocast():
+        with self.autocast():
             completions = self._generate(prompts, seeds)
         samples = [
             Sample(
@@ -183,7 +159,7 @@ class LanguageSampler(PipelineSampler):
             )
             for prompt, seed, (text, completion) in zip(prompts, seeds, completions, strict=True)
         ]
-        self._count_tokens(samples)
+        self.count_tokens(samples)
         return samples
 
     def _generate(self, prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[tuple[str, Completion]]:
@@ -212,9 +188,9 @@ class LanguageSampler(PipelineSampler):
 
     def _prepare_generation_inputs(self, prompts: Sequence[Prompt]) -> tuple[Kwargs, Kwargs, int]:
         """Return the inputs of `generate`, overrides of its config, and the number of tokens before the completions."""
-        if self._encoder_decoder is not None:
-            start_ids = self._encoder_decoder.start_token_ids
-            inputs = self._encoder_decoder.prepare([self.prompt_tokens(prompt) for prompt in prompts])
+        if self.encoder_decoder is not None:
+            start_ids = self.encoder_decoder.start_token_ids
+            inputs = self.encoder_decoder.prepare([self.prompt_tokens(prompt) for prompt in prompts])
             return inputs, {"decoder_start_token_id": start_ids[0]}, len(start_ids)
         input_ids, mask = self._left_pad(prompts)
         prompt_length = input_ids.shape[1]
@@ -250,8 +226,8 @@ class LanguageSampler(PipelineSampler):
         """Yield a greedy generation config. It temporarily replaces the model's, which `generate` would merge in."""
         defaults = {
             "max_new_tokens": self.max_new_tokens,
-            "eos_token_id": self._eos_token_ids or None,
-            "pad_token_id": self._pad_token_id,
+            "eos_token_id": self.eos_token_ids or None,
+            "pad_token_id": self.pad_token_id,
         }
         generation_config = GenerationConfig(do_sample=False, **(defaults | overrides))
         original = self.model.generation_config
@@ -267,11 +243,11 @@ class LanguageSampler(PipelineSampler):
         length = len(tokens)
         finished = False
         for index, token in enumerate(tokens):
-            if token in self._eos_token_ids:
+            if token in self.eos_token_ids:
                 length = index + 1
                 finished = True
                 break
-        text = self._decode(tokens[:length])
+        text = self.decode(tokens[:length])
         stop_positions = [text.find(stop) for stop in self.stop if stop in text]
         if stop_positions:
             finished = True
@@ -285,7 +261,8 @@ class LanguageSampler(PipelineSampler):
             finished=finished,
         )
 
-    def _decode(self, tokens: Sequence[int]) -> str:
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Return the text of token ids, without special tokens."""
         return self.tokenizer.decode(tokens, skip_special_tokens=True)
 
     def _find_stopped_rows(
@@ -303,7 +280,7 @@ class LanguageSampler(PipelineSampler):
         return torch.tensor(stopped, device=input_ids.device)
 
     def _contains_stop(self, tokens: Sequence[int]) -> bool:
-        text = self._decode(tokens)
+        text = self.decode(tokens)
         return any(stop in text for stop in self.stop)
 
     def _left_pad(self, prompts: Sequence[Prompt]) -> tuple[torch.Tensor, torch.Tensor]:
@@ -312,9 +289,9 @@ class LanguageSampler(PipelineSampler):
         reversed_ids, reversed_mask = pad_rows(reversed_rows)
         input_ids = to_device(reversed_ids.flip(1), self.device)
         mask = to_device(reversed_mask.flip(1), self.device)
-        return input_ids.masked_fill(~mask, self._pad_token_id), mask.long()
+        return input_ids.masked_fill(~mask, self.pad_token_id), mask.long()
 
-    def _count_tokens(self, samples: Sequence[Sample]) -> None:
+    def count_tokens(self, samples: Sequence[Sample]) -> None:
         """Add the tokens of the prompts and completions to `passes`, for the cost tracker."""
         num_tokens = sum(
             len(self.prompt_tokens(sample.prompt)) + len(get_completion(sample).tokens_T) for sample in samples
@@ -322,10 +299,38 @@ class LanguageSampler(PipelineSampler):
         # A backward pass costs about two forward passes.
         self.passes += num_tokens * (3 if torch.is_grad_enabled() else 1)
 
-    def _autocast(self) -> AbstractContextManager[object]:
+    def autocast(self) -> AbstractContextManager[object]:
+        """Return a context manager that computes in `precision`."""
         if self.precision == torch.float32:
             return nullcontext()
         return torch.autocast(self.device.type, self.precision)
+
+
+def prepare_model(config: RunConfig, language_model: LanguageModel, device: torch.device | None) -> Kwargs:
+    """Give a language model the settings of a run, and return the keyword arguments of its `LanguageSampler`.
+
+    Raises:
+        ConfigError: the model is not a language model, or `model.attention` is not supported here.
+    """
+    if not isinstance(language_model, LanguageModel):
+        raise ConfigError(f"{type(language_model).__name__} is not a language model: set model.modality to image")
+    transformer = language_model.transformer
+    device = device or next(transformer.parameters()).device
+    if config.model.attention != "sdpa":
+        set_attention(transformer, config.model.attention)
+    apply_autocast_to_4bit_layers(transformer)
+    precision = resolve_dtype(config.training.precision, device)
+    check_weights_dtype(transformer.dtype, DTYPES[precision], device)
+    return {
+        "temperature": config.sampling.temperature,
+        "top_p": config.sampling.top_p,
+        "max_new_tokens": config.sampling.max_new_tokens,
+        "stop": config.sampling.stop,
+        "batch_size": config.sampling.batch_size,
+        "chat": config.model.chat_template,
+        "compile": config.model.compile,
+        "precision": precision,
+    }
 
 
 def get_completion(sample: Sample) -> Completion:

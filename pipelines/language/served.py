@@ -333,6 +333,6 @@ class ServedModel(Sampler):
 
     def _build_completion(self, prompt: Prompt, text: str, choice: Mapping[str, Any]) -> Completion:
         finished = choice["finish_reason"] in STOP_REASONS
-        completion = self._student.encode_completion(prompt, text, finished=finished)
-        self.passes += len(self._student.prompt_tokens(prompt)) + len(completion.tokens_T)
+        completion = self._student.output_encoder.encode_completion(prompt, text, finished=finished)
+        self.passes += len(self._student.sampler.prompt_tokens(prompt)) + len(completion.tokens_T)
         return completion

@@ -61,7 +61,7 @@ class ServedPolicy(LanguagePolicy):
         assert server is not None
         if policy.model.config.is_encoder_decoder:
             raise ConfigError("sampling.vllm is for causal language models, and this is an encoder-decoder; remove it")
-        token_fields = {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy._eos_token_ids}
+        token_fields = {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy.sampler.eos_token_ids}
         client_config = server.model_copy(update={"extra": NEUTRAL_SAMPLING_PARAMS | token_fields | server.extra})
         policy._client = CompletionClient(
             config, client_config, server.base_url, server_name="sampling server", setting=URL_SETTING
@@ -71,26 +71,19 @@ class ServedPolicy(LanguagePolicy):
         policy._verified_model_name = ""
         # Log-probabilities are computed in batches of this size, and a training batch is known to fit into memory.
         train_batch_size = config.training.micro_batch_size or config.training.batch_size
-        policy.batch_size = min(policy.batch_size, train_batch_size)
+        policy.sampler.batch_size = min(policy.sampler.batch_size, train_batch_size)
         return policy
 
     @torch.no_grad()
-    def sample(
-        self,
-        prompts: Sequence[Prompt],
-        seeds: Sequence[int],
-        *,
-        guidance_scale: float | None = None,
-        noise_level: float | None = None,
-    ) -> list[Sample]:
+    def sample(self, prompts: Sequence[Prompt], seeds: Sequence[int], **options: Any) -> list[Sample]:
         """Request one completion for each prompt and seed, with the current LoRA. See `CompletionClient.sample`.
 
         A server may return different texts for the same seed.
         """
-        with self.adapter.sampling(self.precision):
+        with self.adapter.sampling(self.sampler.precision):
             adapter_name = self._adapters.update(self.adapter)
             model_name = adapter_name if self.adapter.is_enabled else self._base_model_name
-            requests = [{"model": model_name, "prompt": self.prompt_tokens(prompt)} for prompt in prompts]
+            requests = [{"model": model_name, "prompt": self.sampler.prompt_tokens(prompt)} for prompt in prompts]
             try:
                 samples = self._client.sample(prompts, seeds, requests, self._build_completion)
             except NotFoundError:
@@ -104,7 +97,7 @@ class ServedPolicy(LanguagePolicy):
                 valid_samples = [sample for sample in samples if sample.invalid_reason is None]
                 self._check_server_log_probs(valid_samples[:NUM_COMPARED_SAMPLES])
                 self._verified_model_name = model_name
-            return self.run_batched(len(samples), lambda rows: self._recompute_log_probs(samples[rows]))
+            return self.sampler.run_batched(len(samples), lambda rows: self._recompute_log_probs(samples[rows]))
 
     def _build_completion(self, prompt: Prompt, text: str, choice: Mapping[str, Any]) -> Completion:
         try:
@@ -117,7 +110,10 @@ class ServedPolicy(LanguagePolicy):
             ) from None
         finished = choice["finish_reason"] in STOP_REASONS
         return Completion(
-            tokens_T=tokens_T.long(), log_prob_T=log_prob_T.float(), temperature=self.temperature, finished=finished
+            tokens_T=tokens_T.long(),
+            log_prob_T=log_prob_T.float(),
+            temperature=self.sampler.temperature,
+            finished=finished,
         )
 
     def _check_server_log_probs(self, samples: Sequence[Sample]) -> None:

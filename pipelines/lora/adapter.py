@@ -48,7 +48,7 @@ class Adapter(ABC):
         return self.disabled()
 
     def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Return a context manager that speeds up passes without gradients. See `PipelineSampler.sampling`."""
+        """Return a context manager that speeds up passes without gradients. See `SamplingContext`."""
         return nullcontext()
 
     def check_gradients(self) -> AbstractContextManager[None]:

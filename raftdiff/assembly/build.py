@@ -122,10 +122,12 @@ def build(
     policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head, check_base=check_base)
     teacher = _build_teacher(config, policy, prompts, load_device="cpu" if sharded else str(device), device=device)
     policy.check_run(algorithm, teacher)
-    policy.check_prompts([*prompts, *held_out])
+    policy.sampler.check_prompts([*prompts, *held_out])
     if sharded:
         _shard_samplers([policy, teacher], accelerator)
-    policy.open_prompt_cache(cache, f"prompts encoded for {config.model.path}")  # the encoders are on their device now
+    policy.sampler.open_prompt_cache(
+        cache, f"prompts encoded for {config.model.path}"
+    )  # the encoders are on their device now
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
     scorers = _build_scorers(config, device, reward_objects, offloads=offloading is not None, allow_code=allow_code)
@@ -371,7 +373,7 @@ def build_sampler(config: RunConfig, pipeline: Any, *, device: torch.device | No
     Raises:
         ConfigError: a setting is incompatible with the model.
     """
-    return POLICIES.load(config.model.modality).sampler.from_config(config, pipeline, device=device)
+    return POLICIES.load(config.model.modality).sampler_class.from_config(config, pipeline, device=device)
 
 
 def build_policy(

@@ -353,11 +353,12 @@ def offload_samplers(offloading: OffloadManager, samplers: Iterable[Sampler | No
         offloading: the manager to register them with.
         samplers: the policy and the teacher. None and served models are skipped.
     """
+    from raftdiff.pipelines.policy import PipelinePolicy
     from raftdiff.pipelines.sampler import PipelineSampler
     from raftdiff.runtime.memory import list_text_encoders
 
     for sampler in samplers:
-        if isinstance(sampler, PipelineSampler):
+        if isinstance(sampler, PipelineSampler | PipelinePolicy):
             offloading.add(list_text_encoders(sampler.pipeline), "pipeline", on_disk=True)
         if sampler is not None and sampler.denoiser is not None:
             offloading.offload_before(sampler.denoiser)

@@ -12,7 +12,7 @@ from raftdiff.assembly import user_data
 from raftdiff.core.errors import ResumeError
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from raftdiff.pipelines.diffusion.user_images import UserImageEncoder
 from raftdiff.storage.cache import Cache
 from support.data import write_preferences
 from support.processes import run_distributed
@@ -27,14 +27,14 @@ def encoding_log(monkeypatch, tmp_path) -> Path:
     monkeypatch.setattr(user_data, "EXAMPLES_PER_SHARD", 2)
     log = tmp_path / "encoded"
     log.touch()
-    encode = DiffusionPolicy.encode_outputs
+    encode = UserImageEncoder.encode
 
-    def counted(policy: DiffusionPolicy, prompts: list[Prompt], images: list) -> list:
+    def counted(encoder: UserImageEncoder, prompts: list[Prompt], images: list) -> list:
         with log.open("a") as file:
             file.writelines(f"{os.getpid()} {prompt.text}\n" for prompt in prompts)
-        return encode(policy, prompts, images)
+        return encode(encoder, prompts, images)
 
-    monkeypatch.setattr(DiffusionPolicy, "encode_outputs", counted)
+    monkeypatch.setattr(UserImageEncoder, "encode", counted)
     return log
 
 

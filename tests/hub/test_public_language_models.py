@@ -18,7 +18,7 @@ from support.align import align
 def test_log_probs_are_padding_invariant(download, name):
     policy = LanguagePolicy(load_language_model(ModelConfig(path=download(name))))
     prompts = [Prompt(text="The film was"), Prompt(text="After three hours in the rain, the orchestra of the town was")]
-    samples = policy.encode_outputs(prompts, [" good", " still playing"])
+    samples = policy.output_encoder.encode(prompts, [" good", " still playing"])
     with torch.no_grad():
         together_B = policy.per_sample_loss(samples, None)
         alone_B = torch.cat([policy.per_sample_loss([sample], None) for sample in samples])
@@ -50,7 +50,9 @@ def test_translation_loss_matches_transformers(download):
     texts = ["Guten Morgen.", "La maison est très ancienne."]
     policy = LanguagePolicy(loaded)
     with torch.no_grad():
-        loss_B = policy.per_sample_loss(policy.encode_outputs([Prompt(text=prompt) for prompt in prompts], texts), None)
+        loss_B = policy.per_sample_loss(
+            policy.output_encoder.encode([Prompt(text=prompt) for prompt in prompts], texts), None
+        )
         for error, prompt, text in zip(loss_B, prompts, texts, strict=True):
             inputs = loaded.tokenizer(prompt, text_target=text, return_tensors="pt")
             expected = loaded.transformer(**inputs).loss.item() * inputs.labels.shape[1]

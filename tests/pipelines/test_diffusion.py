@@ -487,7 +487,7 @@ def test_replay_handles_scheduler_input_scaling():
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3"])
 def test_custom_size_samples_and_trains(family: str):
     policy = make_policy(family, call_kwargs={"height": 16, "width": 32})
-    assert policy.user_images.sizes == [(16, 32)]
+    assert policy.output_encoder.sizes == [(16, 32)]
     samples, noise = make_batch(policy)
     assert samples[0].image.shape == (3, 16, 32) and samples[0].latents.shape == (4, 8, 16)
     assert torch.isfinite(policy.per_sample_loss(samples, noise)).all()
@@ -681,7 +681,7 @@ def test_fp16_vae_is_upcast_unless_fp16_safe(overflows: bool):
     for part in (pipeline.vae.decoder, pipeline.vae.encoder):
         part.register_forward_pre_hook(lambda _, args: given.append(args[0].dtype))
     [sample] = policy.sample(PROMPTS[:1], [0])
-    policy.encode_outputs(PROMPTS[:1], [sample.image])
+    policy.output_encoder.encode(PROMPTS[:1], [sample.image])
     assert given == [torch.float32 if overflows else torch.float16] * 2 and pipeline.vae.dtype == torch.float16
 
 
@@ -698,14 +698,14 @@ def test_decode_oom_does_not_repeat_denoising(monkeypatch):
 
     monkeypatch.setattr(policy.pipeline.vae, "decode", small)
     found = policy.sample(PROMPTS[:1] * 5, range(5))
-    assert decoded == [2, 1, 2] and policy.passes == 2 * passes and policy.batch_size == 5
+    assert decoded == [2, 1, 2] and policy.passes == 2 * passes and policy.sampler.batch_size == 5
     for one, other in zip(expected, found, strict=True):
         assert (one.image.int() - other.image.int()).abs().max() <= 1
 
 
 def test_user_image_of_wrong_size_is_rejected():
     with pytest.raises(ConfigError, match=r"cannot generate images of 20x16 pixels \(`height` and `width` have to be"):
-        make_policy("sd-eps").encode_outputs(PROMPTS[:1], [torch.zeros(3, 16, 20, dtype=torch.uint8)])
+        make_policy("sd-eps").output_encoder.encode(PROMPTS[:1], [torch.zeros(3, 16, 20, dtype=torch.uint8)])
 
 
 def test_user_image_is_encoded_in_decode_dtype():
@@ -713,9 +713,9 @@ def test_user_image_is_encoded_in_decode_dtype():
     policy = DiffusionPolicy(build("sdxl").to(torch.float16), call_kwargs=SIZE)  # whose VAE overflows in fp16
     given = []
     policy.pipeline.vae.encoder.register_forward_pre_hook(lambda _, args: given.append(args[0].dtype))
-    [sample] = policy.encode_outputs(PROMPTS[:1], [image])
+    [sample] = policy.output_encoder.encode(PROMPTS[:1], [image])
     assert given == [torch.float32] and policy.pipeline.vae.dtype == torch.float16
-    [expected] = make_policy("sdxl").encode_outputs(PROMPTS[:1], [image])
+    [expected] = make_policy("sdxl").output_encoder.encode(PROMPTS[:1], [image])
     torch.testing.assert_close(sample.latents, expected.latents, atol=1e-2, rtol=0)
 
 
@@ -723,10 +723,10 @@ def test_image_encoding_is_batched_and_batch_invariant():
     policy, sizes = make_policy("sd-eps", batch_size=2), []
     policy.pipeline.vae.encoder.register_forward_pre_hook(lambda _, args: sizes.append(len(args[0])))
     images = [torch.full((3, 16, 16), shade, dtype=torch.uint8) for shade in (0, 90, 255)]
-    together = policy.encode_outputs(PROMPTS[:3], images)
+    together = policy.output_encoder.encode(PROMPTS[:3], images)
     assert sizes == [2, 1]
     for prompt, image, sample in zip(PROMPTS, images, together, strict=False):
-        [alone] = policy.encode_outputs([prompt], [image])
+        [alone] = policy.output_encoder.encode([prompt], [image])
         assert sample.id == alone.id and sample.prompt == prompt and torch.equal(sample.image, image)
         torch.testing.assert_close(sample.latents, alone.latents, atol=1e-5, rtol=0)
 

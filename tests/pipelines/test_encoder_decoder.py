@@ -98,9 +98,9 @@ def test_model_loads_from_folder(tmp_path):
 
 def test_prompt_and_completion_have_separate_context_limits():
     policy = LanguagePolicy(make_tiny_encoder_decoder("bart"), max_new_tokens=19)
-    policy.check_prompts([Prompt(text="a " * 20)])
+    policy.sampler.check_prompts([Prompt(text="a " * 20)])
     with pytest.raises(ConfigError, match="has 21 tokens"):
-        policy.check_prompts([Prompt(text="a " * 21)])
+        policy.sampler.check_prompts([Prompt(text="a " * 21)])
 
 
 def test_missing_decoder_start_token_is_rejected():

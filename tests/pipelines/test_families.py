@@ -343,10 +343,10 @@ def test_sampling_is_batch_invariant(family, stock_pipeline, policy):
 
 def test_user_image_latents_decode_to_reconstruction(family, stock_pipeline, policy):
     size = CALLS[family]["height"]
-    assert policy.user_images.sizes == [(size, size)]
+    assert policy.output_encoder.sizes == [(size, size)]
     image = (torch.rand(3, size, size, generator=torch.Generator().manual_seed(0)) * 255).to(torch.uint8)
     passes = policy.passes
-    [sample] = policy.encode_outputs(make_prompts(family)[:1], [image])
+    [sample] = policy.output_encoder.encode(make_prompts(family)[:1], [image])
     pixels = image[None] / 127.5 - 1
     with torch.no_grad():
         vae = getattr(stock_pipeline, "vae", None) or stock_pipeline.movq
@@ -360,7 +360,7 @@ def test_user_image_latents_decode_to_reconstruction(family, stock_pipeline, pol
     torch.testing.assert_close(input_image, reconstructed, atol=1e-4, rtol=0)
     assert torch.equal(sample.image, image) and sample.prompt == make_prompts(family)[0] and policy.passes == passes
     assert sample.latents.shape == policy.sample(make_prompts(family)[:1], SEEDS[:1])[0].latents.shape
-    assert policy.encode_outputs(make_prompts(family)[1:2], [image])[0].id != sample.id
+    assert policy.output_encoder.encode(make_prompts(family)[1:2], [image])[0].id != sample.id
 
 
 @parametrize_families(FAMILIES.keys() - FIXED_SIZE_FAMILIES)
@@ -368,7 +368,7 @@ def test_mixed_size_losses_match_unbatched(family, policy):
     size = CALLS[family]["height"]
     wide, tall = (size, 2 * size), (2 * size, size)
     images = [torch.full((3, *size), 90, dtype=torch.uint8) for size in (wide, tall, wide, tall)]
-    samples = policy.encode_outputs([make_prompts(family)[i // 2] for i in range(4)], images)
+    samples = policy.output_encoder.encode([make_prompts(family)[i // 2] for i in range(4)], images)
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
     for rows in ([0, 2], [1, 3]):  # a pass has images of one size
         with torch.no_grad():
@@ -379,7 +379,7 @@ def test_mixed_size_losses_match_unbatched(family, policy):
 
 def test_pruning_does_not_change_survivor(family, stock_pipeline, policy, monkeypatch):
     """Also with the scheduler's memory of earlier steps, and with the noise that some add."""
-    monkeypatch.setattr(policy, "num_inference_steps", 6)
+    monkeypatch.setattr(policy.sampler, "num_inference_steps", 6)
     prompts, seeds = [make_prompts(family)[0]] * 3 + [make_long_prompt(family)] * 3, list(range(6))
     whole = policy.sample(prompts, seeds)
     passes, seen = policy.passes, []
@@ -404,7 +404,7 @@ def test_pruning_does_not_change_survivor(family, stock_pipeline, policy, monkey
 @pytest.mark.parametrize("name", ["flux", "sd3", "z-image"])
 def test_flow_matching_models_regenerate_winner_of_drafts(name):
     policy = make_policy(name)
-    policy.num_inference_steps = 4
+    policy.sampler.num_inference_steps = 4
     prompts = make_prompts(name)[:1]
     pruning = [PruningStage(after=2, keep=1, draft=True)]
     loser, winner = policy.sample_best(prompts * 2, [0, 1], pruning=pruning, rank=lambda _: [0.0, 1.0])
@@ -414,7 +414,7 @@ def test_flow_matching_models_regenerate_winner_of_drafts(name):
 
 def test_trajectory_replay_reproduces_log_probs(family, policy):
     try:
-        policy.check_trajectories()
+        policy.sampler.check_trajectories()
     except ConfigError as message:  # no step of this scheduler has a known density
         assert family in OTHER_STEPS and "set model.scheduler to" in str(message)
         return

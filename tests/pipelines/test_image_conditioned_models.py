@@ -66,7 +66,7 @@ def test_inpainting_with_plain_model_keeps_input_image_and_has_no_trajectory():
     policy = DiffusionPolicy(pipeline, num_inference_steps=2, guidance_scale=1.0, call_kwargs=CALLS["sd-inpaint"])
     prompts = make_prompts("sd-inpaint")
     samples = policy.sample(prompts, SEEDS)
-    [own] = policy.encode_outputs(prompts[:1], [read_input_image(prompts[0].input_images["image"][0])])
+    [own] = policy.output_encoder.encode(prompts[:1], [read_input_image(prompts[0].input_images["image"][0])])
     torch.testing.assert_close(samples[0].latents[..., :4], own.latents[..., :4], atol=1e-4, rtol=0)
     with pytest.raises(ConfigError, match="policy gradients"):
         policy.sample(prompts, SEEDS, noise_level=0.7)

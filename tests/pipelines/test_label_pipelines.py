@@ -76,7 +76,7 @@ def test_score_model_loss_is_denoising_score_matching():
     pipeline = score()
     policy = DiffusionPolicy(pipeline, timesteps="uniform")
     image = torch.randint(256, (3, 8, 8), dtype=torch.uint8)
-    samples = policy.encode_outputs([Prompt(text="")], [image])
+    samples = policy.output_encoder.encode([Prompt(text="")], [image])
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
     sigma = 0.01 * (50 / 0.01) ** ((noise.quantile_B * 2000).floor() / 1999)
     expected = (sigma * pipeline.unet(image / 255 + sigma * noise.eps, sigma).sample + noise.eps).square().mean()
@@ -135,7 +135,9 @@ def test_uncaptioned_user_images_train_in_pixel_space(channels, tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, prompts={"source": []}, algorithm={"name": "sft"}, data=data)
     run = make_pipeline_run(config, pipeline=make_ddpm(channels))
     assert run_rounds(run).reports[1].training["gradient_norm"] > 0
-    [sample] = run.policy.encode_outputs([Prompt(text="")], [torch.tensor([255, 51, 0]).view(3, 1, 1).expand(3, 8, 8)])
+    [sample] = run.policy.output_encoder.encode(
+        [Prompt(text="")], [torch.tensor([255, 51, 0]).view(3, 1, 1).expand(3, 8, 8)]
+    )
     assert sample.latents[:, 0, 0].tolist() == pytest.approx([1, -0.6, -1] if channels == 3 else [-0.2])
 
 

@@ -22,7 +22,7 @@ def get_published_statistics(vae_class: type) -> tuple[list[float], list[float]]
 def encode_image(pipeline) -> torch.Tensor:
     size = CALLS["qwen-image"]["height"]
     image = torch.randint(256, (3, size, size), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
-    [sample] = make_policy("qwen-image", pipeline).encode_outputs([Prompt(text="a")], [image])
+    [sample] = make_policy("qwen-image", pipeline).output_encoder.encode([Prompt(text="a")], [image])
     return sample.latents
 
 
@@ -70,5 +70,7 @@ def test_fp16_vae_keeps_its_dtype_if_encoding_fails():
     pipeline = make_pipeline("sd-eps").to(torch.float16)
     pipeline.vae.encoder.register_forward_pre_hook(fail)
     with pytest.raises(ValueError, match="encoding failed"):
-        make_policy("sd-eps", pipeline).encode_outputs([Prompt(text="a")], [torch.zeros(3, 16, 16, dtype=torch.uint8)])
+        make_policy("sd-eps", pipeline).output_encoder.encode(
+            [Prompt(text="a")], [torch.zeros(3, 16, 16, dtype=torch.uint8)]
+        )
     assert pipeline.vae.dtype == torch.float16

@@ -211,9 +211,9 @@ def test_only_untruncated_text_has_eos_token():
 def test_stop_string_is_cut_from_text_but_kept_in_tokens():
     policy = make_perturbed_policy(max_new_tokens=12)
     free = policy.sample(ASKED * 8, range(32))
-    policy.stop = ["good bad", "red"]
+    policy.sampler.stop = ["good bad", "red"]
     for sample, longer in zip(policy.sample(ASKED * 8, range(32)), free, strict=True):
-        places = [place for stop in policy.stop if (place := longer.text.find(stop)) >= 0]
+        places = [place for stop in policy.sampler.stop if (place := longer.text.find(stop)) >= 0]
         assert sample.text == (longer.text[: min(places)] if places else longer.text)
         length = len(sample.completion.tokens_T)
         assert torch.equal(sample.completion.tokens_T, longer.completion.tokens_T[:length])
@@ -221,7 +221,7 @@ def test_stop_string_is_cut_from_text_but_kept_in_tokens():
         if places:
             assert sample.completion.finished
             output = policy.tokenizer.decode(sample.completion.tokens_T, skip_special_tokens=True)
-            assert any(output.endswith(stop) for stop in policy.stop)
+            assert any(output.endswith(stop) for stop in policy.sampler.stop)
     assert any("red" in s.text for s in free) and any("good bad" in s.text for s in free)
 
 
@@ -289,7 +289,7 @@ def test_generation_without_eos_runs_to_max_length(caplog):
     assert "no EOS token" in caplog.text
     samples = policy.sample(ASKED * 4, range(16))
     assert {len(row) for row in get_tokens(samples)} == {30} and not any(s.completion.finished for s in samples)
-    (own,) = policy.encode_outputs(ASKED[:1], ["good"])
+    (own,) = policy.output_encoder.encode(ASKED[:1], ["good"])
     assert get_tokens([own]) == [[GOOD]]
 
 
@@ -305,14 +305,14 @@ def test_chat_template_is_applied_if_present():
 
 def test_overlong_prompt_is_rejected_early():
     policy = make_perturbed_policy()
-    policy.check_prompts([Prompt(text="a " * (CONTEXT - 8))])
+    policy.sampler.check_prompts([Prompt(text="a " * (CONTEXT - 8))])
     long = Prompt(text="a " * (CONTEXT - 7))
     with pytest.raises(
         ConfigError, match=rf"has {CONTEXT - 7} tokens, and with 8 more .* {CONTEXT}; lower max_new_tokens"
     ):
-        policy.check_prompts([*ASKED, long])
+        policy.sampler.check_prompts([*ASKED, long])
     with pytest.raises(ConfigError, match="has no tokens"):
-        policy.check_prompts([Prompt(text=" ")])
+        policy.sampler.check_prompts([Prompt(text=" ")])
 
 
 def test_empty_and_nan_samples_are_invalid():
@@ -349,7 +349,7 @@ def test_oom_halves_batch(monkeypatch):
 
     monkeypatch.setattr(policy.model, "generate", short_of_memory)
     assert get_tokens(policy.sample(ASKED, SEEDS)) == expected
-    assert asked == [4, 2, 1, 1, 1, 1] and policy.batch_size == 1
+    assert asked == [4, 2, 1, 1, 1, 1] and policy.sampler.batch_size == 1
 
 
 # -- training ----------------------------------------------------------------------------------------------------------
@@ -614,15 +614,15 @@ def test_model_with_adapter_is_rejected_until_unloaded(family: str):
 
 def test_user_texts_get_eos_token_and_loss():
     policy = make_perturbed_policy()
-    [sample, other] = policy.encode_outputs(ASKED[:2], ["good red", "good"])
+    [sample, other] = policy.output_encoder.encode(ASKED[:2], ["good red", "good"])
     assert get_tokens([sample, other]) == [[GOOD, RED, 1], [GOOD, 1]]
     assert sample.id != other.id and sample.text == "good red"
     loss_B = policy.per_sample_loss([sample, other], policy.draw_noise([sample, other], GENERATOR))
     assert_same(loss_B, torch.stack([-compute_reference_log_probs(policy, s).sum() for s in (sample, other)]))
     with pytest.raises(DataError, match="has no tokens"):
-        policy.encode_outputs(ASKED[:1], [" "])
+        policy.output_encoder.encode(ASKED[:1], [" "])
     with pytest.raises(ConfigError, match="shorten the completion"):
-        policy.encode_outputs(ASKED[:1], ["a " * CONTEXT])
+        policy.output_encoder.encode(ASKED[:1], ["a " * CONTEXT])
 
 
 def test_image_sample_is_rejected():

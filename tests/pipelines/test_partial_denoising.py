@@ -57,7 +57,7 @@ def test_oom_splits_batch(monkeypatch):
     found = policy.sample_best(
         prompts, seeds, pruning=[PruningStage(after=2, keep=1)], rank=lambda previews: [p.seed for p in previews]
     )
-    assert rows == [2] * 8 + [2, 2] and policy.batch_size == 2
+    assert rows == [2] * 8 + [2, 2] and policy.sampler.batch_size == 2
     for kept in (3, 7):
         torch.testing.assert_close(found[kept].latents, whole[kept].latents, atol=1e-4, rtol=1e-4)
 

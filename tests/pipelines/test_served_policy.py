@@ -67,7 +67,7 @@ class FakeVllm:
 
     @staticmethod
     def _complete(policy: LanguagePolicy, request: dict[str, Any]) -> dict[str, Any]:
-        policy.temperature = request["temperature"]
+        policy.sampler.temperature = request["temperature"]
         text = policy.tokenizer.decode(request["prompt"])
         [sample] = policy.sample([Prompt(text=text)], [request["seed"]])
         assert sample.completion is not None

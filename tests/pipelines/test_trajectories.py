@@ -302,7 +302,7 @@ def test_replay_supports_other_sizes(family: str):
 def test_trajectory_is_seeded_and_batch_invariant(family: str):
     policy = make_perturbed_policy(family)
     together = generate_samples(policy, family)
-    policy.batch_size = 1
+    policy.sampler.batch_size = 1
     for one, other in zip(together, generate_samples(policy, family), strict=True):
         assert one.trajectory is not None and other.trajectory is not None
         torch.testing.assert_close(one.trajectory.states, other.trajectory.states, atol=1e-4, rtol=1e-4)

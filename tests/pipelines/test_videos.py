@@ -82,7 +82,7 @@ def test_trajectory_replay_reproduces_log_probs(family):
         pipeline.scheduler = build_scheduler("FlowMatchEulerDiscreteScheduler", pipeline)
         assert pipeline.scheduler.config.shift == 3.0
     policy = make_video_policy(family, pipeline)
-    policy.check_trajectories()
+    policy.sampler.check_trajectories()
     samples = policy.sample(PROMPTS, SEEDS, noise_level=0.7)
     with torch.no_grad():
         log_prob_B = policy.log_prob(samples, [0, 0]).squeeze(1)

@@ -193,7 +193,11 @@ def test_check_leaves_policy_unchanged(family, tmp_path: Path, recwarn, caplog):
         assert policy.export(tmp_path) is None
     finally:
         logging.getLogger("diffusers").removeHandler(caplog.handler)
-    assert policy.passes == passes and policy.num_inference_steps == 2 and torch.equal(chance, torch.get_rng_state())
+    assert (
+        policy.passes == passes
+        and policy.sampler.num_inference_steps == 2
+        and torch.equal(chance, torch.get_rng_state())
+    )
     assert names == {name: (p.requires_grad, p.dtype) for name, p in policy.denoiser.named_parameters()}
     assert all(torch.equal(tensor, before[name]) for name, tensor in policy.adapter_state().items())
     for one, other in zip(policy.sample(PROMPTS, SEEDS), expected, strict=True):

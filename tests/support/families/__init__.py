@@ -151,7 +151,7 @@ def assert_trains(family: str, policy: DiffusionPolicy) -> None:
     gradients = [p.grad for p in policy.parameters() if p.grad is not None]
     assert {p.dtype for p in policy.parameters()} == {torch.float32} and any(g.any() for g in gradients)
     assert all(g.isfinite().all() for g in gradients)
-    [own] = policy.encode_outputs(make_prompts(family)[:1], [samples[0].image])
+    [own] = policy.output_encoder.encode(make_prompts(family)[:1], [samples[0].image])
     assert own.latents.isfinite().all() and own.latents.shape == samples[0].latents.shape
     if family not in OTHER_STEPS:
         samples = policy.sample(make_prompts(family), SEEDS, noise_level=0.7)

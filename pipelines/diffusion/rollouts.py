@@ -1,0 +1,191 @@
+"""Generate images with gradients, for algorithms that backpropagate a reward."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Any
+
+import torch
+from diffusers import DiffusionPipeline
+from diffusers.utils import BaseOutput
+
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.types import Sample
+from raftdiff.pipelines.pipeline_utils import get_offload_device
+from raftdiff.runtime import _compat
+
+from .families import get_family
+from .introspection import is_video_pipeline
+from .patches import StopPipeline, autocast_denoiser, checkpoint_denoiser
+from .prompts.ragged import run_by_shape
+from .sampler import DiffusionSampler, make_generators
+from .scheduler_patches import DenoiserCall, TruncatedBackprop, pass_generators
+
+ImagesAndKl = tuple[torch.Tensor, torch.Tensor]
+"""Images in [0, 1] and their distances from the base model. See `ImagePolicy.rollout`."""
+
+
+class Rollouts:
+    """Runs the denoising loop of a sampler with gradients in its last steps.
+
+    Args:
+        sampler: the sampler of the policy.
+        reference: returns a context manager that switches to the reference model, for the KL penalty.
+    """
+
+    def __init__(self, sampler: DiffusionSampler, reference: Callable[[], AbstractContextManager[None]]):
+        self._sampler = sampler
+        self._runner = sampler.runner
+        self._reference = reference
+
+    def generate(
+        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, *, with_kl: bool = False
+    ) -> ImagesAndKl:
+        """Generate images with gradients through the last steps of sampling. See `ImagePolicy.rollout`."""
+
+        def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
+            backprop = TruncatedBackprop(
+                self._sampler.pipeline.scheduler, self._sampler.trajectory_steps, num_grad_steps_B
+            )
+            generators = make_generators([sample.seed for sample in samples])
+            output = self._call_pipeline(samples, generators, backprop, "pt")
+            images = self._runner.normalize_images(output)
+            return images, self._compute_kl(samples, backprop.first_call, with_kl)
+
+        return self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
+
+    def predict_in_one_step(
+        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, *, noisings: int = 0, with_kl: bool = False
+    ) -> ImagesAndKl:
+        """Denoise, then predict x_0 in one differentiable step. See `ImagePolicy.one_step_rollout`."""
+
+        def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
+            generators = make_generators([sample.seed for sample in samples])
+            # If all rows stop at the same step, its prediction is computed with gradients and need not be repeated.
+            reuse_prediction = not noisings and len(num_grad_steps_B.unique()) == 1
+            backprop = TruncatedBackprop(
+                self._sampler.pipeline.scheduler,
+                self._sampler.trajectory_steps,
+                num_grad_steps_B,
+                record_only=not reuse_prediction,
+                stop_early=not noisings,
+            )
+            with suppress(StopPipeline):
+                self._call_pipeline(samples, generators, backprop, "latent")
+            x_t, t_B, prediction = backprop.first_call
+            if not self._sampler.schedule.is_flow_matching:
+                t_B = t_B.round().long()
+            if noisings:
+                samples = _repeat_each(samples, noisings)
+                t_B = t_B.repeat_interleave(noisings)
+                x0 = backprop.latents.float().repeat_interleave(noisings, 0)
+                noise = [torch.randn(x0.shape[1:], generator=g) for g in _repeat_each(generators, noisings)]
+                x_t, _ = self._sampler.schedule.diffuse(x0, torch.stack(noise).to(x0.device), t_B)
+            if not reuse_prediction:
+                prediction = self._predict_guided(samples, x_t, t_B)
+            predicted_x0 = self._sampler.schedule.x0(prediction.float(), x_t.float(), t_B)
+            images = self._runner.decode(predicted_x0)
+            kl_B = self._compute_kl(samples, DenoiserCall(x_t, t_B, prediction), with_kl)
+            # `_generate_by_shape` needs one result for each sample, so its repeats get an axis of their own.
+            grouped_shape = (-1, max(1, noisings))
+            return images.unflatten(0, grouped_shape), kl_B.unflatten(0, grouped_shape)
+
+        images, kl = self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
+        return images.flatten(0, 1), kl.flatten(0, 1)
+
+    def _generate_by_shape(
+        self, generate: Callable[..., ImagesAndKl], samples: Sequence[Sample], num_grad_steps_B: torch.Tensor
+    ) -> ImagesAndKl:
+        """Call `generate` with all rows, or once for each length if their prompt encodings differ in length."""
+
+        def generate_rows(rows: list[int]) -> Iterable[ImagesAndKl]:
+            images, kl_B = generate([samples[row] for row in rows], num_grad_steps_B[rows])
+            return zip(images.float(), kl_B, strict=True)
+
+        with self._runner.use_size(samples[0].size):
+            results = run_by_shape(self._sampler.denoiser, generate_rows, range(len(samples)))
+        images, kl = zip(*results, strict=True)
+        return torch.stack(images), torch.stack(kl)
+
+    def _call_pipeline(
+        self,
+        samples: Sequence[Sample],
+        generators: Sequence[torch.Generator],
+        backprop: TruncatedBackprop,
+        output_type: str,
+    ) -> BaseOutput:
+        """Run the whole denoising loop, with gradients in the steps that `backprop` selects."""
+        pipeline = self._sampler.pipeline
+        arguments = self._runner.arguments([sample.prompt for sample in samples], self._sampler.guidance_scale)
+        arguments |= self._runner.family.gradient_call_kwargs
+        with (
+            torch.no_grad(),  # also restores the grad mode, which `backprop` changes
+            backprop.patch_pipeline(pipeline),
+            pass_generators(backprop.scheduler, generators),
+            self._runner.patch_pipeline(self._sampler.guidance_scale),
+            autocast_denoiser(self._sampler.denoiser, self._sampler.device, self._sampler.precision),
+            checkpoint_denoiser(self._sampler.denoiser) if backprop.is_multistep else nullcontext(),
+        ):
+            return self._runner.call_with_gradients(
+                num_inference_steps=self._sampler.trajectory_steps,
+                generator=list(generators),
+                output_type=output_type,
+                **arguments,
+            )
+
+    def _predict_guided(self, samples: Sequence[Sample], x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
+        return self._runner.predict_guided(
+            x_t, t_B, [sample.prompt for sample in samples], self._sampler.guidance_scale
+        )
+
+    def _compute_kl(self, samples: Sequence[Sample], call: DenoiserCall, with_kl: bool) -> torch.Tensor:
+        """Return the mean squared difference from the reference's prediction, [B], or zeros without `with_kl`."""
+        if not with_kl:
+            return torch.zeros(len(samples), device=call.x_t.device)
+        with torch.no_grad(), self._reference():
+            reference_prediction = self._predict_guided(samples, call.x_t, call.t)
+        return (call.prediction.float() - reference_prediction.float()).square().flatten(1).mean(1)
+
+
+def prepare_rollouts(sampler: DiffusionSampler) -> None:
+    """Check that gradients can flow from a sampler's images to its denoiser, and checkpoint its VAE.
+
+    Raises:
+        ConfigError: they cannot.
+    """
+    _check_differentiable(sampler.pipeline, sampler.denoiser)
+    vae = getattr(sampler.pipeline, "vae", None)  # pixel-space models (DDPM) have none
+    if vae is not None and _compat.supports_gradient_checkpointing(vae):
+        vae.enable_gradient_checkpointing()
+
+
+def _check_differentiable(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> None:
+    """Raise ConfigError if the gradient of a reward cannot reach the denoiser."""
+    name = type(pipeline).__name__
+    if is_video_pipeline(pipeline):
+        raise ConfigError(
+            f"{name} generates videos, and rewards have gradients of images only: choose another algorithm"
+        )
+    if get_offload_device(denoiser) is not None:
+        raise ConfigError(
+            f"this {name} is offloaded (enable_model_cpu_offload), but the gradient of a reward needs the denoiser and "
+            "the VAE on the device at once: pass it without offloading"
+        )
+    vae = getattr(pipeline, "vae", None)  # pixel-space models (DDPM) have none
+    if vae is None:
+        return
+    upcasts_temporarily = get_family(pipeline).upcasts_vae
+    if vae.dtype == torch.float16 and vae.config.get("force_upcast") and upcasts_temporarily:
+        raise ConfigError(
+            f"{name} decodes in fp32 and keeps its VAE in fp16, which gradients cannot pass: set model.dtype to bf16 "
+            "or fp32"
+        )
+
+
+def _repeat_each(items: Sequence[Any], times: int) -> list[Any]:
+    """Repeat each item consecutively, like `torch.repeat_interleave`."""
+    repeated = []
+    for item in items:
+        repeated += [item] * times
+    return repeated

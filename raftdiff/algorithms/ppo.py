@@ -92,14 +92,15 @@ class Ppo(Algorithm):
             raise ConfigError(f"PPO: {'; '.join(problems)}")
 
     def phase(self, round: int, reports: Sequence[RoundReport]) -> Phase:
-        """Sample new texts, with the KL coefficient adapted to earlier rounds. See `Algorithm.phase`."""
-        coefficient = self.kl_coefficient
-        for report in reports:
-            if self.kl_target is not None and report.scored:
-                kl = report.rewards["log_ratio"]
-                step_size = report.scored / self.kl_horizon
-                coefficient = update_kl_coefficient(coefficient, kl, target=self.kl_target, step_size=step_size)
-        return Phase(sampled_round=round, kl_coefficient=coefficient)
+        """Sample new texts, with the KL weight adapted to the last round. See `Algorithm.phase`."""
+        last = reports[-1]
+        weight = last.phase.state.get("kl_weight", self.kl_coefficient)
+        if self.kl_target is not None and last.scored:
+            step_size = last.scored / self.kl_horizon
+            weight = update_kl_coefficient(
+                weight, last.rewards["log_ratio"], target=self.kl_target, step_size=step_size
+            )
+        return Phase(sampled_round=round, state={"kl_weight": weight})
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Compute the advantages and returns of the tokens of every text that has a reward. See `Algorithm.select`.
@@ -115,11 +116,12 @@ class Ppo(Algorithm):
         if not texts:
             return []
 
+        kl_weight = phase.state.get("kl_weight", self.kl_coefficient)
         values = []
         advantages = []
         for scored, reward in zip(texts, self._transform_rewards(texts), strict=True):
             value_T, reference_log_prob_T = _get_rollout_outputs(scored.sample)
-            reward_T = phase.kl_coefficient * (reference_log_prob_T - scored.sample.log_prob_T(None))
+            reward_T = kl_weight * (reference_log_prob_T - scored.sample.log_prob_T(None))
             reward_T[-1] += reward
             advantage_T = compute_gae(reward_T.tolist(), value_T.tolist(), gamma=self.gamma, gae_lambda=self.gae_lambda)
             values.append(value_T)
@@ -129,14 +131,11 @@ class Ppo(Algorithm):
         mean_length = sum(len(value_T) for value_T in values) / len(values)
         examples = []
         for scored, value_T, advantage_T, whitened_T in zip(texts, values, advantages, whitened, strict=True):
-            examples.append(
-                Example(
-                    sample=scored.sample,
-                    weight=len(value_T) / mean_length,
-                    advantage_T=torch.tensor(whitened_T, dtype=torch.float32),
-                    return_T=torch.tensor(advantage_T) + value_T,
-                )
-            )
+            targets = {
+                "advantage_T": torch.tensor(whitened_T, dtype=torch.float32),
+                "return_T": torch.tensor(advantage_T) + value_T,
+            }
+            examples.append(Example(sample=scored.sample, weight=len(value_T) / mean_length, targets=targets))
         return examples
 
     def _transform_rewards(self, texts: Sequence[ScoredSample]) -> list[float]:
@@ -168,15 +167,15 @@ class Ppo(Algorithm):
             check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
             old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
 
-        def pad(rows: Iterable[torch.Tensor | None]) -> torch.Tensor:
-            padded_BT, _ = pad_rows([row_T for row_T in rows if row_T is not None])
+        def pad(rows: Iterable[torch.Tensor]) -> torch.Tensor:
+            padded_BT, _ = pad_rows(list(rows))
             return to_device(padded_BT, log_prob_BT.device)
 
         rollout_outputs = [_get_rollout_outputs(sample) for sample in batch.samples]
         old_value_BT = pad(value_T for value_T, _ in rollout_outputs)
         reference_log_prob_BT = pad(log_prob_T for _, log_prob_T in rollout_outputs)
-        advantage_BT = pad(example.advantage_T for example in batch.examples)
-        return_BT = pad(example.return_T for example in batch.examples)
+        advantage_BT = pad(example.targets["advantage_T"] for example in batch.examples)
+        return_BT = pad(example.targets["return_T"] for example in batch.examples)
 
         policy_loss_B, metrics = ppo_clip_loss(log_prob_BT, old_log_prob_BT, advantage_BT, mask_BT, clip=self.clip)
         value_loss_B, value_metrics = clipped_value_loss(

@@ -21,7 +21,6 @@ Departures from the papers:
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from typing import Literal
 
 import torch
@@ -31,7 +30,7 @@ from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt,
 from raftdiff.core.algorithm import DEFAULT_TARGET_DRIFT, Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy
-from raftdiff.core.types import Batch, Example, Group, Phase
+from raftdiff.core.types import Batch
 
 Variant = Literal["draft", "draft-lv", "alignprop", "refl"]
 
@@ -56,7 +55,8 @@ class RewardGradient(Algorithm):
     further gains tend to be reward hacking. `null` for no cap."""
 
     supported_policies = (ImagePolicy,)
-    trains_on = "rollouts"
+    trains_on = "prompts"
+    needs_reward_gradients = True
     target_drift = DEFAULT_TARGET_DRIFT
 
     def recipe(self, config: RunConfig) -> dict[str, object]:
@@ -92,10 +92,6 @@ class RewardGradient(Algorithm):
         if self.variant in ("draft", "alignprop") or (self.variant == "refl" and self.last_steps == 1):
             return steps + 2 * self.last_steps + base_passes
         return steps + 3 * self.predictions + base_passes
-
-    def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """Return no examples, because the training loop builds them from prompts and seeds. See `Algorithm.select`."""
-        return []
 
     def loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Generate images with gradients, and return their negative reward plus the penalty. See `Algorithm.loss`."""

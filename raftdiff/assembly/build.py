@@ -100,7 +100,7 @@ def build(
     algorithm = check_run(
         config, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code
     )
-    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data")
+    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=not algorithm.is_offline)
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     if not is_user_pipeline:
@@ -133,7 +133,7 @@ def build(
     scorers = _build_scorers(config, device, reward_objects, offloads=offloading is not None, allow_code=allow_code)
     if offloading is not None:
         _offload_scorers(offloading, scorers)
-        if algorithm.trains_on == "rollouts":
+        if algorithm.needs_reward_gradients:
             differentiable = [weighted.reward for weighted in scorers.trained]
             onload_for_reward_gradients(offloading, config.model, pipeline, differentiable, device)
 
@@ -188,7 +188,7 @@ def _log_inputs(
         total = len(prompts) + len(held_out)
         display.log(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
     per_round = config.prompts.per_round
-    if algorithm.trains_on != "data" and per_round and per_round < len(prompts):
+    if not algorithm.is_offline and per_round and per_round < len(prompts):
         display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
     if config.references:
         display.log(describe_references(load_references(config.references)))
@@ -203,7 +203,7 @@ def _log_ignored_settings(config: RunConfig, algorithm: Algorithm, display: Disp
         return
     name = config.algorithm.name
     steps = config.sampling.num_inference_steps
-    if config.trajectory_length != steps and algorithm.trains_on != "rollouts":
+    if config.trajectory_length != steps and not algorithm.needs_reward_gradients:
         display.log(f"algorithm {name} ignores sampling.trajectory_steps: images take {steps} steps")
     if config.sampling.trajectory_sampler != "sde":
         display.log(f"algorithm {name} ignores sampling.trajectory_sampler, which is for policy-gradient")

@@ -93,7 +93,7 @@ def check_run(
         )
     algorithm = build_algorithm(config, allow_code=allow_code)
     name = config.algorithm.name
-    uses_reward_gradients = algorithm.trains_on == "rollouts"
+    uses_reward_gradients = algorithm.needs_reward_gradients
     _check_references(config, reward_objects or {})
     reward_check(config, reward_objects or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
     if algorithm.supported_policies:  # loading a policy class imports diffusers
@@ -188,14 +188,13 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
             f"algorithm {name} compares the samples of a prompt: set sampling.samples_per_prompt >= "
             f"{algorithm.min_samples_per_prompt}"
         )
-    if algorithm.trains_on == "data" and config.data is None:
+    if algorithm.is_offline and config.data is None:
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path")
-    if algorithm.trains_on != "data" and not config.trained_rewards:
+    if not algorithm.is_offline and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
     if config.data and config.data.eval_fraction and not algorithm.pairs:
         raise ConfigError(f"data.eval_fraction is for preferences, and algorithm {name} trains on none: remove it")
-    trains_on_sampling_steps = algorithm.noise_level is not None or algorithm.trains_on == "rollouts"
-    if config.model.training_adapter and trains_on_sampling_steps:
+    if config.model.training_adapter and algorithm.trains_on_sampling_steps:
         raise ConfigError(
             f"model.training_adapter is for the denoising loss, but algorithm {name} trains on the steps of sampling, "
             "which run without it: set it to null"

@@ -11,7 +11,7 @@ import torch
 from .policy import Policy
 from .types import Batch, Example, Group, Phase, RoundReport
 
-TrainsOn = Literal["samples", "own samples", "samples and data", "data", "rollouts"]
+TrainsOn = Literal["samples", "own samples", "samples and data", "data", "prompts"]
 """Where the training examples of an algorithm come from.
 
 - `samples`: `select` chooses them from a round's samples. A teacher may generate these, and samples of earlier rounds
@@ -19,8 +19,10 @@ TrainsOn = Literal["samples", "own samples", "samples and data", "data", "rollou
 - `own samples`: on-policy. `select` chooses them from new samples of the policy itself, and nothing is mixed in.
 - `samples and data`: `select` also chooses from the user's data, which is scored like the samples.
 - `data`: offline, from the user's data alone. Nothing is sampled, and `select` is not called.
-- `rollouts`: the examples are prompts and seeds. `loss` samples from the policy itself and backpropagates through
-  `Batch.reward`. `select` is not called.
+- `prompts`: nothing is sampled or scored before training. `select` gets the round's prompts and seeds as samples
+  without outputs and rewards, and `loss` generates what it needs.
+
+Other modules read the properties of `Algorithm` that follow from it, such as `samples`.
 """
 
 INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
@@ -28,7 +30,7 @@ INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "own samples": ("algorithm.teacher", "algorithm.replay", "data"),
     "samples and data": ("algorithm.replay",),
     "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer"),
-    "rollouts": ("algorithm.teacher", "algorithm.replay", "data"),
+    "prompts": ("algorithm.teacher", "algorithm.replay", "data"),
 }
 """The settings that are rejected for each `TrainsOn`, because they would add examples from another source."""
 
@@ -39,7 +41,7 @@ DEFAULT_TARGET_DRIFT = 0.1
 class Algorithm(ABC):
     """A method that turns scored samples into a training loss.
 
-    A subclass implements `select`, which chooses the examples to train on, and `loss`, which computes the loss of each.
+    A subclass overrides `select`, which chooses the examples to train on, and `loss`, which computes the loss of each.
     All other members default to what RAFT needs. An algorithm that is built from a configuration is a dataclass, and
     its fields are the `algorithm.options`. docs/extending.md has a complete example.
 
@@ -75,9 +77,11 @@ class Algorithm(ABC):
     target_drift: float | None = None
     """How far a round should move the predictions of an `ImagePolicy` with `training.learning_rate: auto`, as
     `raftdiff.loop.drift` measures it. With None, `auto` is a fixed learning rate."""
+    needs_reward_gradients: bool = False
+    """Whether `loss` backpropagates through `Batch.reward`, so that the rewards must be differentiable."""
     reward_cap: float | None = None
-    """For `rollouts`: each reward in `Batch.reward` is capped this many standard deviations above the base model's
-    mean. None for no cap."""
+    """Each reward in `Batch.reward` is capped this many standard deviations above the base model's mean. None for no
+    cap."""
 
     def recipe(self, config: Any) -> dict[str, object]:
         """Choose the settings that a run leaves open, where the algorithm needs others than the general defaults.
@@ -102,11 +106,25 @@ class Algorithm(ABC):
         return self.trains_on in ("samples", "own samples", "samples and data")
 
     @property
+    def is_offline(self) -> bool:
+        """Whether it trains on the user's data alone, so that prompts and rewards serve only the evaluation."""
+        return self.trains_on == "data"
+
+    @property
+    def ranks_data(self) -> bool:
+        """Whether the user's data is scored and selected like samples, instead of being mixed into the selection."""
+        return self.trains_on == "samples and data"
+
+    @property
+    def trains_on_sampling_steps(self) -> bool:
+        """Whether its loss follows the steps of sampling, instead of adding noise to finished samples."""
+        return self.noise_level is not None or self.needs_reward_gradients
+
+    @property
     def predictions(self) -> int:
         """The number of predictions with gradients that `loss` holds in memory per example, for `raftdiff plan`."""
         return 2 if self.needs_losers else 1
 
-    @abstractmethod
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Choose the examples to train on in this round.
 
@@ -120,8 +138,14 @@ class Algorithm(ABC):
             phase: the result of `phase` for this round.
 
         Returns:
-            The training examples. If there are none, the round does not train.
+            The training examples. If there are none, the round does not train. By default, each sample that has a
+            reward, or each prompt and seed if the algorithm does not sample.
         """
+        examples = []
+        for group in groups:
+            candidates = group.scored if self.samples else group.samples
+            examples += [Example(sample=scored.sample) for scored in candidates]
+        return examples
 
     @abstractmethod
     def loss(self, policy: Any, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
@@ -150,7 +174,7 @@ class Algorithm(ABC):
         return None
 
     def phase(self, round: int, reports: Sequence[RoundReport]) -> Phase:
-        """Decide which samples a round selects from, and its learning rate factor and KL coefficient.
+        """Decide which samples a round selects from, and the factor on its learning rate.
 
         Args:
             round: the number of the round, from 1.

@@ -64,7 +64,7 @@ def follows_drift(config: TrainingConfig, algorithm: Algorithm) -> bool:
 
 def screens_rounds(config: RunConfig, algorithm: Algorithm, num_held_out_samples: int) -> bool:
     """Return whether a run checks a few held-out images after each round that is not due for an evaluation."""
-    is_image_run = config.model.modality == "image" and algorithm.trains_on != "data"
+    is_image_run = config.model.modality == "image" and not algorithm.is_offline
     is_cheap = num_held_out_samples >= 3 * NUM_SCREENING_SAMPLES
     return config.evaluation.early_stopping and is_image_run and is_cheap
 

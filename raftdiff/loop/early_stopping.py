@@ -86,7 +86,7 @@ def _list_evaluations(reports: Sequence[RoundReport]) -> list[Evaluation]:
 def _find_harms(run: Run, reports: Sequence[RoundReport]) -> dict[int, str]:
     """Describe each round that did harm, by its number."""
     settings = run.config.evaluation
-    if not settings.early_stopping or run.algorithm.trains_on == "data":  # its rewards are only measured
+    if not settings.early_stopping or run.algorithm.is_offline:  # its rewards are only measured
         return {}
     harms = {}
     for index, report in enumerate(reports[1:], start=1):

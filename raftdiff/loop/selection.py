@@ -7,12 +7,13 @@ from collections.abc import Sequence
 import numpy as np
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import Example, Group, Phase, Prompt, RoundReport
+from raftdiff.core.types import Example, Group, Phase, Prompt, RoundReport, Sample, ScoredSample
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.storage.samples import SampleStore
 
 from . import sampling
 from .run import Session
+from .stored_scores import group_scored_samples
 
 
 def select(
@@ -34,22 +35,27 @@ def select(
         reports: the reports of the base model and of the earlier rounds.
 
     Returns:
-        The algorithm's selection, followed by replayed and user-supplied examples. If the algorithm trains on rollouts,
-        the examples have only prompts and seeds; if it trains on data, they are `run.data`.
+        The algorithm's selection, followed by replayed and user-supplied examples. If it is offline, `run.data`.
     """
     run = session.run
-    if run.algorithm.trains_on == "rollouts":
-        return [Example(sample=job) for job in sampling.make_round_jobs(run.config, prompts, round)]
-    if run.algorithm.trains_on == "data":
+    if run.algorithm.is_offline:
         return run.data
+    if not run.algorithm.samples:
+        groups = group_jobs(sampling.make_round_jobs(run.config, prompts, round))
+        return run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
     with session.cost_tracker.stage("select"):
         examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
         if session.is_main:
             session.store.write_selection(round, examples, sampled_round=phase.sampled_round)
         replayed_rounds = [report.round for report in reports[1:]] if run.config.algorithm.replay else []
         replay_buffer = _ReplayBuffer(session.store, replayed_rounds)
-        data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
+        data = () if run.algorithm.ranks_data else run.data  # then it is in `groups` already
         return _mix_examples(examples, replay_buffer, data, run.config, round)
+
+
+def group_jobs(jobs: Sequence[Sample]) -> list[Group]:
+    """Group prompts and seeds for an algorithm that generates its samples itself. They have no rewards."""
+    return group_scored_samples([ScoredSample(sample=job, scores={}, reward=None) for job in jobs])
 
 
 def _mix_examples(

@@ -63,7 +63,7 @@ def train(
             session.stop.check()
 
     reward = None
-    if run.algorithm.trains_on == "rollouts":
+    if run.algorithm.needs_reward_gradients:
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(scoring.compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)

@@ -31,6 +31,7 @@ from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
 from .run import Run
 from .sampling import make_held_out_jobs, make_round_jobs
 from .scoring import compute_differentiable_reward, score_in_batches
+from .selection import group_jobs
 from .trainer import Trainer
 
 MAX_ATTEMPTS = 8  # to generate a sample that is valid and can be scored
@@ -163,14 +164,14 @@ def _try_scoring(run: Run, sample: Sample) -> _Failure | None:
 
 def _select(run: Run, sample: Sample) -> list[Example]:
     """Return an example of the sample as the algorithm makes it, or none if it selects nothing."""
-    if run.algorithm.trains_on == "rollouts":
-        return [Example(sample=Sample(id=sample.id, prompt=sample.prompt, seed=sample.seed, image=sample.image))]
-    if not run.algorithm.samples:
+    if run.algorithm.is_offline:
         return []
+    select = partial(run.algorithm.select, round=1, seed=run.config.seed, phase=Phase(sampled_round=1))
+    if not run.algorithm.samples:
+        job = Sample(id=sample.id, prompt=sample.prompt, seed=sample.seed, image=sample.image)
+        return select(group_jobs([job]))[:1]
     for scale in SCORE_SCALES:
-        groups = _make_placeholder_round(run, sample, scale)
-        examples = run.algorithm.select(groups, round=1, seed=run.config.seed, phase=Phase(sampled_round=1))
-        if examples:
+        if examples := select(_make_placeholder_round(run, sample, scale)):
             return [_restore_prompt_and_seed(examples[0], sample)]
     return []
 
@@ -206,7 +207,7 @@ def _backpropagate(run: Run, example: Example) -> None:
     """Compute and check the gradients of an example, with a trainer whose optimizer, scaler and EMA are discarded."""
     config = run.config
     reward = None
-    if run.algorithm.trains_on == "rollouts":
+    if run.algorithm.needs_reward_gradients:
         moments = {weighted.reward.name: UNIT_MOMENTS for weighted in run.rewards}
         reward = partial(compute_differentiable_reward, run.rewards, config.combine, moments)
     trainer = Trainer(

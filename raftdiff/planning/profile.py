@@ -101,6 +101,6 @@ class ProfileSettings:
             sizes=[*sizes] or [(model.height, model.width)],
             dtype="bf16" if model.dtype == "auto" else model.dtype,
             compute_dtype="bf16" if precision == "auto" else precision,
-            decodes_with_gradients=algorithm.trains_on == "rollouts",
+            decodes_with_gradients=algorithm.needs_reward_gradients,
             merges_lora=model.quantization is None and algorithm.noise_level is None,
         )

@@ -48,7 +48,7 @@ def build_static_plan(
     num_tokens = 1
     if counts is None:
         prompts, held_out = build_prompts(
-            config, trains_on_prompts=algorithm.trains_on != "data", inspect=inspect_pipeline_cached
+            config, trains_on_prompts=not algorithm.is_offline, inspect=inspect_pipeline_cached
         )
         counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm))
         if config.model.modality == "text":
@@ -143,7 +143,7 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     passes["judge"] = 4 * NUM_NOISE_DRAWS  # both sides of a pair, with the policy and the reference
 
     passes["train"] = algorithm.passes(config.trajectory_length)
-    if trains_on_trajectories or algorithm.trains_on == "rollouts":
+    if algorithm.trains_on_sampling_steps:
         passes["train"] *= sampling_rows
     return passes
 

@@ -209,20 +209,23 @@ def make_groups(*scored: tuple[Sample, float | None]) -> list[Group]:
 
 
 def select(ppo: Ppo, *scored: tuple[Sample, float | None], coefficient: float = 0.0) -> list[Example]:
-    return ppo.select(make_groups(*scored), round=1, seed=0, phase=Phase(sampled_round=1, kl_coefficient=coefficient))
+    return ppo.select(
+        make_groups(*scored), round=1, seed=0, phase=Phase(sampled_round=1, state={"kl_weight": coefficient})
+    )
 
 
 def test_reward_is_on_last_token_and_kl_penalty_on_all():
     ppo = Ppo(gamma=1.0, gae_lambda=1.0)
     short, long = select(ppo, (SHORT, 2.0), (LONG, 3.0), coefficient=0.5)
     # Rewards of tokens: short 2 - .5; long 0, -1, 3. What is yet to come at each, the return: 1.5; 2, 2, 3.
-    assert short.return_T is not None and short.return_T.tolist() == [1.5]
-    assert long.return_T is not None and long.return_T.tolist() == [2.0, 2.0, 3.0]
+    assert short.targets["return_T"].tolist() == [1.5]
+    assert long.targets["return_T"].tolist() == [2.0, 2.0, 3.0]
     raw = np.array([1.0, 1.0, 2.0, 2.0])  # less the values
     white = (raw - 1.5) / 0.5
-    assert short.advantage_T is not None and long.advantage_T is not None
-    assert [*short.advantage_T.tolist(), *long.advantage_T.tolist()] == pytest.approx(white.tolist())
-    assert short.advantage_T.dtype == short.return_T.dtype == torch.float32
+    assert [*short.targets["advantage_T"].tolist(), *long.targets["advantage_T"].tolist()] == pytest.approx(
+        white.tolist()
+    )
+    assert short.targets["advantage_T"].dtype == short.targets["return_T"].dtype == torch.float32
     assert (short.weight, long.weight) == (0.5, 1.5)  # by tokens, 1 on the average
     assert (short.step, long.step) == (None, None)
 
@@ -235,7 +238,7 @@ def test_unscored_texts_are_dropped():
 def test_reward_scaling_and_clipping():
     def returns(ppo: Ppo, *rewards: float) -> list[float]:
         examples = select(ppo, *[(replace(SHORT, id=str(i)), reward) for i, reward in enumerate(rewards)])
-        return [e.return_T.item() for e in examples if e.return_T is not None]
+        return [e.targets["return_T"].item() for e in examples]
 
     assert returns(Ppo(), 30.0, -10.0) == [30.0, -10.0]
     assert returns(Ppo(max_reward=12.0), 30.0, -10.0) == [12.0, -10.0]
@@ -267,10 +270,13 @@ def test_adaptive_kl_coefficient_carries_over_rounds():
     ppo = Ppo(kl_coefficient=0.1, kl_target=2.0, kl_horizon=100.0)
     reports = [make_report(None, 0), make_report(2.2, 50), make_report(None, 0), make_report(1.0, 100)]
     expected = [0.1, 0.1 * 1.05, 0.1 * 1.05, 0.1 * 1.05 * 0.8]
-    phases = [ppo.phase(i, reports[:i]) for i in range(1, 5)]
-    assert [phase.kl_coefficient for phase in phases] == pytest.approx(expected)
+    phases = [Phase(sampled_round=0)]
+    for round, report in enumerate(reports, start=1):
+        phases.append(ppo.phase(round, [replace(report, phase=phases[-1])]))
+    del phases[0]
+    assert [phase.state["kl_weight"] for phase in phases] == pytest.approx(expected)
     assert [phase.sampled_round for phase in phases] == [1, 2, 3, 4]
-    assert Ppo(kl_coefficient=0.1, kl_target=None).phase(5, reports).kl_coefficient == 0.1
+    assert Ppo(kl_coefficient=0.1, kl_target=None).phase(5, reports).state["kl_weight"] == 0.1
 
 
 def test_kl_needs_no_extra_forward_pass():
@@ -291,8 +297,7 @@ def make_batch(writer: LetterPolicy, *, updates: int = 0) -> Batch:
         Example(
             sample=writer.written(tokens, prompt),
             weight=weight,
-            advantage_T=torch.tensor(advantages),
-            return_T=torch.ones(len(tokens)),
+            targets={"advantage_T": torch.tensor(advantages), "return_T": torch.ones(len(tokens))},
         )
         for tokens, weight, advantages in (([1, 0], 0.8, [1.0, -2.0]), ([2], 1.2, [3.0]))
     ]
@@ -384,7 +389,7 @@ def test_run_raises_reward_and_bounds_kl(tmp_path):
     assert all(r.training["steps"] == 16 for r in rounds)  # 4 epochs of 32 texts in batches of 8
     assert rounds[0].rewards["log_ratio"] == 0.0 < rounds[-1].rewards["log_ratio"]
     assert rounds[-1].training["value_error"] < rounds[0].training["value_error"]
-    coefficients = [r.phase.kl_coefficient for r in rounds]
+    coefficients = [r.phase.state["kl_weight"] for r in rounds]
     fraction = 32 / 100
     assert coefficients[:2] == pytest.approx([0.02, 0.02 * (1 - 0.2 * fraction)])
     for r, before, after in zip(rounds, coefficients, coefficients[1:], strict=False):
@@ -397,7 +402,7 @@ def test_large_kl_penalty_keeps_base_model(tmp_path):
     options = {"kl_coefficient": 2.0, "kl_target": None}
     held, _ = write(tmp_path / "held", rounds=3, algorithm={"name": "ppo", "options": options})
     assert held.reports[-1].rewards["log_ratio"] < free.reports[-1].rewards["log_ratio"] / 2
-    assert {r.phase.kl_coefficient for r in held.reports[1:]} == {2.0}
+    assert {r.phase.state["kl_weight"] for r in held.reports[1:]} == {2.0}
 
 
 def test_llm_stores_rollout_outputs_and_both_losses_reach_lora():

@@ -47,9 +47,7 @@ def cache_base_images(session: Session, jobs: Sequence[Sample], guidance_scale: 
 
     quiet_run = replace(run, display=LoggingDisplay())  # the block counts these images when it finds them
     probe_jobs = [jobs[index] for index in first_batch]
-    probe = run_jobs(
-        quiet_run, run.policy, probe_jobs, store, BASE_ROUND, stop=session.stop, guidance_scale=guidance_scale
-    )
+    probe = run_jobs(quiet_run, probe_jobs, store, BASE_ROUND, stop=session.stop, guidance_scale=guidance_scale)
     if not session.is_main:
         session.wait_for_everyone()
         yield

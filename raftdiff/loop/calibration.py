@@ -40,7 +40,8 @@ from raftdiff.storage.files import read_file, write_file
 from raftdiff.storage.samples import SampleStore
 
 from .run import Session
-from .sampling import generate_missing, make_rank_fn, make_round_jobs
+from .sampling import generate_missing, make_round_jobs
+from .scoring import make_rank_fn
 
 logger = logging.getLogger(__name__)
 
@@ -116,7 +117,7 @@ def choose_pruning(
     """
     settings = session.config.sampling
     round = phase.sampled_round
-    if not settings.pruning or phase.improve:
+    if phase.improve:
         return [], ()
     saved = _load_measurements(session)
     history = [measurement for measurement in saved if measurement.round <= round]
@@ -354,7 +355,7 @@ def _finish_all(session: Session, round: int, jobs: Sequence[Sample], stages: Se
         return samples
 
     batch_size = max(1, run.config.sampling.batch_size // group_size) * group_size
-    generate_missing(run, sampler, jobs, session.store, round, batch_size, generate, stop=session.stop)
+    generate_missing(run, sampler, generate, jobs, session.store, round, stop=session.stop, shard_size=batch_size)
 
 
 # -- the file ---------------------------------------------------------------------------------------------------------

@@ -191,9 +191,7 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
             store = session.open_evaluation_store(scale)
             base_evaluation = base[index] if base else None
             with nullcontext() if base else cache_base_images(session, jobs, scale):
-                samples = sampling.run_jobs(
-                    run, run.policy, jobs, store, round, stop=stop, rewards=rewards, guidance_scale=scale
-                )
+                samples = sampling.run_jobs(run, jobs, store, round, stop=stop, rewards=rewards, guidance_scale=scale)
                 check_finite(samples, run.config, trained_rounds=round)
             if not base:
                 check_any_valid(samples)
@@ -258,7 +256,7 @@ def _restore_base_samples(
     """Generate the base model's held-out samples again if some are corrupt or missing, because reports show them."""
     if sampling.count_stored(jobs, store, 0, run.accelerator) < len(jobs):
         with run.policy.reference():
-            sampling.run_jobs(run, run.policy, jobs, store, 0, stop=stop, guidance_scale=guidance_scale)
+            sampling.run_jobs(run, jobs, store, 0, stop=stop, guidance_scale=guidance_scale)
 
 
 def _compute_prompt_diversity(

@@ -37,7 +37,7 @@ def set_baselines(session: Session) -> None:
     jobs = make_baseline_jobs(run.config, run.prompts or run.held_out)
     store = open_baseline_store(session.folder)
     with session.stage(0, "evaluate", len(jobs)), run.policy.reference():
-        samples = run_jobs(run, run.policy, jobs, store, 0, stop=session.stop)
+        samples = run_jobs(run, jobs, store, 0, stop=session.stop)
     check_finite(samples, run.config, trained_rounds=0)
     check_any_valid(samples)
     images = _read_valid_images(samples)

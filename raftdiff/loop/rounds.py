@@ -8,7 +8,7 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
-from . import calibration, early_stopping, evaluation, publishing, sampling, scoring, selection, training
+from . import early_stopping, evaluation, pruning, publishing, sampling, scoring, selection, training
 from .prompt_encoding import encode_prompts_ahead
 from .resume import explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
@@ -65,8 +65,10 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         phase = early_stopping.recover(session, run.algorithm.phase(round, reports), reports, first_step=first_step)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
         with session.trainer.use_ema():  # a run that averages its weights also samples with the average
-            pruning, schedules = calibration.choose_pruning(session, phase, prompts)
-            samples = sampling.sample_round(session, phase, prompts, pruning)
+            if run.config.sampling.pruning:
+                samples, schedules = pruning.sample_round(session, phase, prompts)
+            else:
+                samples, schedules = sampling.sample_round(session, phase, prompts), ()
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = selection.select(session, round, phase, prompts, groups, reports)
         metrics = training.train(session, round, phase, examples, reports, first_step=first_step)

@@ -3,30 +3,25 @@
 The batches are split across processes, and each is written to the store as one shard. Processes exchange only lists of
 samples, not their images. Batches that an interrupted run has written are not generated again. The content of a batch
 does not depend on the number of processes, so neither do the samples.
-
-Remote rewards, which other machines or devices compute, score the first samples while the model generates the next.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from queue import Full, Queue
-from threading import Lock, Thread
 
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.schema import ImageSize, PruningStage, RunConfig
+from raftdiff.config.schema import ImageSize, RunConfig
 from raftdiff.core.errors import DataError
-from raftdiff.core.policy import RankFn, Sampler
+from raftdiff.core.policy import Sampler
 from raftdiff.core.references import NUM_BASELINE_SAMPLES
-from raftdiff.core.reward import Reward, WeightedReward
+from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Phase, Prompt, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
@@ -35,17 +30,17 @@ from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
-from raftdiff.runtime.sharding import count_padding_passes, should_shard
+from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.checkpoints import RESTORE_HINT
 from raftdiff.storage.samples import SampleStore
 
+from .remote_scoring import score_in_background
 from .run import Run, Session
-from .scoring import score_samples, score_shard
 
 HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
 BASELINE_SEED_OFFSET = 2**32
-MAX_QUEUED_BATCHES = 4  # for each remote reward; generation blocks while its queue is full
-POLL_INTERVAL_S = 0.1  # between checks of the stop request
+
+GenerateFn = Callable[[Sequence[Prompt], Sequence[int]], list[Sample]]
 
 
 def make_held_out_jobs(
@@ -182,9 +177,7 @@ def _index_by_id(shards: dict[int, list[Sample]]) -> dict[str, Sample]:
     return {sample.id: sample for sample in itertools.chain.from_iterable(shards.values())}
 
 
-def sample_round(
-    session: Session, phase: Phase, prompts: Sequence[Prompt], pruning: Sequence[PruningStage] = ()
-) -> list[Sample]:
+def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> list[Sample]:
     """Generate the samples of round `phase.sampled_round`, or list them if they are stored already.
 
     The teacher samples if there is one; otherwise the policy does.
@@ -193,7 +186,6 @@ def sample_round(
         session: the run in progress.
         phase: the round's position in the schedule of the algorithm.
         prompts: the prompts of round `phase.sampled_round`.
-        pruning: the schedule that `choose_pruning` has returned.
 
     Returns:
         The samples, ordered by prompt, or an empty list if the algorithm does not sample.
@@ -218,49 +210,52 @@ def sample_round(
             )
 
     sampler = run.teacher or run.policy
-    noise_level = run.algorithm.noise_level
+    generate = partial(sampler.sample, noise_level=run.algorithm.noise_level)
     with session.stage(round, "sample", len(jobs)):
-        samples = run_jobs(
-            run,
-            sampler,
-            jobs,
-            store,
-            round,
-            stop=session.stop,
-            rewards=run.rewards,
-            noise_level=noise_level,
-            pruning=pruning,
-        )
+        samples = generate_missing(run, sampler, generate, jobs, store, round, stop=session.stop, rewards=run.rewards)
     check_finite(samples, run.config, trained_rounds=0 if run.teacher else round - 1)
     return samples
 
 
 def run_jobs(
     run: Run,
+    jobs: Sequence[Sample],
+    store: SampleStore,
+    round: int,
+    *,
+    stop: StopRequest,
+    guidance_scale: float | None = None,
+    rewards: Sequence[WeightedReward] = (),
+) -> list[Sample]:
+    """Call `generate_missing` with the policy's ordinary sampling, as evaluations do."""
+    generate = partial(run.policy.sample, guidance_scale=guidance_scale)
+    return generate_missing(run, run.policy, generate, jobs, store, round, stop=stop, rewards=rewards)
+
+
+def generate_missing(
+    run: Run,
     sampler: Sampler,
+    generate: GenerateFn,
     jobs: Sequence[Sample],
     store: SampleStore,
     round: int,
     *,
     stop: StopRequest,
     rewards: Sequence[WeightedReward] = (),
-    guidance_scale: float | None = None,
-    noise_level: float | None = None,
-    pruning: Sequence[PruningStage] = (),
+    shard_size: int | None = None,
 ) -> list[Sample]:
     """Generate and store the samples of the jobs that are not in the store yet. All processes must call this.
 
     Args:
         run: the run.
-        sampler: the model to sample from.
+        sampler: the model that `generate` samples from.
+        generate: returns a sample for each prompt and seed of a batch, which has one image size.
         jobs: the samples to generate.
         store: the store to read from and write to.
         round: the round to store them under.
         stop: checked before each batch.
         rewards: the remote ones among them score each batch while the next ones are generated.
-        guidance_scale: passed to `Sampler.sample`. Not used with `pruning`.
-        noise_level: passed to `Sampler.sample`. Not used with `pruning`.
-        pruning: when to prune candidates, which are ranked by all training rewards with a weight.
+        shard_size: the number of jobs in a batch, which is stored as one shard. Defaults to `sampling.batch_size`.
 
     Returns:
         The stored sample of each job, in the order of `jobs`.
@@ -268,60 +263,7 @@ def run_jobs(
     Raises:
         Interrupted: the process was asked to stop. Finished batches stay in the store.
     """
-    settings = run.config.sampling
-    batch_size = settings.batch_size
-    if pruning:
-        # Take whole prompts: enough for their remaining candidates to fill a batch, but at most four batches at first.
-        prompts_to_fill_batch = settings.batch_size // pruning[-1].keep
-        max_prompts = 4 * settings.batch_size // settings.samples_per_prompt
-        num_prompts = max(1, min(prompts_to_fill_batch, max_prompts))
-        if should_shard(run.accelerator):  # every process must join every pass, so no batch may be shorter
-            num_prompts = 1
-        batch_size = num_prompts * settings.samples_per_prompt
-    rank = make_rank_fn(run)
-
-    def generate(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
-        if not pruning:
-            return sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
-        return sampler.sample_best(
-            prompts,
-            seeds,
-            pruning=pruning,
-            rank=rank,
-            pairs=run.algorithm.needs_losers,
-            keep_previews=run.algorithm.needs_previews,
-        )
-
-    score_batch = partial(score_shard, store=store, round=round, batch_size=settings.batch_size)
-    with _score_in_background([weighted.reward for weighted in rewards], score_batch, stop) as submit:
-        return generate_missing(run, sampler, jobs, store, round, batch_size, generate, stop=stop, on_stored=submit)
-
-
-def generate_missing(
-    run: Run,
-    sampler: Sampler,
-    jobs: Sequence[Sample],
-    store: SampleStore,
-    round: int,
-    batch_size: int,
-    generate: Callable[[Sequence[Prompt], Sequence[int]], list[Sample]],
-    *,
-    stop: StopRequest,
-    on_stored: Callable[[Sequence[Sample]], None] = lambda samples: None,
-) -> list[Sample]:
-    """Generate the samples that are not in the store, and return those of all jobs in order.
-
-    Args:
-        run: the run. All its processes must call this.
-        sampler: the model that `generate` samples from.
-        jobs: the samples to generate.
-        store: the store to read from and write to.
-        round: the round to store them under.
-        batch_size: the number of jobs in a batch, which is stored as one shard.
-        generate: returns a sample for each prompt and seed of a batch, which has one image size.
-        stop: checked before each batch.
-        on_stored: called with each batch that this process has generated and stored.
-    """
+    batch_size = run.config.sampling.batch_size
     accelerator = run.accelerator
     stored_shards = _find_stored_shards(jobs, store, round, accelerator)
     samples_by_id = _index_by_id(stored_shards)
@@ -330,28 +272,26 @@ def generate_missing(
     missing.sort(key=lambda job: -sampler.length(job.prompt))
     run.display.advance(len(jobs) - len(missing))
 
-    batches = _assign_shards(missing, batch_size, used_shards=stored_shards)
+    batches = _assign_shards(missing, shard_size or batch_size, used_shards=stored_shards)
     local_shards = rank_slice(accelerator, list(batches))
-    # With pruning, `batch_size` is several times what the model takes at once, and too much for a large text encoder.
-    _encode_prompts(sampler, [batches[shard] for shard in local_shards], run.config.sampling.batch_size, stop)
-
-    def generate_batch(batch: Sequence[Sample]) -> list[Sample]:
-        with sampler.use_size(batch[0].size):
-            samples = generate([job.prompt for job in batch], [job.seed for job in batch])
-        return [replace(sample, id=job.id) for sample, job in zip(samples, batch, strict=True)]
+    _encode_prompts(sampler, [batches[shard] for shard in local_shards], batch_size, stop)
 
     written_shards: dict[int, list[Sample]] = {}
 
     def finish_write(shard: int, future: Future[list[Sample]]) -> None:
         written_shards[shard] = future.result()
         run.display.advance(len(written_shards[shard]))
-        on_stored(written_shards[shard])
+        score_remotely(written_shards[shard])
 
-    with ThreadPoolExecutor(1) as executor:  # a batch is written while the next one is generated
+    # A batch is written while the next one is generated.
+    with (
+        score_in_background(rewards, store, round, batch_size, stop) as score_remotely,
+        ThreadPoolExecutor(1) as executor,
+    ):
         pending_write: tuple[int, Future[list[Sample]]] | None = None
         for shard in local_shards:
             stop.check()
-            samples = generate_batch(batches[shard])
+            samples = _generate_batch(sampler, generate, batches[shard])
             if pending_write is not None:
                 finish_write(*pending_write)
                 release_memory()  # only between batches: training reuses what the last one frees
@@ -359,11 +299,17 @@ def generate_missing(
             del samples
         if pending_write is not None:
             finish_write(*pending_write)
-    for _ in range(count_padding_passes(len(batches), accelerator)):
-        generate_batch(next(iter(batches.values())))  # with sharded weights, every process must join every pass
+        for _ in range(count_padding_passes(len(batches), accelerator)):  # sharded weights need all in every pass
+            _generate_batch(sampler, generate, next(iter(batches.values())))
 
     samples_by_id.update(_index_by_id(all_gather(written_shards)))
     return [samples_by_id[job.id] for job in jobs]
+
+
+def _generate_batch(sampler: Sampler, generate: GenerateFn, jobs: Sequence[Sample]) -> list[Sample]:
+    with sampler.use_size(jobs[0].size):
+        samples = generate([job.prompt for job in jobs], [job.seed for job in jobs])
+    return [replace(sample, id=job.id) for sample, job in zip(samples, jobs, strict=True)]
 
 
 def _assign_shards(jobs: Sequence[Sample], batch_size: int, *, used_shards: Container[int]) -> dict[int, list[Sample]]:
@@ -382,119 +328,3 @@ def _encode_prompts(sampler: Sampler, batches: Sequence[Sequence[Sample]], batch
     for start in range(0, len(prompts), batch_size):
         stop.check()
         sampler.encode(prompts[start : start + batch_size])
-
-
-# -- scoring in the background ----------------------------------------------------------------------------------------
-
-_ScoreFn = Callable[[Sequence[Sample], Reward], Callable[[], None]]
-"""A function that scores a batch in the reward's thread, and returns a function that saves the scores."""
-
-
-@contextmanager
-def _score_in_background(
-    rewards: Sequence[Reward], score: _ScoreFn, stop: StopRequest
-) -> Iterator[Callable[[Sequence[Sample]], None]]:
-    """Context manager that scores batches with each remote reward, in one thread for each reward.
-
-    On exit, it waits for the threads. If the block raises, it does not wait and saves no more scores; the remaining
-    samples are scored later.
-
-    Yields:
-        A function that submits a batch to all threads.
-
-    Raises:
-        Exception: the first exception of `score`, at the next submission or on exit.
-    """
-    threads = [_RewardThread(reward, score, stop) for reward in rewards if reward.is_remote]
-
-    def submit(samples: Sequence[Sample]) -> None:
-        for thread in threads:
-            thread.submit(samples)
-
-    try:
-        yield submit
-        submit(())  # an empty batch ends the threads
-        for thread in threads:
-            thread.wait()
-    finally:
-        for thread in threads:
-            thread.cancel()
-
-
-class _RewardThread(Thread):
-    """A thread that scores batches in order. It is a daemon, so an interrupted run does not wait for it."""
-
-    def __init__(self, reward: Reward, score: _ScoreFn, stop: StopRequest):
-        super().__init__(name=f"reward {reward.name}", daemon=True)
-        self._reward = reward
-        self._score = score
-        self._stop_request = stop
-        self._error: Exception | None = None
-        self._cancelled = False
-        self._save_lock = Lock()
-        self._batches: Queue[Sequence[Sample]] = Queue(MAX_QUEUED_BATCHES)
-        self.start()
-
-    def run(self) -> None:
-        try:
-            while samples := self._batches.get():
-                save_scores = self._score(samples, self._reward)
-                with self._save_lock:
-                    if self._cancelled:
-                        return
-                    save_scores()
-        except Exception as error:
-            self._error = error
-
-    def _raise_if_stopped_or_failed(self) -> None:
-        self._stop_request.check()
-        if self._error is not None:
-            raise self._error
-
-    def submit(self, samples: Sequence[Sample]) -> None:
-        """Queue a batch, blocking while the queue is full. An empty batch ends the thread."""
-        while True:
-            self._raise_if_stopped_or_failed()
-            with suppress(Full):
-                self._batches.put(samples, timeout=POLL_INTERVAL_S)
-                return
-
-    def wait(self) -> None:
-        """Wait until the last batch is scored."""
-        while self.is_alive():
-            self._raise_if_stopped_or_failed()
-            self.join(POLL_INTERVAL_S)
-        self._raise_if_stopped_or_failed()
-
-    def cancel(self) -> None:
-        """End the thread after the current batch, without saving its scores."""
-        with self._save_lock:
-            self._cancelled = True
-        with suppress(Full):  # then the thread is not blocked on the queue, and ends after its next batch
-            self._batches.put_nowait(())
-
-
-# -- pruning ----------------------------------------------------------------------------------------------------------
-
-
-def make_rank_fn(run: Run, *, warn: bool = True) -> RankFn:
-    """Return a function that scores drafts and previews with the rewards that have a weight, combined as in the run.
-
-    Args:
-        run: the run.
-        warn: whether to log a warning the first time that a reward fails on some of them.
-    """
-    config = run.config
-    rewards = [weighted for weighted in run.rewards if weighted.weight]
-    max_failed = 1 if warn else None
-
-    def rank(previews: Sequence[Sample]) -> list[float | None]:
-        nonlocal max_failed
-        scored_previews = score_samples(
-            previews, rewards, combine=config.combine, batch_size=config.sampling.batch_size, max_failed=max_failed
-        )
-        if any(scored.reward is None and scored.sample.invalid_reason is None for scored in scored_previews):
-            max_failed = None
-        return [scored.reward for scored in scored_previews]
-
-    return rank

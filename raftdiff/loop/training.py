@@ -87,7 +87,7 @@ def _make_drift_probe(session: Session, policy: ImagePolicy) -> DriftProbe:
     store = session.open_evaluation_store()
     scale = session.guidance_scales[0]
     with policy.reference():  # in case some are no longer stored
-        samples = sampling.run_jobs(run, policy, jobs, store, 0, stop=session.stop, guidance_scale=scale)
+        samples = sampling.run_jobs(run, jobs, store, 0, stop=session.stop, guidance_scale=scale)
     valid = [sample for sample in samples if sample.invalid_reason is None]
     chosen = [valid[row * len(valid) // NUM_PROBE_SAMPLES] for row in range(NUM_PROBE_SAMPLES)]
     return DriftProbe(policy, chosen, run.config.sampling.batch_size)

@@ -6,19 +6,21 @@ Version 2 is an MLP without activations: https://github.com/christophschuhmann/i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.registry import model_path
-from raftdiff.core.reward import DifferentiableReward
+from raftdiff.core.reward import DifferentiableReward, ModelSize
 from raftdiff.core.types import Sample
 
 from .encoders import load_clip_encoder
+from .encoders.sizes import list_encoder_sizes
 from .pretrained import describe_source, find_weights_file, is_hub_id, read_tensors
 
 _V1_KEYS = {"weight", "bias"}
@@ -145,6 +147,11 @@ class AestheticReward(DifferentiableReward):
                 f" {self.encoder.width}; use the CLIP that the head was trained on"
             )
         self._batch_size = batch_size
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its encoder. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["model"])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Rate each image. See `Reward.score`."""

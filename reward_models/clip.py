@@ -6,17 +6,19 @@ al. 2023, arXiv:2306.09341).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from raftdiff.config.schema import Dtype, PositiveInt
-from raftdiff.core.reward import DifferentiableReward
+from raftdiff.core.reward import DifferentiableReward, ModelSize
 from raftdiff.core.types import Sample
 
 from .encoders import load_clip_encoder
 from .encoders.preprocessing import Resize
+from .encoders.sizes import VIT_H_PARAMETERS, list_encoder_sizes
 from .pretrained import describe_source, find_weights_file
 
 
@@ -72,6 +74,11 @@ class ClipReward(DifferentiableReward):
             self._scale = scale
             self._bias = 0.0
 
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its encoder. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["model"])
+
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from -`scale` to `scale` if `scale` is given. See `Reward.score`."""
         return self._scale * self.encoder.cosine(samples, self._batch_size) + self._bias
@@ -116,6 +123,11 @@ class PickScoreReward(ClipReward):
             model, processor=processor, revision=revision, device=device, dtype=dtype, batch_size=batch_size, scale=None
         )
 
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its CLIP. See `Reward.list_model_sizes`."""
+        return [ModelSize(name=str(options["model"]), parameters=VIT_H_PARAMETERS)]
+
 
 class HpsV2Reward(ClipReward):
     """Human preference for the image given the prompt, predicted by HPS v2, a CLIP fine-tuned on rankings."""
@@ -153,6 +165,11 @@ class HpsV2Reward(ClipReward):
             architecture, path, device=device, dtype=dtype, batch_size=batch_size, scale=1.0, resize="longest"
         )
         self.weights_from = describe_source(checkpoint, path)
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its CLIP. See `Reward.list_model_sizes`."""
+        return [ModelSize(name=f"{options['checkpoint']} {cls.name}", parameters=VIT_H_PARAMETERS, published_bytes=2)]
 
 
 class HpsV21Reward(HpsV2Reward):

@@ -10,21 +10,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import DataError
-from raftdiff.core.reward import Reward, SampleReward
+from raftdiff.core.reward import ModelSize, Reward, SampleReward
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
 from .encoders import load_clip_encoder, load_image_encoder
 from .encoders.models import ImageEncoder
+from .encoders.sizes import list_encoder_sizes
 from .lpips import Lpips
 
 
@@ -62,6 +64,11 @@ class InputSimilarityReward(Reward):
         self._batch_size = batch_size
         self.weights_from = self._encoder.weights_from
         self.models = self._encoder.models
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its encoder. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["model"])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from -1 to 1. See `Reward.score`.
@@ -118,6 +125,11 @@ class ClipDirectionalReward(Reward):
         self._batch_size = batch_size
         self.weights_from = self._encoder.weights_from
         self.models = self._encoder.models
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its encoder. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["model"])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from -1 to 1, or 0 if the image or the caption is unchanged. See `Reward.score`.

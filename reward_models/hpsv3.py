@@ -8,9 +8,10 @@ package, because the scores depend on its exact text.
 from __future__ import annotations
 
 import ast
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import torch
 from accelerate import init_empty_weights
@@ -19,7 +20,7 @@ from transformers import AutoConfig, AutoProcessor, Qwen2VLImageProcessorPil, Qw
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import MissingExtraError, WeightsError
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import ModelSize, Reward
 from raftdiff.core.types import Modality, Sample
 
 from . import outputs
@@ -106,6 +107,11 @@ class HpsV3Reward(Reward):
         self.models = [self._model]
         self._device = torch.device(device)
         self._batch_size = batch_size
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its Qwen2-VL-7B. See `Reward.list_model_sizes`."""
+        return [ModelSize(name=str(options["checkpoint"]), parameters=8.3e9, published_bytes=2, loading_bytes=2)]
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from about -5 to 15. See `Reward.score`."""

@@ -11,6 +11,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -19,7 +20,7 @@ from transformers.image_utils import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
-from raftdiff.core.reward import DifferentiableReward
+from raftdiff.core.reward import DifferentiableReward, ModelSize
 from raftdiff.core.types import Sample
 
 from . import outputs
@@ -205,6 +206,11 @@ class ImageReward(DifferentiableReward):
         size = self.model.vision.config.image_size
         self.preprocess = Preprocessing(height=size, width=size, mean=OPENAI_CLIP_MEAN, std=OPENAI_CLIP_STD)
         self._batch_size = batch_size
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its BLIP. See `Reward.list_model_sizes`."""
+        return [ModelSize(name=str(options["checkpoint"]), parameters=447e6)]
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:

@@ -10,10 +10,10 @@ the disliked images, or else samples of the base model, which only a training ru
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 
@@ -21,12 +21,14 @@ from raftdiff.config.schema import REFERENCE_REWARD, Dtype, ReferencesConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.fields import NonNegativeFloat, PositiveInt
 from raftdiff.core.references import ReferenceImage, ReferenceMatch, ReferenceReward
+from raftdiff.core.reward import ModelSize
 from raftdiff.core.types import Sample
 from raftdiff.data.images import to_tensor
 from raftdiff.data.references import load_references, open_reference
 
 from .encoders import load_image_encoder
 from .encoders.models import ImageEncoder, StyleEncoder
+from .encoders.sizes import list_encoder_sizes
 
 logger = logging.getLogger(__name__)
 
@@ -105,6 +107,11 @@ class ReferenceSimilarityReward(ReferenceReward):
             self._negative_D = self._embed(self.references.disliked, self._encoder).mean(dim=0)
         if split == "held-out":
             self._warn_if_held_out_are_copies()
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its encoder. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["model"])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, within ±(1 + `contrast`). See `Reward.score`."""

@@ -13,7 +13,7 @@ from raftdiff.config.schema import REFERENCE_REWARD, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.registry import REWARDS, validate_options
-from raftdiff.core.reward import Reward, WeightedReward
+from raftdiff.core.reward import ModelSize, Reward, WeightedReward
 
 from .devices import get_reward_device
 
@@ -182,6 +182,16 @@ def resolve_reward_class(
         options["device"] = device
     options.update(reward.options)
     return reward_class, validate_options(reward_class, options, f"rewards: {reward.name}", page="docs/rewards.md")
+
+
+def list_model_sizes(reward: RewardConfig) -> list[ModelSize]:
+    """Return the sizes that a reward declares with its options. Empty unless it is registered."""
+    if reward.name not in REWARDS.names():
+        return []
+    reward_class = REWARDS.load(reward.name)
+    parameters = inspect.signature(reward_class).parameters
+    defaults = {name: parameter.default for name, parameter in parameters.items()}
+    return reward_class.list_model_sizes(defaults | reward.options)
 
 
 def _is_same_device(first: torch.device, second: torch.device) -> bool:

@@ -25,6 +25,22 @@ DistanceMetric = Literal["rms", "cosine", "squared"]
 """Distance between feature vectors: root mean square difference, one minus the cosine, or squared distance."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class ModelSize:
+    """The size of a model that a reward loads, from which `raftdiff plan` computes memory and downloads.
+
+    ModelSize(name="ViT-L-14-quickgelu", parameters=428e6)
+    """
+
+    name: str
+    """Identifies the weights. Rewards that give the same name share one copy."""
+    parameters: float
+    published_bytes: int = 4
+    """Bytes per parameter in the published files."""
+    loading_bytes: int = 4
+    """Bytes per parameter in host memory while it loads."""
+
+
 class Reward(ABC):
     """A function that scores samples. Higher is better.
 
@@ -51,6 +67,15 @@ class Reward(ABC):
     """Its frozen models. They may be offloaded to the CPU between uses, and return to the GPU when they are called."""
     is_remote: bool = False
     """Whether it runs on another machine or device, so that scoring can overlap with sampling."""
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe the models that it loads, without loading them. By default, none.
+
+        Args:
+            options: the arguments of its constructor, with the defaults of those that the configuration omits.
+        """
+        return []
 
     def probe_server(self) -> None:  # noqa: B027
         """Check that its server, if it has one, supports what it needs. A run calls this before it starts.

@@ -19,10 +19,11 @@ from pydantic import TypeAdapter
 
 from raftdiff.assembly.checks import check_rewards
 from raftdiff.assembly.prompts import PipelineSignature, inspect_pipeline
-from raftdiff.config.schema import ModelConfig, RunConfig
+from raftdiff.assembly.rewards import list_model_sizes
+from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import MODELS, REWARDS
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import ModelSize, Reward
 from raftdiff.runtime.downloads import find_cached_model_index
 from raftdiff.runtime.xformers_setup import check_xformers_import
 from raftdiff.storage.files import get_cache_path, write_file
@@ -93,6 +94,19 @@ def check_rewards_cached(
     check_rewards(config, reward_objects, needs_gradients=needs_gradients, allow_code=allow_code)
     if is_cacheable:
         _write_entry(entry, b"")
+
+
+def list_model_sizes_cached(reward: RewardConfig) -> list[ModelSize]:
+    """Return the result of `list_model_sizes`, from the cache if the reward is built in."""
+    if not REWARDS.is_builtin(reward.name):
+        return list_model_sizes(reward)
+    entry = _get_entry_path("sizes", reward.name, reward.options)
+    serializer = TypeAdapter(list[ModelSize])
+    with suppress(OSError, ValueError):
+        return serializer.validate_json(entry.read_bytes())
+    sizes = list_model_sizes(reward)
+    _write_entry(entry, serializer.dump_json(sizes))
+    return sizes
 
 
 def _read_model_files(model: ModelConfig) -> dict[str, bytes]:

@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from transformers import AutoImageProcessor, AutoModelForImageClassification
@@ -13,11 +14,12 @@ from transformers import AutoImageProcessor, AutoModelForImageClassification
 from raftdiff.config.schema import Dtype, OneOrMany, PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import suggest_name
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import ModelSize, Reward
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.encoders.preprocessing import read_processor
+from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 
 
@@ -64,6 +66,11 @@ class ClassifierReward(Reward):
         self._class_ids = sorted(class_ids)
         self._device = device
         self._batch_size = batch_size
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its classifier. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["model"])
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
@@ -143,6 +150,11 @@ class BalanceReward(Reward):
         self.weights_from = self.encoder.weights_from
         self.models = self.encoder.models
         self._classes = list(classes)
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its encoder. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["model"])
 
     def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Classify images zero-shot with CLIP.

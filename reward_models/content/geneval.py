@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt
@@ -26,10 +26,11 @@ from transformers import AutoModelForZeroShotObjectDetection, AutoProcessor
 from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.registry import validate_type
-from raftdiff.core.reward import SampleReward
+from raftdiff.core.reward import ModelSize, SampleReward
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import load_clip_encoder
+from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 
 COLORS = ("red", "orange", "yellow", "green", "blue", "purple", "pink", "brown", "black", "white")
@@ -98,6 +99,11 @@ class GenEvalReward(SampleReward):
         self.models = [self._detector, self._clip.model]
         self._threshold = threshold
         self._strict = strict
+
+    @classmethod
+    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
+        """Describe its detector and its CLIP. See `Reward.list_model_sizes`."""
+        return list_encoder_sizes(options["detector"], options["model"])
 
     def score_sample(self, sample: Sample) -> float:
         """Return the fraction of requirements that are met, or 0 or 1 with `strict`. See `SampleReward.score_sample`.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import io
 import json
-import math
 import re
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +17,7 @@ from pydantic import Field, field_validator, model_validator
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import BaseConfig
 from raftdiff.core.errors import ConfigError
+from raftdiff.functional.best_of_n import find_best_in_groups
 
 from .device import StatusFn, ignore_status
 from .models import BASE, GeneratedImage, ImageSettings, ModelManager, ModelVariant, ProgressFn
@@ -278,16 +278,11 @@ def _generate_column(
     reward = settings.rank_by or ""
     image_settings = settings.image_settings
     # Each seed gets a disjoint range of candidate seeds.
-    seed_groups = [range(seed * best_of, (seed + 1) * best_of) for seed in settings.seeds]
-    seeds = [seed for group in seed_groups for seed in group]
+    seeds = [seed * best_of + index for seed in settings.seeds for index in range(best_of)]
 
     if best_of == 1 or not settings.early:
         images = models.generate(variant, prompt, seeds, image_settings, progress=progress)
-        best_images = []
-        for start in range(0, len(images), best_of):
-            candidates = images[start : start + best_of]
-            best_images.append(max(candidates, key=lambda image: image.scores.get(reward, -math.inf)))
-        return best_images
+        return [images[best] for best in find_best_in_groups([image.scores.get(reward) for image in images], best_of)]
 
     def report_first_half(done: int, total: int) -> None:
         progress(done, 2 * total)
@@ -296,8 +291,7 @@ def _generate_column(
         progress(total + done, 2 * total)
 
     scores = models.score_previews(variant, prompt, seeds, image_settings, reward, progress=report_first_half)
-    score_by_seed = dict(zip(seeds, scores, strict=True))
-    best_seeds = [max(group, key=lambda seed: score_by_seed[seed]) for group in seed_groups]
+    best_seeds = [seeds[best] for best in find_best_in_groups(scores, best_of)]
     return models.generate(variant, prompt, best_seeds, image_settings, progress=report_second_half)
 
 

@@ -336,7 +336,7 @@ class ModelManager:
         with self._use_loras(variant):
             samples = self.device_queue.run(partial(sampler.preview, prompts, seeds, num_steps))
         scorer = self.rewards[self.reward_names.index(reward)]
-        return self._compute_scores(samples, scorer).nan_to_num(-math.inf).tolist()
+        return self._compute_scores(samples, scorer).tolist()
 
     def _build_sampler(self, settings: ImageSettings, progress: ProgressFn, *, num_images: int) -> _Sampler:
         """Build a sampler that reports its progress over `num_images` images."""

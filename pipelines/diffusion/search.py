@@ -21,6 +21,7 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.core.reward import Reward, convert_scores
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.images import to_tensor
+from raftdiff.functional.best_of_n import check_num_candidates, find_best_in_groups
 from raftdiff.functional.image_statistics import find_invalid_reason
 
 from .introspection import is_video_pipeline
@@ -121,11 +122,10 @@ class BestOfNPipeline:
         for index, group in enumerate(groups):
             prompt = prompts[index // images_per_prompt]
             samples += [_to_sample(prompt, candidate) for candidate in group]
-        reward_BK = self._score(samples).reshape(-1, self.n)
-        best_B = np.nan_to_num(reward_BK, nan=-np.inf).argmax(1)  # ties go to the first candidate
-
-        output = _merge_outputs([group[best] for group, best in zip(groups, best_B, strict=True)])
-        output.rewards = reward_BK[range(len(groups)), best_B].tolist()
+        reward_N = self._score(samples)
+        best_rows = find_best_in_groups(reward_N, self.n)
+        output = _merge_outputs([groups[row // self.n][row % self.n] for row in best_rows])
+        output.rewards = [reward_N[row] for row in best_rows]
         num_unscored = sum(math.isnan(reward) for reward in output.rewards)
         if num_unscored:
             logger.warning("%d of %d images have no reward; they are the first candidates", num_unscored, len(groups))
@@ -157,14 +157,14 @@ class BestOfNPipeline:
             return ImagePipelineOutput(images=self.pipeline(**arguments, output="images"))
         return self.pipeline(**arguments)
 
-    def _score(self, samples: Sequence[Sample]) -> np.ndarray:
+    def _score(self, samples: Sequence[Sample]) -> list[float]:
         """Return the rewards, [N], with NaN for invalid samples and for rewards that are not finite."""
         valid_rows = [row for row, sample in enumerate(samples) if sample.invalid_reason is None]
         reward_N = np.full(len(samples), np.nan)
         if valid_rows:
             scores = self.reward.score([samples[row] for row in valid_rows])
             reward_N[valid_rows] = convert_scores(scores, len(valid_rows), self.reward.name).tolist()
-        return np.where(np.isfinite(reward_N), reward_N, np.nan)
+        return np.where(np.isfinite(reward_N), reward_N, np.nan).tolist()
 
     def __getattr__(self, name: str) -> Any:
         """Read all other attributes from the pipeline."""
@@ -178,19 +178,6 @@ class BestOfNPipeline:
             vars(self)[name] = value
         else:
             setattr(self.pipeline, name, value)
-
-
-def check_num_candidates(n: int) -> None:
-    """Check that best-of-n has candidates to choose from.
-
-    Args:
-        n: the number of candidates.
-
-    Raises:
-        ConfigError: `n` is less than 2.
-    """
-    if n < 2:
-        raise ConfigError(f"the best of {n} leaves nothing to choose from; set 2 candidates or more")
 
 
 def _check_arguments(arguments: Kwargs) -> None:

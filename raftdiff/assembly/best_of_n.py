@@ -1,8 +1,4 @@
-"""Best-of-N: generate N candidates for each image and keep the one with the highest reward. Nothing is trained.
-
-The divergence from the model is bounded: KL(best of N || model) <= log N - (N - 1)/N (arXiv 2009.01325; proved to be
-an upper bound in arXiv 2401.01879).
-"""
+"""Best-of-N: generate N candidates for each image and keep the one with the highest reward. Nothing is trained."""
 
 from __future__ import annotations
 
@@ -20,10 +16,11 @@ from raftdiff.core.errors import ScoringError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Group, Modality, Prompt, Sample, ScoredSample
+from raftdiff.functional.best_of_n import check_num_candidates, compute_kl_bound, find_best_in_groups
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.functional.selection import reward_key, select_best_per_group
+from raftdiff.functional.selection import reward_key
 from raftdiff.loop.scoring import check_rewards, score_samples
-from raftdiff.pipelines.diffusion.search import BestOfNPipeline, check_num_candidates
+from raftdiff.pipelines.diffusion.search import BestOfNPipeline
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.terminal import Table
 
@@ -133,7 +130,7 @@ def generate_candidates(
     rewards: Sequence[WeightedReward],
     *,
     n: int,
-    seeds: int,
+    groups_per_prompt: int,
     first_seed: int = 0,
     pruning: Sequence[PruningStage] = (),
 ) -> list[Group]:
@@ -144,7 +141,7 @@ def generate_candidates(
         prompts: the prompts.
         rewards: the rewards to rank by, see `score_candidates`.
         n: number of candidates in each group, 2 or more.
-        seeds: number of groups for each prompt.
+        groups_per_prompt: number of groups for each prompt.
         first_seed: the k-th group of a prompt has the seeds first_seed + k * n to first_seed + k * n + n - 1.
         pruning: the steps after which the worst candidates are dropped before they are finished.
 
@@ -159,11 +156,13 @@ def generate_candidates(
     all_prompts = []
     all_seeds = []
     for prompt in prompts:
-        for offset in range(seeds * n):
+        for offset in range(groups_per_prompt * n):
             all_prompts.append(prompt)
             all_seeds.append(first_seed + offset)
     if pruning:
-        samples = _sample_with_pruning(sampler, all_prompts, all_seeds, rewards, pruning, n=n, groups_per_prompt=seeds)
+        samples = _sample_with_pruning(
+            sampler, all_prompts, all_seeds, rewards, pruning, n=n, groups_per_prompt=groups_per_prompt
+        )
     else:
         samples = sampler.sample(all_prompts, all_seeds)
     scored = score_candidates([replace(sample, latents=None) for sample in samples], rewards)
@@ -242,24 +241,10 @@ def select_best(groups: Sequence[Group]) -> list[BestCandidate]:
     """
     winners = []
     for group in groups:
-        for scored in select_best_per_group([group]):
-            winners.append(BestCandidate(scored=scored, group=group))
+        if group.scored:
+            [best] = find_best_in_groups([scored.reward for scored in group.samples], len(group.samples))
+            winners.append(BestCandidate(scored=group.samples[best], group=group))
     return winners
-
-
-def compute_kl_bound(n: int) -> float:
-    """Compute the upper bound of KL(best of n || model), see arXiv 2401.01879.
-
-    >>> round(compute_kl_bound(8), 3)
-    1.204
-
-    Args:
-        n: number of candidates.
-
-    Returns:
-        log n - (n - 1)/n, in nats.
-    """
-    return math.log(n) - (n - 1) / n
 
 
 def build_results_table(winners: Sequence[BestCandidate]) -> Table:

@@ -67,7 +67,7 @@ def run(args: Namespace, console: Console) -> None:
             prompts,
             rewards,
             n=args.best_of,
-            seeds=args.seeds,
+            groups_per_prompt=args.seeds,
             first_seed=args.first_seed,
             pruning=config.sampling.pruning,
         )

@@ -19,7 +19,6 @@ from rich.console import Console
 import raftdiff
 from raftdiff.assembly.best_of_n import (
     build_results_table,
-    compute_kl_bound,
     format_summary,
     generate_candidates,
     score_candidates,
@@ -29,6 +28,7 @@ from raftdiff.assembly.rewards import assign_reward_names
 from raftdiff.core.errors import ConfigError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.functional.best_of_n import compute_kl_bound
 from raftdiff.pipelines.diffusion.search import BestOfNPipeline
 from raftdiff.reward_models.function import FunctionReward
 from support.cli import run_cli, run_cli_failing
@@ -129,7 +129,7 @@ def test_all_candidates_failing_raises():
 
 def test_groups_use_consecutive_seeds_and_return_best():
     rewards = [make_scripted_reward(0, 5, 1, 9, 2, 3, 4, 4, 3, 8, 7, 6)]
-    groups = generate_candidates(ThreeWeights(), PROMPTS, rewards, n=3, seeds=2, first_seed=10)
+    groups = generate_candidates(ThreeWeights(), PROMPTS, rewards, n=3, groups_per_prompt=2, first_seed=10)
     seeds = [[s.sample.seed for s in group.samples] for group in groups]
     assert seeds == [[10, 11, 12], [13, 14, 15]] * 2
     found = select_best(groups)
@@ -153,7 +153,7 @@ def test_groups_use_consecutive_seeds_and_return_best():
 
 def test_failed_score_is_missing_and_not_zero():
     groups = generate_candidates(
-        ThreeWeights(), PROMPTS, [make_scripted_reward(-4, None, -2, None, None, None)], n=3, seeds=1
+        ThreeWeights(), PROMPTS, [make_scripted_reward(-4, None, -2, None, None, None)], n=3, groups_per_prompt=1
     )
     (only,) = select_best(groups)  # nothing of the second prompt could be scored
     assert only.scored.sample.seed == 2
@@ -172,15 +172,17 @@ def test_failed_score_is_missing_and_not_zero():
 def test_invalid_image_is_never_best():
     policy = ThreeWeights(invalid=["a red circle"])
     groups = generate_candidates(
-        policy, PROMPTS, [make_scripted_reward(1, 2)], n=2, seeds=1
+        policy, PROMPTS, [make_scripted_reward(1, 2)], n=2, groups_per_prompt=1
     )  # which sees those of the other prompt alone
     assert [one.scored.sample.prompt.text for one in select_best(groups)] == ["a blue square"]
     with pytest.raises(ScoringError, match="invalid sample: black image"):
-        generate_candidates(policy, PROMPTS[:1], [make_scripted_reward()], n=2, seeds=1)
+        generate_candidates(policy, PROMPTS[:1], [make_scripted_reward()], n=2, groups_per_prompt=1)
 
 
 def test_table_compares_best_with_all():
-    found = select_best(generate_candidates(ThreeWeights(), PROMPTS, [make_scripted_reward(1, 3, 5, 5)], n=2, seeds=1))
+    found = select_best(
+        generate_candidates(ThreeWeights(), PROMPTS, [make_scripted_reward(1, 3, 5, 5)], n=2, groups_per_prompt=1)
+    )
     console = Console(width=200, file=io.StringIO())
     console.print(build_results_table(found))
     assert console.file.getvalue().split("\n")[1].split() == ["made", "3.5", "4", "+0.5", "0", "to", "1"]
@@ -189,7 +191,9 @@ def test_table_compares_best_with_all():
 def test_reward_named_combined_keeps_its_own_row():
     named = WeightedReward(reward=FunctionReward(lambda images, prompts: [10] * len(images), "combined"), weight=1.0)
     found = select_best(
-        generate_candidates(ThreeWeights(), PROMPTS, [named, make_scripted_reward(1, 3, 5, 5)], n=2, seeds=1)
+        generate_candidates(
+            ThreeWeights(), PROMPTS, [named, make_scripted_reward(1, 3, 5, 5)], n=2, groups_per_prompt=1
+        )
     )
     console = Console(width=200, file=io.StringIO())
     console.print(build_results_table(found))

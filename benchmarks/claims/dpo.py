@@ -148,7 +148,7 @@ def compare_frontiers(output: str) -> Judgment:
 
     runs = {
         "DPO": {beta: train("dpo", beta, dpo, {"beta": beta}) for beta in (0.1, 0.5)},
-        "PPO": {c: train("ppo", c, ppo, {"kl_coefficient": c, "kl_target": None}) for c in (0.02, 0.1)},
+        "PPO": {c: train("ppo", c, ppo, {"kl_weight": c, "kl_target": None}) for c in (0.02, 0.1)},
     }
     curves = {name: [curve(result) for result in results.values()] for name, results in runs.items()}
     for name, results in runs.items():

@@ -90,7 +90,7 @@ class PolicyGradient(Algorithm):
     """Added to the std, so that a prompt with almost equal rewards does not get huge advantages."""
     max_advantage: PositiveFloat = 5.0
     """Advantages are clipped to plus and minus this value."""
-    kl_beta: NonNegativeFloat = 0.0
+    kl_weight: NonNegativeFloat = 0.0
     """Weight of the KL penalty towards the base model: exact for a denoising step, per latent dimension, and estimated
     for a token. For flow matching it is Flow-GRPO's beta times the step size: 0.0044 for their 0.04, at 10 steps.
     0 turns it off and saves a forward pass."""
@@ -116,8 +116,8 @@ class PolicyGradient(Algorithm):
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""
         steps = config.trajectory_length
         problems = []
-        if self._bounds_drift and self.kl_beta > 0:
-            problems.append(f"kl_beta must be 0 with form: {self.form}")
+        if self._bounds_drift and self.kl_weight > 0:
+            problems.append(f"kl_weight must be 0 with form: {self.form}")
         if self.steps_per_sample is not None and self.steps_per_sample > steps:
             problems.append(f"steps_per_sample must be at most the {steps} sampling steps")
         if self.last_step and config.sampling.trajectory_sampler == "cps":
@@ -133,7 +133,7 @@ class PolicyGradient(Algorithm):
 
     def passes(self, steps: int) -> int:
         """Count the passes of the policy and, for the KL penalty, the base model. See `Algorithm.passes`."""
-        return 3 + int(self.kl_beta > 0)
+        return 3 + int(self.kl_weight > 0)
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Select the steps to train on, weighted by their sample's clipped advantage. See `Algorithm.select`.
@@ -208,7 +208,7 @@ class PolicyGradient(Algorithm):
         if self._bounds_drift:
             return self._compute_drift_bounded_loss(policy, batch)
         kl_BT = None
-        if self.kl_beta:
+        if self.kl_weight:
             log_prob_BT, kl_BT = policy.log_prob_and_kl(batch.samples, batch.steps)
         else:
             log_prob_BT = policy.log_prob(batch.samples, batch.steps)
@@ -223,7 +223,7 @@ class PolicyGradient(Algorithm):
             loss_B = -batch.weight_B * masked_mean(log_prob_BT, mask_BT)
         if kl_BT is not None:
             kl_B = masked_mean(kl_BT, mask_BT)
-            loss_B = loss_B + self.kl_beta * kl_B
+            loss_B = loss_B + self.kl_weight * kl_B
             metrics["kl"] = kl_B.detach()
         return loss_B, metrics
 

@@ -40,7 +40,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import TextPolicy
 from raftdiff.core.types import Batch, Example, Group, Phase, RoundReport, Sample, ScoredSample, pad_rows
-from raftdiff.functional.losses import clipped_value_loss, masked_mean, ppo_clip_loss, update_kl_coefficient
+from raftdiff.functional.losses import clipped_value_loss, masked_mean, ppo_clip_loss, update_kl_weight
 from raftdiff.functional.selection import compute_gae, reward_key, whiten
 from raftdiff.runtime.memory import to_device
 
@@ -68,7 +68,7 @@ class Ppo(Algorithm):
     """Discount factor of later rewards, per token."""
     gae_lambda: UnitInterval = 0.95
     """Lambda of generalized advantage estimation: 1 uses the actual returns, 0 the value of the next token."""
-    kl_coefficient: NonNegativeFloat = 0.05
+    kl_weight: NonNegativeFloat = 0.05
     """Weight of the KL penalty towards the base model. With `kl_target`, this is the initial weight."""
     kl_target: PositiveFloat | None = 6.0
     """Target KL divergence of a text from the base model, in nats. The weight of the penalty adapts to reach it. `null`
@@ -94,12 +94,10 @@ class Ppo(Algorithm):
     def phase(self, round: int, reports: Sequence[RoundReport]) -> Phase:
         """Sample new texts, with the KL weight adapted to the last round. See `Algorithm.phase`."""
         last = reports[-1]
-        weight = last.phase.state.get("kl_weight", self.kl_coefficient)
+        weight = last.phase.state.get("kl_weight", self.kl_weight)
         if self.kl_target is not None and last.scored:
             step_size = last.scored / self.kl_horizon
-            weight = update_kl_coefficient(
-                weight, last.rewards["log_ratio"], target=self.kl_target, step_size=step_size
-            )
+            weight = update_kl_weight(weight, last.rewards["log_ratio"], target=self.kl_target, step_size=step_size)
         return Phase(sampled_round=round, state={"kl_weight": weight})
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
@@ -116,7 +114,7 @@ class Ppo(Algorithm):
         if not texts:
             return []
 
-        kl_weight = phase.state.get("kl_weight", self.kl_coefficient)
+        kl_weight = phase.state.get("kl_weight", self.kl_weight)
         values = []
         advantages = []
         for scored, reward in zip(texts, self._transform_rewards(texts), strict=True):

@@ -310,7 +310,7 @@ def clipped_value_loss(
     return masked_mean(loss_BT, mask_BT), _average_metrics(metrics, mask_BT)
 
 
-def update_kl_coefficient(coefficient: float, kl: float, *, target: float, step_size: float) -> float:
+def update_kl_weight(coefficient: float, kl: float, *, target: float, step_size: float) -> float:
     """Take one step of the adaptive KL controller (Ziegler et al., arXiv 1909.08593, section 2.2).
 
     This is a proportional controller on the logarithm of the coefficient.

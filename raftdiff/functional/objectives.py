@@ -60,9 +60,8 @@ def _lower_quantile(z_R: torch.Tensor) -> torch.Tensor:
 
 
 SCALARIZERS: Mapping[CombineMethod, Scalarizer] = {
-    "sum": lambda z_R: z_R.sum(0),
-    "standardized": lambda z_R: z_R.sum(0),
-    "weighted-linear": lambda z_R: z_R.sum(0),
+    # These three differ only in how they standardize, see `compute_objectives`.
+    **dict.fromkeys(("sum", "standardized", "weighted-linear"), lambda z_R: z_R.sum(0)),
     "worst-case": lambda z_R: z_R.amin(0),
     "soft-max-min": soft_max_min,
     "uncertainty-weighted": _uncertainty_weighted,
@@ -72,26 +71,46 @@ SCALARIZERS: Mapping[CombineMethod, Scalarizer] = {
 }
 
 
-def scalarize(z: Mapping[str, float], weights: Mapping[str, float], method: CombineMethod) -> float | None:
-    """Combine the objectives of one sample into one number.
+def scalarize(z_R: torch.Tensor, method: CombineMethod) -> torch.Tensor:
+    """Combine objectives into one number for each sample.
 
     Args:
-        z: the objectives, which are already weighted, by reward name.
-        weights: the weight of each reward. Rewards with weight 0 are ignored.
+        z_R: the objectives, [R] or [R, N].
         method: the name of the scalarizer.
 
     Returns:
-        The combined reward, or None if a reward with a nonzero weight is missing from `z`.
+        A scalar, or [N]. NaN for a sample with an objective that is NaN.
 
     Example:
-        >>> scalarize({"clip": 20.0, "aesthetic": -5.0}, {"clip": 0.5, "aesthetic": 1.0}, "worst-case")
-        -5.0
+        >>> scalarize(torch.tensor([20.0, -5.0]), "worst-case")
+        tensor(-5.)
     """
-    names = [name for name, weight in weights.items() if weight]
-    if any(name not in z for name in names):
-        return None
-    z_R = torch.tensor([z[name] for name in names], dtype=torch.float64)
-    return float(SCALARIZERS[method](z_R))
+    return torch.where(z_R.isnan().any(0), math.nan, SCALARIZERS[method](z_R))
+
+
+def compute_objectives(
+    values: Mapping[str, torch.Tensor],
+    weights: Mapping[str, float],
+    method: CombineMethod,
+    references: Mapping[str, Moments],
+) -> dict[str, torch.Tensor]:
+    """Standardize and weight rewards.
+
+    Args:
+        values: the scores [N] of each reward, by name. Gradients pass through.
+        weights: the weight of each reward. Rewards with weight 0 are left out.
+        method: the name of the scalarizer. `sum` does not standardize.
+        references: the moments to standardize each reward with. One that has none is standardized over `values`.
+
+    Returns:
+        The objectives by reward name, each float64 [N].
+    """
+    objectives = {}
+    for name, weight in weights.items():
+        if weight:
+            value_N = values[name].double() if method == "sum" else standardize(values[name], references.get(name))
+            objectives[name] = weight * value_N
+    return objectives
 
 
 def compute_combined_reward(
@@ -100,25 +119,9 @@ def compute_combined_reward(
     method: CombineMethod,
     references: Mapping[str, Moments],
 ) -> torch.Tensor:
-    """Compute the combined reward of samples on a fixed scale, so that it is comparable across rounds.
-
-    Args:
-        values: the scores [N] of each reward, by name. Gradients pass through.
-        weights: the weight of each reward. Rewards with weight 0 are ignored.
-        method: the name of the scalarizer.
-        references: the moments to standardize each reward with. `sum` does not use them.
-
-    Returns:
-        The combined rewards, float64 [N]. NaN for a sample that lacks a score.
-    """
-    objectives = []
-    for name, weight in weights.items():
-        if not weight:
-            continue
-        value_N = values[name].double() if method == "sum" else standardize(values[name], references[name])
-        objectives.append(weight * value_N)
-    z_RN = torch.stack(objectives)
-    return torch.where(z_RN.isnan().any(0), math.nan, SCALARIZERS[method](z_RN))
+    """Scalarize the result of `compute_objectives`, float64 [N]. With fixed `references`, rounds are comparable."""
+    objectives = compute_objectives(values, weights, method, references)
+    return scalarize(torch.stack(list(objectives.values())), method)
 
 
 def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torch.Tensor:
@@ -166,37 +169,24 @@ def combine_rewards(
     Returns:
         The scored samples, in order. The reward of a sample is None if it lacks a score with a nonzero weight.
     """
-    objectives = _compute_objectives(values, combination)
+    references = {} if combination.method == "standardized" else combination.moments
+    objectives = compute_objectives(values, combination.weights, combination.method, references)
     scored_samples = []
     for index, sample in enumerate(samples):
         scores = drop_nan({name: value_N[index].item() for name, value_N in values.items()})
-        z = drop_nan({name: z_N[index].item() for name, z_N in objectives.items()})
+        z = {name: z_N[index].item() for name, z_N in objectives.items()}
+        # One sample at a time: vectorized kernels can round equal scores differently, which would break ties.
+        reward = float(scalarize(torch.tensor(list(z.values()), dtype=torch.float64), combination.method))
         scored_samples.append(
             ScoredSample(
                 sample=sample,
                 scores=scores,
-                reward=scalarize(z, combination.weights, combination.method),
+                reward=None if math.isnan(reward) else reward,
                 log_ratio=sample.completion.log_ratio if sample.completion else 0.0,
-                objectives=z,
+                objectives=drop_nan(z),
             )
         )
     return scored_samples
-
-
-def _compute_objectives(values: Mapping[str, torch.Tensor], combination: RewardCombination) -> dict[str, torch.Tensor]:
-    """Return the objective, float64 [N], of each reward with a nonzero weight."""
-    objectives = {}
-    for name, weight in combination.weights.items():
-        if not weight:
-            continue
-        if combination.method == "sum":
-            value_N = values[name].double()
-        elif combination.method == "standardized":
-            value_N = standardize(values[name])
-        else:
-            value_N = standardize(values[name], combination.moments.get(name))
-        objectives[name] = weight * value_N
-    return objectives
 
 
 def drop_nan(values: Mapping[str, float]) -> dict[str, float]:

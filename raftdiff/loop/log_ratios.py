@@ -32,7 +32,7 @@ def add_log_ratios(
 
     The estimate is the reference's per-sample loss minus the current policy's, on the same noise and timesteps. For
     text, the loss is the negative log-likelihood, so this is the log-ratio itself. For images, it is a difference of
-    surrogate evidence lower bounds with an arbitrary scale, so choose `kl_beta` by its effect.
+    surrogate evidence lower bounds with an arbitrary scale, so choose `kl_weight` by its effect.
 
     Args:
         run: the run, whose policy is measured.

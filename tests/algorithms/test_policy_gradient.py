@@ -231,7 +231,7 @@ def test_kl_penalty_is_per_dimension_step_kl():
         policy.color += 0.1
     batch = make_walk_batch(policy, *[1.0] * 4)
     plain_B, _ = PolicyGradient().loss(policy, batch)
-    loss_B, metrics = PolicyGradient(kl_beta=3.0).loss(policy, batch)
+    loss_B, metrics = PolicyGradient(kl_weight=3.0).loss(policy, batch)
     torch.testing.assert_close(loss_B - plain_B, 3.0 * metrics["kl"])
     assert metrics["kl"].tolist() == pytest.approx([0.005] * 4)
     [gradient] = torch.autograd.grad((loss_B - plain_B).mean(), policy.color)
@@ -316,7 +316,7 @@ def train_walk(tmp_path, policy: GaussianStepPolicy, options: dict[str, Any], **
     [
         ({"clip": 0.1}, {"steps": None, "epochs": 3, "batch_size": 8}),
         ({"form": "score"}, {"steps": 1, "batch_size": 64}),
-        ({"clip": 0.1, "kl_beta": 0.1, "std": "batch"}, {"steps": 4, "batch_size": 16}),
+        ({"clip": 0.1, "kl_weight": 0.1, "std": "batch"}, {"steps": 4, "batch_size": 16}),
     ],
 )
 def test_run_raises_reward(tmp_path, options, training):

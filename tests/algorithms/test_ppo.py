@@ -33,7 +33,7 @@ from raftdiff.core.types import (
     TrainingNoise,
     pad_rows,
 )
-from raftdiff.functional.losses import clipped_value_loss, update_kl_coefficient
+from raftdiff.functional.losses import clipped_value_loss, update_kl_weight
 from raftdiff.functional.selection import compute_gae, whiten
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.scoring import score_samples
@@ -177,12 +177,12 @@ def test_clipped_value_loss_takes_larger_error():
 
 
 def test_adaptive_kl_step_is_clipped():
-    assert update_kl_coefficient(0.1, 6.6, target=6.0, step_size=0.5) == pytest.approx(0.105)
-    assert update_kl_coefficient(0.1, 60.0, target=6.0, step_size=0.5) == pytest.approx(0.11)
-    assert update_kl_coefficient(0.1, -1.0, target=6.0, step_size=0.5) == pytest.approx(0.09)
+    assert update_kl_weight(0.1, 6.6, target=6.0, step_size=0.5) == pytest.approx(0.105)
+    assert update_kl_weight(0.1, 60.0, target=6.0, step_size=0.5) == pytest.approx(0.11)
+    assert update_kl_weight(0.1, -1.0, target=6.0, step_size=0.5) == pytest.approx(0.09)
     # a round beyond the horizon
-    assert update_kl_coefficient(0.1, 0.0, target=6.0, step_size=70.0) == pytest.approx(0.08)
-    assert update_kl_coefficient(0.1, 6.0, target=6.0, step_size=1.0) == 0.1
+    assert update_kl_weight(0.1, 0.0, target=6.0, step_size=70.0) == pytest.approx(0.08)
+    assert update_kl_weight(0.1, 6.0, target=6.0, step_size=1.0) == 0.1
 
 
 # -- selection ---------------------------------------------------------------------------------------------------------
@@ -266,8 +266,8 @@ def make_report(kl: float | None, scored: int) -> RoundReport:
     return RoundReport(round=0, rewards={} if kl is None else {"log_ratio": kl}, training={}, **counts)
 
 
-def test_adaptive_kl_coefficient_carries_over_rounds():
-    ppo = Ppo(kl_coefficient=0.1, kl_target=2.0, kl_horizon=100.0)
+def test_adaptive_kl_weight_carries_over_rounds():
+    ppo = Ppo(kl_weight=0.1, kl_target=2.0, kl_horizon=100.0)
     reports = [make_report(None, 0), make_report(2.2, 50), make_report(None, 0), make_report(1.0, 100)]
     expected = [0.1, 0.1 * 1.05, 0.1 * 1.05, 0.1 * 1.05 * 0.8]
     phases = [Phase(sampled_round=0)]
@@ -276,7 +276,7 @@ def test_adaptive_kl_coefficient_carries_over_rounds():
     del phases[0]
     assert [phase.state["kl_weight"] for phase in phases] == pytest.approx(expected)
     assert [phase.sampled_round for phase in phases] == [1, 2, 3, 4]
-    assert Ppo(kl_coefficient=0.1, kl_target=None).phase(5, reports).state["kl_weight"] == 0.1
+    assert Ppo(kl_weight=0.1, kl_target=None).phase(5, reports).state["kl_weight"] == 0.1
 
 
 def test_kl_needs_no_extra_forward_pass():
@@ -368,7 +368,7 @@ def test_off_policy_samples_are_rejected():
 # -- runs --------------------------------------------------------------------------------------------------------------
 
 SETTINGS = {
-    "algorithm": {"name": "ppo", "options": {"kl_coefficient": 0.02, "kl_target": 0.3, "kl_horizon": 100.0}},
+    "algorithm": {"name": "ppo", "options": {"kl_weight": 0.02, "kl_target": 0.3, "kl_horizon": 100.0}},
     "combine": "sum",
     "sampling": {"samples_per_prompt": 8},
     "training": {"steps": None, "epochs": 4, "batch_size": 8, "learning_rate": 0.05},
@@ -393,13 +393,13 @@ def test_run_raises_reward_and_bounds_kl(tmp_path):
     fraction = 32 / 100
     assert coefficients[:2] == pytest.approx([0.02, 0.02 * (1 - 0.2 * fraction)])
     for r, before, after in zip(rounds, coefficients, coefficients[1:], strict=False):
-        assert after == update_kl_coefficient(before, r.rewards["log_ratio"], target=0.3, step_size=fraction)
+        assert after == update_kl_weight(before, r.rewards["log_ratio"], target=0.3, step_size=fraction)
     assert max(coefficients) > 0.02
 
 
 def test_large_kl_penalty_keeps_base_model(tmp_path):
-    free, _ = write(tmp_path / "free", rounds=3, algorithm={"name": "ppo", "options": {"kl_coefficient": 0.0}})
-    options = {"kl_coefficient": 2.0, "kl_target": None}
+    free, _ = write(tmp_path / "free", rounds=3, algorithm={"name": "ppo", "options": {"kl_weight": 0.0}})
+    options = {"kl_weight": 2.0, "kl_target": None}
     held, _ = write(tmp_path / "held", rounds=3, algorithm={"name": "ppo", "options": options})
     assert held.reports[-1].rewards["log_ratio"] < free.reports[-1].rewards["log_ratio"] / 2
     assert {r.phase.state["kl_weight"] for r in held.reports[1:]} == {2.0}

@@ -74,10 +74,10 @@ def test_kl_beta_changes_selection_and_requires_log_ratio():
     # 5 - .5 * 8 = 1 loses to 3 - .5 * 1 = 2.5
     drifted = [make_group("a", 1.0, 5.0, 3.0, log_ratios=(0.0, 8.0, 1.0))]
     assert select_ids(Raft(), drifted) == ["a-1"] and not Raft().needs_log_ratio
-    assert select_ids(Raft(kl_beta=0.5), drifted) == ["a-2"] and Raft(kl_beta=0.5).needs_log_ratio
-    assert select_ids(Raft(kl_beta=0.5, selection="global"), drifted) == ["a-2"]
-    assert select_ids(Raft(kl_beta=0.5, selection="hybrid", hybrid_keep=1), drifted) == ["a-2"]
-    assert not Raft(kl_beta=0.5, selection="random").needs_log_ratio
+    assert select_ids(Raft(kl_weight=0.5), drifted) == ["a-2"] and Raft(kl_weight=0.5).needs_log_ratio
+    assert select_ids(Raft(kl_weight=0.5, selection="global"), drifted) == ["a-2"]
+    assert select_ids(Raft(kl_weight=0.5, selection="hybrid", hybrid_keep=1), drifted) == ["a-2"]
+    assert not Raft(kl_weight=0.5, selection="random").needs_log_ratio
 
 
 def test_min_reward_filters_selection():
@@ -105,7 +105,7 @@ def test_loss_ignores_reward_and_kl():
     noise = TrainingNoise(
         eps=torch.zeros(2, 1, 2, 2), quantile_B=torch.zeros(2), dropped_B=torch.zeros(2, dtype=torch.bool)
     )
-    for raft in (Raft(), Raft(kl_beta=0.5)):
+    for raft in (Raft(), Raft(kl_weight=0.5)):
         policy = PointPolicy()
         examples = [Example(sample=sample) for sample in samples]
         batch = Batch(examples=examples, weight_B=torch.tensor([1.0, 0.5]), noise=noise)

@@ -165,17 +165,17 @@ def test_dpo_matches_trl(tmp_path: Path, kind: Any):
         assert margin == pytest.approx(metrics["margin"].mean().item(), abs=1e-5)
 
 
-@pytest.mark.parametrize("kl_beta", [0.0, 0.4])
-def test_grpo_matches_trl(tmp_path: Path, kl_beta: float):
+@pytest.mark.parametrize("kl_weight", [0.0, 0.4])
+def test_grpo_matches_trl(tmp_path: Path, kl_weight: float):
     own = make_policy(temperature=0.7)
     samples = generate_samples(own, 0)
     perturb_adapter(own, seed=2, by=0.1)
     examples = [Example(sample=s, weight=a) for s, a in zip(samples, ADVANTAGES, strict=True)]
-    loss, metrics = compute_loss(PolicyGradient(clip=0.2, kl_beta=kl_beta), own, examples)
+    loss, metrics = compute_loss(PolicyGradient(clip=0.2, kl_weight=kl_weight), own, examples)
     assert 0 < metrics["clipped"].mean() < 1
 
     settings = {"num_generations": 2, "per_device_train_batch_size": 2, "max_completion_length": 6}
-    settings |= {"loss_type": "grpo", "beta": kl_beta, "epsilon": 0.2, "temperature": 0.7}
+    settings |= {"loss_type": "grpo", "beta": kl_weight, "epsilon": 0.2, "temperature": 0.7}
     trainer = make_trl_trainer(
         trl.GRPOTrainer,
         own,
@@ -191,7 +191,7 @@ def test_grpo_matches_trl(tmp_path: Path, kl_beta: float):
         width = inputs["completion_ids"].shape[1]
         inputs["ref_per_token_logps"] = trainer._get_per_token_logps_and_entropies(trainer.model, ids, mask, width)[0]
     assert_same(loss, own, trainer.compute_loss(trainer.model, inputs), trainer)
-    if kl_beta:
+    if kl_weight:
         lengths = inputs["completion_mask"].sum(1)  # trl's metric is over tokens, ours over texts
         by_token = (metrics["kl"] * lengths).sum() / lengths.sum()
         assert trainer._metrics["eval"]["kl"][-1] == pytest.approx(by_token.item(), rel=1e-4)

@@ -15,6 +15,7 @@ from raftdiff.functional.objectives import (
     compare_objectives,
     compute_combined_reward,
     compute_moments,
+    compute_objectives,
     merge_moments,
     scalarize,
     soft_max_min,
@@ -91,9 +92,11 @@ def test_bernoulli_nash_preserves_order_of_low_scores():
 
 
 def test_scalarizer_applies_weights_first_and_propagates_missing_scores():
-    assert scalarize({"a": 2.0, "b": -3.0, "c": 9.0}, {"a": 1.0, "b": 0.5, "c": 0.0}, "worst-case") == -3.0
-    assert scalarize({"a": 2.0}, {"a": 1.0, "b": 0.0}, "sum") == 2.0
-    assert scalarize({"a": 2.0}, {"a": 1.0, "b": -2.0}, "sum") is None
+    values = {"a": torch.tensor([2.0, 2.0]), "b": torch.tensor([-6.0, torch.nan]), "c": torch.tensor([torch.nan] * 2)}
+    objectives = compute_objectives(values, {"a": 1.0, "b": 0.5, "c": 0.0}, "sum", {})
+    reward_N = scalarize(torch.stack(list(objectives.values())), "worst-case")
+    assert reward_N[0] == -3.0
+    assert reward_N[1].isnan()
 
 
 def test_merged_moments_match_pooled_moments():

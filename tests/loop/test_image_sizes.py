@@ -43,7 +43,7 @@ def test_prompts_are_divided_among_sizes():
 @pytest.mark.parametrize(
     "settings",
     [
-        {"algorithm": {"name": "raft", "options": {"kl_beta": 0.1}}, "sampling": {"batch_size": 3}},
+        {"algorithm": {"name": "raft", "options": {"kl_weight": 0.1}}, "sampling": {"batch_size": 3}},
         {"algorithm": {"name": "dpo"}, "sampling": {"pruning": [{"after": 1, "keep": 2}], "samples_per_prompt": 3}},
         POLICY_GRADIENT,
     ],

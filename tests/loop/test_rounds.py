@@ -606,7 +606,7 @@ def test_teacher_samples_and_student_trains(tmp_path):
 
 
 def test_kl_regularized_ranking_measures_log_ratio(tmp_path):
-    config = make_tiny_config(tmp_path, algorithm={"options": {"kl_beta": 0.1}})
+    config = make_tiny_config(tmp_path, algorithm={"options": {"kl_weight": 0.1}})
     _, first, second = run_to_end(config).reports
     assert first.rewards["log_ratio"] == 0.0  # the model is its own reference yet
     assert second.rewards["log_ratio"] != 0.0
@@ -748,7 +748,10 @@ def test_resume_restarts_round_with_corrupt_samples(tmp_path, reference_adapter,
 
 
 def test_log_ratios_use_weights_from_round_start(tmp_path):
-    settings = {"algorithm": {"options": {"kl_beta": 30.0}}, "training": {"save_every_steps": 1, "learning_rate": 1.0}}
+    settings = {
+        "algorithm": {"options": {"kl_weight": 30.0}},
+        "training": {"save_every_steps": 1, "learning_rate": 1.0},
+    }
     straight = read_exported_adapter(run_to_end(make_tiny_config(tmp_path / "straight", **settings)).folder)
     steps = count()
 

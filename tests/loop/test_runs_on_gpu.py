@@ -40,7 +40,7 @@ from support.tiny_text import make_tiny_encoder_decoder, make_tiny_language_mode
 pytestmark = NEEDS_GPU
 
 IMAGE_SETTINGS: dict[str, dict[str, Any]] = {
-    "raft": {"algorithm": {"options": {"kl_beta": 0.1}}},
+    "raft": {"algorithm": {"options": {"kl_weight": 0.1}}},
     "nft": {"training": {"ema_decay": 0.9}},
     "ram": {"training": {"ema_decay": 0.9}},
     "policy-gradient": POLICY_GRADIENT,

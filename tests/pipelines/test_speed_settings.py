@@ -76,7 +76,7 @@ def test_nothing_is_compiled_after_first_round(dtype: str, tmp_path: Path, monke
         model={"compile": True, "dtype": dtype},
         training={"precision": dtype, "steps": 1},
         prompts={"source": ["a red circle", "a blue square"]},
-        algorithm={"name": "raft", "options": {"kl_beta": 0.1}},  # compares with the reference
+        algorithm={"name": "raft", "options": {"kl_weight": 0.1}},  # compares with the reference
     )
     pipeline = make_tiny_pipeline().to(torch.bfloat16 if dtype == "bf16" else torch.float32)
     display = RecordingDisplay(lambda round, stage: graphs.setdefault(round, counters["stats"]["unique_graphs"]))

@@ -205,7 +205,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "rounds": 3,
         "sampling": {"guidance_scale": 2.0},
         "training": ONE_EPOCH,
-        "algorithm": {"replay": 0.3, "options": {"kl_beta": 0.1, "norm_weight": 0.1}},
+        "algorithm": {"replay": 0.3, "options": {"kl_weight": 0.1, "norm_weight": 0.1}},
         "evaluation": {"guidance_scales": [2.0, 1.0], "every": 2},
         "data": write_captioned_images,
     },
@@ -217,7 +217,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "policy-gradient": {
         "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "trajectory_steps": 3},
         "training": ONE_EPOCH,
-        "algorithm": {"options": {"steps_per_sample": 1, "kl_beta": 0.1}},
+        "algorithm": {"options": {"steps_per_sample": 1, "kl_weight": 0.1}},
     },
     "ram": {
         "sampling": {"samples_per_prompt": 3, "pruning": [{"after": 1, "keep": 1}]},
@@ -283,7 +283,7 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
         tmp_path,
         sampling={"num_inference_steps": LONG_PROBE_STEPS + 3},
         evaluation={"guidance_scales": [2.0, 1.0]},
-        algorithm={"options": {"kl_beta": 0.1}},
+        algorithm={"options": {"kl_weight": 0.1}},
     )
     made = build_measured_plan(make_pipeline_run(config))
     assert [path.name for path in tmp_path.iterdir()] == [".cache"]  # with the encoded prompts, for the run

@@ -38,14 +38,14 @@ CONTEXT = 48
 
 
 PPO: dict[str, Any] = {
-    "algorithm": {"name": "ppo", "options": {"kl_coefficient": 0.01}},
+    "algorithm": {"name": "ppo", "options": {"kl_weight": 0.01}},
     "training": {"steps": None, "epochs": 2, "batch_size": 8, "learning_rate": 0.05},
 }
 
 
 ALGORITHMS: dict[str, dict[str, Any]] = {
     "raft": {"algorithm": {"name": "raft"}},
-    "raft-kl": {"algorithm": {"name": "raft", "options": {"kl_beta": 0.05}}},
+    "raft-kl": {"algorithm": {"name": "raft", "options": {"kl_weight": 0.05}}},
     "rest": {
         "algorithm": {
             "name": "rest",
@@ -55,7 +55,7 @@ ALGORITHMS: dict[str, dict[str, Any]] = {
     "rest-gold": {"algorithm": {"name": "rest", "options": {"thresholds": [0.5, 0.75], "loss_type": "gold"}}},
     "dpo": {"algorithm": {"name": "dpo", "options": {"beta": 0.1}}},
     "rwr": {"algorithm": {"name": "rwr", "options": {"beta": 0.1}}},
-    "policy-gradient": {"algorithm": {"name": "policy-gradient", "options": {"kl_beta": 0.001}}},
+    "policy-gradient": {"algorithm": {"name": "policy-gradient", "options": {"kl_weight": 0.001}}},
 }
 TEXT_ONLY_ALGORITHMS = {
     name for name in registry.ALGORITHMS.names() if registry.ALGORITHMS.load(name).supported_policies == (TextPolicy,)

@@ -21,7 +21,6 @@ from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.loop.scoring import score_in_batches
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
 from raftdiff.pipelines.diffusion.introspection import check_pipeline, get_size_multiple
@@ -35,6 +34,7 @@ from raftdiff.pipelines.lora.names import MAGNITUDE
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.reporting.images import make_frame_strip
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.memory import list_modules
 from raftdiff.workflows.runs import resolve_run_config
 from raftdiff.workflows.saved_run import SavedRun

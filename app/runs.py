@@ -12,7 +12,7 @@ from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
-from raftdiff.core.registry import suggest_name
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Group, RoundReport, Sample, ScoredSample
 from raftdiff.functional.verdict import Verdict, compute_run_verdict
 from raftdiff.loop import stored_scores

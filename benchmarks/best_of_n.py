@@ -20,8 +20,8 @@ from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.loop.scoring import score_samples
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from raftdiff.reward_models.scoring import score_samples
 
 from .common import format_interval, parse_args, print_table
 

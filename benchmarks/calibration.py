@@ -32,7 +32,7 @@ from raftdiff.functional.pruning import (
     choose_calibration_stages,
     estimate_image_cost,
 )
-from raftdiff.loop.scoring import score_samples
+from raftdiff.reward_models.scoring import score_samples
 from raftdiff.storage.files import write_file
 
 from .common import configure_preset, parse_args, print_table

@@ -21,7 +21,7 @@ from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.schema import PruningStage
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.pruning import PreviewRewards, choose_calibration_stages
-from raftdiff.loop.scoring import score_samples
+from raftdiff.reward_models.scoring import score_samples
 
 from .calibration import SETTINGS, K, load_pool
 from .common import configure_preset, parse_args, print_table

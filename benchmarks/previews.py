@@ -24,8 +24,8 @@ from raftdiff.config.schema import PruningStage
 from raftdiff.core.types import Sample
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.pruning import PreviewRewards
-from raftdiff.loop.scoring import score_samples
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from raftdiff.reward_models.scoring import score_samples
 
 from .common import parse_args, print_table
 

@@ -12,8 +12,8 @@ from typing import Literal
 import torch
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import DifferentiableReward, SampleReward
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Json, Modality, Sample
 from raftdiff.functional.image_statistics import STATISTICS
 

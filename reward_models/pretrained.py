@@ -14,7 +14,7 @@ from transformers import AutoConfig, AutoTokenizer
 
 from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import WeightsError, truncate
-from raftdiff.core.registry import check_choice
+from raftdiff.core.suggestions import check_choice
 from raftdiff.runtime.architectures import check_architecture
 from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES

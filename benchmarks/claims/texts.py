@@ -20,8 +20,8 @@ from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.types import Interval, Sample
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.loop.scoring import score_samples
 from raftdiff.reporting.result import Result
+from raftdiff.reward_models.scoring import score_samples
 from raftdiff.shapes.texts import extract_french, parse_french
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.samples import SampleStore

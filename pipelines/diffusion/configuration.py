@@ -19,7 +19,7 @@ from diffusers.utils.torch_utils import unwrap_module
 from raftdiff.config.schema import ImageSize, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
 from raftdiff.core.policy import Kwargs
-from raftdiff.core.registry import suggest_name
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.pipelines.lora.files import get_quantized_format
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training, get_denoiser, get_device, get_offload_device
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers

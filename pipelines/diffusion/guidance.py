@@ -13,8 +13,7 @@ from diffusers.guiders import BaseGuidance, ClassifierFreeGuidance
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
 from raftdiff.runtime import _compat
-
-from .patches import patch_attribute
+from raftdiff.runtime.patching import patch_attribute
 
 
 class GuidanceArgument:

@@ -31,9 +31,9 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.runtime import _compat
+from raftdiff.runtime.patching import patch_attribute
 
 from .guidance import copy_guider
-from .patches import patch_attribute
 from .prompts.arguments import IMAGE_ARGUMENT_SUFFIXES
 from .prompts.record import collate_rows
 

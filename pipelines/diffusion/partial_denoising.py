@@ -15,8 +15,9 @@ from diffusers import SchedulerMixin
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Sample
 from raftdiff.functional.pruning import can_rank, select_survivors
+from raftdiff.runtime.patching import patch_attribute
 
-from .patches import override_latents, patch_attribute
+from .patches import override_latents
 from .prompts.ragged import check_shapes
 from .replay import PipelineRunner
 from .schedule import NoiseSchedule

@@ -18,31 +18,11 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
 from raftdiff.runtime.batches import is_out_of_memory
+from raftdiff.runtime.patching import patch_attribute
 
 
 class StopPipeline(Exception):
     """Raised by a patch to end a pipeline call early, once the caller has what it needs."""
-
-
-@contextmanager
-def patch_attribute(owner: object, name: str, value: object) -> Iterator[None]:
-    """Set an instance attribute inside the context, then restore or remove it.
-
-    Args:
-        owner: the object to patch.
-        name: the name of the attribute.
-        value: its value inside the context.
-    """
-    attributes = vars(owner)
-    had_attribute = name in attributes
-    original = attributes.get(name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        attributes.pop(name, None)
-        if had_attribute:
-            attributes[name] = original
 
 
 # -- the pipeline ------------------------------------------------------------------------------------------------------

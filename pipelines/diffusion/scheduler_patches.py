@@ -35,9 +35,10 @@ from raftdiff.config.schema import TrajectorySampler
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt, Sample, Trajectory
 from raftdiff.functional.losses import mean_square
+from raftdiff.runtime.patching import patch_attribute
 
 from .modular import ModularWrapper
-from .patches import StopPipeline, patch_attribute
+from .patches import StopPipeline
 from .schedule import NoiseSchedule, append_dims, gaussian_log_prob, scale_model_input
 
 

@@ -12,8 +12,7 @@ from diffusers.models.autoencoders.vae import DecoderOutput
 from raftdiff.core.errors import WeightsError
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.runtime.downloads import check_download
-
-from .patches import patch_attribute
+from raftdiff.runtime.patching import patch_attribute
 
 
 def load_tiny_vae(path: str, pipeline: DiffusionPipeline) -> AutoencoderTiny:

@@ -32,9 +32,9 @@ from raftdiff.pipelines.lora.names import BIAS, LORA_A, LORA_B, MAGNITUDE, group
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.downloads import check_download
+from raftdiff.runtime.patching import patch_attribute
 
 from .loading import build_meta_pipeline
-from .patches import patch_attribute
 
 
 class TrainingAdapter:

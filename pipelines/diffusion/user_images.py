@@ -20,10 +20,11 @@ from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
 from raftdiff.pipelines.lora.files import hash_model_state
 from raftdiff.pipelines.output_encoder import OutputEncoder
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.sharding import is_sharded
 
 from .introspection import get_sample_size, is_video_pipeline
-from .patches import StopPipeline, can_overflow, patch_attribute
+from .patches import StopPipeline, can_overflow
 from .sampler import DiffusionSampler
 from .scheduler_patches import ConstantScheduler, use_scheduler
 

@@ -26,8 +26,8 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
 from raftdiff.pipelines.diffusion.families import get_family
-from raftdiff.pipelines.diffusion.patches import patch_attribute
 from raftdiff.runtime import _compat
+from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
 
 from .adapter import Adapter

@@ -2,32 +2,25 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Any
 
-import torch
-
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.schema import CombineMethod, PruningStage, RewardConfig
+from raftdiff.config.schema import PruningStage, RewardConfig
 from raftdiff.core.errors import ScoringError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.types import Group, Modality, Prompt, Sample, ScoredSample
-from raftdiff.functional.best_of_n import check_num_candidates, compute_kl_bound, find_best_in_groups
-from raftdiff.functional.intervals import paired_interval
+from raftdiff.core.types import Group, Prompt, Sample, ScoredSample
+from raftdiff.functional.best_of_n import check_num_candidates, find_best_in_groups
 from raftdiff.functional.selection import reward_key
-from raftdiff.loop.scoring import check_rewards, score_samples
 from raftdiff.pipelines.diffusion.search import BestOfNPipeline
+from raftdiff.reward_models.combined import CombinedReward, score_candidates
 from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.terminal import Table
 
 from .devices import get_default_device
 from .rewards import assign_reward_names, build_reward, list_weighted_rewards
-
-COMBINED_LABEL = "(combined)"  # of the last row of the results table
 
 
 @block_hub_kernels()
@@ -60,68 +53,6 @@ def best_of(
         configs.append(validate_settings(RewardConfig, {"name": name, "weight": weight}, where="best_of()"))
     rewards = [build_reward(config, device=get_default_device(), reward_objects=reward_objects) for config in configs]
     return BestOfNPipeline(pipeline, CombinedReward(rewards), n, batch_size=batch_size)
-
-
-class CombinedReward(Reward):
-    """A single Reward that combines several, as `score_candidates` does.
-
-    Args:
-        rewards: the rewards and their weights.
-    """
-
-    name = "ranking"
-    modality: Modality = "image"
-
-    def __init__(self, rewards: Sequence[WeightedReward]):
-        check_rewards(rewards)
-        self._rewards = rewards
-
-    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score samples with the combined reward.
-
-        Args:
-            samples: the B samples.
-
-        Returns:
-            float32 [B], NaN where a reward fails.
-
-        Raises:
-            ScoringError: no sample could be scored.
-        """
-        scored_samples = score_candidates(samples, self._rewards)
-        return torch.tensor([math.nan if scored.reward is None else scored.reward for scored in scored_samples])
-
-
-def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> list[ScoredSample]:
-    """Compute the reward by which candidates are ranked.
-
-    With one reward, this is its raw value times the sign of its weight. With several, it is the weighted mean of their
-    values, each standardized over all the samples.
-
-    Args:
-        samples: the candidates.
-        rewards: the rewards and their weights.
-
-    Returns:
-        The scored samples in order. `reward` is None for those that could not be scored.
-
-    Raises:
-        ConfigError: two rewards have the same name, or none has a weight.
-        ScoringError: no sample could be scored.
-    """
-    total_weight = sum(abs(weighted.weight) for weighted in rewards) or 1.0
-    normalized = [replace(weighted, weight=weighted.weight / total_weight) for weighted in rewards]
-    combine: CombineMethod = "standardized" if len(rewards) > 1 else "sum"
-    # The images are already generated, so keep all that can be scored, however many fail.
-    scored_samples = score_samples(samples, normalized, combine=combine, max_failed=1.0)
-    if all(scored.reward is None for scored in scored_samples):
-        invalid_reasons = [sample.invalid_reason for sample in samples if sample.invalid_reason]
-        if invalid_reasons:
-            reason = f"first invalid sample: {invalid_reasons[0]}"
-        else:
-            reason = "the warnings contain the error of each reward"
-        raise ScoringError(f"none of the {len(samples)} candidates could be scored; {reason}")
-    return scored_samples
 
 
 def generate_candidates(
@@ -245,65 +176,3 @@ def select_best(groups: Sequence[Group]) -> list[BestCandidate]:
             [best] = find_best_in_groups([scored.reward for scored in group.samples], len(group.samples))
             winners.append(BestCandidate(scored=group.samples[best], group=group))
     return winners
-
-
-def build_results_table(winners: Sequence[BestCandidate]) -> Table:
-    """Compare the mean reward of all candidates with that of the best ones.
-
-    Args:
-        winners: the result of `select_best`, not empty.
-
-    Returns:
-        A table with a row for each reward and, if there are several, a last row for the combined reward. The 95%
-        interval is that of the gain, over prompts.
-    """
-    table = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
-    prompt_ids = [winner.group.prompt.id for winner in winners]
-    names: list[str | None] = list(winners[0].scored.scores)
-    if len(names) > 1:
-        names.append(None)
-    for name in names:
-        best_rewards = []
-        group_means = []
-        for winner in winners:
-            best_rewards.append(_get_reward(winner.scored, name))
-            group_means.append(fmean(_get_reward(scored, name) for scored in winner.group.scored))
-        gains = [best - mean for best, mean in zip(best_rewards, group_means, strict=True)]
-        gain = paired_interval(gains, prompt_ids)
-        interval = f"{gain.low:.4g} to {gain.high:.4g}" if gain.count > 1 else "one prompt: none"
-        # Standardized values have a mean of 0, up to rounding errors. Adding 0.0 turns -0.0 into 0.0.
-        overall_mean = round(fmean(group_means), 9) + 0.0
-        label = COMBINED_LABEL if name is None else name
-        table.add_row(label, f"{overall_mean:.4g}", f"{fmean(best_rewards):.4g}", f"{gain.mean:+.4g}", interval)
-    return table
-
-
-def _get_reward(scored: ScoredSample, name: str | None) -> float:
-    """Return the value of a reward, or the combined reward if `name` is None."""
-    return reward_key(scored) if name is None else scored.scores.get(name, math.nan)
-
-
-def format_summary(groups: Sequence[Group]) -> str:
-    """Summarize a best-of-N search.
-
-    Args:
-        groups: the result of `generate_candidates`, not empty.
-
-    Returns:
-        One line with the number of candidates, how many were pruned or could not be scored, and the KL bound.
-    """
-    n = len(groups[0].samples)
-    num_pruned = 0
-    for group in groups:
-        num_pruned += sum(scored.sample.pruned is not None for scored in group.samples)
-    num_failed = sum(n - len(group.scored) for group in groups) - num_pruned
-    num_empty_groups = sum(not group.scored for group in groups)
-    clauses = [f"best of {n}, {len(groups)} times: {n * len(groups)} candidates"]
-    if num_pruned:
-        clauses.append(f"{num_pruned} pruned before they were finished")
-    if num_failed:
-        clauses.append(f"{num_failed} without a score")
-    if num_empty_groups:
-        clauses.append(f"{num_empty_groups} of {len(groups)} images skipped because no candidate has a score")
-    bound = f"KL(best of {n} || model) <= log {n} - {n - 1}/{n} = {compute_kl_bound(n):.3f} nats"
-    return f"{', '.join(clauses)}; {bound}"

@@ -16,8 +16,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Modality, Prompt, Sample
 from raftdiff.functional.seeds import derive_sample_seed
-from raftdiff.loop.scoring import score_samples
 from raftdiff.reward_models.outputs import get_text
+from raftdiff.reward_models.scoring import score_samples
 
 from .build import build_sampler, load_model
 from .rewards import build_reward

@@ -26,6 +26,7 @@ from raftdiff.core.errors import ConfigError, SamplingError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import is_registered_source
+from raftdiff.functional.best_of_n import check_num_candidates
 from raftdiff.functional.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.reporting.images import make_frame_strip, make_image_grid, read_input_images
@@ -34,6 +35,8 @@ from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import wrap_os_errors, write_file
 from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run
+
+from .best_of_n import build_results_table, format_summary
 
 logger = logging.getLogger(__name__)
 
@@ -88,9 +91,9 @@ def run(args: Namespace, console: Console) -> None:
         grid = write_images(args.out or Path("images"), samples, records, columns=args.seeds)
         written = f"{len(samples)} images in {grid.parent}; {grid} shows all of them"
     if rewards and not args.pruning:  # pruned candidates have no final rewards to compare with
-        console.print(best_of_n.build_results_table(best))
+        console.print(build_results_table(best))
     if rewards:
-        console.print(best_of_n.format_summary(groups), soft_wrap=True)
+        console.print(format_summary(groups), soft_wrap=True)
     console.print(written)
 
 
@@ -116,7 +119,7 @@ def _find_lora(args: Namespace, saved: SavedRun | None) -> Path | None:
 
 def _check_best_of_options(args: Namespace) -> None:
     if args.best_of is not None:
-        best_of_n.check_num_candidates(args.best_of)
+        check_num_candidates(args.best_of)
         if not args.reward:
             raise ConfigError(f"--best-of {args.best_of} needs a --reward to rank by; `raftdiff list` names them")
     elif args.pruning:

@@ -16,8 +16,8 @@ from raftdiff.config.schema import DataConfig
 from raftdiff.core.types import Sample
 from raftdiff.data.user_data import load_texts, read_folder
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.loop.scoring import score_in_batches
 from raftdiff.reporting.tables import write_csv
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.terminal import Console, Table
 
 

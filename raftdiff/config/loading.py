@@ -13,7 +13,7 @@ from pydantic.fields import FieldInfo
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
-from raftdiff.core.registry import find_closest_name, suggest_name
+from raftdiff.core.suggestions import find_closest_name, suggest_name
 
 from .schema import RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml

@@ -15,10 +15,9 @@ import inspect
 import math
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
-from difflib import get_close_matches
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
@@ -26,85 +25,9 @@ from types import SimpleNamespace
 from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from .errors import ConfigError, MissingExtraError, short_repr
+from .suggestions import check_choice, suggest_name
 
 _ValueT = TypeVar("_ValueT")
-
-# What other trainers call our settings and algorithms. They are suggested in errors, not accepted.
-_SYNONYMS = {
-    "lr": "learning_rate",
-    "lr_scheduler": "schedule",
-    "lr_scheduler_type": "schedule",
-    "lr_warmup_steps": "warmup_steps",
-    "num_train_epochs": "epochs",
-    "max_train_steps": "steps",
-    "num_generations": "samples_per_prompt",
-    "group_size": "samples_per_prompt",
-    "max_completion_length": "max_new_tokens",
-    "pretrained_model_name_or_path": "path",
-    "model_name_or_path": "path",
-    "resolution": "height",
-    "cfg": "guidance_scale",
-    "cfg_scale": "guidance_scale",
-    "r": "rank",
-    "reinforce": "policy-gradient",
-    "flow-dppo": "policy-gradient",
-    "grpo-guard": "policy-gradient",
-    "refl": "reward-gradient",
-    "draft": "reward-gradient",
-    "alignprop": "reward-gradient",
-    "best-of-n": "raft",
-    "rejection-sampling": "raft",
-}
-
-
-def find_closest_name(name: str, names: Iterable[str]) -> str | None:
-    """Find the valid name that a misspelled name or a synonym may mean, ignoring case.
-
-    Args:
-        name: a name that was not recognized.
-        names: the valid names.
-
-    Returns:
-        The most similar of `names`, or None if none is similar.
-    """
-    by_lowercase = {known.lower(): known for known in names}
-    query = _SYNONYMS.get(name.lower(), name.lower())
-    matches = get_close_matches(query, by_lowercase, n=1)
-    return by_lowercase[matches[0]] if matches else None
-
-
-def suggest_name(name: str, names: Collection[str]) -> str:
-    """Suggest a valid name in place of an unknown one.
-
-    >>> suggest_name("asthetic", ["clip", "aesthetic"])
-    "; did you mean 'aesthetic'?"
-
-    Args:
-        name: a name that was not recognized.
-        names: the valid names.
-
-    Returns:
-        A suffix for an error message with the most similar name, or "" if no name is similar.
-    """
-    closest = find_closest_name(name, names)
-    return f"; did you mean {closest!r}?" if closest else ""
-
-
-def check_choice(option: str, value: object, choices: object) -> None:
-    """Check that an option has one of the allowed values.
-
-    Args:
-        option: the name of the option, for the error message.
-        value: its value.
-        choices: a `Literal` type of strings.
-
-    Raises:
-        ConfigError: the value is not one of `choices`.
-    """
-    allowed = get_args(choices)
-    if value not in allowed:
-        suggestion = suggest_name(str(value), allowed)
-        raise ConfigError(f"{option} is {value!r}{suggestion} (choose from {', '.join(allowed)})")
 
 
 def validate_options(

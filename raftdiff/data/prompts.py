@@ -15,7 +15,8 @@ from typing import Any, Literal
 from raftdiff.config.loading import PRESETS_DIR
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import ConfigError, DataError, short_repr, truncate
-from raftdiff.core.registry import PROMPTS, check_choice
+from raftdiff.core.registry import PROMPTS
+from raftdiff.core.suggestions import check_choice
 from raftdiff.core.types import Message, Prompt
 from raftdiff.storage.files import get_cache_path, write_file
 

@@ -13,6 +13,7 @@ import torch
 from raftdiff.core.types import Evaluation, Phase, RoundReport, Sample
 from raftdiff.functional.objectives import compute_base_moments, compute_combined_reward
 from raftdiff.functional.verdict import compute_run_verdict, compute_verdict, describe_harm, lacks_signal
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.distributed import (
@@ -23,7 +24,6 @@ from .budget import NUM_SCREENING_SAMPLES, get_stop_reason, screens_rounds
 from .checkpointing import load_checkpoint, restore_trainer
 from .run import Run, Session
 from .sampling import make_held_out_jobs
-from .scoring import score_in_batches
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 SETBACK_FACTOR = 0.5  # of the step size, each time

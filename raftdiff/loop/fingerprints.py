@@ -20,12 +20,12 @@ from raftdiff.core.errors import DataError, ResumeError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.distributed import all_gather
 from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 from raftdiff.storage.metrics import read_metrics
 
 from .run import Run, Session
-from .scoring import score_in_batches
 
 BASE_MODEL = "the base model (model.path, adapter.init_from)"
 EXAMPLE_IMAGES = "the example images (references)"

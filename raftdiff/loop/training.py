@@ -10,11 +10,12 @@ from functools import partial
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Example, Phase, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
+from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.distributed import (
     any_process,
 )
 
-from . import sampling, scoring
+from . import sampling
 from .budget import NUM_PROBE_SAMPLES, count_steps_and_rows
 from .checkpointing import save_checkpoint
 from .drift import DriftProbe
@@ -65,7 +66,7 @@ def train(
     reward = None
     if run.algorithm.needs_reward_gradients:
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
-        reward = partial(scoring.compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
+        reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
     num_steps, _ = count_steps_and_rows(run.config.training, len(examples))
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():

@@ -21,6 +21,7 @@ from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Group, Moments, Phase, Sample, ScoredSample
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.functional.validity import check_finite
+from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
 from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.distributed import (
     any_process,
@@ -30,7 +31,6 @@ from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
 
 from .run import Run
 from .sampling import make_held_out_jobs, make_round_jobs
-from .scoring import compute_differentiable_reward, score_in_batches
 from .selection import group_jobs
 from .trainer import Trainer
 

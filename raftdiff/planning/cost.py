@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch.utils.flop_counter import flop_registry
 
-from raftdiff.pipelines.diffusion.patches import patch_attribute
 from raftdiff.runtime import _compat
+from raftdiff.runtime.patching import patch_attribute
 
 from .profile import Kernel, PassCost
 

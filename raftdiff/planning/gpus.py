@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 import psutil
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import suggest_name
+from raftdiff.core.suggestions import suggest_name
 
 
 @dataclass(frozen=True, kw_only=True)

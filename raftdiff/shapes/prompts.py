@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import suggest_name
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Prompt
 from raftdiff.data.input_images import store_input_image
 from raftdiff.storage.files import get_cache_path

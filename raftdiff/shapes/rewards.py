@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import SampleReward
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Modality, Sample
 from raftdiff.principles import Principle
 from raftdiff.reward_models import outputs

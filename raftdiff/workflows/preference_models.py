@@ -21,7 +21,7 @@ from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.layout import RunPaths
-from raftdiff.core.registry import suggest_name
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Interval
 from raftdiff.functional.preferences import (
     ObjectiveWeight,

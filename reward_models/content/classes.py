@@ -13,8 +13,8 @@ from transformers import AutoImageProcessor, AutoModelForImageClassification
 
 from raftdiff.config.schema import Dtype, OneOrMany, PositiveInt
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import ModelSize, Reward
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import load_clip_encoder

@@ -18,8 +18,8 @@ from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
 from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.registry import suggest_name
 from raftdiff.core.reward import Features
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.pretrained import (

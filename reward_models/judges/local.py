@@ -14,7 +14,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.registry import suggest_name
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.chat_completions import THINK_START, split_thinking

@@ -17,8 +17,8 @@ from transformers import AutoModelForSequenceClassification
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import check_choice, suggest_name
 from raftdiff.core.reward import Reward
+from raftdiff.core.suggestions import check_choice, suggest_name
 from raftdiff.core.types import Modality, Sample, pad_rows
 from raftdiff.data.chat_template import ChatTemplate
 from raftdiff.reward_models.outputs import get_text

@@ -6,8 +6,8 @@ import re
 from typing import Literal
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import check_choice
 from raftdiff.core.reward import SampleReward
+from raftdiff.core.suggestions import check_choice
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import get_references, get_text
 

@@ -36,11 +36,11 @@ from raftdiff.core.types import (
 from raftdiff.functional.losses import clipped_value_loss, update_kl_weight
 from raftdiff.functional.selection import compute_gae, whiten
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.scoring import score_samples
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.planning.probe import build_measured_plan
 from raftdiff.reward_models.function import FunctionReward
+from raftdiff.reward_models.scoring import score_samples
 from support.tiny_runs import ADAPTER_FILE, copy_run, make_three_weights_run, make_tiny_config
 from support.tiny_text import PPO, PROMPTS, make_text_config, make_text_run, make_tiny_language_model
 

@@ -13,7 +13,8 @@ import pytest
 import torch
 
 from raftdiff.core.errors import ConfigError, MissingExtraError
-from raftdiff.core.registry import ALGORITHMS, POLICIES, REWARDS, Registry, suggest_name, validate_options
+from raftdiff.core.registry import ALGORITHMS, POLICIES, REWARDS, Registry, validate_options
+from raftdiff.core.suggestions import suggest_name
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import torch
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward, SampleReward, WeightedReward, convert_scores
-from raftdiff.loop.scoring import _score_batch, compute_differentiable_reward
 from raftdiff.reward_models.function import DifferentiableFunction, FunctionReward
+from raftdiff.reward_models.scoring import _score_batch, compute_differentiable_reward
 from support import gpu
 from support.data import make_samples
 from support.tiny_runs import make_tiny_pipeline

@@ -29,11 +29,11 @@ from raftdiff.functional.preferences import (
     pairwise_accuracy,
     split_by_prompt,
 )
-from raftdiff.loop.scoring import score_in_batches
 from raftdiff.principles import Principle
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
 from raftdiff.reward_models.preferences.reward import HEAD_FILE, PreferenceReward, compute_features
 from raftdiff.reward_models.preferences.training import compute_score_differences, train_preference_model
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.reward_models.text.reward_model import RewardModel
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 from support.gradients import check_gradients

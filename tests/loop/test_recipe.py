@@ -25,8 +25,8 @@ from raftdiff.functional.verdict import describe_harm
 from raftdiff.loop.drift import MAX_LEARNING_RATE, DriftController, DriftProbe
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
-from raftdiff.loop.scoring import compute_differentiable_reward
 from raftdiff.planning.static_plan import build_static_plan
+from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import CheckpointManager
 from support.tiny_runs import (

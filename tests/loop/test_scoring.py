@@ -13,7 +13,8 @@ from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Moments
 from raftdiff.functional.objectives import STD_FLOOR, RewardCombination, combine_rewards, standardize
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.scoring import score_in_batches, score_samples, warn_constant_rewards
+from raftdiff.loop.scoring import warn_constant_rewards
+from raftdiff.reward_models.scoring import score_in_batches, score_samples
 from support.data import make_samples
 from support.tiny_runs import make_three_weights_run, make_tiny_config
 

@@ -17,19 +17,15 @@ from PIL import Image
 from rich.console import Console
 
 import raftdiff
-from raftdiff.assembly.best_of_n import (
-    build_results_table,
-    format_summary,
-    generate_candidates,
-    score_candidates,
-    select_best,
-)
+from raftdiff.assembly.best_of_n import generate_candidates, select_best
 from raftdiff.assembly.rewards import assign_reward_names
+from raftdiff.cli.best_of_n import build_results_table, format_summary
 from raftdiff.core.errors import ConfigError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.best_of_n import compute_kl_bound
 from raftdiff.pipelines.diffusion.search import BestOfNPipeline
+from raftdiff.reward_models.combined import score_candidates
 from raftdiff.reward_models.function import FunctionReward
 from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import ThreeWeights, make_tiny_pipeline, redness

@@ -40,7 +40,6 @@ from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, EndpointError, StorageError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.loop.scoring import score_in_batches
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reward_models.judges.endpoint import EndpointJudge
 from raftdiff.reward_models.judges.judge import (
@@ -55,6 +54,7 @@ from raftdiff.reward_models.judges.judge import (
 from raftdiff.reward_models.judges.local import LocalJudge
 from raftdiff.reward_models.judges.vision import VqaScoreReward, WrittenScoreReward
 from raftdiff.reward_models.outputs import to_pil
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime import endpoint
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.rewards import OracleJudge

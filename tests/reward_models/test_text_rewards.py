@@ -32,10 +32,10 @@ from raftdiff.core.errors import ConfigError, DataError, MissingExtraError, Weig
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.loop.scoring import score_in_batches
 from raftdiff.principles import Principle
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.judges.judge import build_judge
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.reward_models.text.chrf import ChrfReward
 from raftdiff.reward_models.text.reward_model import RewardModel
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward, RegexReward, RepetitionReward

@@ -14,7 +14,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import ScoredSample
 from raftdiff.loop.log_ratios import add_log_ratios
-from raftdiff.loop.scoring import score_in_batches
+from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.interrupts import StopRequest
 from support.data import make_samples

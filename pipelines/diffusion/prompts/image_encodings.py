@@ -14,7 +14,7 @@ from diffusers.models.modeling_outputs import AutoencoderKLOutput
 from diffusers.utils.torch_utils import randn_tensor
 from PIL import Image
 
-from raftdiff.pipelines.diffusion.patches import patch_attribute
+from raftdiff.runtime.patching import patch_attribute
 
 from .arguments import PerPromptImages
 from .encodings import EncodingCache, interleave, move_to_device

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_map_only, tree_unflatten
 
-from raftdiff.pipelines.diffusion.patches import patch_attribute
+from raftdiff.runtime.patching import patch_attribute
 from tools.simulated_gpu.memory import host_view
 
 from .shape_kernels import (

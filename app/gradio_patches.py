@@ -1,0 +1,84 @@
+"""Everything that depends on the internals of Gradio. Check this file after an upgrade."""
+
+from __future__ import annotations
+
+from html import escape
+
+import gradio as gr
+from fastapi import FastAPI
+from fastapi.exceptions import RequestValidationError
+from gradio.block_function import BlockFunction
+from gradio.blocks import Block
+from gradio.state_holder import SessionState
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse
+
+from raftdiff.app.tabs.widgets import Value, format_error
+from raftdiff.core.errors import ConfigError, RaftdiffError, escape_control_characters
+
+from .security import (
+    SecurityMiddleware,
+)
+
+
+class Page(gr.Blocks):
+    """`gr.Blocks` with stricter input validation, readable errors and bounded session state."""
+
+    async def process_api(self, block_fn: BlockFunction | int, *args: Value, **kwargs: Value) -> dict[str, Value]:
+        """Run an event handler, and report its errors to the client. Only unexpected errors print a traceback."""
+        function = self.fns[block_fn] if isinstance(block_fn, int) else block_fn
+        if not function.fn:  # it runs in the browser
+            raise gr.Error("there is no such function", print_exception=False)
+        try:
+            return await super().process_api(function, *args, **kwargs)
+        except gr.Error:
+            raise
+        except Exception as error:
+            text = format_error(error)
+            if function.api_visibility == "private":  # the page shows it as HTML
+                text = escape(text)
+            raise gr.Error(text, duration=None, print_exception=not isinstance(error, RaftdiffError)) from error
+
+    async def preprocess_data(self, block_fn: BlockFunction, *args: Value, **kwargs: Value) -> list[Value]:
+        """Convert and validate the inputs of an event handler, raising `ConfigError` if one is invalid."""
+        try:
+            values = await super().preprocess_data(block_fn, *args, **kwargs)
+            return [_validate_input(component, value) for component, value in zip(block_fn.inputs, values, strict=True)]
+        except Exception as error:
+            reason = error.message if isinstance(error, gr.Error) else "the function does not take these inputs"
+            raise ConfigError(escape_control_characters(reason)) from None
+
+    async def postprocess_data(self, block_fn: BlockFunction, predictions: Value, state: SessionState | None) -> Value:
+        """Convert the outputs of an event handler, and free the component copies that Gradio leaks."""
+        outputs = await super().postprocess_data(block_fn, predictions, state)
+        # Gradio copies a component for each update, and keeps each copy (findings/gradio-update-copies.sh).
+        for components in (state.blocks_config.blocks, state.config_values) if state else ():
+            for copy_id in components.keys() - self.blocks.keys():
+                del components[copy_id]
+        return outputs
+
+
+def _validate_input(component: Block, value: Value) -> Value:
+    """Reject values of the wrong type that Gradio lets through, and replace None by "" in text boxes and dropdowns."""
+    if isinstance(component, gr.Checkbox) and not isinstance(value, bool):
+        raise TypeError
+    if isinstance(component, gr.Dropdown) and isinstance(value, list):
+        raise TypeError
+    return "" if value is None and isinstance(component, (gr.Textbox, gr.Dropdown)) else value
+
+
+async def _handle_invalid_request(request: Request, error: Exception) -> PlainTextResponse:
+    """Respond to an invalid request body.
+
+    FastAPI's default response echoes the body, which fails for NaN, and Gradio does not handle an unknown `fn_index`.
+    """
+    return PlainTextResponse("this request cannot be read", 422)
+
+
+def harden_routes(app: FastAPI) -> None:
+    """Answer invalid requests in one line, and check each request before Gradio's own middleware sees it."""
+    app.add_exception_handler(RequestValidationError, _handle_invalid_request)
+    app.add_exception_handler(KeyError, _handle_invalid_request)
+    # Gradio's middleware would answer preflight requests from any site.
+    app.user_middleware.sort(key=lambda middleware: middleware.cls is not SecurityMiddleware)
+    app.middleware_stack = app.build_middleware_stack()  # which also activates the handlers

@@ -1,0 +1,78 @@
+"""What `raftdiff sample --best-of` prints about its search."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from statistics import fmean
+
+from raftdiff.assembly.best_of_n import BestCandidate
+from raftdiff.core.types import Group, ScoredSample
+from raftdiff.functional.best_of_n import compute_kl_bound
+from raftdiff.functional.intervals import paired_interval
+from raftdiff.functional.selection import reward_key
+from raftdiff.runtime.terminal import Table
+
+COMBINED_LABEL = "(combined)"  # of the last row of the results table
+
+
+def build_results_table(winners: Sequence[BestCandidate]) -> Table:
+    """Compare the mean reward of all candidates with that of the best ones.
+
+    Args:
+        winners: the result of `select_best`, not empty.
+
+    Returns:
+        A table with a row for each reward and, if there are several, a last row for the combined reward. The 95%
+        interval is that of the gain, over prompts.
+    """
+    table = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
+    prompt_ids = [winner.group.prompt.id for winner in winners]
+    names: list[str | None] = list(winners[0].scored.scores)
+    if len(names) > 1:
+        names.append(None)
+    for name in names:
+        best_rewards = []
+        group_means = []
+        for winner in winners:
+            best_rewards.append(_get_reward(winner.scored, name))
+            group_means.append(fmean(_get_reward(scored, name) for scored in winner.group.scored))
+        gains = [best - mean for best, mean in zip(best_rewards, group_means, strict=True)]
+        gain = paired_interval(gains, prompt_ids)
+        interval = f"{gain.low:.4g} to {gain.high:.4g}" if gain.count > 1 else "one prompt: none"
+        # Standardized values have a mean of 0, up to rounding errors. Adding 0.0 turns -0.0 into 0.0.
+        overall_mean = round(fmean(group_means), 9) + 0.0
+        label = COMBINED_LABEL if name is None else name
+        table.add_row(label, f"{overall_mean:.4g}", f"{fmean(best_rewards):.4g}", f"{gain.mean:+.4g}", interval)
+    return table
+
+
+def _get_reward(scored: ScoredSample, name: str | None) -> float:
+    """Return the value of a reward, or the combined reward if `name` is None."""
+    return reward_key(scored) if name is None else scored.scores.get(name, math.nan)
+
+
+def format_summary(groups: Sequence[Group]) -> str:
+    """Summarize a best-of-N search.
+
+    Args:
+        groups: the result of `generate_candidates`, not empty.
+
+    Returns:
+        One line with the number of candidates, how many were pruned or could not be scored, and the KL bound.
+    """
+    n = len(groups[0].samples)
+    num_pruned = 0
+    for group in groups:
+        num_pruned += sum(scored.sample.pruned is not None for scored in group.samples)
+    num_failed = sum(n - len(group.scored) for group in groups) - num_pruned
+    num_empty_groups = sum(not group.scored for group in groups)
+    clauses = [f"best of {n}, {len(groups)} times: {n * len(groups)} candidates"]
+    if num_pruned:
+        clauses.append(f"{num_pruned} pruned before they were finished")
+    if num_failed:
+        clauses.append(f"{num_failed} without a score")
+    if num_empty_groups:
+        clauses.append(f"{num_empty_groups} of {len(groups)} images skipped because no candidate has a score")
+    bound = f"KL(best of {n} || model) <= log {n} - {n - 1}/{n} = {compute_kl_bound(n):.3f} nats"
+    return f"{', '.join(clauses)}; {bound}"

@@ -1,0 +1,269 @@
+"""Call rewards on samples, in batches that fit into memory. Nothing is stored.
+
+A failure is never treated as a score: a sample on which a reward failed gets NaN.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, islice
+
+import torch
+
+from raftdiff.config.schema import CombineMethod
+from raftdiff.core.errors import ConfigError, EndpointError, OutageError, ScoringError
+from raftdiff.core.reward import DifferentiableReward, Reward, WeightedReward, convert_scores, split_frames
+from raftdiff.core.types import Moments, Sample, ScoredSample
+from raftdiff.functional.objectives import (
+    RewardCombination,
+    combine_rewards,
+    compute_combined_reward,
+)
+from raftdiff.runtime.batches import AdaptiveBatcher, is_out_of_memory
+from raftdiff.storage.sample_shards import read_tensors
+
+logger = logging.getLogger(__name__)
+
+BATCHES_PER_CHUNK = 4  # enough to sort images of a few sizes into separate batches
+
+
+def score_samples(
+    samples: Sequence[Sample],
+    rewards: Sequence[WeightedReward],
+    *,
+    combine: CombineMethod = "standardized",
+    batch_size: int = 32,
+    max_failed: float | None = 0.25,
+) -> list[ScoredSample]:
+    """Score samples with each reward in this process, and combine the rewards. Nothing is stored.
+
+    Args:
+        samples: the samples of one round.
+        rewards: the rewards with their weights.
+        combine: how to combine the rewards.
+        batch_size: the number of samples for each call of a reward.
+        max_failed: the fraction of the valid samples, in [0, 1], on which each reward may fail. With None, failures
+            are neither limited nor logged.
+
+    Returns:
+        The scored samples, in the order of `samples`.
+
+    Raises:
+        ConfigError: two rewards share a name, no reward has a weight, or a reward scores another modality.
+        ScoringError: a reward failed on more samples than `max_failed` allows.
+    """
+    weights = check_rewards(rewards)
+    values = {}
+    for weighted in rewards:
+        reward = weighted.reward
+        values[reward.name] = score_in_batches(samples, reward, batch_size=batch_size, max_failed=max_failed)
+    return combine_rewards(samples, values, RewardCombination(weights=weights, method=combine))
+
+
+def check_rewards(rewards: Sequence[WeightedReward]) -> dict[str, float]:
+    """Check that rewards can be combined to rank samples.
+
+    Args:
+        rewards: the rewards with their weights.
+
+    Returns:
+        The weight of each reward by its name.
+
+    Raises:
+        ConfigError: two rewards share a name, or no reward has a weight.
+    """
+    names = [weighted.reward.name for weighted in rewards]
+    for name in names:
+        if names.count(name) > 1:
+            raise ConfigError(f"two rewards are named {name!r}; give each a different name")
+    if not any(weighted.weight for weighted in rewards):
+        raise ConfigError("no reward has a weight other than 0, so samples cannot be ranked: give one a weight")
+    return {weighted.reward.name: weighted.weight for weighted in rewards}
+
+
+def filter_valid(samples: Iterable[Sample]) -> list[Sample]:
+    """Return the samples that may be scored."""
+    return [sample for sample in samples if sample.invalid_reason is None]
+
+
+def score_in_batches(
+    samples: Iterable[Sample], reward: Reward, *, batch_size: int = 32, max_failed: float | None = 0.25
+) -> torch.Tensor:
+    """Score samples with one reward.
+
+    Invalid samples are not scored. A sample fails if the reward raises an exception for it or returns NaN or infinity.
+    If the reward raises for a batch, each sample is scored alone, so that a bad sample does not affect the others.
+
+    Args:
+        samples: the samples. They are consumed `BATCHES_PER_CHUNK` batches at a time, so they need not fit into memory
+            together.
+        reward: the reward.
+        batch_size: the number of samples for each call of the reward. It is halved if the device runs out of memory.
+        max_failed: the fraction of the valid samples, in [0, 1], that may fail. With None, failures are neither
+            limited nor logged.
+
+    Returns:
+        The raw values, float32 [N] on the CPU, with NaN for invalid and failed samples.
+
+    Raises:
+        ConfigError: the reward scores another modality, or reports a wrong setting itself.
+        ScoringError: more samples failed than `max_failed` allows.
+    """
+    remaining = iter(samples)
+    batcher = make_batcher(reward, batch_size)
+    is_valid: list[bool] = []
+    chunk_values = [torch.empty(0)]
+    first_error: Exception | None = None
+    while chunk := list(islice(remaining, BATCHES_PER_CHUNK * batcher.size)):
+        value_B, error = score_valid_samples(filter_valid(chunk), reward, batcher)
+        is_valid += [sample.invalid_reason is None for sample in chunk]
+        chunk_values.append(value_B)
+        first_error = first_error or error
+
+    value_V = torch.cat(chunk_values)  # V: the valid samples
+    if max_failed is not None:
+        check_failures(reward, int(value_V.isnan().sum()), len(value_V), max_failed, first_error)
+    is_valid_N = torch.tensor(is_valid, dtype=torch.bool)
+    return torch.full((len(is_valid),), math.nan).masked_scatter(is_valid_N, value_V)
+
+
+def make_batcher(reward: Reward, batch_size: int) -> AdaptiveBatcher:
+    """Return the batcher for `score_valid_samples`, whose errors name the reward."""
+    return AdaptiveBatcher(
+        batch_size,
+        f"images for reward {reward.name!r} at once (sampling.batch_size)",
+        "set `device: cpu` or a 16-bit `dtype` if the reward has these options",
+    )
+
+
+def score_valid_samples(
+    samples: Sequence[Sample],
+    reward: Reward,
+    batcher: AdaptiveBatcher,
+    on_batch: Callable[[int], None] = lambda num_scored: None,
+) -> tuple[torch.Tensor, Exception | None]:
+    """Return the values of valid samples, [N] with NaN for failures, and the reward's first exception."""
+    _check_modality(samples, reward)
+    errors: list[Exception] = []
+    order = sorted(range(len(samples)), key=lambda index: samples[index].size)  # so that few batches mix sizes
+
+    def score_rows(rows: slice) -> list[float]:
+        batch = read_tensors([samples[index] for index in order[rows]])
+        values = _score_isolating_failures(batch, reward, errors)
+        on_batch(len(values))
+        return values
+
+    value_N = torch.empty(len(samples))
+    value_N[order] = torch.tensor(batcher.run(len(samples), score_rows))
+    value_N[~value_N.isfinite()] = math.nan
+    first_error = errors[0] if errors else None
+    return value_N, first_error
+
+
+def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, errors: list[Exception]) -> list[float]:
+    """Score a batch, or each sample alone if that fails. A failed sample gets NaN, and its error joins `errors`."""
+    try:
+        return _score_batch(samples, reward).tolist()
+    except (ConfigError, ScoringError, EndpointError, OutageError):
+        raise
+    except Exception as error:  # rewards are user code and can raise anything
+        if is_out_of_memory(error):
+            raise
+        if len(samples) == 1:
+            errors.append(error)
+            return [math.nan]
+    values = []
+    for sample in samples:
+        values += _score_isolating_failures([sample], reward, errors)
+    return values
+
+
+def _score_batch(samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
+    """Call the reward once. The score of a video is the mean over its scored frames."""
+    frames_by_sample = [split_frames(sample, reward.frames) for sample in samples]
+    frames = list(chain.from_iterable(frames_by_sample))
+    value_N = convert_scores(reward.score(frames), len(frames), reward.name)
+    reward.scorings += len(samples)
+    frame_counts = [len(sample_frames) for sample_frames in frames_by_sample]
+    values_by_sample = value_N.detach().cpu().split(frame_counts)
+    return torch.stack([value_F.mean() for value_F in values_by_sample])
+
+
+def check_failures(
+    reward: Reward, num_failed: int, num_samples: int, max_failed: float, error: Exception | None
+) -> None:
+    """Raise ScoringError if more than the fraction `max_failed` of the samples failed, and warn if any did."""
+    if not num_failed:
+        return
+    cause = f"{type(error).__name__}: {error}" if error else "its values were NaN or infinite"
+    message = f"reward {reward.name!r} failed on {num_failed} of {num_samples} samples ({cause})"
+    if num_failed > max_failed * num_samples:
+        raise ScoringError(
+            f"{message}, more than the allowed fraction of {max_failed:g}: fix the reward, or resume with a higher"
+            " `max_failed`"
+        ) from error
+    logger.warning("%s; they are ignored", message)
+
+
+def _check_modality(samples: Sequence[Sample], reward: Reward) -> None:
+    if not reward.modality:
+        return
+    for sample in samples:
+        output = sample.image if reward.modality == "image" else sample.text
+        if output is None:
+            raise ConfigError(
+                f"reward {reward.name!r} scores {reward.modality}, but sample {sample.id} has none; choose a reward"
+                " that fits the model"
+            )
+
+
+def compute_differentiable_reward(
+    rewards: Sequence[WeightedReward],
+    combine: CombineMethod,
+    references: Mapping[str, Moments],
+    images: torch.Tensor,
+    prompts: Sequence[str],
+    cap: float | None = None,
+) -> torch.Tensor:
+    """Compute the combined reward of images with gradients, on the same scale as in evaluations.
+
+    Args:
+        rewards: the rewards with their weights. Those with a weight must be differentiable.
+        combine: how to combine the rewards.
+        references: the moments to standardize each reward with, by its name.
+        images: float32 [B, 3, H, W] in [0, 1].
+        prompts: the prompt of each image.
+        cap: the number of standard deviations by which a reward can be better than its mean in `references`. Beyond
+            that it has no gradient. None for no limit.
+
+    Returns:
+        The combined reward, [B] on the device of `images`.
+
+    Raises:
+        ConfigError: a reward does not return one number with a gradient for each image.
+    """
+    values = {}
+    for weighted in rewards:
+        if not weighted.weight:
+            continue
+        reward = weighted.reward
+        assert isinstance(reward, DifferentiableReward)  # checked before the run
+        scores = reward.score_with_gradients(images, prompts)
+        value_B = convert_scores(scores, len(images), reward.name, unit="images")
+        if not value_B.requires_grad:
+            raise ConfigError(
+                f"reward {reward.name!r}: the scores of score_with_gradients have no gradient; compute them from the "
+                "images with torch alone, without detach() or no_grad()"
+            )
+        if cap is not None and references[reward.name].variance > 0:
+            moments = references[reward.name]
+            margin = cap * moments.deviation
+            if weighted.weight > 0:
+                value_B = value_B.clamp(max=moments.mean + margin)
+            else:
+                value_B = value_B.clamp(min=moments.mean - margin)
+        values[reward.name] = value_B.to(images.device)
+    weights = {weighted.reward.name: weighted.weight for weighted in rewards}
+    return compute_combined_reward(values, weights, combine, references)

@@ -95,7 +95,7 @@ class CompareTab:
         options = progress_options(self.status)
 
         triggers = [self.generate_button.click, self.prompts.submit]
-        triggers.extend(weight.release for weight in self.weights)
+        triggers.extend(weight.release for weight in self.weights.values())
         generated = gr.on(triggers, self._generate, self.inputs, outputs, trigger_mode="always_last", **options)
         reward_added = self.score_button.click(self._add_reward, self.reward, self.status, **options)
         rescored = reward_added.success(self._generate, self.inputs, outputs, **options)
@@ -136,10 +136,10 @@ class CompareTab:
         with gr.Accordion("Upload a LoRA", open=False, visible=self.uploads, elem_id="rd-add-lora"):
             self.file = gr.File(label="Drop a .safetensors file here", file_types=[".safetensors"], height=150)
         with gr.Accordion("Mix LoRAs", open=False, visible=bool(names), elem_id="rd-mix"):
-            self.weights = [
-                gr.Slider(-1, 2, 0, step=0.05, label=name, elem_id=f"rd-weight-{i}")
+            self.weights = {
+                name: gr.Slider(-1, 2, 0, step=0.05, label=name, elem_id=f"rd-weight-{i}")
                 for i, name in enumerate(names[:MAX_SLIDERS])
-            ]
+            }
         with gr.Accordion("Advanced settings", open=False, elem_id="rd-more"):
             guidance = models.guidance.default if defaults.guidance is None else defaults.guidance
             self.guidance = gr.Slider(
@@ -175,7 +175,7 @@ class CompareTab:
             self.best_of,
             self.early,
             self.rank_by,
-            *self.weights,
+            *self.weights.values(),
         ]
 
     def _build_results(self) -> None:
@@ -210,20 +210,19 @@ class CompareTab:
     # -- events ---------------------------------------------------------------------------------------------------
 
     def _read_form(self, values: Sequence[Value]) -> ComparisonSettings:
-        prompts, seeds, steps, loras, guidance, width, height, best_of, early, rank_by, *weights = values
-        texts = [line.strip() for line in prompts.splitlines() if line.strip()] or [""]
+        form = dict(zip(self.inputs, values, strict=True))
         fields: dict[str, object] = {
-            "prompts": texts,
-            "seeds": parse_integers(seeds or "0", "seeds"),
-            "steps": steps,
-            "loras": loras or [],
-            "mix": {name: weight for name, weight in zip(self.models.loras, weights, strict=False) if weight},
-            "guidance": guidance if self.models.guidance.exists else None,
-            "width": width or None,
-            "height": height or None,
+            "prompts": [line.strip() for line in form[self.prompts].splitlines() if line.strip()] or [""],
+            "seeds": parse_integers(form[self.seeds] or "0", "seeds"),
+            "steps": form[self.steps],
+            "loras": form[self.loras] or [],
+            "mix": {name: form[slider] for name, slider in self.weights.items() if form[slider]},
+            "guidance": form[self.guidance] if self.models.guidance.exists else None,
+            "width": form[self.width] or None,
+            "height": form[self.height] or None,
         }
-        if self.models.rewards and best_of > 1:
-            fields |= {"best_of": best_of, "early": early, "rank_by": rank_by}
+        if self.models.rewards and form[self.best_of] > 1:
+            fields |= {"best_of": form[self.best_of], "early": form[self.early], "rank_by": form[self.rank_by]}
         return validate_settings(ComparisonSettings, fields, where="settings")
 
     def _generate(self, request: gr.Request, *values: Value) -> Iterator[Updates]:
@@ -311,7 +310,6 @@ class CompareTab:
         if settings is None:
             return {self.status: gr.skip()}
         settings.check(self.models)
-        weights = [settings.mix.get(name, 0) for name in self.models.loras]
         return {
             self.prompts: "\n".join(settings.prompts),
             self.seeds: ", ".join(map(str, settings.seeds)),
@@ -323,7 +321,7 @@ class CompareTab:
             self.best_of: settings.best_of,
             self.early: settings.early,
             self.rank_by: settings.rank_by or gr.skip(),
-            **dict(zip(self.weights, weights, strict=False)),
+            **{slider: settings.mix.get(name, 0) for name, slider in self.weights.items()},
             self.status: pages.render_status("Restored the settings from the link. Click Generate."),
         }
 

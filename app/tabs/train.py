@@ -231,7 +231,7 @@ class TrainTab:
         config = self._read_form(values)
         on_status = self.requests.start(request)
         with self.device_queue.acquire(on_status):
-            is_training = any(run.device for run in self.queue.list_runs().values())
+            is_training = any(run.state == "running" for run in self.queue.list_runs().values())
             estimate = estimate_run(config, on_status, measure=not is_training)
         return pages.render("plan", summary=estimate.summary, details=estimate.details)
 

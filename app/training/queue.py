@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Event, RLock, Thread
-from typing import BinaryIO
+from typing import BinaryIO, Literal
 
 import torch
 
@@ -62,15 +62,11 @@ class QueuedRun:
     """The status of a run in the queue."""
 
     name: str
+    state: Literal["running", "waiting", "ended"]
     device: str | None = None
-    """The device that it is training on, or None if it is not running."""
+    """The device of a running run."""
     ahead: int | None = None
-    """The number of runs ahead of it, or None if it is not waiting."""
-
-    @property
-    def ended(self) -> bool:
-        """Whether the run is neither running nor waiting."""
-        return self.device is None and self.ahead is None
+    """The number of runs ahead of a waiting run."""
 
 
 class TrainingQueue:
@@ -90,11 +86,14 @@ class TrainingQueue:
 
     def list_runs(self) -> dict[str, QueuedRun]:
         """Return the runs by name: running ones, then waiting ones in order, then ended ones, newest first."""
-        runs = {name: QueuedRun(name=name, device=device) for device, (name, _) in self._list_running().items()}
+        runs = {
+            name: QueuedRun(name=name, state="running", device=device)
+            for device, (name, _) in self._list_running().items()
+        }
         for path in self._list_waiting():
-            runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, ahead=len(runs)))
+            runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="waiting", ahead=len(runs)))
         for path in sorted(self.folder.glob("*/output.txt"), key=_get_mtime_ns, reverse=True):
-            runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name))
+            runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="ended"))
         return runs
 
     def make_unique_name(self, name: str) -> str:
@@ -116,7 +115,7 @@ class TrainingQueue:
             ConfigError: a run with this name already exists.
         """
         queued = self.list_runs().get(config.name)
-        if config.folder.exists() or (queued and not queued.ended):
+        if config.folder.exists() or (queued and queued.state != "ended"):
             raise ConfigError(f"a run named {config.name!r} already exists; choose another name")
         write_file(self.folder / config.name / "run.yaml", dump_config(config).encode())
         write_file(self.folder / config.name / "waiting", b"")
@@ -132,8 +131,8 @@ class TrainingQueue:
         """
         check_folder_name("name", name)
         queued = self.list_runs().get(name)
-        if queued and not queued.ended:
-            state = "still training or stopping" if queued.device else "already queued"
+        if queued and queued.state != "ended":
+            state = "still training or stopping" if queued.state == "running" else "already queued"
             raise ConfigError(f"{name} is {state}")
         if is_finished(self.runs / name):
             raise ConfigError(f"{name} is finished; `raftdiff resume {self.runs / name} --rounds N` adds rounds")

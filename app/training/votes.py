@@ -91,7 +91,7 @@ class VoteTraining:
         queued_runs = self.queue.list_runs()
         if name is None or name not in queued_runs:
             return ""
-        if queued_runs[name].ahead is not None:
+        if queued_runs[name].state == "waiting":
             return f"Run {name!r} is waiting for a free device. You can keep voting."
         if queued_runs[name].device:
             return f"Run {name!r} is training. You can keep voting."

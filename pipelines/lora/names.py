@@ -178,6 +178,10 @@ def _get_layer_size(layer: torch.nn.Module) -> tuple[int, ...]:
     return ()
 
 
+class UnknownNamesError(Exception):
+    """No converter of diffusers knows the layer names of a LoRA."""
+
+
 def convert_to_diffusers(
     state: Mapping[str, torch.Tensor], file_keys: Mapping[str, str], pipeline: DiffusionPipeline
 ) -> dict[str, torch.Tensor]:
@@ -192,14 +196,17 @@ def convert_to_diffusers(
         The weights, with diffusers' layer names and peft's suffixes.
 
     Raises:
-        Exception: diffusers does not know the names. The type varies.
+        UnknownNamesError: diffusers does not know the names.
     """
     unet = getattr(pipeline, "unet", None)
     unet_config = getattr(unet, "config", None)
 
     def convert(weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         file_state = {file_keys[name]: tensor for name, tensor in weights.items()}
-        result = pipeline.lora_state_dict(file_state, unet_config=unet_config)
+        try:
+            result = pipeline.lora_state_dict(file_state, unet_config=unet_config)
+        except Exception as error:  # each of diffusers' converters raises its own types
+            raise UnknownNamesError(str(error)) from error
         renamed = result[0] if isinstance(result, tuple) else result
         renamed = {to_peft_name(key) or key: tensor for key, tensor in renamed.items()}
         if get_family(pipeline).kohya_format == "flux2":

@@ -34,6 +34,7 @@ from .names import (
     MAGNITUDE,
     PEFT_PREFIX,
     LayerIndex,
+    UnknownNamesError,
     convert_to_diffusers,
     list_layer_names,
     to_peft_name,
@@ -90,8 +91,8 @@ def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor
     layers = list_layer_names(state)
     layer_map = index.find(layers)
     if len(layer_map) < len(layers) and hasattr(pipeline, "lora_state_dict"):
-        # The names may be those of the original model. diffusers' converters raise many types for unknown names.
-        with suppress_lora_warnings(), suppress(Exception):
+        # The names may be those of the original model. Otherwise, the error below names the layers.
+        with suppress_lora_warnings(), suppress(UnknownNamesError):
             converted = convert_to_diffusers(state, file_keys, pipeline)
             converted_layers = list_layer_names(converted)
             converted_map = index.find(converted_layers)

@@ -35,7 +35,7 @@ from raftdiff.functional.pruning import (
     count_audited_prompts,
     estimate_image_cost,
 )
-from raftdiff.runtime.distributed import all_gather
+from raftdiff.runtime.distributed import any_process, broadcast
 from raftdiff.storage.files import read_file, write_file
 from raftdiff.storage.samples import SampleStore
 
@@ -220,15 +220,15 @@ def _prepare_round(session: Session, round: int) -> bool:
 
     Returns False and keeps them if the round is scored already, because the policy may have been trained on them.
     """
-    is_ready_by_rank = {}
+    is_ready = False
     if session.is_main:
-        is_ready_by_rank[0] = not session.store.read_scores(round)
+        is_ready = not session.store.read_scores(round)
         rewards = _StageRewards(session, round).read()
         samples = session.store.list_samples(round)
         are_measured = all(not sample.pruned and _StageRewards.make_key(sample) in rewards for sample in samples)
-        if is_ready_by_rank[0] and not are_measured:
+        if is_ready and not are_measured:
             session.store.discard_round(round)
-    return all_gather(is_ready_by_rank)[0]
+    return broadcast(session.run.accelerator, is_ready)
 
 
 def _calibrate(session: Session, round: int, prompts: Sequence[Prompt]) -> _Measurement:
@@ -265,7 +265,7 @@ def _check_tiny_vae(session: Session, round: int, prompts: Sequence[Prompt], sta
     if probe is None or any(prompt.input_images for prompt in prompts):
         return False
     is_loaded = (run.teacher or run.policy).resolve_stage(probe).tiny_vae
-    if not all(all_gather({run.accelerator.process_index: is_loaded}).values()):
+    if any_process(run.accelerator, not is_loaded):
         return False
     jobs = _make_jobs(session, round, prompts, TINY_VAE_PROMPTS)
     run.display.stage(round, "calibrate", len(jobs))
@@ -302,7 +302,7 @@ def _measure(session: Session, round: int, jobs: Sequence[Sample], stages: Seque
     group_size = settings.samples_per_prompt
     _finish_all(session, round, jobs, stages)
     # Other machines may see outdated files, and processes with different schedules would split the round differently.
-    stored = all_gather(_StageRewards(session, round).read() if session.is_main else {})
+    stored = broadcast(run.accelerator, _StageRewards(session, round).read() if session.is_main else {})
     reward_SPK = []
     for stage in [*stages, None]:
         reward_N = [stored.get(_StageRewards.make_key(job, stage)) for job in jobs]
@@ -368,11 +368,11 @@ def _dump_settings(session: Session) -> dict[str, Json]:
 def _load_measurements(session: Session) -> list[_Measurement]:
     """Read the measurements that were made with the current settings, oldest first."""
     path = session.paths.pruning
-    content_by_rank = {}
+    content = b"[]"
     try:
         if session.is_main and path.exists():  # other machines may have separate run folders
-            content_by_rank[0] = read_file(path)
-        measurements = _MEASUREMENTS.validate_json(all_gather(content_by_rank).get(0, b"[]"))
+            content = read_file(path)
+        measurements = _MEASUREMENTS.validate_json(broadcast(session.run.accelerator, content))
     except (OSError, pydantic.ValidationError) as error:
         raise DataError(f"{path} is corrupt or unreadable: delete it, and the run measures pruning again") from error
     settings = _dump_settings(session)

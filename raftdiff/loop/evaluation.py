@@ -185,15 +185,16 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
     steps_per_scale = len(jobs) * (1 + len(rewards))  # each sample is generated, then scored by each reward
     run.display.stage(round, "evaluate", steps_per_scale * len(session.guidance_scales))
 
+    is_base = not base
     evaluations = []
     for index, scale in enumerate(session.guidance_scales):
         with session.cost_tracker.stage("evaluate"):
             store = session.open_evaluation_store(scale)
-            base_evaluation = base[index] if base else None
-            with nullcontext() if base else cache_base_images(session, jobs, scale):
+            base_evaluation = None if is_base else base[index]
+            with cache_base_images(session, jobs, scale) if is_base else nullcontext():
                 samples = sampling.run_jobs(run, jobs, store, round, stop=stop, rewards=rewards, guidance_scale=scale)
                 check_finite(samples, run.config, trained_rounds=round)
-            if not base:
+            if is_base:
                 check_any_valid(samples)
             values = scoring.compute_reward_values(run, samples, rewards, store, round, stop=stop)
             evaluation = summarize_evaluation(
@@ -201,14 +202,14 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
                 _add_combined_reward(values, weights, run.config.combine, base_evaluation),
                 guidance_scale=scale,
                 diversity=_compute_prompt_diversity(samples, features, run.accelerator),
-                kl=compute_text_log_ratios(run, samples, is_base=not base, stop=stop),
+                kl=compute_text_log_ratios(run, samples, is_base=is_base, stop=stop),
                 judges=judges,
                 base=base_evaluation,
             )
             evaluations.append(evaluation)
             if index == 0:  # the scale that reports show
                 record_nearest_examples(session, round, samples)
-            if base:
+            if not is_base:
                 _restore_base_samples(run, jobs, store, scale, stop)
     if run.held_out_data:  # the accuracy does not depend on the guidance scale
         evaluations[0] = add_pair_accuracy(session, round, evaluations[0])

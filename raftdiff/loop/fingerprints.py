@@ -21,7 +21,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.reward_models.scoring import score_in_batches
-from raftdiff.runtime.distributed import all_gather
+from raftdiff.runtime.distributed import all_gather, broadcast
 from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 from raftdiff.storage.metrics import read_metrics
 
@@ -155,11 +155,10 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
     Raises:
         ResumeError: an input differs.
     """
-    rank = session.run.accelerator.process_index
     reference: Mapping[str, str] = {}
     if session.is_main:
         reference = _recorded_fingerprints(session) if started else fingerprints
-    reference = all_gather({rank: reference})[0]
+    reference = broadcast(session.run.accelerator, reference)
     changed = _changed_names(reference, fingerprints)
     changed = sorted(all_gather(dict.fromkeys(changed)))
     if not changed:

@@ -14,7 +14,7 @@ from accelerate import Accelerator
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, ResumeError
 from raftdiff.core.layout import RunPaths
-from raftdiff.runtime.distributed import all_gather
+from raftdiff.runtime.distributed import all_gather, broadcast
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.storage import shared_files
 from raftdiff.storage.checkpoints import Checkpoint
@@ -168,7 +168,7 @@ def _gather_folder_views(folder: Path, accelerator: Accelerator) -> dict[int, _F
     marker = folder / f".seen.{secrets.token_hex(6)}.tmp"
     if accelerator.is_main_process:
         write_file(marker, b"")
-    marker = folder / all_gather({rank: marker.name})[0]
+    marker = folder / broadcast(accelerator, marker.name)
     view = _FolderView(
         socket.gethostname(), sees_main_folder=marker.exists(), has_lock_file=RunPaths(folder).lock.exists()
     )

@@ -11,7 +11,7 @@ from raftdiff.config.loading import diff_configs, dump_config, is_immutable, loa
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
-from raftdiff.runtime.distributed import all_gather
+from raftdiff.runtime.distributed import broadcast
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_os_errors, write_file
@@ -100,7 +100,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     check_fingerprints(session, fingerprints, started=started)
     # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
     has_baseline = started or bool(open_baseline_store(folder).rounds())
-    if all_gather({run.accelerator.process_index: has_baseline})[0]:
+    if broadcast(run.accelerator, has_baseline):
         set_baselines(session)
     check_rewards_unchanged(session)
     if checkpoint is None or checkpoint.round < run.config.rounds:

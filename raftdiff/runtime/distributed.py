@@ -79,6 +79,11 @@ def all_gather(local: Mapping[Key, Value]) -> dict[Key, Value]:
     return merged
 
 
+def broadcast(accelerator: Accelerator, value: Value) -> Value:
+    """Return the value that the main process passes. All processes must call this, and their values are ignored."""
+    return all_gather({0: value} if accelerator.is_main_process else {})[0]
+
+
 def all_reduce_sum(accelerator: Accelerator, value: float) -> float:
     """Sum a number over all processes, in float64. All of them must call this."""
     if accelerator.num_processes == 1:
@@ -154,7 +159,7 @@ def shared_temporary_directory(accelerator: Accelerator, parent: Path) -> Iterat
             created = stack.enter_context(TemporaryDirectory(prefix=".raftdiff-", dir=parent))
             name = os.path.basename(created)
         rank = accelerator.process_index
-        path = parent / all_gather({rank: name})[0]
+        path = parent / broadcast(accelerator, name)
         is_visible = all_gather({rank: path.is_dir()})
         if not all(is_visible.values()):
             raise ConfigError(

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+from raftdiff.algorithms.reward_gradient import RewardGradient
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import AdapterConfig, RunConfig
@@ -41,7 +42,7 @@ def make_perturbed_policy(
         trajectory_steps=trajectory_steps,
         guidance_scale=guidance,
     )
-    policy.prepare_rollout()
+    policy.check_run(RewardGradient())
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
         for parameter in policy.parameters():

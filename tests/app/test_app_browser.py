@@ -581,7 +581,7 @@ def test_run_start_monitor_stop_and_resume(app, runs, visit, tmp_path):
     finally:
         queue = TrainingQueue(runs, ["cpu"])
         for run in queue.list_runs().values():
-            if not run.ended:
+            if run.state != "ended":
                 queue.stop(run.name)
         expect(state).to_contain_text("not finished")
         page.close()

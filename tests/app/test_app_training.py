@@ -181,7 +181,7 @@ def test_training_queue_is_serial_and_shared_between_apps(tmp_path, sleeping_pro
         assert list_queue(later) == [("third", "cpu", None), ("first", None, 1)]
     finally:
         for run in queue.list_runs().values():
-            if not run.ended:
+            if run.state != "ended":
                 queue.stop(run.name)
         wait_for_device(queue)
     with pytest.raises(ConfigError, match="has ended"):

@@ -67,17 +67,17 @@ def decode(tokens) -> str:
 )
 def test_prompt_has_one_template_and_one_bos_token(prompt, chat, expected):
     [loaded] = load_prompts(serialize_source([{"prompt": prompt}]), verbatim=True)
-    assert decode(make_policy(chat=chat).prompt_tokens(loaded)) == f"<bos>{expected}"
+    assert decode(make_policy(chat=chat).sampler.prompt_tokens(loaded)) == f"<bos>{expected}"
 
 
 def test_conversation_needs_template():
     with pytest.raises(ConfigError, match="model.chat_template"):
-        make_policy(chat=False).check_prompts([Prompt.from_messages([USER])])
+        make_policy(chat=False).sampler.check_prompts([Prompt.from_messages([USER])])
 
 
 def test_error_of_template_is_reported():
     with pytest.raises(DataError, match="no system role"):
-        make_policy().check_prompts([Prompt.from_messages([{"role": "system", "content": "c"}, USER])])
+        make_policy().sampler.check_prompts([Prompt.from_messages([{"role": "system", "content": "c"}, USER])])
 
 
 def test_sft_learns_end_of_turn_of_templated_prompts(tmp_path):
@@ -110,7 +110,9 @@ def test_sft_learns_end_of_turn_of_templated_prompts(tmp_path):
 def test_end_of_turn_is_read_from_template(suffix, expected):
     model = make_model()
     model.tokenizer.chat_template = "{{ messages[-1].content }}" + suffix
-    completion = LanguagePolicy(model, AdapterConfig(rank=2), max_new_tokens=8).encode_completion(Prompt(text="a"), "b")
+    completion = LanguagePolicy(model, AdapterConfig(rank=2), max_new_tokens=8).output_encoder.encode_completion(
+        Prompt(text="a"), "b"
+    )
     assert decode(completion.tokens_T) == f"b{expected}"
 
 

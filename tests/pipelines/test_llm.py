@@ -277,7 +277,7 @@ def test_pad_token_defaults_to_eos(caplog):
     with caplog.at_level("INFO", logger="raftdiff"):
         bare = make_perturbed_policy(model=make_tiny_language_model(pad=None))
     assert "no padding token" in caplog.text
-    bare.stop = ["red"]
+    bare.sampler.stop = ["red"]
     whole = make_perturbed_policy(stop=["red"])
     assert get_tokens(bare.sample(ASKED, SEEDS)) == get_tokens(whole.sample(ASKED, SEEDS))
 
@@ -771,7 +771,7 @@ def test_multi_epoch_round_caches_reference_and_resume_is_exact():
     whole, resumed, states = begin(), begin(), {}
     samples = whole.policy.sample([*ASKED, *ASKED, *ASKED], range(12))
     pairs = [Example(sample=samples[i], others=(Example(sample=samples[i + 4]),)) for i in range(8)]
-    once, whole.policy.passes = whole.policy.passes, 0
+    once, whole.policy.sampler.passes = whole.policy.passes, 0
     whole.train(pairs, round=1, after_step=lambda step, _: states.setdefault(step, deepcopy(whole.state())))
     paired = [sample for pair in pairs for sample in pair.samples]
     tokens = sum(whole.policy.length(s.prompt) + len(sampler.get_completion(s).tokens_T) for s in paired)

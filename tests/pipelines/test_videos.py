@@ -9,6 +9,7 @@ import pytest
 import torch
 from PIL import Image
 
+from raftdiff.algorithms.reward_gradient import RewardGradient
 from raftdiff.assembly.build import build
 from raftdiff.cli.sample import write_images
 from raftdiff.config.schema import AdapterConfig, PruningStage
@@ -77,7 +78,7 @@ def test_trajectory_replay_reproduces_log_probs(family):
     pipeline = make_video_pipeline(family)
     if family == "wan":
         with pytest.raises(ConfigError, match="set model.scheduler to FlowMatchEulerDiscreteScheduler"):
-            make_video_policy(family, pipeline).check_trajectories()
+            make_video_policy(family, pipeline).sampler.check_trajectories()
         pipeline = make_video_pipeline(family)
         pipeline.scheduler = build_scheduler("FlowMatchEulerDiscreteScheduler", pipeline)
         assert pipeline.scheduler.config.shift == 3.0
@@ -178,7 +179,7 @@ def test_unsupported_settings_are_rejected(tmp_path):
             )
         )
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and rewards have gradients of images only"):
-        make_video_policy("ltx").prepare_rollout()
+        make_video_policy("ltx").check_run(RewardGradient())
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and this returns images"):
         BestOfNPipeline(pipeline, rewards["redness"], n=2, batch_size=1)
     two = make_video_pipeline("wan")

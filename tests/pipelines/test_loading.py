@@ -154,7 +154,7 @@ def test_offloaded_vae_encodes_user_image():
     plain, policy = make_policy("sd-eps"), make_policy("sd-eps")
     offload_components(policy.pipeline, policy.device)
     image = (torch.rand(3, 16, 16, generator=torch.Generator().manual_seed(0)) * 255).to(torch.uint8)
-    [sample], [expected] = (p.encode_outputs(PROMPTS[:1], [image]) for p in (policy, plain))
+    [sample], [expected] = (p.output_encoder.encode(PROMPTS[:1], [image]) for p in (policy, plain))
     assert_same(sample.latents, expected.latents)
 
 

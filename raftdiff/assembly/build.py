@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -86,6 +87,7 @@ def build(
         DataError: the prompts or the data cannot be used.
         WeightsError: a model cannot be loaded.
     """
+    start_time = time.monotonic()
     reward_objects = {name: as_reward(reward) for name, reward in (rewards or {}).items()}
     is_user_pipeline = pipeline is not None
     has_user_objects = bool(reward_objects) or is_user_pipeline
@@ -162,6 +164,7 @@ def build(
         load_snippet=_build_load_snippet(config, policy),
         scheduler_config=_serialize_scheduler(pipeline) if is_user_pipeline else None,
         has_user_objects=has_user_objects,
+        start_time=start_time,
     )
 
 

@@ -43,4 +43,13 @@ def apply_recipe(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
         else:
             continue
         config = config.model_copy(update={section_name: section.model_copy(update=changes)})
-    return config
+    return _resolve_pruning(config, create_algorithm(config, allow_code=allow_code))
+
+
+def _resolve_pruning(config: RunConfig, algorithm: Algorithm) -> RunConfig:
+    """Turn `pruning: auto` off if the algorithm needs every sample, so that a preset takes any algorithm."""
+    sampling = config.sampling
+    needs_all = algorithm.num_samples_needed(sampling.samples_per_prompt) >= sampling.samples_per_prompt
+    if sampling.pruning != "auto" or not needs_all:
+        return config
+    return config.model_copy(update={"sampling": sampling.model_copy(update={"pruning": [], "tiny_vae": None})})

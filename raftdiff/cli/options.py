@@ -173,6 +173,7 @@ def add_resume_options(parser: ArgumentParser) -> None:
         "--output", type=local_path, default=Path("runs"), help="folder to download a remote copy into (default: runs)"
     )
     parser.add_argument("--rounds", type=int, help="new total number of rounds")
+    parser.add_argument("--minutes", type=float, help="time limit, or `inf` for none (default: that of the run)")
     add_allow_code(parser)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from argparse import Namespace
 from functools import partial
 from pathlib import Path
@@ -54,6 +55,10 @@ def resume(args: Namespace, console: Console) -> None:
     if args.rounds is not None:
         rounds = validate_settings(RunConfig, {"rounds": args.rounds}, where="command line").rounds
         config = config.model_copy(update={"rounds": rounds})
+    if args.minutes is not None:
+        limit = None if args.minutes == math.inf else args.minutes
+        minutes = validate_settings(RunConfig, {"minutes": limit}, where="command line").minutes
+        config = config.model_copy(update={"minutes": minutes})
     result = _train_and_print(config, console, allow_code=args.allow_code, resume=True)
     if result.no_gain_message:
         console.print(result.no_gain_message, soft_wrap=True)

@@ -626,6 +626,9 @@ class RunConfig(BaseConfig):
     """Number of rounds; each one samples, scores, selects and trains."""
     budget: PositiveInt | None = None
     """Denoiser passes (for a language model, tokens) after which no further round begins. Evaluations do not count."""
+    minutes: PositiveFloat | None = None
+    """Time limit of each `train`, `resume` or `align`, including loading. The run ends before it with an evaluated
+    LoRA, and `resume` continues it (docs/recipe.md#a-time-limit)."""
     model: ModelConfig = ModelConfig()
     adapter: AdapterConfig = AdapterConfig()
     prompts: PromptsConfig = PromptsConfig()

@@ -87,7 +87,7 @@ class RunPaths:
 
     @property
     def prompts(self) -> Path:
-        """The prompts of the prompt writer."""
+        """The prompts of the prompt writer, and of rounds that a time limit has shortened."""
         return self.folder / "prompts"
 
     @property

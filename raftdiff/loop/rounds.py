@@ -8,7 +8,7 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
-from . import early_stopping, evaluation, pruning, publishing, sampling, scoring, selection, training
+from . import early_stopping, evaluation, pruning, publishing, sampling, scoring, selection, time_limit, training
 from .prompt_encoding import encode_prompts_ahead
 from .resume import explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
@@ -58,11 +58,17 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         first_step: the optimizer step at which the first of the remaining rounds resumes.
     """
     run = session.run
-    for round in range(reports[-1].round + 1, run.config.rounds + 1):
-        if reason := early_stopping.get_early_stop_reason(run, reports):
+    first_round = reports[-1].round + 1
+    for round in range(first_round, run.config.rounds + 1):
+        reason = early_stopping.get_early_stop_reason(run, reports)
+        if not reason and round > first_round:  # each command makes progress
+            reason = time_limit.get_stop_reason(run, reports)
+        if reason:
             run.display.log(f"stopped after round {round - 1}: {reason}")
             return
         phase = early_stopping.recover(session, run.algorithm.phase(round, reports), reports, first_step=first_step)
+        if round == first_round and not first_step:
+            sampling.shorten_round_to_time_limit(session, phase, reports)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
         with session.trainer.use_ema():  # a run that averages its weights also samples with the average
             if run.config.sampling.pruning:

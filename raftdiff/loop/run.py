@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -143,6 +144,8 @@ class Run:
     """The JSON of the scheduler of a pipeline that the user has loaded, which `model.path` may not have."""
     has_user_objects: bool = False
     """Whether the model or a reward is an object of the calling program, which the command line cannot load."""
+    start_time: float = field(default_factory=time.monotonic)
+    """The `time.monotonic()` from which `minutes` counts."""
 
     @cached_property
     def overlap_warning(self) -> str | None:

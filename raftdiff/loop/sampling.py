@@ -13,6 +13,7 @@ from collections.abc import Callable, Container, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import torch
 from accelerate import Accelerator
@@ -22,12 +23,12 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Phase, Prompt, Sample
+from raftdiff.core.types import Phase, Prompt, RoundReport, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
 from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import group_indices
-from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
+from raftdiff.runtime.distributed import all_gather, broadcast, parallel_map, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
 from raftdiff.runtime.sharding import count_padding_passes
@@ -36,6 +37,7 @@ from raftdiff.storage.samples import SampleStore
 
 from .remote_scoring import score_in_background
 from .run import Run, Session
+from .time_limit import count_prompts_in_time
 
 HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
 BASELINE_SEED_OFFSET = 2**32
@@ -116,7 +118,7 @@ def _make_jobs(
 def choose_prompts(session: Session, round: int) -> list[Prompt]:
     """Choose the prompts of a round. All processes must call this.
 
-    With a prompt writer, the main process generates them once and saves them, and later calls read the file.
+    Those of a prompt writer, and those of a round that the time limit has shortened, are read from the run folder.
 
     Args:
         session: the run in progress.
@@ -128,20 +130,41 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     run = session.run
     config = run.config
     prompts = choose_round_prompts(run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed)
-    if run.writer is None:
-        return prompts
-
     path = session.paths.round_prompts(round)
-    with session.stage(round, "write", len(prompts)):
-        if session.is_main and not path.exists():
-            save_prompts(path, run.writer(prompts, round=round))
-            session.remote.update()
-        session.wait_for_everyone()
-        session.remote.fetch(path)
-    run.display.advance(len(prompts))
-    return load_prompts(
-        path, image_arguments={name for prompt in prompts for name in prompt.input_images}, verbatim=True
-    )
+    if run.writer is not None:
+        with session.stage(round, "write", len(prompts)):
+            is_due = session.is_main and not path.exists()
+            _publish_prompts(session, path, run.writer(prompts, round=round) if is_due else ())
+        run.display.advance(len(prompts))
+    elif not broadcast(run.accelerator, path.exists()):
+        return prompts
+    image_arguments = {name for prompt in prompts for name in prompt.input_images}
+    return load_prompts(path, image_arguments=image_arguments, verbatim=True)
+
+
+def shorten_round_to_time_limit(session: Session, phase: Phase, reports: Sequence[RoundReport]) -> None:
+    """Save fewer prompts for a round whose samples would take too much of `minutes`. All processes must call this."""
+    run = session.run
+    round = phase.sampled_round
+    if run.config.minutes is None or broadcast(run.accelerator, bool(session.store.shards(round))):
+        return  # the prompts of stored samples stay as they are
+    prompts = choose_prompts(session, round)
+    count = count_prompts_in_time(run, reports, len(prompts))
+    if count < len(prompts):
+        run.display.log(
+            f"round {round} takes {count} of its {len(prompts)} prompts, to end within {run.config.minutes:g} minutes; "
+            "fewer held-out prompts or evaluation.seeds_per_prompt would leave more time"
+        )
+        _publish_prompts(session, session.paths.round_prompts(round), prompts[:count])
+
+
+def _publish_prompts(session: Session, path: Path, prompts: Sequence[Prompt]) -> None:
+    """Save the main process's prompts, if it has any, and make the file readable in all processes."""
+    if session.is_main and prompts:
+        save_prompts(path, prompts)
+        session.remote.update()
+    session.wait_for_everyone()
+    session.remote.fetch(path)
 
 
 def count_stored(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> int:

@@ -114,6 +114,7 @@ class Trainer:
         learning_rate: float = 1.0,
         first_step: int = 0,
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
+        is_out_of_time: Callable[[], bool] = lambda: False,
         reward: ImageRewardFn | None = None,
         make_probe: Callable[[ImagePolicy], DriftProbe] | None = None,
     ) -> dict[str, float]:
@@ -125,6 +126,7 @@ class Trainer:
             learning_rate: a factor on the configured learning rate, or on the root of the target drift.
             first_step: the step to resume from, after `load_state`.
             after_step: called with the number of steps taken and the metrics of the last one.
+            is_out_of_time: called after each step but the last. If it returns True, the round ends there.
             reward: passed to the loss as `Batch.reward`.
             make_probe: builds the probe of the drift. Required if the trainer has a `controller`.
 
@@ -176,6 +178,8 @@ class Trainer:
                 self._follow_drift(controller, probe, step + 1, num_steps, rate_factor)
                 metrics["drift"] = controller.drift
             after_step(step + 1, metrics)
+            if step + 1 < num_steps and is_out_of_time():
+                break
         self._old = None
 
         counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}

@@ -15,7 +15,7 @@ from raftdiff.runtime.distributed import (
     any_process,
 )
 
-from . import sampling
+from . import sampling, time_limit
 from .budget import NUM_PROBE_SAMPLES, count_steps_and_rows
 from .checkpointing import save_checkpoint
 from .drift import DriftProbe
@@ -63,6 +63,12 @@ def train(
                 session.stop.signum = signal.SIGTERM.value
             session.stop.check()
 
+    def is_out_of_time() -> bool:
+        is_late = time_limit.get_seconds_left(run, reports) <= 0
+        if is_late:
+            run.display.log(f"round {round} stops training early, to end within {run.config.minutes:g} minutes")
+        return is_late
+
     reward = None
     if run.algorithm.needs_reward_gradients:
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
@@ -76,6 +82,7 @@ def train(
             learning_rate=phase.learning_rate,
             first_step=first_step,
             after_step=after_step,
+            is_out_of_time=is_out_of_time,
             reward=reward,
             make_probe=partial(_make_drift_probe, session),
         )

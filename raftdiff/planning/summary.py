@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from raftdiff.assembly.devices import can_offload
 from raftdiff.core.registry import MODELS
 from raftdiff.loop.budget import count_steps_and_rows
@@ -30,7 +32,7 @@ def format_summary(plan: Plan, processes: int = 1) -> str:
     items = []
     if speed := plan.speed:
         prefix = f"On {speed.device}: "
-        items.append(f"about {format_time_range(plan, processes)}")
+        items.append(_format_time(plan, processes))
         capacity = f"{speed.memory / 1e9:.0f}" if speed.memory else "memory"
         items.append(f"{_format_size(speed.peak_bytes)} of {capacity}")
         if speed.host_bytes:
@@ -41,6 +43,16 @@ def format_summary(plan: Plan, processes: int = 1) -> str:
         items.append(f"{num_samples:,} {plan.noun}")
     items.append(_format_updates(plan.optimizer_steps))
     return f"{prefix}{', '.join(items)}."
+
+
+def _format_time(plan: Plan, processes: int) -> str:
+    """Format the time of a run, and how much of the run fits into its time limit."""
+    minutes = plan.config.minutes
+    whole_time = f"about {format_time_range(plan, processes)}"
+    fraction = 60 * (minutes or math.inf) / (plan.total_seconds / processes or math.nan)
+    if not fraction < 1:  # also if the time is not known
+        return whole_time
+    return f"{minutes:g} min for at least {fraction:.0%} of the run, all of which takes {whole_time}"
 
 
 def format_time_range(plan: Plan, processes: int = 1) -> str:
@@ -80,6 +92,12 @@ def list_warnings(plan: Plan) -> list[str]:
             f"the run needs about {_format_size(speed.host_bytes)} of RAM, and this machine has "
             f"{_format_size(speed.host_memory)}: {remedy}add RAM or swap (docs/gpu.md#host-memory)"
         )
+    evaluation_s = _estimate_required_evaluations(plan)
+    if evaluation_s > MAX_EVALUATION_FRACTION * 60 * (plan.config.minutes or math.inf):
+        warnings.append(
+            f"the first and the last evaluation take about {format_estimate(evaluation_s)} of the "
+            f"{plan.config.minutes:g} minutes: raise minutes, or use fewer evaluation.prompts or seeds_per_prompt"
+        )
     if plan.config.model.path in MODELS.names():
         return warnings  # the thresholds below are for large models, not for the built-in toy models
 
@@ -104,6 +122,13 @@ def list_warnings(plan: Plan) -> list[str]:
             f"each round takes all {plan.prompts:,} prompts, so {num_samples:,} {plan.noun}: set prompts.per_round"
         )
     return warnings
+
+
+def _estimate_required_evaluations(plan: Plan) -> float:
+    """Return the seconds of the evaluations that no time limit shortens, or NaN if they are not known."""
+    seconds = plan.seconds
+    fraction_of_images = plan.rounds[0].work["evaluate"].images / plan.stages["evaluate"].images
+    return 2 * fraction_of_images * seconds["evaluate"] + seconds.get("full size", 0.0)
 
 
 def _count_repeats(plan: Plan) -> float:

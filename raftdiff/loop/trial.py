@@ -18,7 +18,7 @@ import torch
 
 from raftdiff.core.errors import RaftdiffError, ScoringError, TrainingError, truncate
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Example, Group, Moments, Phase, Sample, ScoredSample
+from raftdiff.core.types import Example, Group, Moments, RoundReport, Sample, ScoredSample
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.functional.validity import check_finite
 from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
@@ -166,7 +166,8 @@ def _select(run: Run, sample: Sample) -> list[Example]:
     """Return an example of the sample as the algorithm makes it, or none if it selects nothing."""
     if run.algorithm.is_offline:
         return []
-    select = partial(run.algorithm.select, round=1, seed=run.config.seed, phase=Phase(sampled_round=1))
+    base_report = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
+    select = partial(run.algorithm.select, round=1, seed=run.config.seed, phase=run.algorithm.phase(1, [base_report]))
     if not run.algorithm.samples:
         job = Sample(id=sample.id, prompt=sample.prompt, seed=sample.seed, image=sample.image)
         return select(group_jobs([job]))[:1]

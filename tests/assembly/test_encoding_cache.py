@@ -31,7 +31,7 @@ def encoding_log(monkeypatch, tmp_path) -> Path:
 
     def counted(encoder: UserImageEncoder, prompts: list[Prompt], images: list) -> list:
         with log.open("a") as file:
-            file.writelines(f"{os.getpid()} {prompt.text}\n" for prompt in prompts)
+            file.writelines(f"{os.getpid()} {prompt.text}\n" for prompt in prompts if prompt.text)  # not the probe
         return encode(encoder, prompts, images)
 
     monkeypatch.setattr(UserImageEncoder, "encode", counted)

@@ -32,7 +32,7 @@ export HF_HUB_OFFLINE = 1
 export HF_HUB_DISABLE_TELEMETRY = 1
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-text app compare claims check test test-slow fuzz test-hub test-s3 test-servers test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
+.PHONY: help install demo demo-text app compare claims check test test-slow fuzz test-hub test-s3 test-servers test-windows test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
 
 help: ## List these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -138,6 +138,9 @@ test-servers: $(TEST) ## Test the judge and the teacher on real servers; install
 		|| micromamba create --quiet --yes --prefix "$(LLAMA_CPP)" --override-channels --channel conda-forge 'llama.cpp=9222=cpu*'
 	@$(PYTEST) -m servers tests/servers
 
+test-windows: $(PACKAGE) ## Test storage, a killed demo and the app's queue on a Windows Python; installs Wine and 3 GB.
+	@OMP_NUM_THREADS=1 tools/wine.sh -m pytest -m "not slow" tests/storage tests/windows
+
 # Processors as torch, MKL and oneDNN would use them. The names are those in /proc/cpuinfo, or begin them.
 sse4 := ATEN_CPU_CAPABILITY=default MKL_ENABLE_INSTRUCTIONS=SSE4_2 ONEDNN_MAX_CPU_ISA=SSE41
 avx2 := ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2 ONEDNN_MAX_CPU_ISA=AVX2
@@ -177,10 +180,13 @@ test-app: $(BROWSER) ## Test the web app in a real browser; installs playwright,
 			"install it, then run this again"; exit 1; }
 	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m app tests/app
 
+INSTALLED := raftdiff raftdiff.pipelines raftdiff.reward_models raftdiff.app
+
 lint: $(LINT) ## Check style, types and spelling.
 	@$(BIN)/ruff check
 	@$(BIN)/ruff format --check
 	@$(BIN)/mypy
+	@$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --no-warn-unused-ignores $(addprefix -p ,$(INSTALLED))
 	@$(BIN)/codespell
 
 docs-check: $(TEST) ## Check the documentation's links, code blocks, commands and settings.

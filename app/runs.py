@@ -18,6 +18,7 @@ from raftdiff.functional.verdict import Verdict, compute_run_verdict
 from raftdiff.loop import stored_scores
 from raftdiff.reporting.charts import NOT_CHARTED, Chart, Curve, build_held_out_curves, draw_chart, draw_charts
 from raftdiff.reporting.result import Result
+from raftdiff.storage.lock import is_locked
 from raftdiff.storage.metrics import is_finished, read_metrics
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
@@ -135,19 +136,8 @@ class RunFolder:
 
     @property
     def is_training(self) -> bool:
-        """Whether a process holds the run's lock. Always False on systems other than Linux.
-
-        Trying to take the lock could keep a run from starting, so this reads /proc/locks.
-        """
-        lock_file = self.paths.lock
-        lock_table = Path("/proc/locks")
-        if not (lock_file.exists() and lock_table.exists()):
-            return False
-        inode = lock_file.stat().st_ino
-        for line in lock_table.read_text().splitlines():
-            if " FLOCK " in line and line.split()[5].endswith(f":{inode}"):  # the field is major:minor:inode
-                return True
-        return False
+        """Whether a process holds the run's lock."""
+        return is_locked(self.paths.lock)
 
     @property
     def lora(self) -> Path | None:

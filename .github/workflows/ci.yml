@@ -35,6 +35,19 @@ jobs:
           init-shell: none
       - run: .ci/run ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && '--all' || '' }}
 
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: pip install -c constraints.txt ".[app]" pytest hypothesis pandas
+      - run: python -P -m pytest -m "not slow" tests/storage tests/windows
+
   dist:
     runs-on: ubuntu-latest
     timeout-minutes: 30

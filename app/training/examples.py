@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -70,8 +71,8 @@ class ExampleUploads:
                 while name in names:  # files from different folders
                     name = f"{index}-{name}"
                 names.add(name)
-                if not (folder / name).is_symlink():
-                    (folder / name).symlink_to(file)
+                if not (folder / name).exists():
+                    _link_or_copy(Path(file), folder / name)
         return folder
 
     def _copy(self, links: Path) -> Path:
@@ -82,6 +83,13 @@ class ExampleUploads:
         return folder
 
 
+def _link_or_copy(source: Path, target: Path) -> None:
+    try:
+        target.hardlink_to(source)  # a symbolic link would need Developer Mode on Windows
+    except OSError:  # the file system has none
+        shutil.copyfile(source, target)
+
+
 def _check_folders(folders: dict[str, Path]) -> None:
     """Check the images. Errors name the files without the temporary folders, which the user has never seen."""
     try:
@@ -89,5 +97,5 @@ def _check_folders(folders: dict[str, Path]) -> None:
     except DataError as error:
         message = str(error)
         for folder in folders.values():
-            message = message.replace(f"{folder}/", "").replace(str(folder), "the upload")
+            message = message.replace(f"{folder}{os.sep}", "").replace(str(folder), "the upload")
         raise DataError(message) from None

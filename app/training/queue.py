@@ -1,9 +1,10 @@
 """A queue of training runs. Each run is a separate process, and each device trains one run at a time.
 
     runs/.training/
-      cuda-0                 the name and PID of the run on this device; locked while that process is alive
+      cuda-0                 the name and PID of the last run on this device
       demo/run.yaml          the run's configuration
       demo/waiting           exists while the run is queued; the oldest starts next
+      demo/stop              asks its process to stop
       demo/output.txt        the process's stdout and stderr
 
 All state is on disk, so runs outlive the app, and a restarted app finds them again.
@@ -11,26 +12,28 @@ All state is on disk, so runs outlive the app, and a restarted app finds them ag
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import os
-import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from threading import Event, RLock, Thread
-from typing import BinaryIO, Literal
+from threading import Event, Thread
+from typing import Literal
 
+import psutil
 import torch
+from filelock import BaseFileLock, FileLock
 
 from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
+from raftdiff.runtime.interrupts import STOP_FILE_ENV
 from raftdiff.storage.files import remove, write_file
 from raftdiff.storage.metrics import is_finished
 
@@ -82,13 +85,11 @@ class TrainingQueue:
         self.folder = runs / ".training"
         self.devices = list(devices)
         self._processes: list[subprocess.Popen] = []
-        self._lock = RLock()
 
     def list_runs(self) -> dict[str, QueuedRun]:
         """Return the runs by name: running ones, then waiting ones in order, then ended ones, newest first."""
         runs = {
-            name: QueuedRun(name=name, state="running", device=device)
-            for device, (name, _) in self._list_running().items()
+            name: QueuedRun(name=name, state="running", device=device) for device, name in self._list_running().items()
         }
         for path in self._list_waiting():
             runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="waiting", ahead=len(runs)))
@@ -141,7 +142,7 @@ class TrainingQueue:
         write_file(self.folder / name / "waiting", b"")
 
     def stop(self, name: str) -> None:
-        """Remove a waiting run from the queue, or send SIGTERM to a running one so that it stops gracefully.
+        """Remove a waiting run from the queue, or ask a running one to stop at its next safe point.
 
         Args:
             name: the name of the run.
@@ -150,15 +151,14 @@ class TrainingQueue:
             ConfigError: the run is neither waiting nor running.
         """
         check_folder_name("name", name)
-        with suppress(FileNotFoundError):
+        with self._hold_mutex(), suppress(FileNotFoundError):
             (self.folder / name / "waiting").unlink()
             if not (self.runs / name).exists():
                 remove(self.folder / name)
             return
-        for running, pid in self._list_running().values():
-            if running == name:
-                os.kill(pid, signal.SIGTERM)
-                return
+        if name in self._list_running().values():
+            write_file(self._get_stop_file(name), b"")
+            return
         raise ConfigError(f"{name} has ended, or was not started from the app")
 
     def read_output(self, name: str) -> str:
@@ -204,37 +204,36 @@ class TrainingQueue:
 
     def start_next(self) -> None:
         """Start the next waiting run on each free device."""
-        with self._lock:
-            self._processes = [process for process in self._processes if process.poll() is None]
-            for device in self.devices:
-                if not self._list_waiting():
-                    return
-                with self._try_lock_device(device) as lock:
-                    if lock is None:
-                        continue
-                    for path in self._list_waiting():
-                        try:
-                            path.unlink()
-                        except FileNotFoundError:  # another app has started it
-                            continue
-                        self._start(path.parent.name, device, lock)
-                        break
+        self._processes = [process for process in self._processes if process.poll() is None]
+        if not self._list_waiting():
+            return
+        with self._hold_mutex():
+            running = self._list_running()
+            free_devices = [device for device in self.devices if device not in running]
+            for device, path in zip(free_devices, self._list_waiting(), strict=False):
+                try:
+                    self._start(path.parent.name, device)
+                finally:  # after the start, so that the run never seems to have ended
+                    path.unlink()
 
-    def _start(self, name: str, device: str, lock: BinaryIO) -> None:
-        """Start a run in a process that inherits the lock on its device."""
-        lock.truncate(0)
+    def _start(self, name: str, device: str) -> None:
+        stop_file = self._get_stop_file(name)
+        stop_file.unlink(missing_ok=True)
         with (self.folder / name / "output.txt").open("wb") as output:
             process = subprocess.Popen(
                 self._command(name),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                env=os.environ | self._get_device_env(device),
-                pass_fds=[lock.fileno()],
+                env=os.environ | self._get_device_env(device) | {STOP_FILE_ENV: str(stop_file)},
                 start_new_session=True,  # so that Ctrl-C stops only the app
+                creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),  # the same on Windows: another console
             )
-        lock.write(json.dumps([name, process.pid]).encode())
         self._processes.append(process)
+        deadline = time.monotonic() + POLL_INTERVAL_S
+        write_file(self._get_device_file(device), json.dumps([name, process.pid]).encode())
+        while process.poll() is None and device not in self._list_running() and time.monotonic() < deadline:
+            time.sleep(0.01)  # a new process shows its environment only after a moment
 
     def _command(self, name: str) -> list[str]:
         if RunPaths(self.runs / name).has_run:
@@ -254,34 +253,26 @@ class TrainingQueue:
     def _list_waiting(self) -> list[Path]:
         return sorted(self.folder.glob("*/waiting"), key=_get_mtime_ns)
 
-    def _list_running(self) -> dict[str, tuple[str, int]]:
-        """Return the run name and PID for each busy device."""
-        busy = {}
+    def _list_running(self) -> dict[str, str]:
+        """Return the name of the run on each busy device."""
+        running = {}
         for device in self.devices:
-            with self._lock, self._try_lock_device(device, fcntl.LOCK_SH) as lock:
-                if lock is None:
-                    with suppress(ValueError):  # another app is just starting it
-                        name, pid = json.loads(self._get_lock_path(device).read_text())
-                        busy[device] = (name, pid)
-        return busy
+            with suppress(OSError, ValueError, psutil.Error):  # no run has used it, or the process has ended
+                name, pid = json.loads(self._get_device_file(device).read_bytes())
+                # The system reuses PIDs, but only this run's process has its stop file.
+                if psutil.Process(pid).environ().get(STOP_FILE_ENV) == str(self._get_stop_file(name)):
+                    running[device] = name
+        return running
 
-    @contextmanager
-    def _try_lock_device(self, device: str, mode: int = fcntl.LOCK_EX) -> Iterator[BinaryIO | None]:
-        """Context manager that yields the device's locked file, or None if a run holds the lock.
+    def _hold_mutex(self) -> BaseFileLock:
+        """Return a lock against other threads and apps that start runs or take them out of the queue."""
+        return FileLock(self.folder / ".lock", preserve_lock_file=True)
 
-        The lock belongs to the open file, and a process that inherits it keeps it after this context.
-        """
-        self.folder.mkdir(parents=True, exist_ok=True)
-        with self._get_lock_path(device).open("ab", buffering=0) as file:
-            try:
-                fcntl.flock(file, mode | fcntl.LOCK_NB)
-                acquired = True
-            except BlockingIOError:
-                acquired = False
-            yield file if acquired else None
-
-    def _get_lock_path(self, device: str) -> Path:
+    def _get_device_file(self, device: str) -> Path:
         return self.folder / device.replace(":", "-")
+
+    def _get_stop_file(self, name: str) -> Path:
+        return self.folder.resolve() / name / "stop"
 
 
 def _get_mtime_ns(path: Path) -> int:

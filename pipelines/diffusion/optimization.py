@@ -75,8 +75,8 @@ def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
         first_paragraph = str(error).split("\n\n")[0]
         reason = " ".join(first_paragraph.split())[:200]
         raise ConfigError(
-            f"model.compile: torch.compile does not work here ({reason}); install a C++ compiler such as g++, or set "
-            "model.compile to false"
+            f"model.compile: torch.compile does not work here ({reason}); install Triton for a GPU or a C++ compiler "
+            "for the CPU, or set model.compile to false"
         ) from error
     # UNets have blocks of several widths, and each is compiled for sampling, training, the reference and batch sizes.
     raise_recompile_limit()

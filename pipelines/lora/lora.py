@@ -29,6 +29,7 @@ from raftdiff.pipelines.diffusion.families import get_family
 from raftdiff.runtime import _compat
 from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
+from raftdiff.storage.tensor_files import TensorFile
 
 from .adapter import Adapter
 from .files import (
@@ -343,7 +344,8 @@ class Lora(Adapter):
                 lora_adapter_metadata=adapter_metadata,
             )
             for file in list_weight_files(path):  # add our entries to the header
-                write_safetensors(file, load_file(file), read_header(file) | header)
+                # Not mapped into memory, as by `load_file`: Windows cannot overwrite a mapped file.
+                write_safetensors(file, dict(TensorFile(file)), read_header(file) | header)
         else:
             config = _build_saved_config(self.config)
             config.base_model_name_or_path = metadata.get("base_model")

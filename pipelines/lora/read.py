@@ -85,7 +85,8 @@ def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor
     file_keys = _find_lora_keys(file, tensors, index)
     state = {name: tensors[key] for name, key in file_keys.items()}
     _check_tensors(file, state)
-    state = {name: tensor.float() for name, tensor in state.items()}
+    # Copies, because Windows cannot replace a file while tensors are mapped from it.
+    state = {name: tensor.to(torch.float32, copy=True) for name, tensor in state.items()}
     _apply_scales(file, state, tensors, header)
 
     layers = list_layer_names(state)

@@ -46,7 +46,8 @@ def reward(args: Namespace, console: Console) -> None:
 
     # Bind first, so that a port in use is reported before the rewards load, which can take minutes.
     server_socket = socket.socket(socket.AF_INET6 if ":" in args.host else socket.AF_INET)
-    server_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if os.name == "posix":  # on Windows, the option would allow a port that is in use
+        server_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         server_socket.bind((args.host, args.port))
     except (OSError, OverflowError) as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import textwrap
 from argparse import ArgumentParser, Namespace
@@ -116,7 +117,7 @@ def _prepare_model_replacement(model: dict, new_path: str) -> None:
     old_path = model["path"]
     if not _is_single_file(new_path):
         model |= {"config": None, "variant": None, "revision": None}
-    elif "/" in old_path and not _is_single_file(old_path):
+    elif ("/" in old_path or os.sep in old_path) and not _is_single_file(old_path):
         model["config"] = old_path
 
 

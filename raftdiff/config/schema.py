@@ -735,6 +735,8 @@ def check_folder_name(setting: str, name: str) -> None:
     """
     if not re.fullmatch(r"[\w.-]+", name) or name in (".", ".."):
         raise ConfigError(f"{setting}: {name!r} is not a folder name; use letters, digits, '.', '_' and '-'")
+    if name.endswith(".") or re.fullmatch(r"con|prn|aux|nul|com\d|lpt\d", name.partition(".")[0], re.IGNORECASE):
+        raise ConfigError(f"{setting}: {name!r} is not a folder name on Windows; choose another")
 
 
 def find_inapplicable_settings(config: RunConfig) -> dict[str, bool]:

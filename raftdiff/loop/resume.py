@@ -14,7 +14,14 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.runtime.distributed import broadcast
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import Checkpoint
-from raftdiff.storage.files import check_writable, clean_staging, remove, wrap_os_errors, write_file
+from raftdiff.storage.files import (
+    check_writable,
+    clean_staging,
+    remove,
+    restore_replaced_folders,
+    wrap_os_errors,
+    write_file,
+)
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import parse_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
@@ -52,7 +59,7 @@ def check_unused(folder: Path) -> None:
 
 
 def discard_run(folder: Path) -> None:
-    """Delete a run folder with everything in it. Does nothing if it contains no run.
+    """Delete everything in a run folder but its lock. Does nothing if it contains no run.
 
     Args:
         folder: the run folder.
@@ -61,9 +68,13 @@ def discard_run(folder: Path) -> None:
         RunLockedError: a process is writing to it.
         StorageError: it cannot be deleted.
     """
-    if RunPaths(folder).has_run:
-        with RunLock(folder), wrap_os_errors(folder):
-            remove(folder)
+    paths = RunPaths(folder)
+    if not paths.has_run:
+        return
+    with RunLock(folder), wrap_os_errors(folder):  # Windows cannot delete the lock while it is held
+        # The settings go last: a new run must not find the samples of one that was half deleted.
+        for path in [*(set(folder.iterdir()) - {paths.lock, paths.config}), paths.config]:
+            remove(path)
 
 
 def start_or_resume(session: Session, *, resume: bool) -> int:
@@ -88,6 +99,9 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if not resume:
         session.remote.check_unused()
         check_unused(folder)
+    elif session.is_main:
+        with wrap_os_errors(folder):
+            restore_replaced_folders(folder)
     session.remote.connect(has_data=bool(run.data))
 
     started = paths.has_run

@@ -157,26 +157,30 @@ def _make_factory(value: Any) -> Callable[[], Any]:
 
 
 @contextmanager
-def fake_gpu(precision: torch.dtype) -> Iterator[None]:
+def fake_gpu(precision: torch.dtype) -> Iterator[str]:
     """Context manager in which new tensors are fake CUDA tensors, and attention uses the fused kernel.
 
     It patches functions of torch for the whole process, so no other thread may run a model meanwhile.
 
     Args:
         precision: the dtype that attention computes in.
+
+    Yields:
+        The device type of the tensors. It is `cpu` if torch is built without CUDA, which changes the counts little.
     """
+    device_type = "cuda" if torch.backends.cuda.is_built() else "cpu"
 
     def fused(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
         return _compat.flash_attention(query.to(precision), key.to(precision), value.to(precision))
 
     with (
         _compat.fake_tensor_mode(),
-        torch.device("cuda"),
+        torch.device(device_type),
         patch_attribute(torch.nn.functional, "scaled_dot_product_attention", fused),
         patch_attribute(torch.cuda.amp.common, "amp_definitely_not_available", lambda: False),
         patch_attribute(torch.cuda, "is_bf16_supported", lambda: True),
     ):
-        yield
+        yield device_type
 
 
 def materialize_weights(model: torch.nn.Module) -> None:

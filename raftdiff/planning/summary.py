@@ -52,7 +52,7 @@ def _format_time(plan: Plan, processes: int) -> str:
     fraction = 60 * (minutes or math.inf) / (plan.total_seconds / processes or math.nan)
     if not fraction < 1:  # also if the time is not known
         return whole_time
-    return f"{minutes:g} min for at least {fraction:.0%} of the run, all of which takes {whole_time}"
+    return f"{minutes:g} min for about {fraction:.0%} of the run, all of which takes {whole_time}"
 
 
 def format_time_range(plan: Plan, processes: int = 1) -> str:

@@ -81,14 +81,14 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
     trained_parameters = sum(weight.numel() for weight in denoiser.parameters() if weight.requires_grad)
 
     try:
-        with fake_gpu(compute_dtype):
+        with fake_gpu(compute_dtype) as device_type:
             materialize_weights(denoiser)
             materialize_weights(vae)
             denoise = partial(denoiser, **make_denoiser_inputs(denoiser, height, width))
             # This counts a merge for each row, although a batch shares one: a few percent too much.
             with merge_in_forward(denoiser, check_rounding=False) if settings.merges_lora else nullcontext():
                 sampling = measure_blocks(denoiser, denoise)
-            with torch.autocast("cuda", compute_dtype, enabled=compute_dtype != torch.float32):
+            with torch.autocast(device_type, compute_dtype, enabled=compute_dtype != torch.float32):
                 training = measure_blocks(denoiser, denoise)
             latents = make_dummy_latents(vae, height, width)
             decoding = _measure_decoding(vae, latents, with_gradients=settings.decodes_with_gradients)

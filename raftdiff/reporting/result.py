@@ -259,7 +259,7 @@ class Result:
         lines += self.notes
         if self.no_gain_message:
             lines.append(self.no_gain_message)
-        return "\n".join(lines)
+        return "\n".join(lines).replace("\N{MINUS SIGN}", "-")  # which Windows cannot print to a file
 
     def _repr_html_(self) -> str:
         """Render the result in an iframe, which isolates its styles from the notebook's."""

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import logging
+import os
 import signal
+import sys
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 logger = logging.getLogger(__name__)
 
 GRACE_S = 6.0  # seconds that a stage has to reach its next safe point
+STOP_FILE_ENV = "RAFTDIFF_STOP_FILE"
+STOP_FILE_POLL_S = 0.2
 
 
 class Interrupted(BaseException):
@@ -87,31 +92,60 @@ def handle_stop_signals() -> Iterator[StopRequest]:
         yield request
         return
 
-    has_warned = False
+    finished = threading.Event()
+    watchdog = threading.Thread(target=_enforce_grace_period, args=(request, finished), daemon=True)
 
     def request_stop(signum: int, frame: object) -> None:
         if request:
             raise Interrupted(signum)
         request.signum = signum
-        signal.setitimer(signal.ITIMER_REAL, GRACE_S)
+        watchdog.start()
 
-    def on_grace_period_end(signum: int, frame: object) -> None:
-        nonlocal has_warned
-        assert request.signum is not None
+    previous_handlers = {signum: signal.signal(signum, request_stop) for signum in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        try:
+            yield request
+        finally:
+            finished.set()
+            if watchdog.is_alive():
+                watchdog.join()  # a signal that it is just sending must still find our handler
+    finally:
+        for signum, previous_handler in previous_handlers.items():
+            signal.signal(signum, previous_handler)
+
+
+def _enforce_grace_period(request: StopRequest, finished: threading.Event) -> None:
+    """Send a second signal after `GRACE_S`, or after the first multiple of it at which no work is deferred."""
+    has_warned = False
+    while not finished.wait(GRACE_S):
         if not request.is_deferred:
-            raise Interrupted(request.signum)
+            assert request.signum is not None
+            _signal_main_thread(request.signum)
+            return
         if not has_warned:
             has_warned = True
             logger.warning("stopping once the training progress is saved; press Ctrl-C again to stop at once")
-        signal.setitimer(signal.ITIMER_REAL, GRACE_S)
 
-    handlers = {signal.SIGALRM: on_grace_period_end, signal.SIGTERM: request_stop, signal.SIGINT: request_stop}
-    previous_handlers: dict[signal.Signals, Callable | int | None] = {}
-    for signum, handler in handlers.items():
-        previous_handlers[signum] = signal.signal(signum, handler)
-    try:
-        yield request
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        for signum, previous_handler in previous_handlers.items():
-            signal.signal(signum, previous_handler)
+
+def watch_stop_file() -> None:
+    """Send this process SIGTERM as soon as the file named by `STOP_FILE_ENV` exists, if that variable is set.
+
+    On Windows, another process cannot send it a signal that it could handle.
+    """
+    path = os.environ.get(STOP_FILE_ENV)
+    if not path:
+        return
+
+    def watch() -> None:
+        while not os.path.exists(path):
+            time.sleep(STOP_FILE_POLL_S)
+        _signal_main_thread(signal.SIGTERM)
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def _signal_main_thread(signum: int) -> None:
+    if sys.platform == "win32":
+        signal.raise_signal(signum)
+    else:  # this also ends a wait of the main thread
+        signal.pthread_kill(threading.main_thread().ident or 0, signum)

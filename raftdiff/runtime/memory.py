@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -52,9 +53,7 @@ def release_memory() -> None:
     import pyarrow
 
     pyarrow.default_memory_pool().release_unused()
-    libc = ctypes.CDLL(None)
-    if hasattr(libc, "malloc_trim"):
-        libc.malloc_trim(0)
+    _call_glibc("malloc_trim", 0)
 
 
 def limit_malloc_arenas() -> None:
@@ -63,9 +62,13 @@ def limit_malloc_arenas() -> None:
     By default, each thread gets its own arena, so every thread of a server would hold on to the peak memory of a
     forward pass. Does nothing except on Linux with glibc.
     """
-    libc = ctypes.CDLL(None)
-    if hasattr(libc, "mallopt"):
-        libc.mallopt(M_ARENA_MAX, 1)
+    _call_glibc("mallopt", M_ARENA_MAX, 1)
+
+
+def _call_glibc(name: str, *arguments: int) -> None:
+    function = getattr(ctypes.CDLL(None), name, None) if sys.platform == "linux" else None
+    if function is not None:
+        function(*arguments)
 
 
 class OffloadManager:

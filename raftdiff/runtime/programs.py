@@ -6,8 +6,10 @@ These change global state, so library code does not call them.
 from __future__ import annotations
 
 import argparse
+import io
 import logging
 import os
+import sys
 import time
 import warnings
 from collections.abc import Callable
@@ -17,7 +19,7 @@ from raftdiff.core.errors import DISK_FULL_ERRNOS, ConfigError, RaftdiffError, S
 
 from .downloads import warn_once_on_retries
 from .import_warnings import silence_import_warnings
-from .interrupts import Interrupted
+from .interrupts import Interrupted, watch_stop_file
 from .terminal import Console, LogHandler
 
 LAUNCHER_TIMEOUT_S = 5.0  # a launcher ends the other processes within this time after one has failed
@@ -71,6 +73,8 @@ def run_program(function: Callable[[], None]) -> int:
         The exit code: 0 for success, 2 for a usage error, 1 for other errors, and 128 plus the number of the signal
         after SIGTERM or Ctrl-C.
     """
+    _write_utf8_to_files()
+    watch_stop_file()
     try:
         function()
     except RaftdiffError as error:
@@ -90,6 +94,13 @@ def run_program(function: Callable[[], None]) -> int:
     except KeyboardInterrupt:
         return SIGINT_EXIT_CODE
     return 0
+
+
+def _write_utf8_to_files() -> None:
+    """Use UTF-8 for redirected output. Windows would use a code page that lacks the characters of tables."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and stream.encoding.lower() != "utf-8" and not stream.isatty():
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
 
 
 def _print_error(error: RaftdiffError) -> None:

@@ -1,23 +1,26 @@
 """Encoded prompts and data that later runs reuse, in the folder `.cache` beside the run folders.
 
-An entry is a folder with a file `about`, whose first line describes its content. A process holds a shared lock on
-that file while it uses the entry, so no other process deletes it. When the cache grows beyond its limit, the least
+An entry is a folder with a file `about`, whose first line describes its content. Each process that uses the entry
+locks a file of its own in it, so no other process deletes it. When the cache grows beyond its limit, the least
 recently used entries are deleted.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
+import secrets
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from filelock import lock_descriptor
+from filelock import BaseFileLock, FileLock, lock_descriptor
 
-from .files import folder_size, remove, wrap_os_errors
+from .files import folder_size, remove, wrap_os_errors, write_file
+from .lock import is_locked
 
 DESCRIPTION_FILE = "about"
+USER_PREFIX = ".user-"  # of the lock files in an entry; Windows has no portable shared lock
+MUTEX_FILE = ".lock"  # held while an entry is opened or deleted
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +43,6 @@ class Cache:
 
     def __init__(self, output: str | Path):
         self.folder = Path(os.path.expanduser(output)) / ".cache"
-        self._lock_descriptors: list[int] = []
 
     def open(self, name: str, description: str) -> Path:
         """Open or create an entry, and protect it from deletion while this process runs.
@@ -58,16 +60,14 @@ class Cache:
             StorageError: the folder cannot be created.
         """
         folder = self.folder / name
-        with wrap_os_errors(folder):
-            while True:
-                folder.mkdir(parents=True, exist_ok=True)
-                descriptor = os.open(folder / DESCRIPTION_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
-                fcntl.flock(descriptor, fcntl.LOCK_SH)
-                if os.fstat(descriptor).st_nlink:  # otherwise it was deleted in the meantime
-                    break
-                os.close(descriptor)
-            os.pwrite(descriptor, description.encode(errors="replace") + b"\n", 0)  # also marks it as used now
-        self._lock_descriptors.append(descriptor)
+        with wrap_os_errors(folder), self._hold_mutex():
+            write_file(folder / DESCRIPTION_FILE, description.encode(errors="replace") + b"\n", durable=False)
+            _remove_stale_users(folder)
+            # The descriptor stays open, so that the lock ends with the process.
+            descriptor = os.open(
+                folder / f"{USER_PREFIX}{secrets.token_hex(6)}", os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666
+            )
+            lock_descriptor(descriptor)
         return folder
 
     def entries(self) -> list[CacheEntry]:
@@ -91,7 +91,7 @@ class Cache:
         """Delete the least recently used entries. Entries that a process is using are kept.
 
         Args:
-            limit: the maximum total_bytes size of the remaining entries, in bytes.
+            limit: the maximum total size of the remaining entries, in bytes.
 
         Returns:
             The deleted entries.
@@ -103,22 +103,27 @@ class Cache:
         deleted = []
         for entry in self.entries():
             total_bytes += entry.size_bytes
-            if total_bytes > limit and _delete_if_unused(entry):
+            if total_bytes > limit and self._delete_if_unused(entry):
                 total_bytes -= entry.size_bytes
                 deleted.append(entry)
         return deleted
 
+    def _delete_if_unused(self, entry: CacheEntry) -> bool:
+        """Delete an entry unless a process is using it. Return True if it was deleted."""
+        with wrap_os_errors(entry.folder), self._hold_mutex():
+            _remove_stale_users(entry.folder)
+            if not entry.folder.exists() or any(entry.folder.glob(f"{USER_PREFIX}*")):
+                return False
+            remove(entry.folder)
+            return True
 
-def _delete_if_unused(entry: CacheEntry) -> bool:
-    """Delete an entry unless a process is using it. Return True if it was deleted."""
-    with wrap_os_errors(entry.folder), suppress(FileNotFoundError):  # another process has deleted it
-        descriptor = os.open(
-            entry.folder / DESCRIPTION_FILE, os.O_RDWR | os.O_NOFOLLOW
-        )  # NFS locks need a writable file
-        try:
-            if lock_descriptor(descriptor, blocking=False):
-                remove(entry.folder)
-                return True
-        finally:
-            os.close(descriptor)
-    return False
+    def _hold_mutex(self) -> BaseFileLock:
+        self.folder.mkdir(parents=True, exist_ok=True)
+        return FileLock(self.folder / MUTEX_FILE, preserve_lock_file=True)
+
+
+def _remove_stale_users(folder: Path) -> None:
+    """Delete the lock files of processes that have ended."""
+    for path in list(folder.glob(f"{USER_PREFIX}*")):
+        if not is_locked(path):
+            path.unlink()

@@ -10,8 +10,11 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Collection, Iterator, Mapping
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -27,6 +30,10 @@ RETRY_HINT = "run the same command again"
 CHECKSUM_PLACEHOLDER = b"SHA-256:" + 64 * b"0"
 _CHECKSUM = re.compile(rb"SHA-256:[0-9a-f]{64}")
 _STAGING_NAME = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
+_PREVIOUS_SUFFIX = ".raftdiff-previous"
+IN_USE_WINERRORS = (5, 32, 145, 1224)  # access denied, sharing violation, folder not empty yet, file is mapped
+MAX_IN_USE_S = 30.0
+IN_USE_POLL_S = 0.05
 _RENAME_EXCHANGE = 2  # <linux/fs.h>
 _AT_FDCWD = -100  # <fcntl.h>
 
@@ -62,7 +69,12 @@ def flush(path: Path) -> None:
     Args:
         path: an existing file or folder.
     """
-    descriptor = os.open(path, os.O_RDONLY)
+    if sys.platform != "win32":
+        descriptor = os.open(path, os.O_RDONLY)
+    elif path.is_dir():  # Windows cannot open a folder; NTFS journals its entries
+        return
+    else:
+        descriptor = os.open(path, os.O_RDWR)
     try:
         os.fsync(descriptor)
     finally:
@@ -280,10 +292,9 @@ def _replace_atomically(target: Path, *, size: int, durable: bool = True) -> Ite
         make_folder(target.parent)
         yield staged
         if staged.is_dir() and target.exists():
-            _exchange(staged, target)
-            _delete(staged)
+            _replace_folder(staged, target)
         else:
-            os.rename(staged, target)
+            rename(staged, target)
         if durable:
             flush(target.parent)
     except BaseException as error:
@@ -382,6 +393,16 @@ def read_meta(folder: Path) -> JsonObject:
     return meta
 
 
+def restore_replaced_folders(folder: Path) -> None:
+    """Put back each folder whose replacement a killed run had begun. Hold the lock of `folder`, a run folder."""
+    for previous in list(folder.rglob(f".*{_PREVIOUS_SUFFIX}")):
+        target = previous.with_name(previous.name.removeprefix(".").removesuffix(_PREVIOUS_SUFFIX))
+        if target.exists():
+            remove(previous)
+        else:
+            rename(previous, target)
+
+
 def clean_staging(folder: Path) -> None:
     """Recursively delete the temporary files that killed runs left behind.
 
@@ -402,8 +423,26 @@ def remove(path: Path) -> None:
     if not path.exists():
         return
     temporary = _make_staging_path(path)
-    os.rename(path, temporary)
+    rename(path, temporary)
     _delete(temporary)
+
+
+def rename(source: Path, target: Path) -> None:
+    """Rename a file or folder in one step, and replace a file at `target`."""
+    _retry_while_in_use(partial(os.replace, source, target))
+
+
+def _retry_while_in_use(operation: Callable[[], object]) -> None:
+    """Repeat an operation that Windows denies while the app, a viewer or a virus scanner has one of its files open."""
+    deadline = time.monotonic() + MAX_IN_USE_S
+    while True:
+        try:
+            operation()
+            return
+        except OSError as error:
+            if getattr(error, "winerror", None) not in IN_USE_WINERRORS or time.monotonic() > deadline:
+                raise
+        time.sleep(IN_USE_POLL_S)
 
 
 def _make_staging_path(path: Path) -> Path:
@@ -424,9 +463,9 @@ def make_folder(path: Path) -> None:
 
 def _delete(path: Path) -> None:
     if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
+        _retry_while_in_use(partial(shutil.rmtree, path))
     else:
-        path.unlink()
+        _retry_while_in_use(path.unlink)
 
 
 def make_write_error(path: Path, needed_bytes: int, error: Exception) -> StorageError:
@@ -441,6 +480,10 @@ def make_write_error(path: Path, needed_bytes: int, error: Exception) -> Storage
         An error that names the path, the cause and the remedy. For a full disk it includes the free space.
     """
     reason = getattr(error, "strerror", None) or str(error)
+    if getattr(error, "winerror", None) in IN_USE_WINERRORS:
+        in_use = StorageError(f"cannot write {path}: {reason}; check its permissions, and close programs that use it")
+        in_use.retry_hint = RETRY_HINT
+        return in_use
     if isinstance(error, OSError) and error.errno not in DISK_FULL_ERRNOS:
         return StorageError(f"cannot write {path}: {reason}; choose another folder, then {RETRY_HINT}")
     existing = next(folder for folder in path.absolute().parents if folder.exists())
@@ -461,18 +504,25 @@ def _read_manifest(folder: Path) -> JsonObject:
         raise OSError(f"{MANIFEST} is {reason}") from error
 
 
-def _exchange(first: Path, second: Path) -> None:
-    """Swap two paths of one folder. On Linux this is a single step. Elsewhere `second` is absent for a moment."""
-    renameat2 = getattr(ctypes.CDLL(None), "renameat2", None)
+def _replace_folder(staged: Path, target: Path) -> None:
+    """Replace a folder. On Linux this is a single step. Elsewhere, `restore_replaced_folders` repairs a crash."""
+    if _exchange(staged, target):
+        _delete(staged)
+        return
+    previous = target.with_name(f".{target.name}{_PREVIOUS_SUFFIX}")
+    remove(previous)
+    rename(target, previous)
+    try:
+        rename(staged, target)
+    except OSError:
+        rename(previous, target)
+        raise
+    remove(previous)
+
+
+def _exchange(first: Path, second: Path) -> bool:
+    """Swap two paths in a single step. Returns False if the system cannot."""
+    renameat2 = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
     first_name = os.fsencode(first.absolute())
     second_name = os.fsencode(second.absolute())
-    if renameat2 is not None and renameat2(_AT_FDCWD, first_name, _AT_FDCWD, second_name, _RENAME_EXCHANGE) == 0:
-        return
-    temporary = _make_staging_path(second)
-    os.rename(second, temporary)
-    try:
-        os.rename(first, second)
-    except OSError:
-        os.rename(temporary, second)
-        raise
-    os.rename(temporary, first)
+    return renameat2 is not None and renameat2(_AT_FDCWD, first_name, _AT_FDCWD, second_name, _RENAME_EXCHANGE) == 0

@@ -9,6 +9,7 @@ import stat
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
+from threading import Lock
 
 from filelock import FileLock, Timeout, lock_descriptor, unlock_descriptor
 
@@ -16,6 +17,9 @@ from raftdiff.core.errors import DISK_FULL_ERRNOS, RunLockedError, StorageError
 from raftdiff.core.layout import RunPaths
 
 from .files import make_folder, make_write_error
+
+ACQUIRE_TIMEOUT_S = 0.5  # `is_locked` holds the lock for a moment
+_probing = Lock()
 
 
 class RunLock:
@@ -35,9 +39,13 @@ class RunLock:
     def __init__(self, run_folder: Path) -> None:
         self.path = RunPaths(run_folder).lock
         self._lock = FileLock(
-            self.path, blocking=False, thread_local=False, preserve_lock_file=True, on_acquired=self._write_owner
+            self.path,
+            timeout=ACQUIRE_TIMEOUT_S,
+            thread_local=False,
+            preserve_lock_file=True,
+            on_acquired=self._write_owner,
         )
-        self._folder_descriptor = -1
+        self._folder_descriptor: int | None = None
 
     def __enter__(self) -> RunLock:
         try:
@@ -56,8 +64,8 @@ class RunLock:
             if os.path.islink(self.path):  # Path.is_symlink raises if the path is too long
                 raise StorageError(f"{self.path} is a symbolic link: remove it and try again") from error
             raise StorageError(f"cannot lock {self.path}: {error.strerror}; choose another run folder") from error
-        self._folder_descriptor = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        with suppress(OSError):  # its file system can lock only files
+        with suppress(OSError):  # some file systems lock only files; Windows too, but it cannot delete a locked one
+            self._folder_descriptor = os.open(self.path.parent, os.O_RDONLY)
             if not lock_descriptor(self._folder_descriptor, blocking=False):
                 self.__exit__()
                 raise RunLockedError(
@@ -89,18 +97,34 @@ class RunLock:
         since = datetime.now().astimezone().isoformat(timespec="seconds")
         owner = {"pid": os.getpid(), "host": socket.gethostname(), "since": since}
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, json.dumps(owner).encode(), 0)
+        os.lseek(descriptor, 0, os.SEEK_SET)
+        os.write(descriptor, b" " + json.dumps(owner).encode())  # on Windows, others cannot read the locked first byte
 
     def __exit__(self, *_: object) -> None:
-        with suppress(OSError):  # after closing alone, forked children would still hold it
-            unlock_descriptor(self._folder_descriptor)
-        os.close(self._folder_descriptor)
+        if self._folder_descriptor is not None:
+            with suppress(OSError):  # after closing alone, forked children would still hold it
+                unlock_descriptor(self._folder_descriptor)
+            os.close(self._folder_descriptor)
+            self._folder_descriptor = None
         self._lock.release()
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether any process holds the lock on a file. If none does, this holds it for a moment."""
+    if not path.is_file():
+        return False
+    with _probing, suppress(OSError), path.open("r+b") as file:  # NFS locks need a writable file
+        if not lock_descriptor(file.fileno(), blocking=False):
+            return True
+        unlock_descriptor(file.fileno())
+    return False
 
 
 def _read_owner(path: Path) -> str:
     try:
-        owner = json.loads(path.read_bytes())
+        with path.open("rb", buffering=0) as file:
+            file.seek(1)
+            owner = json.loads(file.read())
         return f"process {owner['pid']} on {owner['host']} since {owner['since']}"
     except (OSError, ValueError, KeyError, TypeError, RecursionError):  # the owner has not written its name yet
         return "another process"

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import os
 import secrets
 import time
 from collections.abc import Callable, Iterator
@@ -155,7 +154,7 @@ def download_path(path: Path, remote_uri: str) -> None:
         staged = local_path.with_name(f".{local_path.name}.{secrets.token_hex(6)}.tmp")  # unique for each process
         try:
             filesystem.get_file(name, str(staged))
-            os.replace(staged, local_path)
+            files.rename(staged, local_path)
         finally:
             staged.unlink(missing_ok=True)
 

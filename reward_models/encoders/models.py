@@ -419,7 +419,7 @@ def _check_open_clip(model: str, pretrained: str | None) -> None:
     """Check that the model and its weights exist, because open_clip's errors for these cases are unclear."""
     if model.startswith("hf-hub:"):
         return
-    if os.sep in model:
+    if "/" in model or os.sep in model:
         folder = model.removeprefix("local-dir:")
         if not Path(folder, "open_clip_config.json").is_file():
             raise WeightsError(f"no CLIP model at {folder}: the folder does not exist or has no open_clip_config.json")

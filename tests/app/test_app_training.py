@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from operator import attrgetter
 from types import SimpleNamespace
@@ -144,10 +145,13 @@ def test_form_rejects_paths_models_and_code(templates, tmp_path):
             submit_form(templates, "file mine.yaml", sent=start)
 
 
+WAIT_FOR_STOP = "import time; from raftdiff.runtime import interrupts; interrupts.watch_stop_file(); time.sleep(60)"
+
+
 @pytest.fixture
 def sleeping_processes(monkeypatch) -> None:
     """Let the processes of runs only sleep."""
-    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: ["sleep", "60"])
+    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: [sys.executable, "-c", WAIT_FOR_STOP])
 
 
 def list_queue(queue: TrainingQueue) -> list[tuple]:
@@ -189,9 +193,8 @@ def test_training_queue_is_serial_and_shared_between_apps(tmp_path, sleeping_pro
 
 
 def test_training_process_gets_free_gpu(tmp_path, monkeypatch):
-    # A child of the shell would keep the device after the shell has ended.
-    script = "echo $CUDA_VISIBLE_DEVICES; exec sleep 60"
-    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: ["sh", "-c", script])
+    script = f"import os; print(os.environ['CUDA_VISIBLE_DEVICES'], flush=True); {WAIT_FOR_STOP}"
+    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: [sys.executable, "-c", script])
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,6")
     queue = TrainingQueue(tmp_path, ["cuda:1", "cuda:0"])
     for name in ("first", "second", "third"):

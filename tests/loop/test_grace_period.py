@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
@@ -14,16 +15,17 @@ from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import CheckpointManager
 from support.tiny_runs import RecordingDisplay, ThreeWeights, make_three_weights_run, make_tiny_config
 
+GRACE_S = 0.5
+
 
 @pytest.fixture(autouse=True)
-def long_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tests end the grace period themselves."""
-    monkeypatch.setattr(interrupts, "GRACE_S", 600.0)
+def short_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(interrupts, "GRACE_S", GRACE_S)
 
 
 def outlast_grace_period(signum: int = signal.SIGINT) -> None:
     os.kill(os.getpid(), signum)
-    os.kill(os.getpid(), signal.SIGALRM)
+    time.sleep(1.5 * GRACE_S)
 
 
 def get_newest_checkpoint(config) -> tuple[int, int] | None:
@@ -82,8 +84,8 @@ def test_slow_copy_of_stopped_run_is_finished(tmp_path, monkeypatch):
     put_file = LocalFileSystem.put_file
 
     def put_file_slowly(self, source, target, **kwargs):
-        if "checkpoints" in source:
-            os.kill(os.getpid(), signal.SIGALRM)
+        if "checkpoints" in source and source.endswith("manifest.json"):
+            time.sleep(1.5 * GRACE_S)
         put_file(self, source, target, **kwargs)
 
     def stop_in_training(round: int, stage: str) -> None:

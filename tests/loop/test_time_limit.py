@@ -85,7 +85,7 @@ def test_limit_below_the_evaluations_still_gives_a_lora(train):
 
 def test_plan_says_how_much_fits_and_warns_of_long_evaluations():
     output = " ".join(run_cli("plan", "--preset", "sdxl-taste", "--gpu", "RTX 4090", "--minutes", "10").out.split())
-    assert "10 min for at least" in output
+    assert "10 min for about" in output
     assert "of the 10 minutes" in output
 
 

@@ -60,7 +60,7 @@ def test_full_disk_warns_once_and_keeps_memory_cache(tmp_path, monkeypatch, capl
     def full(*arguments):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(os, "rename", full)
+    monkeypatch.setattr(os, "replace", full)
     kept = EncodingCache(tmp_path)
     kept.add(KEY, VALUES)
     kept.add((*KEY, 1), VALUES)

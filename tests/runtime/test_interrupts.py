@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 
 import pytest
 
@@ -43,26 +44,26 @@ def test_grace_period_expires_without_safe_point(monkeypatch):
 
 
 def test_grace_period_ends_wait_again_after_deferred_work(monkeypatch):
-    monkeypatch.setattr(interrupts, "GRACE_S", 600.0)
-    with handle_stop_signals() as stop:
+    monkeypatch.setattr(interrupts, "GRACE_S", 0.05)
+    has_finished = False
+    with handle_stop_signals() as stop, pytest.raises(Interrupted):
         with stop.deferred():
             os.kill(os.getpid(), signal.SIGTERM)
-            signal.setitimer(signal.ITIMER_REAL, 0)
-            os.kill(os.getpid(), signal.SIGALRM)
-        remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
-        assert remaining_s > 0
-        with pytest.raises(Interrupted):
-            os.kill(os.getpid(), signal.SIGALRM)
+            time.sleep(0.3)
+            has_finished = True
+        time.sleep(60)
+    assert has_finished
 
 
-def test_handlers_and_alarm_are_restored():
-    signals = (signal.SIGTERM, signal.SIGINT, signal.SIGALRM)
+def test_handlers_are_restored_and_no_thread_is_left():
+    signals = (signal.SIGTERM, signal.SIGINT)
     before = [signal.getsignal(signum) for signum in signals]
+    threads = set(threading.enumerate())
     with pytest.raises(Interrupted), handle_stop_signals() as stop:
         os.kill(os.getpid(), signal.SIGTERM)
         stop.check()
     assert [signal.getsignal(signum) for signum in signals] == before
-    assert signal.getitimer(signal.ITIMER_REAL) == (0.0, 0.0)
+    assert set(threading.enumerate()) <= threads
 
 
 def test_worker_thread_installs_no_signal_handlers():

@@ -39,11 +39,12 @@ def test_eviction_is_least_recently_used(tmp_path):
     assert list_names(Cache(tmp_path / "none").entries()) == []
 
 
+@pytest.mark.posix
 def test_entry_in_use_is_not_evicted(tmp_path):
     with hold_in_subprocess(lambda: Cache(tmp_path).open("a", "in use")):
         assert Cache(tmp_path).trim(0) == []
     assert list_names(Cache(tmp_path).trim(0)) == ["a"]
-    assert list((tmp_path / ".cache").iterdir()) == []
+    assert [path.name for path in (tmp_path / ".cache").iterdir()] == [".lock"]
 
 
 def test_concurrently_removed_files_are_ignored(tmp_path, monkeypatch):

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import re
-import resource
 import signal
 import stat
 import sys
@@ -68,7 +66,7 @@ def test_write_file_replaces_old_content_and_makes_folders(tmp_path):
     assert list_names(path.parent) == ["report.html"]
 
 
-@pytest.mark.parametrize(("name", "call"), [("fsync", 1), ("rename", 1)])
+@pytest.mark.parametrize(("name", "call"), [("fsync", 1), ("replace", 1)])
 def test_full_disk_leaves_old_file_and_names_path_and_bytes(tmp_path, monkeypatch, name, call):
     path = tmp_path / "report.html"
     path.write_bytes(b"old")
@@ -79,6 +77,7 @@ def test_full_disk_leaves_old_file_and_names_path_and_bytes(tmp_path, monkeypatc
     assert list_names(tmp_path) == ["report.html"]
 
 
+@pytest.mark.posix
 def test_invalid_path_raises(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for path in (Path("."), tmp_path / ("x" * 300)):
@@ -104,10 +103,11 @@ def test_published_folder_verifies_and_keeps_its_meta(tmp_path):
     assert manifest["files"] == {"sub/x.bin": "a665a45920422f9d417e4867efdc4fb8a04a1f3fff1fa07e998e86f7f7a27ae3"}
 
 
+@pytest.mark.posix
 def test_publish_fsyncs_before_and_after_rename(tmp_path, monkeypatch):
-    events, fsync, rename = [], os.fsync, os.rename
+    events, fsync, rename = [], os.fsync, os.replace
     monkeypatch.setattr(os, "fsync", lambda d: (events.append(os.fstat(d).st_ino), fsync(d)))
-    monkeypatch.setattr(os, "rename", lambda a, b: (events.append("rename"), rename(a, b)))
+    monkeypatch.setattr(os, "replace", lambda a, b: (events.append("rename"), rename(a, b)))
     target = tmp_path / "lora"
     with publish_folder(target) as staging:
         (staging / "sub").mkdir()
@@ -120,7 +120,7 @@ def test_publish_fsyncs_before_and_after_rename(tmp_path, monkeypatch):
 @pytest.mark.parametrize("exchange", [True, False])
 def test_publish_replaces_existing_folder(tmp_path, monkeypatch, exchange):
     if not exchange:  # as on a system without renameat2
-        monkeypatch.setattr(files.ctypes, "CDLL", lambda name: object())
+        monkeypatch.setattr(files, "_exchange", lambda first, second: False)
     target = tmp_path / "lora"
     for content in (b"old", b"new"):
         with publish_folder(target) as staging:
@@ -302,7 +302,7 @@ def test_save_after_fallback_drops_later_checkpoints(tmp_path):
         (os, "fsync", 1),
         (os, "fsync", 2),
         (os, "fsync", 3),
-        (os, "rename", 1),
+        (os, "replace", 1),
         (Path, "mkdir", 1),
         (Path, "write_bytes", 1),
     ],
@@ -353,6 +353,7 @@ def save_until(instant: int, folder: Path) -> None:
     save_large(checkpoints, 2)
 
 
+@pytest.mark.posix
 def test_sigkill_during_save_leaves_valid_checkpoint(tmp_path):
     rounds, lived = [], False
     while not lived:
@@ -372,7 +373,10 @@ def test_sigkill_during_save_leaves_valid_checkpoint(tmp_path):
 
 
 @pytest.mark.parametrize("kilobytes", [1, 5, 19])
+@pytest.mark.posix
 def test_short_write_is_reported(tmp_path, kilobytes):
+    import resource
+
     checkpoints = CheckpointManager(tmp_path)
 
     def fill() -> None:
@@ -497,6 +501,7 @@ def test_lock_is_released_on_error(tmp_path):
         pass
 
 
+@pytest.mark.posix
 def test_lock_names_owner_until_owner_dies(tmp_path):
     def hold() -> RunLock:
         lock = RunLock(tmp_path)
@@ -512,6 +517,7 @@ def test_lock_names_owner_until_owner_dies(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"", b"[" * 4096])
+@pytest.mark.posix
 def test_lock_without_owner_name_still_blocks(tmp_path, content):
     with RunLock(tmp_path):
         (tmp_path / "lock").write_bytes(content)
@@ -520,6 +526,7 @@ def test_lock_without_owner_name_still_blocks(tmp_path, content):
 
 
 @pytest.mark.parametrize("hard", [False, True])
+@pytest.mark.posix
 def test_symlinked_lock_is_rejected_and_target_kept(tmp_path, hard):
     victim = tmp_path / "victim"
     victim.write_bytes(b"precious")
@@ -533,6 +540,7 @@ def test_symlinked_lock_is_rejected_and_target_kept(tmp_path, hard):
     assert victim.read_bytes() == b"precious"
 
 
+@pytest.mark.posix
 def test_removed_or_replaced_lock_is_detected(tmp_path):
     with RunLock(tmp_path) as lock:
         lock.check()
@@ -545,7 +553,10 @@ def test_removed_or_replaced_lock_is_detected(tmp_path):
         lock.check()
 
 
+@pytest.mark.posix
 def test_removed_lock_is_detected_without_folder_locking(tmp_path, monkeypatch):
+    import fcntl
+
     flock = fcntl.flock
 
     def files_alone(descriptor: int, operation: int) -> None:
@@ -566,7 +577,7 @@ def test_read_only_disk_raises_one_error(tmp_path, monkeypatch, call):
     def assert_rejected(*arguments, **options):
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
-    monkeypatch.setattr(os, "rename", assert_rejected)
+    monkeypatch.setattr(os, "replace", assert_rejected)
     monkeypatch.setattr(os, "unlink", assert_rejected)
     with pytest.raises(StorageError, match="Read-only file system; choose another folder"):
         if call == "write":
@@ -576,6 +587,7 @@ def test_read_only_disk_raises_one_error(tmp_path, monkeypatch, call):
                 pass
 
 
+@pytest.mark.posix
 def test_symlinks_and_wrong_file_types_are_rejected(tmp_path):
     (tmp_path / "samples").mkdir()
     (tmp_path / "config.yaml").write_bytes(b"")
@@ -603,6 +615,7 @@ def test_symlinks_and_wrong_file_types_are_rejected(tmp_path):
         check_writable(**parts)
 
 
+@pytest.mark.posix
 def test_lock_on_full_disk_error_omits_unknown_size(tmp_path):
     message = r"cannot write .*lock: File too large\. \d+ bytes are free there; make room, then run the same command"
     with limit_file_size(0), pytest.raises(StorageError, match=message), RunLock(tmp_path):

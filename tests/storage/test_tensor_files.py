@@ -11,7 +11,6 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
-from benchmarks.checkpoint_memory import measure
 from raftdiff.storage.files import sort_header
 from raftdiff.storage.tensor_files import DTYPE_NAMES, TensorFile, compute_file_size, write_tensors
 
@@ -62,6 +61,8 @@ def test_sorting_header_keeps_metadata_and_tensors(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_full_fine_tune_is_saved_loaded_and_exported_without_copy_of_its_weights(tmp_path):
+    from benchmarks.checkpoint_memory import measure
+
     # In a new process, because the peaks depend on how earlier tests have left the heap.
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         sizes = pool.submit(measure, 256, tmp_path).result()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import resource
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +14,8 @@ CORRUPTIONS = ("flip", "truncate", "swap", "noise", "remove", "folder", "link", 
 @contextmanager
 def limit_file_size(size: int) -> Iterator[None]:
     """Context manager that limits the size of files to `size` bytes."""
+    import resource  # Windows has none
+
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
     try:

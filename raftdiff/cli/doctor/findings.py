@@ -16,6 +16,9 @@ from .facts import EnvironmentInfo, PackageInfo, find_extras
 from .probes import PACKAGES
 
 REINSTALL_TORCH = "pip install --force-reinstall torch torchvision  (both from the same place, in one command)"
+INSTALL_CUDA_TORCH = (  # PyPI's torch for Windows has no CUDA
+    "pip install --force-reinstall torch torchvision --index-url https://download.pytorch.org/whl/cu132"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +112,8 @@ def _check_gpu_use(facts: EnvironmentInfo) -> Iterator[Finding]:
     version = facts.packages["torch"].version
     if torch.get("cuda") is None:
         problem = f"this machine has a CUDA GPU ({gpu}), and torch {version} is built without CUDA"
-        yield Finding(level="fail", problem=problem, fix=REINSTALL_TORCH)
+        fix = INSTALL_CUDA_TORCH if facts.system.startswith("Windows") else REINSTALL_TORCH
+        yield Finding(level="fail", problem=problem, fix=fix)
     else:
         problem = f"this machine has a CUDA GPU ({gpu}), and torch {version} cannot use it"
         fix = f"update the NVIDIA driver to one for CUDA {torch['cuda']}, or install a torch for the driver's CUDA"

@@ -9,10 +9,11 @@ from __future__ import annotations
 import inspect
 import logging
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import torch
+from accelerate import init_empty_weights
 from diffusers import DDIMScheduler, ModelMixin, SchedulerMixin
 from diffusers.loaders.single_file_model import SINGLE_FILE_LOADABLE_CLASSES
 from diffusers.loaders.single_file_utils import (
@@ -20,6 +21,8 @@ from diffusers.loaders.single_file_utils import (
     DIFFUSERS_DEFAULT_PIPELINE_PATHS,
     LDM_UNET_KEY,
     LDM_VAE_KEYS,
+    convert_ldm_vae_checkpoint,
+    convert_wan_vae_to_diffusers,
     infer_diffusers_model_type,
     load_single_file_checkpoint,
 )
@@ -37,9 +40,13 @@ PICKLE_SUFFIXES = (".ckpt", ".pt", ".pth", ".bin")
 SINGLE_FILE_SUFFIXES = (".safetensors", ".gguf", *PICKLE_SUFFIXES)
 
 VAE_PREFIXES = tuple(LDM_VAE_KEYS)
+VAE_PREFIX = re.compile("|".join(f"^{re.escape(prefix)}" for prefix in VAE_PREFIXES))
+CONDITIONER_PREFIX = re.compile(r"^(net\.|model\.diffusion_model\.)?llm_adapter\.")  # Anima's text conditioner
 TEXT_ENCODER_PREFIXES = ("cond_stage_model.", "conditioner.", "text_encoders.")
 UNET_MODULE_PREFIXES = ("time_embed.", "label_emb.", "input_blocks.", "middle_block.", "output_blocks.", "out.")
 SDXL_CONDITIONING_WIDTH = 2816  # the pooled text embedding and the size conditioning
+ANIMA_REPO = "circlestone-labs/Anima-Base-v1.0-Diffusers"
+KLEIN_REPOS = {3072: "black-forest-labs/FLUX.2-klein-4B", 4096: "black-forest-labs/FLUX.2-klein-9B"}  # by width
 
 WEIGHT_SCALE_SUFFIXES = (".weight_scale", ".scale_weight")  # the current and the older name
 # Format markers, and the scales of activations, which only fp8 kernels need.
@@ -79,6 +86,8 @@ def infer_config_repo(path: str) -> str:
         raise WeightsError(
             f"model.path {path!r} is a LoRA, not a model: give the model that it is for, and this file in model.loras"
         )
+    if any(CONDITIONER_PREFIX.match(name) for name in meta_tensors):  # diffusers takes it for Cosmos
+        return ANIMA_REPO
     try:
         family = infer_diffusers_model_type(meta_tensors)
     except (KeyError, AttributeError, ValueError, UnboundLocalError):  # the names only resemble those of a known model
@@ -93,6 +102,10 @@ def infer_config_repo(path: str) -> str:
             f"model.path {path!r} has an architecture that diffusers does not recognize by its {len(meta_tensors)} "
             "weights; if it is a fine-tune of a model that diffusers has, give that pipeline in model.config"
         )
+    if family == "flux-2-dev":  # diffusers takes every FLUX.2 for the largest
+        width = next((len(tensor) for name, tensor in meta_tensors.items() if name.endswith("img_in.weight")), 0)
+        if width in KLEIN_REPOS:
+            return KLEIN_REPOS[width]
     if family == "xl_base" and _is_sdxl_turbo(path):
         return "stabilityai/sdxl-turbo"
     return DIFFUSERS_DEFAULT_PIPELINE_PATHS[family]["pretrained_model_name_or_path"]
@@ -163,17 +176,25 @@ def apply_schedule_markers(path: str, scheduler: SchedulerMixin) -> SchedulerMix
 
 
 def load_single_file_model(
-    path: str, model_class: type[ModelMixin], setting: str, *, subfolder: str, dtype: torch.dtype, **options: object
+    path: str,
+    model_class: type[ModelMixin],
+    setting: str,
+    *,
+    name: str,
+    location: Kwargs,
+    dtype: torch.dtype,
+    quantization: object = None,
 ) -> ModelMixin:
-    """Load the denoiser or the VAE from a single-file checkpoint, and warn about tensors of it that are not used.
+    """Load a model of diffusers from a single-file checkpoint, and warn about tensors of it that are not used.
 
     Args:
         path: the checkpoint file.
-        model_class: the class of the model in diffusers.
+        model_class: the class of the model.
         setting: the setting that names the file, for messages.
-        subfolder: the name of the component: `unet`, `transformer` or `vae`.
+        name: the name of the component: `unet`, `transformer`, `vae` or `text_conditioner`.
+        location: where its configuration is, as `locate_component` gives it.
         dtype: the dtype of the loaded weights.
-        **options: other arguments of `from_single_file`.
+        quantization: the `quantization_config` of a denoiser.
 
     Returns:
         The model with all its weights loaded.
@@ -183,38 +204,108 @@ def load_single_file_model(
             quantized format.
     """
     source = f"{setting} {path!r}"
-    state_dict = _read_component(path, subfolder)
+    meta_tensors = _select_component(read_shapes(Path(path)), name)
+    state_dict = _select_component(load_single_file_checkpoint(path), name)
     apply_weight_scales(state_dict, dtype, source)
-    names = list(state_dict)  # diffusers' converters empty the dictionary
+    meta_tensors = {key: meta_tensors[key] for key in state_dict}
     try:
         with suppress_lora_warnings():
-            component = model_class.from_single_file(state_dict, subfolder=subfolder, dtype=dtype, **options)
+            if model_class.__name__ in OWN_CONVERTERS:
+                component = _convert_and_load(state_dict, model_class, location, dtype)
+            else:
+                component = model_class.from_single_file(
+                    state_dict,
+                    config=location["pretrained_model_name_or_path"],
+                    config_revision=location["revision"],
+                    subfolder=location["subfolder"],
+                    dtype=dtype,
+                    quantization_config=quantization,
+                )
     except (LookupError, AttributeError, TypeError, ValueError, RuntimeError) as error:  # from diffusers' converters
         raise WeightsError(
             f"{source} is not a valid {model_class.__name__} ({truncate(str(error), 200)}); give a pipeline of its own "
             "family in model.config"
         ) from error
     weights = dict(component.named_parameters())
-    missing = [name for name, weight in weights.items() if weight.is_meta]
+    missing = [key for key, weight in weights.items() if weight.is_meta]
     if missing:
         raise WeightsError(
             f"{source} is not a complete {model_class.__name__}: it lacks {len(missing)} of {len(weights)} weights, "
             f"such as {missing[0]}; give a pipeline of its own family in model.config"
         )
     advice = f"{model_class.__name__} has no such weights, so check that model.config is the pipeline of this model"
-    warn_unused(_find_unused(path, names, component), source, advice)
+    warn_unused(_find_unused(meta_tensors, component), source, advice)
     return component
 
 
-def _read_component(path: str, component_name: str) -> dict[str, torch.Tensor]:
-    """Read the tensors of the VAE or the denoiser. Those with no known prefix count as the denoiser's."""
-    checkpoint = _add_unet_prefix(load_single_file_checkpoint(path))
-    names = [name for name in checkpoint if name not in SCHEDULE_MARKERS and not TRAINING_STATE.fullmatch(name)]
-    if component_name != "vae":
-        names = [name for name in names if not name.startswith(VAE_PREFIXES + TEXT_ENCODER_PREFIXES)]
-    elif any(name.startswith(VAE_PREFIXES) for name in names):  # a file with only a VAE has no prefix
-        names = [name for name in names if name.startswith(VAE_PREFIXES)]
-    return {name: checkpoint[name] for name in names}
+def _select_component(tensors: dict[str, torch.Tensor], component_name: str) -> dict[str, torch.Tensor]:
+    """Return the tensors of one model of a checkpoint. Those with no known prefix count as the denoiser's."""
+    tensors = _add_unet_prefix(tensors)
+    names = [name for name in tensors if name not in SCHEDULE_MARKERS and not TRAINING_STATE.fullmatch(name)]
+    if component_name == "text_conditioner":
+        return {CONDITIONER_PREFIX.sub("", name): tensors[name] for name in names if CONDITIONER_PREFIX.match(name)}
+    if component_name == "vae":
+        prefixed = [name for name in names if name.startswith(VAE_PREFIXES)]  # a file with only a VAE has no prefix
+        return {name: tensors[name] for name in prefixed or names}
+    names = [name for name in names if not name.startswith(VAE_PREFIXES + TEXT_ENCODER_PREFIXES)]
+    # Some of diffusers' converters for transformers fail with the prefix that they have in a whole checkpoint.
+    prefix = LDM_UNET_KEY if component_name == "transformer" else ""
+    return {name.removeprefix(prefix): tensors[name] for name in names if not CONDITIONER_PREFIX.match(name)}
+
+
+def list_bundled_models(path: str) -> list[str]:
+    """Return which of the components `vae` and `text_conditioner` a checkpoint holds beside its denoiser.
+
+    Args:
+        path: the checkpoint file.
+    """
+    names = read_shapes(Path(path))
+    is_bundled = {
+        "vae": any(name.startswith(VAE_PREFIXES) for name in names),
+        "text_conditioner": any(CONDITIONER_PREFIX.match(name) for name in names),
+    }
+    return [component_name for component_name, is_present in is_bundled.items() if is_present]
+
+
+def _convert_flux2_vae(checkpoint: dict[str, torch.Tensor], config: Kwargs) -> dict[str, torch.Tensor]:
+    """Convert it as Stable Diffusion's VAE. It also has a batch norm, and its 1 x 1 convolutions are elsewhere."""
+    renamed = {re.sub(r"^(en|de)coder\.(?=(post_)?quant_conv)", "", name): t for name, t in checkpoint.items()}
+    statistics = {name: tensor for name, tensor in renamed.items() if name.startswith("bn.")}
+    return convert_ldm_vae_checkpoint(renamed, config) | statistics
+
+
+OWN_CONVERTERS: dict[str, Callable[..., dict[str, torch.Tensor]]] = {
+    "AutoencoderKLFlux2": _convert_flux2_vae,
+    "AutoencoderKLQwenImage": convert_wan_vae_to_diffusers,  # it has the architecture of Wan's
+    "AnimaTextConditioner": lambda checkpoint, config: checkpoint,
+}
+"""The converters of the classes for which `from_single_file` of diffusers 0.43 has none."""
+
+
+def _convert(state_dict: dict[str, torch.Tensor], component: ModelMixin) -> dict[str, torch.Tensor]:
+    """Give the tensors of a checkpoint the names and shapes that they have in a model, unless they have them."""
+    converters = {name: entry["checkpoint_mapping_fn"] for name, entry in SINGLE_FILE_LOADABLE_CLASSES.items()}
+    if type(component).__name__ in OWN_CONVERTERS:
+        converters = OWN_CONVERTERS
+        state_dict = {VAE_PREFIX.sub("", name): tensor for name, tensor in state_dict.items()}
+    if state_dict.keys() >= dict(component.named_parameters()).keys():
+        return state_dict
+    convert = next(converters[base.__name__] for base in type(component).__mro__ if base.__name__ in converters)
+    return convert(checkpoint=dict(state_dict), config=component.config)
+
+
+def _convert_and_load(
+    state_dict: dict[str, torch.Tensor], model_class: type[ModelMixin], location: Kwargs, dtype: torch.dtype
+) -> ModelMixin:
+    """Do what `from_single_file` does, for a class in `OWN_CONVERTERS`. Missing weights stay on `meta`."""
+    with init_empty_weights():
+        component = model_class.from_config(model_class.load_config(**location))
+    converted = _convert(state_dict, component)
+    missing = component.load_state_dict(converted, strict=False, assign=True).missing_keys
+    for name, _ in component.named_buffers():
+        if name in missing and not name.endswith("num_batches_tracked"):
+            raise ValueError(f"it lacks {name}")
+    return torch.nn.Module.to(component, dtype).eval()
 
 
 def apply_weight_scales(state_dict: dict[str, torch.Tensor], dtype: torch.dtype, source: str) -> None:
@@ -246,27 +337,20 @@ def apply_weight_scales(state_dict: dict[str, torch.Tensor], dtype: torch.dtype,
 
 @torch.inference_mode(False)
 @torch.enable_grad()
-def _find_unused(path: str, names: list[str], component: ModelMixin) -> list[str]:
+def _find_unused(meta_tensors: dict[str, torch.Tensor], component: ModelMixin) -> list[str]:
     """Return the names of the tensors of a file that no weight of the loaded model is made from.
 
     diffusers' converters rename, split and join tensors, and drop unknown ones without a warning. So the conversion is
     repeated on the meta device, where autograd shows which of its inputs reach the model.
     """
     loaded_names = {name for name, _ in (*component.named_parameters(), *component.named_buffers())}
-    if loaded_names >= set(names):  # the file has diffusers' names, and was not converted
-        return []
-    class_name = next(
-        base.__name__ for base in type(component).__mro__ if base.__name__ in SINGLE_FILE_LOADABLE_CLASSES
-    )
-    convert = SINGLE_FILE_LOADABLE_CLASSES[class_name]["checkpoint_mapping_fn"]
-    meta_tensors = _add_unet_prefix(read_shapes(Path(path)))
-    inputs = {name: meta_tensors[name].requires_grad_() for name in names}
+    inputs = {name: tensor.clone().requires_grad_() for name, tensor in meta_tensors.items()}
     with suppress_lora_warnings():
-        converted = convert(checkpoint=dict(inputs), config=component.config)
+        converted = _convert(inputs, component)
     outputs = [tensor for name, tensor in converted.items() if name in loaded_names and tensor.requires_grad]
     output_gradients = [output.detach() for output in outputs]  # only their shapes matter
     gradients = torch.autograd.grad(outputs, list(inputs.values()), output_gradients, allow_unused=True)
-    return [name for name, gradient in zip(names, gradients, strict=True) if gradient is None]
+    return [name for name, gradient in zip(inputs, gradients, strict=True) if gradient is None]
 
 
 def warn_unused(names: Collection[str], source: str, advice: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,10 @@ from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import list_modules
 
-from .files import get_quantized_format
+from .files import find_lora_file, get_quantized_format
+from .lokr import KroneckerUpdate, is_lokr, read_lokr
 from .lora import ADAPTER_NAME, inject_frozen_lora, list_adapters, list_lora_layers, remove_adapters
-from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, group_by_component, list_layer_names
+from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, list_layer_names
 from .read import read_lora
 
 logger = logging.getLogger(__name__)
@@ -29,8 +31,63 @@ logger = logging.getLogger(__name__)
 MIN_MERGED_FRACTION = 0.95  # warn if less of a LoRA's update survives rounding to the dtype of the weights
 
 
+class LowRankUpdate(torch.nn.Module):
+    """The update B A of a layer's weight.
+
+    Args:
+        lora_a: [rank, I, ...].
+        lora_b: [O, rank, ...].
+    """
+
+    down: torch.Tensor
+    up: torch.Tensor
+
+    def __init__(self, lora_a: torch.Tensor, lora_b: torch.Tensor):
+        super().__init__()
+        self.register_buffer("down", lora_a.flatten(1), persistent=False)
+        self.register_buffer("up", lora_b.flatten(1), persistent=False)
+
+    def to_dense(self) -> torch.Tensor:
+        """Return the update, [O, I]."""
+        return self.up @ self.down
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """Multiply inputs, [..., I], by the update. Returns [..., O]."""
+        return x @ self.down.to(x.dtype).mT @ self.up.to(x.dtype).mT
+
+
+@dataclass(frozen=True)
+class LayerChange:
+    """What an adapter does to one layer."""
+
+    update: LowRankUpdate | KroneckerUpdate
+    magnitude: torch.Tensor | None = None
+    """The norm of each output channel, for a DoRA."""
+    bias: torch.Tensor | None = None
+
+
+def read_changes(pipeline: DiffusionPipeline, path: Path, weight: float = 1.0) -> dict[str, LayerChange]:
+    """Read a LoRA, a DoRA or a LoKr. See `load_lora` for the arguments and errors.
+
+    Returns:
+        The change of each layer `<component>.<layer>`.
+    """
+    file = find_lora_file(path)
+    if is_lokr(file):
+        return {name: LayerChange(update) for name, update in read_lokr(file, pipeline, weight).items()}
+    state = scale_lora(pipeline, read_lora(path, pipeline), weight)
+    changes = {}
+    for name in list_layer_names(state):
+        update = LowRankUpdate(state[name + LORA_A], state[name + LORA_B])
+        changes[name] = LayerChange(update, state.get(name + MAGNITUDE), state.get(name + BIAS))
+    return changes
+
+
 def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> None:
-    """Merge a LoRA into the weights of a pipeline, so that a policy can train a new LoRA on top of it.
+    """Make a LoRA, a DoRA or a LoKr part of a pipeline's base model, so that a policy can train a new LoRA on top.
+
+    It is merged into the weights. Quantized weights would round most of it away, so such a layer adds the update to
+    its output instead, and `save_pretrained` does not save it.
 
     Logs the warnings of `read_lora`, and another if rounding to the dtype of the weights loses part of the update.
 
@@ -41,24 +98,25 @@ def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> No
 
     Raises:
         WeightsError: the LoRA is missing, corrupt, or made for another model.
-        ConfigError: the weights are quantized or offloaded layer by layer.
+        ConfigError: the weights are offloaded layer by layer, or they are quantized and this is a DoRA.
     """
-    state = read_lora(Path(path), pipeline)
-    modules = [getattr(pipeline, component) for component in group_by_component(state)]
-    for module in modules:
-        if any(parameter.is_meta for parameter in module.parameters()):
+    if any(parameter.is_meta for module in list_modules(pipeline) for parameter in module.parameters()):
+        raise ConfigError(
+            f"this {type(pipeline).__name__} is offloaded layer by layer, so {path} cannot be merged into its "
+            "weights: call load_lora before enable_sequential_cpu_offload"
+        )
+    changes = read_changes(pipeline, Path(path), weight)
+    formats = {name: get_quantized_format(_get_base_layer(pipeline, name)) for name in changes}
+    quantized = {name: changes.pop(name) for name, quantized_format in formats.items() if quantized_format}
+    for name, change in quantized.items():
+        if change.magnitude is not None or change.bias is not None:
             raise ConfigError(
-                f"this {type(pipeline).__name__} is offloaded layer by layer, so {path} cannot be merged into its "
-                "weights: call load_lora before enable_sequential_cpu_offload"
+                f"{path} is a DoRA or has biases, so it cannot be added to the {formats[name]} weights of this "
+                f"{type(pipeline).__name__}: merge it into a model that is not quantized"
             )
-    for module in modules:
-        quantized_format = get_quantized_format(module)
-        if quantized_format:
-            raise ConfigError(
-                f"{path} cannot be merged into the {quantized_format} weights of this {type(pipeline).__name__}, which "
-                "would round most of it away: merge it into a model that is not quantized"
-            )
-    merged_fraction = _merge(pipeline, scale_lora(pipeline, state, weight))
+    for name, change in quantized.items():
+        _add_to_output(_get_base_layer(pipeline, name), change.update)
+    merged_fraction = _merge(pipeline, changes)
     if merged_fraction < MIN_MERGED_FRACTION:
         logger.warning(
             "%s: %.0f%% of its weight update is left after merging, the rest is lost in rounding to %s; load the model "
@@ -133,9 +191,21 @@ def _get_base_layer(pipeline: DiffusionPipeline, name: str) -> Any:
     return layer.get_base_layer() if isinstance(layer, LoraLayer) else layer
 
 
+def _add_to_output(layer: Any, update: torch.nn.Module) -> None:
+    """Make a quantized linear layer add the output of an update. As a submodule, it moves with the layer."""
+    if not hasattr(layer, "base_updates"):
+        layer.base_updates = torch.nn.ModuleList()
+        layer.register_forward_hook(_apply_base_updates)
+    layer.base_updates.append(update.to(layer.weight.device))
+
+
+def _apply_base_updates(layer: Any, args: tuple[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
+    return output + sum(update(args[0]).to(output.dtype) for update in layer.base_updates)
+
+
 @torch.no_grad()
-def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor]) -> float:
-    """Add a LoRA to the weights in float32, and round only the sums to the weights' dtype.
+def _merge(pipeline: DiffusionPipeline, changes: Mapping[str, LayerChange]) -> float:
+    """Add updates to the weights in float32, and round only the sums to the weights' dtype.
 
     Returns:
         The fraction of the update that survives rounding: the projection of the applied update onto the exact one.
@@ -143,17 +213,15 @@ def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor]) -> fl
     """
     squared_norm = 0.0
     dot_product = 0.0
-    for name in list_layer_names(state):
+    for name, change in changes.items():
         layer = _get_base_layer(pipeline, name)
         is_transposed = isinstance(layer, Conv1D)
         weight = layer.weight.mT if is_transposed else layer.weight
 
-        lora_a = state[name + LORA_A].to(weight.device)
-        lora_b = state[name + LORA_B].to(weight.device)
         original = weight.float()
-        merged = original + (lora_b.flatten(1) @ lora_a.flatten(1)).view(weight.shape)
-        if name + MAGNITUDE in state:  # DoRA: rescale each output channel to its magnitude
-            magnitude = state[name + MAGNITUDE].to(weight.device).flatten()
+        merged = original + change.update.to(weight.device).to_dense().view(weight.shape)
+        if change.magnitude is not None:  # DoRA: rescale each output channel to its magnitude
+            magnitude = change.magnitude.to(weight.device).flatten()
             channel_scale = magnitude / merged.flatten(1).norm(dim=1)
             broadcast_shape = [-1] + [1] * (weight.ndim - 1)
             merged *= channel_scale.view(broadcast_shape)
@@ -165,11 +233,11 @@ def _merge(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor]) -> fl
 
         # A new parameter, because the old one may be tied to the embeddings of a language model.
         layer.weight = torch.nn.Parameter(rounded.mT if is_transposed else rounded, requires_grad=False)
-        if name + BIAS in state:
+        if change.bias is not None:
             base_bias = 0 if layer.bias is None else layer.bias
-            bias = state[name + BIAS].to(weight.device) + base_bias
+            bias = change.bias.to(weight.device) + base_bias
             layer.bias = torch.nn.Parameter(bias.to(weight.dtype), requires_grad=False)
-    for component in group_by_component(state):
+    for component in {name.partition(".")[0] for name in changes}:
         _compat.reapply_group_offloading(getattr(pipeline, component))
     return dot_product / squared_norm if squared_norm else 1.0
 

@@ -89,6 +89,32 @@ def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor
     state = {name: tensor.to(torch.float32, copy=True) for name, tensor in state.items()}
     _apply_scales(file, state, tensors, header)
 
+    weights = match_layers(file, state, file_keys, pipeline)
+    if COMFYUI_DORA_KEY in header:
+        weights = restore_magnitudes(pipeline, weights)
+    if base_differs(getattr(pipeline, index.denoiser), path):
+        logger.warning("%s was trained on different base weights: it loads, but was not evaluated with these", path)
+    return weights
+
+
+def match_layers(
+    file: Path, state: Mapping[str, torch.Tensor], file_keys: Mapping[str, str], pipeline: DiffusionPipeline
+) -> dict[str, torch.Tensor]:
+    """Rename the weights of a LoRA after the layers of a pipeline, and split those of fused layers.
+
+    Args:
+        file: the LoRA's file, for error messages.
+        state: its weights, with the layer names of the file and peft's suffixes.
+        file_keys: the key of each of them in the file.
+        pipeline: a diffusers pipeline or a `LanguageModel`.
+
+    Returns:
+        The weights in the format of `read_lora`.
+
+    Raises:
+        WeightsError: some layers do not match the pipeline.
+    """
+    index = LayerIndex(pipeline)
     layers = list_layer_names(state)
     layer_map = index.find(layers)
     if len(layer_map) < len(layers) and hasattr(pipeline, "lora_state_dict"):
@@ -100,12 +126,7 @@ def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor
             if len(converted_map) == len(converted_layers):
                 state = converted
                 layer_map = converted_map
-    weights = _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)
-    if COMFYUI_DORA_KEY in header:
-        weights = restore_magnitudes(pipeline, weights)
-    if base_differs(getattr(pipeline, index.denoiser), path):
-        logger.warning("%s was trained on different base weights: it loads, but was not evaluated with these", path)
-    return weights
+    return _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)
 
 
 def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: LayerIndex) -> dict[str, str]:
@@ -132,7 +153,8 @@ def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: Laye
         unsupported.add("DoRA over input channels")
     if unsupported:
         methods = ", ".join(sorted(unsupported))
-        raise WeightsError(f"{file} has an unsupported adapter type ({methods}); use a plain LoRA or DoRA")
+        advice = "a LoKr can only be merged, with model.loras" if methods == "LoKr" else "use a plain LoRA or DoRA"
+        raise WeightsError(f"{file} has an unsupported adapter type ({methods}); {advice}")
     if not peft_names:
         raise WeightsError(f"{file} has no LoRA weights; it contains {_summarize(other_keys or ['nothing'])}")
 
@@ -271,7 +293,8 @@ def _map_to_pipeline(
                 tensor = torch.zeros(shape)
             if tensor is None:
                 continue
-            if _squeeze_shape(tensor.shape) == _squeeze_shape(shape):
+            has_flat_kernel = tensor.shape == (shape[0], math.prod(shape[1:]))
+            if has_flat_kernel or _squeeze_shape(tensor.shape) == _squeeze_shape(shape):
                 weights[target + suffix] = tensor.reshape(shape)
             else:
                 mismatches[layer] = f"{layer} ({list(tensor.shape)} instead of {shape})"

@@ -207,8 +207,6 @@ def test_gguf_transformer_trains_and_approximates_unquantized(tmp_path: Path):
     policy = make_policy("flux", loaded, adapter=AdapterConfig(rank=2, targets="linear"), check_base=True)
     policy.verify(policy.sample(PROMPTS[:1], [0])[0])
     assert_trains("flux", policy)
-    with raises_one_line(r"model\.loras cannot be merged into quantized weights: .*", ConfigError):
-        load_pipeline(ModelConfig(**model, loras=[{"path": "style.safetensors"}]))
 
 
 # -- other parts -------------------------------------------------------------------------------------------------------

@@ -129,11 +129,44 @@ def test_quantized_run_exports_lora_that_merges_into_unquantized(save_model, tmp
 
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
-def test_lora_is_not_merged_into_quantized_weights(quantization: Any, save_model, tmp_path: Path, bitsandbytes_on_cpu):
-    policy, pipeline = make_policy("flux"), load_quantized(save_model("flux"), quantization)
+def test_dora_is_not_merged_into_quantized_weights(quantization: Any, save_model, tmp_path: Path, bitsandbytes_on_cpu):
+    policy, pipeline = make_policy("flux", method="dora"), load_quantized(save_model("flux"), quantization)
     assert policy.export(tmp_path) is None
-    with raises_one_line(rf".* cannot be merged into the {quantization} weights of this FluxPipeline, .*"):
+    with raises_one_line(rf".* is a DoRA .* cannot be added to the {quantization} weights of this FluxPipeline: .*"):
         load_lora(pipeline, str(tmp_path))
+
+
+@pytest.mark.parametrize("quantization", ["nf4", "int8"])
+def test_base_lora_keeps_its_whole_effect_on_quantized_weights(quantization, save_model, tmp_path, bitsandbytes_on_cpu):
+    policy = make_policy("flux", load_quantized(save_model("flux"), quantization))
+    base = policy.sample(PROMPTS[:1], [0])[0].image
+    perturb_adapter(policy)
+    expected = policy.sample(PROMPTS[:1], [0])[0].image
+    policy.export(tmp_path)
+    pipeline = load_quantized(save_model("flux"), quantization)
+    for _ in range(2):
+        load_lora(pipeline, str(tmp_path), 0.5)
+    stacked = make_policy("flux", pipeline)
+    with stacked.reference():
+        image = stacked.sample(PROMPTS[:1], [0])[0].image
+    assert (image.int() - expected.int()).abs().max() <= 1 < (base.int() - expected.int()).abs().max()
+    assert_trains("flux", stacked)
+
+
+def test_quantized_run_with_base_lora_exports_merged_model(save_model, tmp_path: Path):
+    policy = make_policy("flux")
+    perturb_adapter(policy)
+    policy.export(tmp_path / "base")
+    model = {"path": save_model("flux"), "quantization": "int8", "gradient_checkpointing": True, "height": 16}
+    config = make_tiny_config(
+        tmp_path, rounds=1, model=model | {"width": 16, "loras": [{"path": str(tmp_path / "base")}]}, rewards=["jpeg"]
+    )
+    run_rounds(build(config))
+    merged = load_pipeline(ModelConfig(path=str(export_merged(config))))
+    expected = make_pipeline("flux")
+    for lora in (tmp_path / "base", config.paths.lora):
+        load_lora(expected, str(lora))
+    torch.testing.assert_close(merged.transformer.state_dict(), expected.transformer.state_dict(), atol=1e-2, rtol=1e-2)
 
 
 def test_lora_is_not_rounded_to_quantized_weights(save_model, tmp_path: Path):

@@ -229,7 +229,7 @@ def test_other_quantized_formats_are_rejected(write_model, dtype: torch.dtype, s
         ("sd", "first_stage_model.bn.running_mean"),
         ("sd", "ztsnr"),  # without v_pred
         ("sd3", "unknown_marker"),
-        ("sd3", "text_encoders.t5xxl.transformer.shared.weight"),
+        ("sd3", "text_encoders.t5xxl.weight"),
     ],
 )
 def test_unused_tensor_is_named_in_warning(write_model, caplog, family: str, name: str):

@@ -96,7 +96,7 @@ def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, 
 def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None) -> Result:
     """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
     config = apply_recipe(config)
-    config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)), reward_objects=rewards)
+    config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)), reward_objects=rewards or {})
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may resume with a larger budget
     saved_config = load_config(config.folder / "config.yaml") if begun else config

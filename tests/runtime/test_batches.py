@@ -132,7 +132,7 @@ def test_sampling_oom_shrinks_batches_with_same_images(caplog):
     prompts, seeds = [*PROMPTS, PROMPTS[0]], [*SEEDS, 14]
     with caplog.at_level(logging.WARNING, "raftdiff"):
         found = tight.sample(prompts, seeds)
-    assert exc_info == [4, 2] and tight.batch_size == 1
+    assert exc_info == [4, 2] and tight.sampler.batch_size == 1
     assert "out of memory with 4 images at once (sampling.batch_size); retrying with 2" in caplog.text
     for sample, expected in zip(found, roomy.sample(prompts, seeds), strict=True):
         assert (sample.id, sample.seed) == (expected.id, expected.seed)

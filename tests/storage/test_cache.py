@@ -17,7 +17,7 @@ def make_filled_entry(output: Path, name: str, size: int, used: int) -> Path:
     """An entry of an earlier run."""
     folder = output / ".cache" / name
     folder.mkdir(parents=True)
-    (folder / "about").write_text(f"{name} of a run\n")
+    (folder / "about").write_bytes(f"{name} of a run\n".encode())
     (folder / "content").write_bytes(b"x" * size)
     os.utime(folder / "about", (used, used))
     return folder

@@ -301,7 +301,7 @@ def test_save_after_fallback_drops_later_checkpoints(tmp_path):
     [
         (os, "fsync", 1),
         (os, "fsync", 2),
-        (os, "fsync", 3),
+        pytest.param(os, "fsync", 3, marks=pytest.mark.posix),  # of the folder
         (os, "replace", 1),
         (Path, "mkdir", 1),
         (Path, "write_bytes", 1),

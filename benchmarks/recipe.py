@@ -2,11 +2,13 @@
 
 Each run states only its model, prompts, rewards, steps and guidance. The cases are the toy model at three guidance
 scales, its distilled student, and a public CIFAR-10 model, which is downloaded. The variations of the toy model change
-the LoRA's rank or alpha, or replace the reward with noise. Every run resumes from its folder in `--output`.
+the LoRA's rank or alpha, replace the reward with noise, or take the short rounds of the presets. Every run
+resumes from its folder in `--output`.
 
     python -m benchmarks.recipe
     python -m benchmarks.recipe --cases guidance-5 --algorithms raft --seeds 0
     python -m benchmarks.recipe --cases rank-4 rank-64 alpha-4 alpha-64 noise --seeds 0
+    python -m benchmarks.recipe --cases short
 """
 
 from __future__ import annotations
@@ -89,10 +91,16 @@ def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
     elif case == "noise":
         settings["evaluation"]["held_out_rewards"] += settings["rewards"]
         settings["rewards"] = [NoiseReward.name]
+    elif case == "short":
+        preset = load_preset("sdxl-taste")
+        settings["prompts"] = {"source": settings["prompts"], "per_round": preset.prompts.per_round}
+        settings["sampling"]["samples_per_prompt"] = preset.sampling.samples_per_prompt
+        settings["evaluation"]["every"] = preset.evaluation.every
     elif case in ADAPTERS:
         settings["adapter"] = ADAPTERS[case]
     else:
-        raise SystemExit(f"unknown case {case}; choose guidance-SCALE, student, photos, noise or {', '.join(ADAPTERS)}")
+        cases = ["guidance-SCALE", "student", "photos", "noise", "short", *ADAPTERS]
+        raise SystemExit(f"unknown case {case}; choose from {', '.join(cases)}")
     return settings
 
 

@@ -12,6 +12,7 @@ from accelerate.utils import recursively_apply
 from accelerate.utils.memory import clear_device_cache
 from diffusers import AutoencoderKL, DiffusionPipeline
 from diffusers.models.autoencoders.vae import DecoderOutput
+from diffusers.models.unets.unet_2d_blocks import UpDecoderBlock2D
 from torch.utils.checkpoint import checkpoint
 
 from raftdiff.core.policy import Kwargs
@@ -171,6 +172,35 @@ def checkpoint_denoiser(denoiser: torch.nn.Module) -> Iterator[None]:
 
 
 # -- the VAE -----------------------------------------------------------------------------------------------------------
+
+
+def run_checkpointed(module: torch.nn.Module, *args: Any) -> torch.Tensor:
+    """Call a module, and keep only its inputs for the backward pass."""
+    return checkpoint(module, *args, use_reentrant=False)
+
+
+def checkpoint_by_layer(block: torch.nn.Module, *args: Any, run: Callable[..., Any] = run_checkpointed) -> Any:
+    """Checkpoint the layers of a VAE's upsampling block one by one, and any other block as a whole.
+
+    diffusers checkpoints whole blocks, but the last block of a decoder holds most of its activations. Smaller units
+    need less memory for the same gradients and the same computation.
+
+    Args:
+        block: the block, as a model passes it to the function of `enable_gradient_checkpointing`.
+        *args: its inputs.
+        run: calls one module with checkpointing.
+
+    Returns:
+        The output of the block.
+    """
+    if not isinstance(block, UpDecoderBlock2D):
+        return run(block, *args)
+    hidden_states, conditioning = args
+    for resnet in block.resnets:
+        hidden_states = run(resnet, hidden_states, conditioning)
+    for upsampler in block.upsamplers or ():
+        hidden_states = run(upsampler, hidden_states)
+    return hidden_states
 
 
 def can_overflow(vae: AutoencoderKL | None) -> bool:

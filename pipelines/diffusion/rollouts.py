@@ -17,7 +17,7 @@ from raftdiff.runtime import _compat
 
 from .families import get_family
 from .introspection import is_video_pipeline
-from .patches import StopPipeline, autocast_denoiser, checkpoint_denoiser
+from .patches import StopPipeline, autocast_denoiser, checkpoint_by_layer, checkpoint_denoiser
 from .prompts.ragged import run_by_shape
 from .sampler import DiffusionSampler, make_generators
 from .scheduler_patches import DenoiserCall, TruncatedBackprop, pass_generators
@@ -157,7 +157,7 @@ def prepare_rollouts(sampler: DiffusionSampler) -> None:
     _check_differentiable(sampler.pipeline, sampler.denoiser)
     vae = getattr(sampler.pipeline, "vae", None)  # pixel-space models (DDPM) have none
     if vae is not None and _compat.supports_gradient_checkpointing(vae):
-        vae.enable_gradient_checkpointing()
+        vae.enable_gradient_checkpointing(checkpoint_by_layer)
 
 
 def _check_differentiable(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> None:

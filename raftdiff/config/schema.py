@@ -133,7 +133,7 @@ class ModelConfig(ShorthandConfig):
     """Folders, hub ids or `.safetensors` files of other text encoders, by their names in the pipeline, as in
     `{text_encoder_2: ./t5}`."""
     loras: Annotated[OneOrMany[BaseLoraConfig], IMAGE_ONLY] = []
-    """LoRAs to merge into the frozen weights before training, as in `[{path: style.safetensors, weight: 0.8}]`. They
+    """LoRAs or LoKrs to merge into the frozen weights, as in `[{path: style.safetensors, weight: 0.8}]`. They
     become part of the base model (docs/models.md#loras-in-the-base)."""
     training_adapter: Annotated[PathString | None, IMAGE_ONLY] = None
     """For a few-step model, a frozen LoRA that undoes its distillation. It is active in the denoising loss, but not in
@@ -401,7 +401,7 @@ class SamplingConfig(BaseConfig):
     """Number of denoising steps."""
     trajectory_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
     """Number of denoising steps while policy gradients and `reward-gradient` sample the images that they train on;
-    `num_inference_steps` if absent. Fewer steps are enough for training (Flow-GRPO)."""
+    `num_inference_steps` if absent. Fewer steps save time (Flow-GRPO), but can cost the gain (docs/recipe.md)."""
     trajectory_sampler: Annotated[TrajectorySampler, IMAGE_ONLY] = "sde"
     """How flow-matching models add noise to the trajectories: `sde` as in Flow-GRPO, or `cps`, coefficients-preserving
     sampling (arXiv 2509.05952), which leaves none of the added noise in the images."""
@@ -868,6 +868,8 @@ def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
         yield f"adapter.init_from is inside {config.folder}, which this run writes to; give the run another name"
     if model.quantization and adapter.method == "full":
         yield "model.quantization: quantized weights cannot be trained; set adapter.method: lora"
+    if model.loras and adapter.method == "dora" and (model.quantization or model.path.endswith(".gguf")):
+        yield "model.loras stay apart from quantized weights, so a DoRA cannot rescale them; set adapter.method: lora"
 
 
 def _find_training_conflicts(config: RunConfig) -> Iterator[str]:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.utils.flop_counter import flop_registry
 
+from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
 from raftdiff.runtime import _compat
 from raftdiff.runtime.patching import patch_attribute
 
@@ -114,7 +115,7 @@ def measure_blocks(model: Any, call: Callable[[], object]) -> PassCost:
         return _compat.tree_map(lambda factory: factory(), cost.output_factories)
 
     if _compat.supports_gradient_checkpointing(model):
-        model.enable_gradient_checkpointing(run_block)
+        model.enable_gradient_checkpointing(partial(checkpoint_by_layer, run=run_block))
     with counter:
         output = call()
         bytes_between_blocks = counter.allocated

@@ -6,15 +6,16 @@ import math
 
 from raftdiff.assembly.devices import can_offload
 from raftdiff.core.registry import MODELS
-from raftdiff.loop.budget import count_steps_and_rows
+from raftdiff.loop.budget import count_steps_and_rows, follows_drift
 from raftdiff.reporting.tables import format_bytes, format_estimate
 
 from .plan import Plan
 
 # Thresholds of the warnings.
 MIN_UPDATES = 100
+MIN_UPDATES_WITH_DRIFT = 32  # such a run makes up for fewer steps with larger ones
 MAX_REPEATS = 20  # of a training example
-MAX_EVALUATION_FRACTION = 1 / 4  # of all passes
+MAX_EVALUATION_FRACTION = 1 / 2  # of all passes
 MAX_SAMPLES_PER_ROUND = 2000
 
 
@@ -101,9 +102,13 @@ def list_warnings(plan: Plan) -> list[str]:
     if plan.config.model.path in MODELS.names():
         return warnings  # the thresholds below are for large models, not for the built-in toy models
 
-    if plan.optimizer_steps < MIN_UPDATES:
+    min_updates = MIN_UPDATES_WITH_DRIFT if follows_drift(plan.config.training, plan.algorithm) else MIN_UPDATES
+    if plan.optimizer_steps < min_updates:
         updates = _format_updates(plan.optimizer_steps)
-        warnings.append(f"the model changes little in {updates}: raise rounds, prompts.per_round or training.epochs")
+        warnings.append(
+            f"the model changes little in {updates}: raise rounds, prompts.per_round or training.epochs, or lower "
+            "training.batch_size"
+        )
     repeats = _count_repeats(plan)
     if repeats > MAX_REPEATS:
         warnings.append(

@@ -5,15 +5,17 @@ model:
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
   gradient_checkpointing: true
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 sampling:
+  samples_per_prompt: 4
   batch_size: 4 # to fit 12 GB
   num_inference_steps: 30 # model card: 30 to 50
   guidance_scale: 4.0 # model card, diffusers
   pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

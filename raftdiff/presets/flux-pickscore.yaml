@@ -8,9 +8,11 @@ model:
   gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
   call_kwargs: {guidance_scale: 3.5} # an input of this model: the pipeline's default
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 sampling:
+  samples_per_prompt: 4
   batch_size: 4
   num_inference_steps: 20
   guidance_scale: 1.0
@@ -18,6 +20,6 @@ sampling:
   tiny_vae: madebyollin/taef1 # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

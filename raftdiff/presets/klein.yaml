@@ -6,16 +6,18 @@ model:
   width: 512
   gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 algorithm: reward-gradient
 training: {micro_batch_size: 1} # to fit 16 GB
 sampling:
+  samples_per_prompt: 4
   batch_size: 4
   num_inference_steps: 4 # Black Forest Labs
   guidance_scale: 1.0 # none: Black Forest Labs
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

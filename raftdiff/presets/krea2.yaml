@@ -7,15 +7,17 @@ model:
   width: 512
   gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 sampling:
+  samples_per_prompt: 4
   batch_size: 2
   num_inference_steps: 28 # diffusers
   guidance_scale: 5.5 # 4.5 in the pipeline's formula: diffusers
   pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

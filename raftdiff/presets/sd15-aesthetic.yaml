@@ -5,9 +5,11 @@ model:
   height: 512
   width: 512
   scheduler: DPMSolverMultistepScheduler
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: aesthetic}, {name: clip}]
 sampling:
+  samples_per_prompt: 4
   batch_size: 8
   num_inference_steps: 25
   guidance_scale: 7.5 # the pipeline's default
@@ -15,5 +17,5 @@ sampling:
   tiny_vae: madebyollin/taesd # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images
   held_out_rewards: [{name: hpsv2.1}]

@@ -6,9 +6,11 @@ model:
   width: 512
   gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 sampling:
+  samples_per_prompt: 4
   batch_size: 8
   num_inference_steps: 28 # the pipeline's default
   guidance_scale: 4.5
@@ -16,6 +18,6 @@ sampling:
   tiny_vae: madebyollin/taesd3 # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

@@ -7,17 +7,19 @@ model:
   width: 1024
   gradient_checkpointing: true
   vae_slicing: true
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: # equal weights, not tuned
   - {name: reference-similarity, label: content, options: {diversity: true}}
   - {name: reference-similarity, label: style, options: {compare: style}}
   - {name: clip} # keeps the images close to their prompts
 sampling:
+  samples_per_prompt: 4
   batch_size: 4
-  num_inference_steps: 30
+  num_inference_steps: 20 # the default of ComfyUI
   guidance_scale: 5.0 # the pipeline's default
   pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
   tiny_vae: madebyollin/taesdxl # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images

@@ -7,9 +7,11 @@ model:
   width: 512
   gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
-prompts: packaged:train
+# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
+prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 sampling:
+  samples_per_prompt: 4
   batch_size: 4
   num_inference_steps: 28
   guidance_scale: 5.0 # 4 in the pipeline's formula
@@ -17,6 +19,6 @@ sampling:
   tiny_vae: madebyollin/taef1 # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
-  every: 2
+  every: 4 # other rounds are checked on 16 images
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

@@ -80,8 +80,8 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
         config = config.model_copy(update={"data": config.data.model_copy(update={"path": "."})})
     plan = build_static_plan(apply_recipe(config), check_run(config))
     passes = {stage: work.passes for stage, work in plan.stages.items()}
-    assert plan.stages["train"].steps >= 100
-    assert passes["evaluate"] <= sum(passes.values()) / 4
+    assert plan.stages["train"].steps >= 48
+    assert passes["evaluate"] <= sum(passes.values()) / 3
     rows = [made.work["train"].images / (2 if votes else 1) for made in plan.rounds[1:]]
     assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
 
@@ -89,7 +89,7 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
 @pytest.mark.parametrize("name", [name for name in LARGE if load_preset(name).algorithm.name == "raft"])
 def test_presets_that_sample_calibrate_their_pruning(name: str, tmp_path: Path):
     config = load_with_examples(name, tmp_path)
-    assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 8
+    assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 4
 
 
 @pytest.mark.parametrize("name", ["demo", *(name for name in LARGE if name != "sdxl-votes")])
@@ -98,8 +98,9 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     default = RunConfig()
     assert (preset.rounds, preset.adapter, preset.algorithm.options) == (default.rounds, default.adapter, {})
     assert preset.training.model_copy(update={"micro_batch_size": None}) == default.training
-    assert preset.prompts.per_round == default.prompts.per_round
-    assert preset.sampling.samples_per_prompt == default.sampling.samples_per_prompt
+    measured = default if name == "demo" else load_preset("sdxl-taste")  # the cases `short` of benchmarks.recipe
+    assert preset.prompts.per_round == measured.prompts.per_round
+    assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size
 

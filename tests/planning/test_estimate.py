@@ -14,6 +14,7 @@ from diffusers import AutoencoderKL
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.config.schema import ModelConfig
+from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
 from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
 from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, measure_blocks
 from raftdiff.planning.estimate import PROCESS_BYTES, SCORING_S, ResourceEstimate, estimate_resources
@@ -108,10 +109,17 @@ def test_vae_backward_peak_matches_real_pass():
     blocks = {"down_block_types": ["DownEncoderBlock2D"] * 3, "up_block_types": ["UpDecoderBlock2D"] * 3}
     vae = AutoencoderKL(block_out_channels=[32, 64, 64], layers_per_block=2, **blocks).requires_grad_(False)
     decode = partial(vae.decode, torch.zeros(1, 4, 16, 16, requires_grad=True))
-    vae.enable_gradient_checkpointing()
-    with CostCounter() as real:
-        decode().sample.sum().backward()
-    assert real.peak <= measure_blocks(vae, decode).peak_with_checkpointing < 1.3 * real.peak
+    peaks = []
+    gradients = []
+    for checkpoint_function in (None, checkpoint_by_layer):
+        vae.enable_gradient_checkpointing(checkpoint_function)
+        with CostCounter() as real:
+            gradients += torch.autograd.grad(decode().sample.sum(), decode.args)
+        peaks.append(real.peak)
+    by_block, by_layer = peaks
+    assert by_layer < 0.75 * by_block and torch.equal(*gradients)
+    # The estimate counts the inputs of all layers, although the last are freed before the largest is recomputed.
+    assert by_layer <= measure_blocks(vae, decode).peak_with_checkpointing < 1.5 * by_layer
 
 
 def compute_estimate(model: dict[str, Any], **settings: Any) -> ResourceEstimate:

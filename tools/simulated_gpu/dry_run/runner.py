@@ -136,7 +136,7 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
         options.append(f"--references={write_example_images(folder / 'examples')}")
     if config.sampling.pruning == "auto":
         # Calibration needs many prompts and real rewards. This schedule takes the same batches of drafts and previews.
-        options.append("--sampling.pruning=[{after: 4, keep: 4, draft: true}, {after: 8, keep: 2}]")
+        options.append("--sampling.pruning=[{after: 4, keep: 3, draft: true}, {after: 8, keep: 2}]")
     batch_size = config.training.batch_size
     if config.training.micro_batch_size:  # further micro-batches take the same memory as the second
         batch_size = min(batch_size, 2 * config.training.micro_batch_size)

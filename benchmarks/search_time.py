@@ -34,6 +34,7 @@ def compute_minutes(
     """Return the minutes of each stage. A run that calibrates also audits."""
     config = load_preset("sdxl-taste")
     changes = {"pruning": pruning, "audit_every": config.sampling.audit_every if calibrates else None}
+    changes |= {"samples_per_prompt": 8, "num_inference_steps": 30}  # which the schedules are made for
     config = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
     algorithm = build_algorithm(config)
     profile = load_profile(replace(ProfileSettings.from_run(config, algorithm), merges_lora=merges_lora))

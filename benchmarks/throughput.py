@@ -314,7 +314,7 @@ class BareDenoiser:
         with torch.no_grad():
             policy.runner.predict(x, t_B, prompts)
         hook.remove()
-        [(self.args, self.kwargs)] = calls
+        self.args, self.kwargs = calls[-1]  # the first prediction also tests how the pipeline takes timesteps
         given = self.args[1] if self.args else self.kwargs["timestep"]
         self.scale = float(given.flatten()[0] / t_B[0])
 

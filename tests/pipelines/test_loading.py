@@ -547,9 +547,7 @@ def test_lora_of_another_base_is_rejected(tmp_path: Path):
         load_lora(build("sd-eps"), str(tmp_path / "nowhere"))
     [file] = tmp_path.glob("*.safetensors")
     file.write_bytes(file.read_bytes()[:100])
-    with raises_one_line(
-        r".*\.safetensors cannot be read as safetensors .*; export or download it again", WeightsError
-    ):
+    with raises_one_line(r".*\.safetensors cannot be read .*; export or download it again", WeightsError):
         load_lora(build("sd-eps"), str(tmp_path))
 
 

@@ -141,7 +141,7 @@ def compute_min_votes(training: TrainingConfig) -> int:
         >>> compute_min_votes(TrainingConfig(batch_size=8, epochs=20))
         50
     """
-    num_training_votes = MIN_STEPS * training.batch_size / (training.epochs or 1)
+    num_training_votes = MIN_STEPS * training.max_batch_size / (training.epochs or 1)
     num_votes = num_training_votes / (1 - HELD_OUT_FRACTION)
     return math.ceil(round(num_votes, 6))  # so that floating-point error cannot add a vote
 

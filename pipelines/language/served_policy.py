@@ -70,7 +70,7 @@ class ServedPolicy(LanguagePolicy):
         policy._base_model_name = server.model
         policy._verified_model_name = ""
         # Log-probabilities are computed in batches of this size, and a training batch is known to fit into memory.
-        train_batch_size = config.training.micro_batch_size or config.training.batch_size
+        train_batch_size = config.training.micro_batch_size or config.training.max_batch_size
         policy.sampler.batch_size = min(policy.sampler.batch_size, train_batch_size)
         return policy
 

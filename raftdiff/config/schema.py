@@ -180,7 +180,8 @@ class ModelConfig(ShorthandConfig):
     vae_slicing: Annotated[bool, IMAGE_ONLY] = False
     """Decode a batch one image at a time. Saves memory; the images are the same."""
     vae_tiling: Annotated[bool, IMAGE_ONLY] = False
-    """Decode images of more than 512 pixels in tiles. Saves memory; changes the images, and so their rewards."""
+    """Decode images of more than 512 pixels in tiles. Saves memory; changes the images, and so their rewards.
+    Reward gradients also pass through the VAE in tiles, which makes them approximate."""
     channels_last: Annotated[bool, IMAGE_ONLY] = True
     """Store the convolutions of UNets and VAEs in the channels-last memory format, which is faster in half precision on
     an NVIDIA GPU with torch 2.15 or newer. Has no effect elsewhere."""
@@ -456,8 +457,9 @@ class TrainingConfig(BaseConfig):
     1. With both, a round ends at whichever comes first."""
     steps: PositiveInt | None = None
     """Optimizer steps in each round."""
-    batch_size: PositiveInt = 8
-    """Samples in each optimizer step, over all processes."""
+    batch_size: PositiveInt | None = None
+    """Samples in each optimizer step, over all processes. If absent, 8. A run that finds its own learning rate takes
+    fewer if a round would otherwise have less than 16 steps."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `raftdiff train` and `resume` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
@@ -492,6 +494,11 @@ class TrainingConfig(BaseConfig):
     instead of the latest weights; 0 for none. If absent, 0.95 for `reward-gradient`, and otherwise 0."""
     save_every_steps: PositiveInt | None = None
     """Optimizer steps between checkpoints within a round. The end of each round always has one."""
+
+    @property
+    def max_batch_size(self) -> int:
+        """The most samples that an optimizer step may have."""
+        return self.batch_size or 8
 
 
 class FullSize(BaseConfig):

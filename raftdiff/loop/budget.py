@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from raftdiff.config.schema import ImageSize, RunConfig, TrainingConfig
 from raftdiff.core.algorithm import Algorithm
@@ -11,6 +12,7 @@ from raftdiff.core.types import RoundReport
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out pair of images, the same for every model
 NUM_PROBE_SAMPLES = 8  # on which the drift is measured
+MIN_STEPS_WITH_DRIFT = 16  # in a round: fewer and larger steps reach the same drift, but gain less (docs/log.md)
 NUM_SCREENING_SAMPLES = 16  # held-out images after a round that is not evaluated
 MAX_EMPTY_ROUNDS = 2  # the run stops after this many consecutive rounds that select nothing
 
@@ -34,27 +36,39 @@ def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: in
     return None
 
 
-def count_steps_and_rows(config: TrainingConfig, examples: int) -> tuple[int, int]:
-    """Count the optimizer steps of a round.
+class RoundSize(NamedTuple):
+    """The training of one round."""
+
+    num_steps: int
+    num_rows: int
+    """In all batches together."""
+    batch_size: int
+    """The last batch may be smaller."""
+
+
+def compute_round_size(config: TrainingConfig, algorithm: Algorithm, num_examples: int) -> RoundSize:
+    """Divide the examples of a round into optimizer steps.
 
     A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
 
     Args:
         config: the training settings.
-        examples: the number of examples in the round.
+        algorithm: the run's algorithm.
+        num_examples: the number of examples in the round.
 
     Returns:
-        The number of steps, and the total number of rows in their batches. Both are 0 without examples.
+        The size of the round. It has no steps and no rows without examples.
     """
-    if not examples:
-        return 0, 0
-    row_limits = []
+    batch_size = config.max_batch_size
+    if not num_examples:
+        return RoundSize(0, 0, batch_size)
+    num_rows = (config.epochs or 1) * num_examples
     if config.steps:
-        row_limits.append(config.steps * config.batch_size)
-    if config.epochs:
-        row_limits.append(config.epochs * examples)
-    num_rows = min(row_limits, default=examples)
-    return math.ceil(num_rows / config.batch_size), num_rows
+        max_rows = config.steps * batch_size
+        num_rows = min(num_rows, max_rows) if config.epochs else max_rows
+    elif config.batch_size is None and follows_drift(config, algorithm):
+        batch_size = min(batch_size, max(1, num_rows // MIN_STEPS_WITH_DRIFT))
+    return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 
 def follows_drift(config: TrainingConfig, algorithm: Algorithm) -> bool:

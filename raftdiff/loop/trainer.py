@@ -42,7 +42,7 @@ from raftdiff.runtime.optimizer import (
 from raftdiff.runtime.sharding import should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
-from .budget import count_steps_and_rows, follows_drift
+from .budget import RoundSize, compute_round_size, follows_drift
 from .drift import DriftController, DriftProbe
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
@@ -91,7 +91,7 @@ class Trainer:
         self.ema = self._copy_parameters() if config.ema_decay else None
         self.controller = DriftController() if follows_drift(config, algorithm) else None
         self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
-        self.micro_batch_size = config.micro_batch_size or config.batch_size
+        self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0
         self.rounding = 0.0
         self._round_totals: dict[str, float] = {}  # this round's steps, skipped steps, and sums of metrics
@@ -139,13 +139,14 @@ class Trainer:
             TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
             ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
         """
-        num_steps, _ = count_steps_and_rows(self.config, len(examples))
+        size = compute_round_size(self.config, self.algorithm, len(examples))
+        num_steps = size.num_steps
         self._reward = reward
         # Two epochs are cached, because a batch can reach into the next one.
         epoch_order = lru_cache(maxsize=2)(partial(self._shuffle, examples, round))
         if first_step == 0 and num_steps > 1 and not self.rounding:
             self._measure_rounding([examples[index] for index in epoch_order(0)[:NUM_ROUNDING_EXAMPLES]])
-        self.policy.cache_reference(self._iter_reference_batches(examples))
+        self.policy.cache_reference(self._iter_reference_batches(examples, size.num_rows))
         if first_step == 0:
             self._start_round()
         elif self._keeps_old_weights and self._old is None:  # the learning rate has changed to `auto` in this round
@@ -160,7 +161,7 @@ class Trainer:
         for step in range(first_step, num_steps):
             rate_factor = learning_rate * self._get_schedule_factor(round, step / num_steps)
             self._set_learning_rate(rate_factor)
-            indices = self._get_batch_indices(epoch_order, len(examples), step)
+            indices = _get_batch_indices(epoch_order, len(examples), size, step)
             with self._seed_dropout(round, step):
                 metrics = self._step([examples[index] for index in indices], round, step)
             if _is_finite(metrics):
@@ -226,9 +227,8 @@ class Trainer:
         rounding = self.algorithm.measure_rounding(self.policy, loaded)
         self.rounding = all_reduce_mean(self.accelerator, rounding)
 
-    def _iter_reference_batches(self, examples: Sequence[Example]) -> Iterator[list[Sample]]:
+    def _iter_reference_batches(self, examples: Sequence[Example], num_rows: int) -> Iterator[list[Sample]]:
         """Yield the distinct samples in micro-batches, but only if each process trains on them more than once."""
-        _, num_rows = count_steps_and_rows(self.config, len(examples))
         if num_rows <= len(examples) * self.accelerator.num_processes:
             return
         samples_by_id = {}
@@ -250,19 +250,6 @@ class Trainer:
         for positions in group_indices(examples[index].sample.prompt.id for index in order):
             grouped_order += [order[position] for position in positions]
         return grouped_order
-
-    def _get_batch_indices(
-        self, epoch_order: Callable[[int], Sequence[int]], num_examples: int, step: int
-    ) -> list[int]:
-        """Return the indices of a step's examples. Only the last batch of a round may be smaller."""
-        _, num_rows = count_steps_and_rows(self.config, num_examples)
-        start = step * self.config.batch_size
-        end = min(start + self.config.batch_size, num_rows)
-        indices = []
-        for row in range(start, end):
-            epoch, position = divmod(row, num_examples)
-            indices.append(epoch_order(epoch)[position])
-        return indices
 
     def _get_schedule_factor(self, round: int, progress_in_round: float) -> float:
         config = self.config
@@ -515,6 +502,18 @@ class Trainer:
             scaler_state = self.scaler.state_dict()
             scaler_state["scale"] = float(counters["loss_scale"])
             self.scaler.load_state_dict(scaler_state)
+
+
+def _get_batch_indices(
+    epoch_order: Callable[[int], Sequence[int]], num_examples: int, size: RoundSize, step: int
+) -> list[int]:
+    """Return the indices of a step's examples."""
+    start = step * size.batch_size
+    indices = []
+    for row in range(start, min(start + size.batch_size, size.num_rows)):
+        epoch, position = divmod(row, num_examples)
+        indices.append(epoch_order(epoch)[position])
+    return indices
 
 
 def _read_counters(counters: Mapping[str, torch.Tensor], prefix: str) -> dict[str, float]:

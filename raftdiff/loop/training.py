@@ -16,7 +16,7 @@ from raftdiff.runtime.distributed import (
 )
 
 from . import sampling, time_limit
-from .budget import NUM_PROBE_SAMPLES, count_steps_and_rows
+from .budget import NUM_PROBE_SAMPLES, compute_round_size
 from .checkpointing import save_checkpoint
 from .drift import DriftProbe
 from .run import LoggingDisplay, Session
@@ -74,7 +74,7 @@ def train(
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps, _ = count_steps_and_rows(run.config.training, len(examples))
+    num_steps = compute_round_size(run.config.training, run.algorithm, len(examples)).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         return trainer.train(
             examples,

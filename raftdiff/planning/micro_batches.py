@@ -31,11 +31,11 @@ def fit_micro_batch_size(run: Run) -> Run:
         return run
     sampling = config.sampling.model_copy(update={"guidance_scale": run.policy.guidance_scale})
     resources = estimate_resources(config.model_copy(update={"sampling": sampling}), run.algorithm)
-    local_size = config.training.batch_size
+    local_size = config.training.max_batch_size
     if resources is not None:
         local_size = resources.choose_micro_batch_size(torch.cuda.get_device_properties(device).total_memory)
     size = min(all_gather({run.accelerator.process_index: local_size}).values())
-    if size == config.training.batch_size:
+    if size == config.training.max_batch_size:
         return run
     run.display.log(f"training in micro-batches of {size}, to fit into GPU memory (training.micro_batch_size)")
     return replace(run, micro_batch_size=size)

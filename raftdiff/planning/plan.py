@@ -31,9 +31,9 @@ from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.loop.budget import (
     NUM_PROBE_SAMPLES,
     NUM_SCREENING_SAMPLES,
+    compute_round_size,
     count_drift_measurements,
     count_full_size_ratio,
-    count_steps_and_rows,
     follows_drift,
     get_stop_reason,
     screens_rounds,
@@ -246,7 +246,7 @@ class Plan:
             work["log-ratio"] = self._count_work("log-ratio", self._samples_per_round)
 
         num_examples, samples_per_example = self._count_examples(number, phase)
-        num_steps, num_rows = count_steps_and_rows(config.training, num_examples)
+        num_steps, num_rows, _ = compute_round_size(config.training, algorithm, num_examples)
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
             if follows_drift(config.training, algorithm):

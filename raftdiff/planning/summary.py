@@ -6,7 +6,7 @@ import math
 
 from raftdiff.assembly.devices import can_offload
 from raftdiff.core.registry import MODELS
-from raftdiff.loop.budget import count_steps_and_rows, follows_drift
+from raftdiff.loop.budget import compute_round_size, follows_drift
 from raftdiff.reporting.tables import format_bytes, format_estimate
 
 from .plan import Plan
@@ -142,8 +142,7 @@ def _count_repeats(plan: Plan) -> float:
     num_examples = 0
     for round_plan in plan.rounds[1:]:
         report = round_plan.report
-        _, num_rows = count_steps_and_rows(plan.config.training, report.selected)
-        total_rows += num_rows
+        total_rows += compute_round_size(plan.config.training, plan.algorithm, report.selected).num_rows
         if report.round == 1 or "sample" in round_plan.work:  # the other rounds reuse examples
             num_examples += report.selected
     return total_rows / max(1, num_examples)
@@ -169,6 +168,8 @@ def describe_memory_shortage(plan: Plan) -> str:
 
     config = plan.config
     remedies = []
+    if plan.algorithm.needs_reward_gradients and not config.model.vae_tiling:
+        remedies.append("set model.vae_tiling: true")
     if _can_offload_more(plan):
         remedies.append("set model.offload: components")
     if not config.model.quantization:
@@ -177,7 +178,7 @@ def describe_memory_shortage(plan: Plan) -> str:
         remedies.append("set model.gradient_checkpointing: true")
     remedies.append("lower model.height and model.width")
     if speed.single_bytes <= speed.memory:
-        if (config.training.micro_batch_size or config.training.batch_size) > 1:
+        if (config.training.micro_batch_size or config.training.max_batch_size) > 1:
             remedies.append("set training.micro_batch_size: 1")
         if config.sampling.batch_size > 1:
             remedies.append("lower sampling.batch_size")

@@ -13,11 +13,12 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.raft import Raft
+from raftdiff.algorithms.reward_gradient import RewardGradient
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
-from raftdiff.loop.budget import count_steps_and_rows
+from raftdiff.loop.budget import compute_round_size
 from raftdiff.loop.trainer import Trainer
 from support.rounding import assert_same
 
@@ -159,7 +160,7 @@ def test_gradient_accumulation_matches_full_batch(micro_batch_size):
 def test_epochs_reshuffle_and_visit_each_sample_once():
     policy = LinearPolicy()
     loop = make_trainer(policy, batch_size=3, epochs=4)
-    assert count_steps_and_rows(loop.config, len(SEVEN))[0] == 10  # 28 visits, 3 at a time
+    assert compute_round_size(loop.config, loop.algorithm, len(SEVEN)).num_steps == 10  # 28 visits, 3 at a time
     metrics = loop.train(SEVEN, round=1)
     visits = [i for batch in policy.batches for i in batch]
     epochs = [visits[start : start + 7] for start in range(0, 28, 7)]
@@ -184,7 +185,7 @@ def test_steps_span_epochs_and_empty_set_has_none():
     loop.train(SEVEN, round=1)
     assert [len(batch) for batch in policy.batches] == [3] * 5
     assert sorted([i for batch in policy.batches for i in batch][:7]) == list("0123456")
-    assert count_steps_and_rows(loop.config, 0) == (0, 0)
+    assert compute_round_size(loop.config, loop.algorithm, 0) == (0, 0, 3)
     assert loop.train([], round=2) == {"steps": 0.0, "skipped_steps": 0.0}
 
 
@@ -248,13 +249,35 @@ def test_three_skipped_steps_stop_with_weights_unchanged():
     assert policy.weight.tolist() == [1.0, 0.5] and not loop.optimizer.state
 
 
-def test_training_ends_at_step_or_epoch_limit():
-    assert count_steps_and_rows(TrainingConfig(batch_size=8), 10) == (2, 10)
-    assert count_steps_and_rows(TrainingConfig(epochs=3, batch_size=8), 10) == (4, 30)
-    assert count_steps_and_rows(TrainingConfig(epochs=3, steps=5, batch_size=8), 10) == (4, 30)
-    assert count_steps_and_rows(TrainingConfig(epochs=3, steps=5, batch_size=8), 1000) == (5, 40)
-    assert count_steps_and_rows(TrainingConfig(steps=5, batch_size=8), 10) == (5, 40)
-    assert count_steps_and_rows(TrainingConfig(steps=5), 0) == (0, 0)
+@pytest.mark.parametrize(
+    ("settings", "num_examples", "size"),
+    [
+        ({}, 10, (2, 10, 8)),
+        ({"epochs": 3}, 10, (4, 30, 8)),
+        ({"epochs": 3, "steps": 5}, 10, (4, 30, 8)),
+        ({"epochs": 3, "steps": 5}, 1000, (5, 40, 8)),
+        ({"steps": 5}, 10, (5, 40, 8)),
+        ({"steps": 5}, 0, (0, 0, 8)),
+    ],
+)
+def test_training_ends_at_step_or_epoch_limit(settings, num_examples, size):
+    assert compute_round_size(TrainingConfig(**settings), Raft(), num_examples) == size
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_examples", "size"),
+    [
+        ({}, 256, (32, 256, 8)),
+        ({}, 96, (16, 96, 6)),
+        ({"epochs": 8}, 4, (16, 32, 2)),
+        ({}, 5, (5, 5, 1)),
+        ({"batch_size": 8}, 32, (4, 32, 8)),
+        ({"steps": 2}, 32, (2, 16, 8)),
+        ({"learning_rate": 1e-4}, 32, (4, 32, 8)),
+    ],
+)
+def test_default_batch_size_leaves_16_steps_to_follow_the_drift(settings, num_examples, size):
+    assert compute_round_size(TrainingConfig(**settings), RewardGradient(), num_examples) == size
 
 
 def test_oom_halves_micro_batch_with_same_result(caplog):

@@ -21,6 +21,7 @@ from .patches import StopPipeline, autocast_denoiser, checkpoint_by_layer, check
 from .prompts.ragged import run_by_shape
 from .sampler import DiffusionSampler, make_generators
 from .scheduler_patches import DenoiserCall, TruncatedBackprop, pass_generators
+from .tiled_backward import tile_backward_passes
 
 ImagesAndKl = tuple[torch.Tensor, torch.Tensor]
 """Images in [0, 1] and their distances from the base model. See `ImagePolicy.rollout`."""
@@ -103,7 +104,9 @@ class Rollouts:
             images, kl_B = generate([samples[row] for row in rows], num_grad_steps_B[rows])
             return zip(images.float(), kl_B, strict=True)
 
-        with self._runner.use_size(samples[0].size):
+        vae = getattr(self._sampler.pipeline, "vae", None)  # pixel-space models (DDPM) have none
+        tiling = tile_backward_passes(vae) if getattr(vae, "use_tiling", False) else nullcontext()
+        with self._runner.use_size(samples[0].size), tiling:
             results = run_by_shape(self._sampler.denoiser, generate_rows, range(len(samples)))
         images, kl = zip(*results, strict=True)
         return torch.stack(images), torch.stack(kl)

@@ -33,6 +33,11 @@ class GpuSpec:
     has_bf16: bool = True
     """Whether it computes in bf16 without emulation. Otherwise the dtype `auto` is fp16."""
 
+    @property
+    def fp32_flops_per_s(self) -> float:
+        """Throughput in fp32: half with TF32, which came with bf16, and otherwise an eighth, as on a T4."""
+        return self.flops_per_s / (2 if self.has_bf16 else 8)
+
 
 GPU_SPECS = {  # from NVIDIA's data sheets: GB, TFLOP/s with fp32 accumulation, GB/s
     "RTX 3060": (12, 25.5, 360),

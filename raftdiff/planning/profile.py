@@ -72,6 +72,8 @@ class ModelProfile:
     """A denoiser pass under autocast."""
     decoding: PassCost
     """A pass of the VAE's decoder."""
+    num_decodes_with_gradients: float
+    """The cost of decoding an image and backpropagating through it, in such passes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,6 +88,7 @@ class ProfileSettings:
     dtype: str
     compute_dtype: str
     decodes_with_gradients: bool
+    tiles_backward: bool
     merges_lora: bool
     """Whether sampling merges the LoRA. If only evaluations do, their saving is not counted."""
 
@@ -102,5 +105,6 @@ class ProfileSettings:
             dtype="bf16" if model.dtype == "auto" else model.dtype,
             compute_dtype="bf16" if precision == "auto" else precision,
             decodes_with_gradients=algorithm.needs_reward_gradients,
+            tiles_backward=algorithm.needs_reward_gradients and model.vae_tiling,
             merges_lora=model.quantization is None and algorithm.noise_level is None,
         )

@@ -16,6 +16,7 @@ from peft import inject_adapter_in_model
 from raftdiff.core.errors import ConfigError, truncate
 from raftdiff.pipelines.diffusion.configuration import MIN_TILE_SIZE
 from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
+from raftdiff.pipelines.diffusion.tiled_backward import list_tiles
 from raftdiff.pipelines.lora.lora import build_lora_config
 from raftdiff.pipelines.lora.merged_forward import merge_in_forward
 from raftdiff.runtime import _compat
@@ -91,7 +92,7 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
             with torch.autocast(device_type, compute_dtype, enabled=compute_dtype != torch.float32):
                 training = measure_blocks(denoiser, denoise)
             latents = make_dummy_latents(vae, height, width)
-            decoding = _measure_decoding(vae, latents, with_gradients=settings.decodes_with_gradients)
+            decoding = _measure_decoding(vae, latents, settings)
     except UnknownArchitectureError:
         return None
     except Exception as error:  # an option that needs other inputs can fail in any way, and the run needs no estimate
@@ -113,15 +114,33 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
         sampling=sampling,
         training=training,
         decoding=decoding,
+        num_decodes_with_gradients=_count_decodes_with_gradients(latents, settings),
     )
 
 
-def _measure_decoding(vae: Any, latents: torch.Tensor, *, with_gradients: bool) -> PassCost:
+def _list_tile_sizes(latents: torch.Tensor, settings: ProfileSettings) -> list[tuple[int, int]]:
+    """Return the height and width of each part of the latents that is decoded with gradients."""
+    height, width = latents.shape[-2:]
+    if not settings.tiles_backward:
+        return [(height, width)]
+    return [(len(rows.padded), len(columns.padded)) for rows, columns in list_tiles(height, width)]
+
+
+def _measure_decoding(vae: Any, latents: torch.Tensor, settings: ProfileSettings) -> PassCost:
     cost = measure_forward(partial(vae.decode, latents))
-    if not with_gradients:
+    if not settings.decodes_with_gradients:
         return cost
-    gradient_cost = measure_blocks(vae, partial(vae.decode, latents.requires_grad_()))
-    return replace(gradient_cost, kernels=cost.kernels, peak=cost.peak)
+    height, width = max(_list_tile_sizes(latents, settings), key=math.prod)
+    tile_cost = measure_blocks(vae, partial(vae.decode, latents[..., :height, :width].clone().requires_grad_()))
+    return replace(cost, peak_with_checkpointing=tile_cost.peak_with_checkpointing)
+
+
+def _count_decodes_with_gradients(latents: torch.Tensor, settings: ProfileSettings) -> float:
+    """Count the passes of the VAE for one gradient: forward, forward again for checkpointing, and backward."""
+    sizes = _list_tile_sizes(latents, settings)
+    if len(sizes) == 1:
+        return 3.0
+    return 1 + 3 * sum(map(math.prod, sizes)) / math.prod(latents.shape[-2:])  # the whole image, and then its tiles
 
 
 def _count_parameters(model: torch.nn.Module) -> ComponentSize:

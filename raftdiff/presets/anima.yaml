@@ -13,7 +13,6 @@ sampling:
   batch_size: 4 # to fit 12 GB
   num_inference_steps: 30 # model card: 30 to 50
   guidance_scale: 4.0 # model card, diffusers
-  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 evaluation:
   prompts: packaged:held-out
   every: 4 # other rounds are checked on 16 images

@@ -16,8 +16,6 @@ sampling:
   batch_size: 4
   num_inference_steps: 20
   guidance_scale: 1.0
-  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
-  tiny_vae: madebyollin/taef1 # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
   every: 4 # other rounds are checked on 16 images

@@ -15,7 +15,6 @@ sampling:
   batch_size: 2
   num_inference_steps: 28 # diffusers
   guidance_scale: 5.5 # 4.5 in the pipeline's formula: diffusers
-  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
 evaluation:
   prompts: packaged:held-out
   every: 4 # other rounds are checked on 16 images

@@ -13,8 +13,6 @@ sampling:
   batch_size: 8
   num_inference_steps: 25
   guidance_scale: 7.5 # the pipeline's default
-  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
-  tiny_vae: madebyollin/taesd # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
   every: 4 # other rounds are checked on 16 images

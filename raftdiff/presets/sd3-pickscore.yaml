@@ -14,8 +14,6 @@ sampling:
   batch_size: 8
   num_inference_steps: 28 # the pipeline's default
   guidance_scale: 4.5
-  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
-  tiny_vae: madebyollin/taesd3 # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
   every: 4 # other rounds are checked on 16 images

@@ -18,8 +18,6 @@ sampling:
   batch_size: 4
   num_inference_steps: 20 # the default of ComfyUI
   guidance_scale: 5.0 # the pipeline's default
-  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
-  tiny_vae: madebyollin/taesdxl # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
   every: 4 # other rounds are checked on 16 images

@@ -15,8 +15,6 @@ sampling:
   batch_size: 4
   num_inference_steps: 28
   guidance_scale: 5.0 # 4 in the pipeline's formula
-  pruning: auto # measured on your model and rewards: docs/algorithms.md#pruning
-  tiny_vae: madebyollin/taef1 # for drafts and previews, if calibration finds it good enough
 evaluation:
   prompts: packaged:held-out
   every: 4 # other rounds are checked on 16 images

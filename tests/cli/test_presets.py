@@ -86,12 +86,6 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
     assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
 
 
-@pytest.mark.parametrize("name", [name for name in LARGE if load_preset(name).algorithm.name == "raft"])
-def test_presets_that_sample_calibrate_their_pruning(name: str, tmp_path: Path):
-    config = load_with_examples(name, tmp_path)
-    assert build_static_plan(config, check_run(config)).rounds[1].work["calibrate"].images == 16 * 4
-
-
 @pytest.mark.parametrize("name", ["demo", *(name for name in LARGE if name != "sdxl-votes")])
 def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     preset = load_preset(name)
@@ -101,6 +95,7 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     measured = default if name == "demo" else load_preset("sdxl-taste")  # the cases `short` of benchmarks.recipe
     assert preset.prompts.per_round == measured.prompts.per_round
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
+    assert preset.sampling.pruning == measured.sampling.pruning
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size
 

@@ -10,6 +10,7 @@ import pytest
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import load_preset
+from raftdiff.config.schema import AlgorithmConfig
 from raftdiff.loop.rounds import run_rounds
 from support.cli import run_cli
 from support.tiny_runs import RecordingDisplay, ThreeWeights, make_three_weights_run, make_tiny_config
@@ -83,7 +84,7 @@ def test_limit_below_the_evaluations_still_gives_a_lora(train):
     assert result.reports[1].training["steps"] == 1
 
 
-def test_plan_says_how_much_fits_and_warns_of_long_evaluations():
+def test_plan_reports_fraction_within_limit_and_warns_of_long_evaluations():
     output = " ".join(run_cli("plan", "--preset", "sdxl-taste", "--gpu", "RTX 4090", "--minutes", "10").out.split())
     assert "10 min for about" in output
     assert "of the 10 minutes" in output
@@ -92,6 +93,7 @@ def test_plan_says_how_much_fits_and_warns_of_long_evaluations():
 @pytest.mark.parametrize("preset", ["sdxl-taste", "sd15-aesthetic", "flux-pickscore", "anima"])
 def test_presets_take_reward_gradients_by_name(preset):
     config = load_preset(preset)
-    config = config.model_copy(update={"algorithm": type(config.algorithm)(name="reward-gradient")})
+    sampling = config.sampling.model_copy(update={"pruning": "auto"})
+    config = config.model_copy(update={"algorithm": AlgorithmConfig(name="reward-gradient"), "sampling": sampling})
     assert build_algorithm(config).needs_reward_gradients
     assert apply_recipe(config).sampling.pruning == []

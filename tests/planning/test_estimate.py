@@ -130,8 +130,24 @@ def compute_estimate(model: dict[str, Any], **settings: Any) -> ResourceEstimate
 
 
 @pytest.mark.slow
+def test_download_of_z_image_turbo_counts_fp32_transformer():
+    base, turbo = (compute_estimate({"path": f"Tongyi-MAI/{name}"}) for name in ("Z-Image", "Z-Image-Turbo"))
+    assert turbo.disk["model"] - base.disk["model"] == pytest.approx(33e9 - 21e9, rel=0.05)  # docs/models.md
+
+
+@pytest.mark.slow
+def test_t4_decodes_at_its_fp32_rate():
+    estimate = compute_estimate({"path": "stable-diffusion-v1-5/stable-diffusion-v1-5", "dtype": "fp16"})
+    gpu = find_gpu("T4")
+    flops = sum(kernel.flops for kernel in estimate.profile.decoding.kernels)
+    assert estimate.seconds(gpu, {"sample": 0, "evaluate": 0, "train": 0})["sample"] > flops / (gpu.efficiency * 8.2e12)
+
+
+@pytest.mark.slow
 def test_plan_counts_merged_lora_and_tiny_vae():
     config = load_preset("sdxl-taste")
+    sampling = config.sampling.model_copy(update={"pruning": "auto", "tiny_vae": "madebyollin/taesdxl"})
+    config = config.model_copy(update={"sampling": sampling})
     algorithm = build_algorithm(config)
     gpu = find_gpu("RTX 4090")
     quantized = config.model_copy(update={"model": config.model.model_copy(update={"quantization": "int8"})})
@@ -143,7 +159,7 @@ def test_plan_counts_merged_lora_and_tiny_vae():
     no_passes = {"sample": 0, "evaluate": 0, "train": 0}
     best_case = replace(merged, config=build_static_plan(config, algorithm).best_case.config)
     decoding_ratio = best_case.seconds(gpu, no_passes)["sample"] / merged.seconds(gpu, no_passes)["sample"]
-    assert decoding_ratio == pytest.approx(0.2 / 1.5 + 1 / 16)  # a tiny preview of each, and one winner in 16
+    assert decoding_ratio == pytest.approx(0.2 / 1.5 + 2 / 4)  # a tiny preview of each, and a pair out of four
 
 
 @pytest.mark.slow

@@ -10,7 +10,16 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from .checks import NOTEBOOK, README_EXAMPLE, find_problems, get_target_gpu, overall_peak, planned_peak, run_scenario
+from .checks import (
+    NOTEBOOK,
+    README_EXAMPLE,
+    SDXL_GRADIENTS,
+    find_problems,
+    get_target_gpu,
+    overall_peak,
+    planned_peak,
+    run_scenario,
+)
 from .hub import write_hub
 from .runner import CommandError, Runner, large_presets
 from .usage import Usage
@@ -50,7 +59,7 @@ def _format(usage: Usage) -> str:
 
 
 def main() -> int:
-    scenarios = [README_EXAMPLE, NOTEBOOK, *large_presets()]
+    scenarios = [README_EXAMPLE, NOTEBOOK, SDXL_GRADIENTS, *large_presets()]
     parser = argparse.ArgumentParser(prog="python -m tools.simulated_gpu.dry_run", description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"default: {' '.join(scenarios)}")
     parser.add_argument("--gpu", help="a GPU that `raftdiff plan` knows (default: the one that each must fit)")

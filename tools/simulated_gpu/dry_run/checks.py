@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Sequence
 
 from raftdiff.config.loading import load_preset
+from raftdiff.config.schema import TrainingConfig
 from tools.simulated_gpu.environment import ROOT
 
 from .notebook import NOTEBOOK_PATH
@@ -15,6 +16,7 @@ from .usage import Usage
 
 README_EXAMPLE = "readme"
 NOTEBOOK = "notebook"
+SDXL_GRADIENTS = "sdxl-gradients"
 MAX_EXCESS_OVER_PLAN = 0.1
 MAX_HOST_BYTES = 11e9  # without memory-mapped files
 # Encoded prompts are cached in host memory, up to a limit that short rounds do not reach.
@@ -25,11 +27,13 @@ def get_target_gpu(name: str) -> str:
     """Return the GPU that a scenario must fit: 12 GB for SD 1.5, SDXL and Anima, and 16 GB for the others."""
     if name == NOTEBOOK:
         return "T4"
+    if name == SDXL_GRADIENTS:
+        return "RTX 4080"
     return "RTX 3060" if name.startswith((README_EXAMPLE, "sd15-", "sdxl-", "anima")) else "RTX 4080"
 
 
 def run_scenario(name: str, runner: Runner) -> list[Measurement]:
-    """Run a preset, the notebook for a T4, or README's Python example.
+    """Run a preset, `sdxl-taste` with reward gradients, the notebook for a T4, or README's Python example.
 
     Raises:
         CommandError: One of its commands failed.
@@ -38,6 +42,8 @@ def run_scenario(name: str, runner: Runner) -> list[Measurement]:
         return _run_readme_example(runner)
     if name == NOTEBOOK:
         return runner.run([str(NOTEBOOK_PATH)])
+    if name == SDXL_GRADIENTS:
+        return _run_sdxl_with_gradients(runner)
     run_folder = f"runs/{name}"
     options = shorten(load_preset(name), runner.folder)
     return runner.run(
@@ -45,6 +51,14 @@ def run_scenario(name: str, runner: Runner) -> list[Measurement]:
         ["resume", run_folder, "--rounds=3"],
         ["export", run_folder, "--format=kohya"],
     )
+
+
+def _run_sdxl_with_gradients(runner: Runner) -> list[Measurement]:
+    """Train `sdxl-taste` with the options that docs/gpu.md gives for reward gradients on a small GPU."""
+    config = load_preset("sdxl-taste").model_copy(update={"training": TrainingConfig(micro_batch_size=1)})
+    options = ["--algorithm=reward-gradient", "--model.vae_tiling=true", "--training.micro_batch_size=1"]
+    options += shorten(config, runner.folder)
+    return runner.run(["train", "--preset=sdxl-taste", "--rounds=2", "--training.steps=1", *options])
 
 
 def _run_readme_example(runner: Runner) -> list[Measurement]:

@@ -134,13 +134,10 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
         return [*options, f"--data.path={write_votes(folder, NUM_VOTES)}"]
     if any(reward.uses_run_references for reward in config.rewards):
         options.append(f"--references={write_example_images(folder / 'examples')}")
-    if config.sampling.pruning == "auto":
-        # Calibration needs many prompts and real rewards. This schedule takes the same batches of drafts and previews.
-        options.append("--sampling.pruning=[{after: 4, keep: 3, draft: true}, {after: 8, keep: 2}]")
-    batch_size = config.training.batch_size
+    batch_size = config.training.max_batch_size
     if config.training.micro_batch_size:  # further micro-batches take the same memory as the second
         batch_size = min(batch_size, 2 * config.training.micro_batch_size)
-        options.append(f"--training.batch_size={batch_size}")
+    options.append(f"--training.batch_size={batch_size}")
     # RAFT keeps one pair for each prompt, and a training batch may reach into the next epoch.
     return [*options, "--prompts.per_round=2"]
 

@@ -101,6 +101,8 @@ def _to_kohya_name(layer: str, kohya_format: str, original_names: Mapping[str, s
     """Return a layer's name in the file, such as `lora_unet_conv_in`, or None if the original model lacks it."""
     layer = add_clip_prefix(layer)
     component, _, name = layer.partition(".")
+    if kohya_format == "z-image" and component == "transformer":
+        return f"diffusion_model.{name}"  # DiffSynth knows no other prefix
     if kohya_format not in UNET_PREFIXES:
         return f"diffusion_model.{original_names[name]}" if name in original_names else layer
     if component == "unet" and not name.startswith(UNET_BLOCKS) and name not in UNET_OUTER_LAYERS:

@@ -16,6 +16,16 @@ FLUX2_LAYERS = {
     "double_stream_modulation_txt.linear": "double_stream_modulation_txt.lin",
     "single_stream_modulation.linear": "single_stream_modulation.lin",
 }
+FLUX2_DOUBLE_BLOCK_LAYERS = {
+    "attn.to_out.0": "img_attn.proj",
+    "attn.to_add_out": "txt_attn.proj",
+    "ff.linear_in": "img_mlp.0",
+    "ff.linear_out": "img_mlp.2",
+    "ff_context.linear_in": "txt_mlp.0",
+    "ff_context.linear_out": "txt_mlp.2",
+}
+"""Without the queries, keys and values, which are one layer in the original model."""
+FLUX2_SINGLE_BLOCK_LAYERS = {"attn.to_qkv_mlp_proj": "linear1", "attn.to_out": "linear2"}
 FLUX2_FINAL_MODULATION = {"norm_out.linear": "final_layer.adaLN_modulation.1"}
 """Computes (shift, scale) in the original model, and (scale, shift) in diffusers."""
 ANIMA_OUTER_LAYERS = {
@@ -26,6 +36,7 @@ ANIMA_OUTER_LAYERS = {
     "norm_out.linear_2": "final_layer.adaln_modulation.2",
     "proj_out": "final_layer.linear",
 }
+"""Anima has the names of NVIDIA's Cosmos-Predict2, from which it was trained."""
 ANIMA_BLOCK_LAYERS = {
     "norm1.linear_1": "adaln_modulation_self_attn.1",
     "norm1.linear_2": "adaln_modulation_self_attn.2",
@@ -64,7 +75,7 @@ def get_original_names(pipeline: DiffusionPipeline) -> dict[str, str]:
     """Return the layers of the denoiser that have their original names in the kohya format.
 
     These are all layers of SDXL, as in kohya-ss/sd-scripts: InvokeAI rejects a file that mixes both kinds of names. Of
-    FLUX.2 they are the few for which ComfyUI knows no other name, and of Anima all, for the same reason.
+    FLUX.2 they are those that ComfyUI or stable-diffusion.cpp knows by no other name, and of Anima all.
 
     Args:
         pipeline: a diffusers pipeline or a `LanguageModel`.
@@ -76,18 +87,23 @@ def get_original_names(pipeline: DiffusionPipeline) -> dict[str, str]:
     if kohya_format == "sdxl":
         return _map_unet_layers(unwrap_module(pipeline.unet))
     if kohya_format == "flux2":
-        return FLUX2_LAYERS
+        config = pipeline.transformer.config
+        double = _map_blocks("transformer_blocks", "double_blocks", config.num_layers, FLUX2_DOUBLE_BLOCK_LAYERS)
+        single = _map_blocks(
+            "single_transformer_blocks", "single_blocks", config.num_single_layers, FLUX2_SINGLE_BLOCK_LAYERS
+        )
+        return FLUX2_LAYERS | double | single
     if kohya_format == "anima":
-        return _map_anima_layers(pipeline.transformer.config.num_layers)
+        num_blocks = pipeline.transformer.config.num_layers
+        return ANIMA_OUTER_LAYERS | _map_blocks("transformer_blocks", "blocks", num_blocks, ANIMA_BLOCK_LAYERS)
     return {}
 
 
-def _map_anima_layers(num_blocks: int) -> dict[str, str]:
-    """Name the layers as NVIDIA's Cosmos-Predict2 does, from which Anima was trained."""
-    names = dict(ANIMA_OUTER_LAYERS)
+def _map_blocks(prefix: str, original_prefix: str, num_blocks: int, layers: dict[str, str]) -> dict[str, str]:
+    names = {}
     for index in range(num_blocks):
-        for layer, original_layer in ANIMA_BLOCK_LAYERS.items():
-            names[f"transformer_blocks.{index}.{layer}"] = f"blocks.{index}.{original_layer}"
+        for layer, original_layer in layers.items():
+            names[f"{prefix}.{index}.{layer}"] = f"{original_prefix}.{index}.{original_layer}"
     return names
 
 

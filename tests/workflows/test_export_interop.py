@@ -59,18 +59,17 @@ def test_tensors_include_scale(family: str, prefix: str, rank_stabilized: bool, 
 
 
 @pytest.mark.parametrize(
-    ("family", "architecture"),
+    ("family", "prefix", "architecture"),
     [
-        ("z-image", "Z-Image/lora"),
-        ("qwen-image", "Qwen-Image/lora"),
-        ("flux2-klein", "Flux.2-klein-4b/lora"),
-        ("krea2", "Krea-2/lora"),
+        ("z-image", "diffusion_model", "Z-Image/lora"),
+        ("qwen-image", "transformer", "Qwen-Image/lora"),
+        ("krea2", "transformer", "Krea-2/lora"),
     ],
 )
-def test_kohya_export_of_recent_transformers(family: str, architecture: str, lora_file: Path):
+def test_kohya_export_of_recent_transformers(family: str, prefix: str, architecture: str, lora_file: Path):
     policy = make_trained_policy(family)
     assert policy.export(lora_file, format="kohya") is None
-    assert_updates_match(load_file(lora_file), "transformer", policy.denoiser)
+    assert_updates_match(load_file(lora_file), prefix, policy.denoiser)
     assert read_header(lora_file)["modelspec.architecture"] == architecture
 
 
@@ -126,18 +125,29 @@ def test_anima_has_only_original_layer_names(lora_file: Path):
     assert_updates_match(policy.pipeline.lora_state_dict(load_file(lora_file)), "transformer", policy.denoiser)
 
 
-def test_flux2_embeddings_and_modulations_have_original_names(lora_file: Path):
-    assert make_trained_policy("flux2", targets="linear").export(lora_file, format="kohya") is None
-    renamed = {name for name in read_layer_names(lora_file, ".lora_A.weight") if not name.startswith("transformer.")}
-    assert renamed == {
-        "diffusion_model.time_in.in_layer",
-        "diffusion_model.time_in.out_layer",
-        "diffusion_model.guidance_in.in_layer",
-        "diffusion_model.guidance_in.out_layer",
-        "diffusion_model.double_stream_modulation_img.lin",
-        "diffusion_model.double_stream_modulation_txt.lin",
-        "diffusion_model.single_stream_modulation.lin",
+def test_flux2_has_original_names_except_for_fused_layers(lora_file: Path):
+    """stable-diffusion.cpp knows only those of diffusers' names that FLUX.1 has too."""
+    policy = make_trained_policy("flux2-klein", targets="linear")
+    assert policy.export(lora_file, format="kohya") is None
+    names = read_layer_names(lora_file, ".lora_A.weight")
+    assert {name.rpartition(".")[2] for name in names if "transformer_blocks" in name} == {
+        "to_q",
+        "to_k",
+        "to_v",
+        "add_q_proj",
+        "add_k_proj",
+        "add_v_proj",
     }
+    assert names >= {
+        "diffusion_model.time_in.in_layer",
+        "diffusion_model.double_stream_modulation_img.lin",
+        "diffusion_model.double_blocks.0.txt_attn.proj",
+        "diffusion_model.double_blocks.0.img_mlp.2",
+        "diffusion_model.single_blocks.0.linear1",
+        "diffusion_model.single_blocks.0.linear2",
+    }
+    assert read_header(lora_file)["modelspec.architecture"] == "Flux.2-klein-4b/lora"
+    assert_updates_match(read_lora(lora_file, policy.pipeline), "transformer", policy.denoiser)
 
 
 @pytest.mark.parametrize(

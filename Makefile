@@ -108,7 +108,7 @@ test: $(TEST) ## Run the tests, on the CPU.
 	@$(PYTEST) $(IN_PARALLEL)
 
 test-slow: $(TEST) ## Run the slow tests: all model families, compiled models, corrupt input, the wheel.
-	@$(PYTEST) $(IN_PARALLEL) -m slow
+	@$(PYTEST) $(IN_PARALLEL) -m "slow and not gpu"
 
 fuzz: $(TEST) ## Search at random for corrupt or hostile input that causes a traceback or a wrong result.
 	@$(PYTEST) $(IN_PARALLEL) tests/fuzz -m slow --hypothesis-profile long
@@ -157,14 +157,16 @@ $(PROCESSORS): test-%:
 		output=$$($($*) $(PYTEST) -q -m processor 2>&1); status=$$?; \
 		printf '%s\n' "-- $($*)" "$$output"; exit $$status
 
+DEVICE_TESTS ?= gpu
+
 # On a real GPU in one process, because some tests measure and limit its memory.
 test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on a simulated one if torch sees none.
 	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
 		echo "-- on the real GPU"; \
-		OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m gpu; \
+		OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "$(DEVICE_TESTS)"; \
 	else \
 		echo "-- on simulated GPUs (tools/simulated_gpu), because torch sees no real one"; \
-		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m gpu $(IN_PARALLEL); \
+		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m "$(DEVICE_TESTS)" $(IN_PARALLEL); \
 	fi
 
 dry-run: $(TEST) $(WATERMARK) ## Run the large presets and the T4 notebook at full size on a simulated GPU, and check their memory.

@@ -69,7 +69,7 @@ def align_text(model: Any, output: Path, **settings: Any) -> Result:
 # -- algorithms --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+@pytest.mark.parametrize("precision", [pytest.param("bf16", marks=pytest.mark.slow), "fp16"])
 @pytest.mark.parametrize("name", sorted(set(ALGORITHMS.names()) - tiny_text.TEXT_ONLY_ALGORITHMS))
 def test_algorithm_aligns_pipeline(name: str, precision: str, tmp_path: Path):
     settings = dict(IMAGE_SETTINGS.get(name, {}))
@@ -83,7 +83,7 @@ def test_algorithm_aligns_pipeline(name: str, precision: str, tmp_path: Path):
     assert_trained(align_briefly(pipeline, tmp_path, **settings))
 
 
-@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+@pytest.mark.parametrize("precision", [pytest.param("bf16", marks=pytest.mark.slow), "fp16"])
 @pytest.mark.parametrize("name", TEXT_SETTINGS)
 def test_algorithm_aligns_language_model(name: str, precision: str, tmp_path: Path):
     settings = dict(TEXT_SETTINGS[name])

@@ -42,6 +42,7 @@ from support.gpu import (
     exact,  # noqa: F401
     flatten_trained_weights,
     list_devices,
+    mark_slow,
     measure_redness,
 )
 from support.rounding import assert_same
@@ -50,7 +51,11 @@ from support.tiny_text import make_tiny_language_model
 pytestmark = NEEDS_GPU
 
 # The measurements of the trial step are the same for all algorithms.
-ALGORITHMS = [pytest.param("raft", marks=pytest.mark.verifies), "grpo", "reward-gradient"]
+ALGORITHMS = [
+    pytest.param("raft", marks=pytest.mark.verifies),
+    pytest.param("grpo", marks=pytest.mark.slow),
+    "reward-gradient",
+]
 SIZE = {"height": 16, "width": 16}
 
 
@@ -143,7 +148,7 @@ REJECTED_STATES: dict[str, tuple[str, Callable[[Any], object], str]] = {
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.parametrize("state", SUPPORTED_STATES)
+@pytest.mark.parametrize("state", mark_slow(SUPPORTED_STATES, except_for=("model offload", "compiled", "fp16 weights")))
 def test_supported_state_trains(state: str, algorithm: str, tmp_path: Path):
     family, apply_state = SUPPORTED_STATES[state]
     pipeline = make_pipeline(family).to(GPU)
@@ -357,6 +362,7 @@ def test_torch_state_does_not_change_lora(state: str, reference_run, tmp_path: P
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", KERNEL_CHOICES)
 def test_choice_of_kernels_trains(choice: str, algorithm: str, tmp_path: Path):
     pipeline = make_pipeline("sd-eps").to(GPU)

@@ -22,7 +22,7 @@ from raftdiff.functional.pruning import MIN_CALIBRATION_PROMPTS
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.storage.samples import SampleStore
-from support.families import CALLS, FAMILIES, MODULAR, generate_reference, make_pipeline, make_prompts
+from support.families import CALLS, DEFAULT_FAMILIES, FAMILIES, MODULAR, generate_reference, make_pipeline, make_prompts
 from support.families.labels import MODELS as LABEL_MODELS
 from support.families.video import VIDEO_CALL, VIDEO_FAMILIES, make_video_pipeline
 from support.gpu import (
@@ -35,6 +35,7 @@ from support.gpu import (
     flatten_trained_weights,
     list_devices,
     load_trained_weights,
+    mark_slow,
     move_to_gpu,
     needs_simulation,
     write_images,
@@ -81,7 +82,7 @@ def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> R
 # -- families ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("family", "precision"), PRECISIONS.items())
+@pytest.mark.parametrize(("family", "precision"), mark_slow(PRECISIONS.items(), except_for=DEFAULT_FAMILIES))
 @pytest.mark.verifies
 def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
     """With offloading and pruning, pipelines ask offloaded modules for their device."""

@@ -56,6 +56,7 @@ class TrainTab:
         self.device_queue = device_queue
         self.live_estimator = LiveEstimator()
         self.uploads = ExampleUploads(folder, templates.runs.folder)
+        self.uploads.remove_unused(queue.list_config_files())
 
     # -- layout ---------------------------------------------------------------------------------------------------
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from threading import Lock
 
 from raftdiff.config.schema import ReferencesConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.data.references import load_references
-from raftdiff.storage.files import publish_folder, wrap_os_errors
+from raftdiff.storage.files import publish_folder, remove, wrap_os_errors
 
 EXAMPLES_DIR = ".examples"  # next to the run folders
+MIN_AGE_S = 60
 
 
 class ExampleUploads:
@@ -58,6 +60,20 @@ class ExampleUploads:
             if keep:
                 folders = {key: self._copy(folder) for key, folder in folders.items()}
         return {"disliked": None} | {key: str(folder) for key, folder in folders.items()}
+
+    def remove_unused(self, config_files: Iterable[Path]) -> None:
+        """Delete the copies that none of these configuration files names, except for recent ones.
+
+        Raises:
+            StorageError: a file cannot be read, or a folder cannot be deleted.
+        """
+        with wrap_os_errors(self._copies):
+            configs = [file.read_text(encoding="utf-8", errors="replace") for file in config_files]
+            for folder in self._copies.glob("*"):
+                # Another app may have copied it for a run that it is about to queue.
+                is_recent = time.time() - folder.stat().st_mtime < MIN_AGE_S
+                if not is_recent and not any(folder.name in config for config in configs):
+                    remove(folder)
 
     def _link(self, files: Sequence[str]) -> Path:
         """Return a folder of links to the files. Gradio's path of an upload contains a hash of its content."""

@@ -97,6 +97,12 @@ class TrainingQueue:
             runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="ended"))
         return runs
 
+    def list_config_files(self) -> list[Path]:
+        """Return the configuration files of the runs that exist, and of those that are yet to start."""
+        started = [RunPaths(folder).config for folder in self.runs.glob("*")]
+        queued = [self.folder / name / "run.yaml" for name, run in self.list_runs().items() if run.state != "ended"]
+        return [file for file in (*started, *queued) if file.is_file()]
+
     def make_unique_name(self, name: str) -> str:
         """Return `name`, with a suffix such as `-2` if a run already has it."""
         candidate = name

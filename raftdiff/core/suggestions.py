@@ -49,7 +49,7 @@ def find_closest_name(name: str, names: Iterable[str]) -> str | None:
     Returns:
         The most similar of `names`, or None if none is similar.
     """
-    by_lowercase = {known.lower(): known for known in names}
+    by_lowercase = {candidate.lower(): candidate for candidate in names}
     query = _SYNONYMS.get(name.lower(), name.lower())
     matches = get_close_matches(query, by_lowercase, n=1)
     return by_lowercase[matches[0]] if matches else None

@@ -13,6 +13,7 @@ from raftdiff.core.types import Json, Message, Prompt
 from .rows import DataRow, as_json, locate_column, validate_text
 
 PAIR_COLUMNS = ("chosen", "rejected")
+SYSTEM_COLUMN = "system"
 TEMPLATE_ARGUMENT_COLUMNS = ("tools", "chat_template_kwargs")  # trl passes them to the chat template
 EXTRA_ANSWER_FIELDS = ("tool_calls", "function_call", "reasoning_content", "reasoning", "thinking")
 _USE_TEXTS = "apply the chat template yourself, and give texts"
@@ -115,8 +116,21 @@ def _read_example(row: DataRow, columns: Sequence[str]) -> tuple[Prompt, *tuple[
     elif has_messages(row, "prompt"):
         prompt = _build_prompt(row, _read_messages(row, "prompt"), used_columns=used_columns)
     else:
-        prompt = Prompt(text=_read_text(row, "prompt"), metadata=row.metadata(without=used_columns))
+        prompt = build_text_prompt(row, _read_text(row, "prompt"), used_columns=used_columns)
     return prompt, *answers
+
+
+def build_text_prompt(row: DataRow, text: str, *, used_columns: Sequence[str]) -> Prompt:
+    """Build the prompt of a language model from a text. With a column `system`, it becomes a conversation.
+
+    Args:
+        row: the row of the text.
+        text: the prompt, or the user's message.
+        used_columns: the columns that do not become metadata.
+    """
+    if row.values.get(SYSTEM_COLUMN):
+        return _build_prompt(row, [{"role": "user", "content": text}], used_columns=used_columns)
+    return Prompt(text=text, metadata=row.metadata(without=used_columns))
 
 
 def _check_repeats_prompt(row: DataRow, column: str, history: Sequence[Message]) -> None:
@@ -143,7 +157,19 @@ def _build_prompt(row: DataRow, messages: Sequence[Message], *, used_columns: Se
     for column in TEMPLATE_ARGUMENT_COLUMNS:
         if row.values.get(column):
             raise DataError(f"{row.where}: `{column}` is not supported; remove the column, or {_USE_TEXTS}")
+    if row.values.get(SYSTEM_COLUMN):
+        messages = _add_system_message(row, messages)
+        used_columns = [*used_columns, SYSTEM_COLUMN]
     return Prompt.from_messages(messages, row.metadata(without=used_columns))
+
+
+def _add_system_message(row: DataRow, messages: Sequence[Message]) -> Sequence[Message]:
+    content = _read_text(row, SYSTEM_COLUMN)
+    if messages[0]["role"] != "system":
+        return [{"role": "system", "content": content}, *messages]
+    if messages[0]["content"] != content:
+        raise DataError(f"{row.where}: `{SYSTEM_COLUMN}` differs from the system message; remove one of them")
+    return messages
 
 
 def _read_answer(row: DataRow, column: str, message: Message) -> str:

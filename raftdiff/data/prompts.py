@@ -20,7 +20,7 @@ from raftdiff.core.suggestions import check_choice
 from raftdiff.core.types import Message, Prompt
 from raftdiff.storage.files import get_cache_path, write_file
 
-from .conversations import has_messages, read_conversation_prompt
+from .conversations import build_text_prompt, has_messages, read_conversation_prompt
 from .input_images import parse_input_images
 from .readers import LINE_COLUMN, READERS
 from .rows import DataRow, as_json, locate_column, validate_text
@@ -218,7 +218,10 @@ def _to_prompt(row: DataRow, image_arguments: Collection[str], *, verbatim: bool
             images = parse_input_images(value, row.folder or Path(), locate_column(row.where, name))
             if images:
                 input_images[name] = images
-    metadata = row.metadata(without=(column, *image_arguments))
+    used_columns = (column, *image_arguments)
+    if verbatim and not input_images:
+        return build_text_prompt(row, text, used_columns=used_columns)
+    metadata = row.metadata(without=used_columns)
     if not verbatim and has_emphasis(original):
         metadata.setdefault("weights", original)
     return Prompt(text=text, metadata=metadata, input_images=input_images)

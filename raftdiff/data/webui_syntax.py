@@ -9,6 +9,8 @@ MAX_NESTING = 8  # levels of parentheses
 _NETWORK_TAG = re.compile(r"<(lora|lyco|hypernet):[^<>]*>", re.IGNORECASE)
 _INNERMOST_GROUP = re.compile(r"(?<!\\)\(((?:[^()\\]|\\.)*+)\)")
 _DOUBLE_GROUP = re.compile(r"(?<![\w\\])\(\((?:[^()\\]|\\.)++\)\)")  # ((red)), but not f((x))
+# Not next to quotes or other capitals, as in: a sign that says "BREAK", COFFEE BREAK.
+_BREAK = re.compile(r"(?<![A-Z]{2} )(?<![^\s,])BREAK(?![^\s,])(?! [A-Z]{2})")
 _ESCAPED_BRACKET = re.compile(r"\\([()\[\]])")
 _WEIGHT = re.compile(
     r"""
@@ -30,10 +32,15 @@ def strip_webui_syntax(text: str) -> str:
         text: any prompt. Its parentheses count as emphasis only if `has_emphasis` holds.
 
     Returns:
-        The text without weights, emphasis, LoRA tags and backslashes before brackets. Other texts are unchanged.
+        The text without weights, emphasis, LoRA tags and backslashes before brackets, and with a comma for each
+        `BREAK`. Other texts are unchanged.
     """
     if has_emphasis(text):
         text = strip_emphasis(text)
+    chunks = _BREAK.split(text)
+    if len(chunks) > 1:
+        stripped_chunks = [chunk.strip(", \t\r\n") for chunk in chunks]
+        text = ", ".join(chunk for chunk in stripped_chunks if chunk)
     return _ESCAPED_BRACKET.sub(r"\1", text)
 
 

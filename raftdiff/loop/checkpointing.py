@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 
 import torch
 
@@ -30,6 +31,7 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         reports: the reports of the base model and of the finished rounds.
     """
     run = session.run
+    costs = session.sum_costs() if step else ()  # those of finished rounds are in their reports
     if not session.is_main and not should_shard(run.accelerator):
         return
     state = session.trainer.state()
@@ -44,6 +46,7 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         "fingerprint": run.policy.fingerprint(),
         "data": run.data_fingerprint,
         "parts": sorted(state),
+        "costs": [asdict(cost) for cost in costs],
         "rewards": get_reward_sources(run),
         "diversity": run.features and run.features.weights_from,
         # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.

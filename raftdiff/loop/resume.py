@@ -11,6 +11,7 @@ from raftdiff.config.loading import diff_configs, dump_config, is_immutable, loa
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import StageCost
 from raftdiff.runtime.distributed import broadcast
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import Checkpoint
@@ -137,6 +138,9 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if checkpoint is None:
         return 0
     restore_trainer(session, checkpoint)
+    if session.is_main:  # they are sums over all processes
+        for cost in checkpoint.meta.get("costs", ()):
+            session.cost_tracker.add(StageCost(**cost))
     position = f"round {checkpoint.round}"
     if checkpoint.step:
         position += f" and {checkpoint.step} steps"

@@ -255,7 +255,13 @@ class Session:
         return self.cost_tracker.stage(name)
 
     def collect_costs(self) -> tuple[StageCost, ...]:
-        """Return the costs of the stages since the last call, with the work summed over all processes."""
+        """Return `sum_costs`, and start counting again."""
+        costs = self.sum_costs()
+        self.cost_tracker.reset()
+        return costs
+
+    def sum_costs(self) -> tuple[StageCost, ...]:
+        """Return the costs of the stages so far, with the work summed over all processes, which must all call this."""
         all_reduce = partial(all_reduce_sum, self.run.accelerator)
         return tuple(
             replace(
@@ -264,7 +270,7 @@ class Session:
                 decodes=int(all_reduce(cost.decodes)),
                 scorings=int(all_reduce(cost.scorings)),
             )
-            for cost in self.cost_tracker.pop_costs()
+            for cost in self.cost_tracker.list_costs()
         )
 
     def _count_work(self) -> dict[str, int]:

@@ -7,8 +7,16 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from raftdiff.core.types import RoundReport, StageCost
+
+
+@dataclass
+class _OpenStage:
+    name: str
+    time: float
+    work: Counter[str]
 
 
 class CostTracker:
@@ -22,6 +30,7 @@ class CostTracker:
         self._count = count
         self._seconds: dict[str, float] = {}
         self._totals: dict[str, Counter[str]] = {}
+        self._open_stages: list[_OpenStage] = []
 
     @contextmanager
     def stage(self, name: str) -> Iterator[None]:
@@ -30,27 +39,42 @@ class CostTracker:
         Args:
             name: the name of the stage.
         """
-        start = time.perf_counter()
-        work_before = Counter(self._count())
+        stage = _OpenStage(name, time.perf_counter(), Counter(self._count()))
+        self._open_stages.append(stage)
         try:
             yield
         finally:
-            self._seconds[name] = self._seconds.get(name, 0.0) + time.perf_counter() - start
-            self._totals[name] = self._totals.get(name, Counter()) + Counter(self._count()) - work_before
+            self._update(self._open_stages.pop())
+
+    def _update(self, stage: _OpenStage) -> None:
+        """Add what a stage has cost since it started or was last updated."""
+        now = time.perf_counter()
+        work = Counter(self._count())
+        self.add(StageCost(stage=stage.name, seconds=now - stage.time, **(work - stage.work)))
+        stage.time = now
+        stage.work = work
+
+    def add(self, cost: StageCost) -> None:
+        """Add a cost to its stage."""
+        work = Counter(passes=cost.passes, decodes=cost.decodes, scorings=cost.scorings)
+        self._seconds[cost.stage] = self._seconds.get(cost.stage, 0.0) + cost.seconds
+        self._totals[cost.stage] = self._totals.get(cost.stage, Counter()) + work
 
     @property
     def passes(self) -> int:
-        """The denoiser passes of all stages since the last `pop_costs`."""
+        """The denoiser passes of all finished stages since the last `reset`."""
         return sum(work["passes"] for work in self._totals.values())
 
-    def pop_costs(self) -> tuple[StageCost, ...]:
-        """Return the costs of the stages since the last call, in the order in which they started, and reset them."""
-        costs = []
-        for name, seconds in self._seconds.items():
-            costs.append(StageCost(stage=name, seconds=seconds, **self._totals[name]))
+    def list_costs(self) -> list[StageCost]:
+        """Return the cost of each stage since the last `reset`, including those in progress."""
+        for stage in self._open_stages:
+            self._update(stage)
+        return [StageCost(stage=name, seconds=seconds, **self._totals[name]) for name, seconds in self._seconds.items()]
+
+    def reset(self) -> None:
+        """Forget all costs."""
         self._seconds = {}
         self._totals = {}
-        return tuple(costs)
 
 
 class TimeBudget:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from operator import attrgetter
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,12 +24,13 @@ from raftdiff.app.tabs.train import TrainTab
 from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
+from raftdiff.assembly.recipe import create_algorithm
 from raftdiff.config.loading import load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
-from raftdiff.loop.budget import count_steps_and_rows
+from raftdiff.loop.budget import compute_round_size
 from support.references import BLUE, RED, write_examples
 from support.tiny_app import save_model, vote_for_red
 from support.tiny_runs import make_tiny_pipeline
@@ -98,6 +101,27 @@ def test_dropped_images_outlast_the_uploads(templates, tmp_path):
     for file in files:
         file.unlink()
     assert len(load_references(config.references).liked) == 4
+
+
+def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
+    view, values = open_form(templates, "preset sdxl-like")
+    values[view.form.index(view.liked)] = [str(file) for file in write_examples(tmp_path / "a", 2, RED).iterdir()]
+    config = view._read_form(values, keep_uploads=True)
+    examples = Path(config.references.path)
+
+    def is_kept_by_next_app() -> bool:
+        open_form(templates, "preset sdxl-like")
+        return examples.exists()
+
+    assert is_kept_by_next_app()  # the run is about to be queued
+    os.utime(examples, (0, 0))
+    view.queue.add(config)
+    assert is_kept_by_next_app()
+    config.folder.mkdir()
+    (view.queue.folder / config.name / "run.yaml").rename(config.paths.config)
+    assert is_kept_by_next_app()
+    config.paths.config.unlink()
+    assert not is_kept_by_next_app()
 
 
 def test_disliked_images_alone_are_rejected(templates, tmp_path):
@@ -232,8 +256,8 @@ def test_vote_run_length_follows_vote_count(training):
     assert config.algorithm.name == "dpo" and config.algorithm.options["source"] == "offline"
     assert config.model.path == model.path and config.rewards == [] and config.data and config.data.eval_fraction == 0.2
     assert (config.sampling.num_inference_steps, config.sampling.guidance_scale) == (3, 2.0)
-    assert count_steps_and_rows(config.training, 48) == (120, 20 * 48)
-    assert count_steps_and_rows(config.training, 10**5)[0] == config.training.steps
+    assert compute_round_size(config.training, create_algorithm(config), 48) == (120, 20 * 48, 8)
+    assert compute_round_size(config.training, create_algorithm(config), 10**5).num_steps == config.training.steps
 
 
 def test_arena_reports_waiting_for_memory_during_training(training, sleeping_processes, monkeypatch, tmp_path):

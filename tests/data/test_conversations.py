@@ -116,3 +116,18 @@ def test_written_samples_keep_their_messages(tmp_path):
 def test_remote_rewards_receive_messages(tmp_path):
     sample = Sample(id="0", prompt=Prompt.from_messages([SYSTEM, USER]), seed=0, text="Blue.")
     assert from_payload(SamplePayload(**to_json(sample)), tmp_path) == sample
+
+
+@pytest.mark.parametrize("prompt", ["The sky?", [USER], [SYSTEM, USER]])
+def test_system_column_is_first_message(prompt, tmp_path: Path):
+    path = write_row(tmp_path, {"system": "Be brief.", "prompt": prompt, "completion": "Blue."})
+    assert read_examples(path) == [([SYSTEM, USER], "Blue.")]
+    [loaded] = load_prompts(path, verbatim=True)
+    assert loaded.content == [SYSTEM, USER]
+    assert "system" not in loaded.metadata
+
+
+def test_system_column_must_agree_with_system_message(tmp_path: Path):
+    path = write_row(tmp_path, {"system": "Be verbose.", "messages": [SYSTEM, USER, BLUE]})
+    with pytest.raises(DataError, match="`system`"):
+        read_examples(path)

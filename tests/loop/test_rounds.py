@@ -331,6 +331,21 @@ def test_sigterm_exits_with_143_and_resume_is_exact(tmp_path, reference_adapter,
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
+def test_round_resumed_in_training_reports_all_its_work(tmp_path):
+    config = make_tiny_config(tmp_path / "interrupted")
+    display = RecordingDisplay(lambda at, name: terminate() if (at, name) == (1, "train") else None)
+    with pytest.raises(Interrupted):
+        run_to_end(config, display=display)
+    resumed = run_to_end(config, resume=True)
+    uninterrupted = run_to_end(make_tiny_config(tmp_path / "uninterrupted"))
+    found, expected = (
+        {cost.stage: (cost.passes, cost.scorings) for cost in result.reports[1].costs}
+        for result in (resumed, uninterrupted)
+    )
+    assert expected["sample"][0] > 0
+    assert found == expected
+
+
 def test_sigterm_in_last_step_keeps_all_steps(tmp_path, reference_adapter):
     class Last(RecordingDisplay):
         def advance(self, count=1, metrics=None):

@@ -15,7 +15,7 @@ from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import DifferentiableReward, Reward
 from raftdiff.data.references import load_references
 
-from .recipe import apply_recipe, create_algorithm
+from .recipe import apply_recipe, create_algorithm, resolve_data
 from .rewards import bind_references, resolve_reward_class
 
 
@@ -188,7 +188,7 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
             f"algorithm {name} compares the samples of a prompt: set sampling.samples_per_prompt >= "
             f"{algorithm.min_samples_per_prompt}"
         )
-    if algorithm.is_offline and config.data is None:
+    if algorithm.is_offline and resolve_data(config, algorithm) is None:
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path")
     if not algorithm.is_offline and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)

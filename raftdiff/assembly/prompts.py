@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from raftdiff.config.schema import ModelConfig, RunConfig
@@ -12,6 +13,7 @@ from raftdiff.core.errors import ConfigError, DataError, truncate
 from raftdiff.core.types import Prompt
 from raftdiff.data.input_images import check_mask
 from raftdiff.data.prompts import PromptSource, load_prompts
+from raftdiff.data.references import add_trigger
 
 logger = logging.getLogger(__name__)
 
@@ -90,19 +92,31 @@ def build_prompts(
         ConfigError: every training prompt is also held out.
         DataError: as in `load_model_prompts`.
     """
+    trigger = config.references.trigger if config.references else None
+
+    def load(source: PromptSource, *, require_variety: bool = False) -> list[Prompt]:
+        prompts = load_model_prompts(source, config.model, pipeline, inspect=inspect, require_variety=require_variety)
+        return _add_trigger(prompts, trigger) if trigger else prompts
+
     if config.evaluation.prompts and not trains:
-        return [], load_model_prompts(config.evaluation.prompts, config.model, pipeline, inspect=inspect)
-    prompts = load_model_prompts(config.prompts.source, config.model, pipeline, inspect=inspect, require_variety=True)
+        return [], load(config.evaluation.prompts)
+    prompts = load(config.prompts.source, require_variety=True)
     if not config.evaluation.prompts:
         if config.evaluation.hold_out and trains_on_prompts:
             return _split_prompts(prompts)
         return prompts, prompts
-    held_out = load_model_prompts(config.evaluation.prompts, config.model, pipeline, inspect=inspect)
+    held_out = load(config.evaluation.prompts)
     held_out_ids = {prompt.id for prompt in held_out}
     prompts = [prompt for prompt in prompts if prompt.id not in held_out_ids]
     if not prompts:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
     return prompts, held_out
+
+
+def _add_trigger(prompts: Sequence[Prompt], trigger: str) -> list[Prompt]:
+    """Add the trigger to each prompt, and remove the duplicates that this creates."""
+    triggered = [replace(prompt, text=add_trigger(prompt.text, trigger)) for prompt in prompts]
+    return list({prompt.id: prompt for prompt in triggered}.values())
 
 
 def _split_prompts(prompts: list[Prompt]) -> tuple[list[Prompt], list[Prompt]]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import DataConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.registry import ALGORITHMS, validate_options
+from raftdiff.data.references import ExampleData
 
 
 def create_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:
@@ -44,6 +45,18 @@ def apply_recipe(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
             continue
         config = config.model_copy(update={section_name: section.model_copy(update=changes)})
     return _resolve_pruning(config, create_algorithm(config, allow_code=allow_code))
+
+
+def resolve_data(config: RunConfig, algorithm: Algorithm) -> DataConfig | None:
+    """Return the data that a run trains on: `data`, or for supervised training without it, the example images.
+
+    Raises:
+        DataError: the example images cannot be used.
+    """
+    is_supervised = algorithm.is_offline and not algorithm.pairs
+    if config.data is None and config.references and is_supervised:
+        return ExampleData.from_references(config.references)
+    return config.data
 
 
 def _resolve_pruning(config: RunConfig, algorithm: Algorithm) -> RunConfig:

@@ -608,6 +608,8 @@ class ReferencesConfig(ShorthandConfig):
     place."""
     eval_fraction: FractionBelowOne = 0.2
     """Fraction of the images in `path` that are held out for evaluation."""
+    trigger: Annotated[str, Field(pattern=r"\S")] | None = None
+    """A word or phrase that stands for the examples. It is put in front of each prompt and caption that lacks it."""
 
 
 REFERENCE_REWARD = "reference-similarity"

@@ -3,25 +3,62 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
 from PIL import Image, ImageOps
 
-from raftdiff.config.schema import ReferencesConfig
+from raftdiff.config.schema import DataConfig, ReferencesConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.references import ReferenceImage, ReferenceSet
 from raftdiff.storage.files import describe_file, wrap_read_errors
 
-from .image_folders import CAPTION_EXTENSIONS, iter_directories
+from .image_folders import CAPTION_EXTENSIONS, iter_directories, iter_image_rows
 from .images import FORMATS, decode_image
+from .rows import DataRow
 
 MIN_IMAGES = 2
 MIN_RECOMMENDED_IMAGES = 10
 MAX_SHORT_SIDE = 512  # pixels; encoders take less
 MAX_CACHED_IMAGES = 256  # a photograph takes 1.5 MB
 MAX_CACHED_DIGESTS = 65_536  # the app checks the folders after each edit of its form
+
+
+class ExampleData(DataConfig):
+    """Example images as the data of supervised training. A run derives this from `references`, and never saves it."""
+
+    files: list[str]
+    """The images that are not held out."""
+    trigger: str | None
+
+    @classmethod
+    def from_references(cls, config: ReferencesConfig) -> ExampleData:
+        """Take the training examples of a folder. Raises DataError like `load_references`."""
+        files = sorted(str(image.path) for image in load_references(config).train)
+        return cls(path=config.path, uncaptioned="empty", files=files, trigger=config.trigger)
+
+    def iter_rows(self) -> Iterator[DataRow]:
+        """Yield each image with its caption, or with the trigger alone if it has none."""
+        files = set(self.files)
+        for row in iter_image_rows(Path(self.path), class_folders=False):
+            if str(row.values["file_name"]) in files:
+                caption = add_trigger(str(row.values["caption"] or ""), self.trigger)
+                yield replace(row, values={**row.values, "caption": caption})
+
+
+def add_trigger(text: str, trigger: str | None) -> str:
+    """Put a trigger in front of a prompt or a caption, unless it has these words already.
+
+    Example:
+        >>> add_trigger("on a desk", "sks"), add_trigger("a SKS dog", "sks"), add_trigger("two desks", "sks")
+        ('sks, on a desk', 'a SKS dog', 'sks, two desks')
+    """
+    if trigger is None or re.search(rf"(?<!\w){re.escape(trigger)}(?!\w)", text, re.IGNORECASE):
+        return text
+    return f"{trigger}, {text}" if text else trigger
 
 
 def load_references(config: ReferencesConfig) -> ReferenceSet:
@@ -54,7 +91,7 @@ def load_references(config: ReferencesConfig) -> ReferenceSet:
 
 def describe_references(references: ReferenceSet) -> str:
     """Return one line with the numbers of examples, and a caution if there are few."""
-    line = f"example images: {len(references.train)} for the reward, {len(references.held_out)} held out"
+    line = f"example images: {len(references.train)} for training, {len(references.held_out)} held out"
     if references.disliked:
         line += f", {len(references.disliked)} disliked"
     if len(references.liked) < MIN_RECOMMENDED_IMAGES:

@@ -20,6 +20,7 @@ from .image_folders import MIN_GOOD_RATING, RATINGS
 from .images import IMAGE_EXTENSIONS
 from .preference_pairs import iter_pairs
 from .readers import READERS, iter_file_rows
+from .references import ExampleData
 from .rows import DataRow, ImageCell
 
 TABLE_FORMATS = {
@@ -84,8 +85,11 @@ def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:
     Raises:
         DataError: the path does not exist, or has data in several formats.
     """
-    with wrap_read_errors(data.path):
-        source = _detect_source(data.path, pairs)
+    if isinstance(data, ExampleData):
+        source = DataSource("example images", data.iter_rows)
+    else:
+        with wrap_read_errors(data.path):
+            source = _detect_source(data.path, pairs)
 
     def rows() -> Iterator[DataRow]:
         row = None

@@ -260,7 +260,8 @@ def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
             "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
         )
     if checkpoint.meta["data"] != run.data_fingerprint:
-        data_path = run.config.data.path if run.config.data else None
+        data = run.config.data or run.config.references
+        data_path = data.path if data else None
         raise ResumeError(
             f"the data in {data_path} changed since {checkpoint.folder} was written: restore them, or start a new run "
             "with another --name"

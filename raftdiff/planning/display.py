@@ -93,7 +93,7 @@ def _describe_rounds(plan: Plan) -> str:
     if report.requested:
         samples = f"{plan.prompts_per_round} prompts x {plan.config.sampling.samples_per_prompt}"
         return f"rounds: {num_rounds}, each of {samples} = {report.requested} {plan.noun}"
-    examples = "of your own examples" if plan.config.data else "prompts with seeds"
+    examples = "of your own examples" if plan.data else "prompts with seeds"
     return f"rounds: {num_rounds}, each on {report.selected} {examples}"
 
 

@@ -11,6 +11,7 @@ import torch
 
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.prompts import build_prompts
+from raftdiff.assembly.recipe import resolve_data
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
@@ -106,7 +107,7 @@ def _resolve_dtypes(config: RunConfig, gpu: GpuSpec) -> RunConfig:
 
 
 def _count_examples(config: RunConfig, algorithm: Algorithm) -> int:
-    if config.data is None:
+    if resolve_data(config, algorithm) is None:
         return 0
     from raftdiff.assembly.user_data import count_user_data  # imports diffusers
 

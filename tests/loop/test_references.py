@@ -116,6 +116,34 @@ def test_resume_with_moved_examples_gives_same_scores(finished, tmp_path):
         raftdiff.run_rounds(make_pipeline_run(config), resume=True)
 
 
+def test_sft_trains_on_examples_that_are_not_held_out(tmp_path):
+    folder = write_examples(tmp_path / "images", 5, RED)
+    references = ReferencesConfig(path=folder, trigger="star")
+    split = load_references(references)
+    split.held_out[0].path.with_suffix(".txt").write_text("held out")
+    split.train[0].path.with_suffix(".txt").write_text("on a (blue:1.2) background")
+    split.train[1].path.with_suffix(".txt").write_text("a red star")
+    config = make_tiny_config(tmp_path, algorithm="sft", references=references.model_dump(), **TOY_REFERENCE_REWARDS)
+    run = make_pipeline_run(config)
+    captions = sorted(example.sample.prompt.text for example in run.data)
+    assert captions == ["a red star", "star", "star", "star, on a blue background"]
+    assert all("star" in prompt.text for prompt in run.held_out)
+
+    result = raftdiff.run_rounds(run)
+    assert result.reports[1].selected == 4
+    assert result.config.data is None  # so that a run derived from this one follows its own `references`
+    assert "**Trigger:** star" in (result.lora_path / "README.md").read_text()
+    split.train[0].path.with_suffix(".txt").write_text("another caption")
+    with pytest.raises(ResumeError, match="images"):
+        raftdiff.run_rounds(make_pipeline_run(config), resume=True)
+
+
+def test_plan_counts_examples_of_sft(tmp_path):
+    folder = write_examples(tmp_path / "images", 10, RED)
+    shown = run_cli("plan", "--references", folder, "--algorithm=sft", "--no-probe")
+    assert "each on 8 of your own examples" in shown.out
+
+
 def test_evaluate_repeats_scores_of_run(finished):
     run = replace(make_pipeline_run(finished.config), prompts=[Prompt(text="not what the baseline shows")])
     [base], _ = evaluate_run(run)

@@ -110,7 +110,9 @@ def list_warnings(plan: Plan) -> list[str]:
             "training.batch_size"
         )
     repeats = _count_repeats(plan)
-    if repeats > MAX_REPEATS:
+    # A few examples of a subject have to be repeated, and the evaluation looks for copies of them.
+    trains_on_references = plan.data > 0 and plan.config.data is None
+    if repeats > MAX_REPEATS and not trains_on_references:
         warnings.append(
             f"each row is trained on {repeats:.0f} times, and the model may memorize it: lower training.epochs or "
             "steps, or use more prompts or data"

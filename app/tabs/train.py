@@ -17,6 +17,7 @@ from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import ALGORITHMS
+from raftdiff.data.image_folders import CAPTION_EXTENSIONS
 
 from . import pages
 from .widgets import PRIVATE_EVENT, EventOptions, Updates, Value, create_html, progress_options
@@ -29,8 +30,11 @@ MAX_LIVE_SAMPLES_PER_PROMPT = 1_024
 HINT = "Runs continue in the background if you close this page or stop the app."
 # The length is limited because the size of a request is (`MAX_REQUEST_BYTES`).
 PROMPT_BOX_OPTIONS: EventOptions = {"lines": 3, "max_lines": 6, "max_length": 200_000}
-EXAMPLES_HINT = "Drop 10 to 200 images, without captions. Similarity to them is added to the rewards below."
-IMAGE_BOX_OPTIONS: EventOptions = {"file_count": "multiple", "file_types": ["image"], "height": 180, "min_width": 220}
+EXAMPLES_HINT = (
+    "Drop 10 to 200 images. Similarity to them is added to the rewards below. The algorithm sft trains on the images "
+    "themselves, with the captions in text files of the same names."
+)
+IMAGE_BOX_OPTIONS: EventOptions = {"file_count": "multiple", "height": 180, "min_width": 220}
 # Reads a file in the browser, so that it need not be uploaded.
 READ_FILE_JS = """(typed) => new Promise((resolve) => {
   const input = Object.assign(document.createElement("input"), {type: "file", accept: ".txt,text/plain"});
@@ -124,8 +128,21 @@ class TrainTab:
         with gr.Accordion("Example images", open=False, elem_id="rd-examples"):
             create_html(pages.render_status(EXAMPLES_HINT), id="rd-examples-hint")
             with gr.Row():
-                self.liked = gr.File(label="More like these", elem_id="rd-liked", **IMAGE_BOX_OPTIONS)
-                self.disliked = gr.File(label="Less like these (optional)", elem_id="rd-disliked", **IMAGE_BOX_OPTIONS)
+                self.liked = gr.File(
+                    label="More like these",
+                    file_types=["image", *CAPTION_EXTENSIONS],
+                    elem_id="rd-liked",
+                    **IMAGE_BOX_OPTIONS,
+                )
+                self.disliked = gr.File(
+                    label="Less like these (optional)", file_types=["image"], elem_id="rd-disliked", **IMAGE_BOX_OPTIONS
+                )
+            self.trigger = gr.Textbox(
+                label="Trigger word (optional)",
+                info="It is put in front of each prompt and caption that lacks it.",
+                elem_id="rd-trigger",
+                max_length=100,
+            )
         self.reward_rows = []
         self.rewards = []
         self.weights = []
@@ -160,6 +177,7 @@ class TrainTab:
             self.algorithm,
             self.prompts,
             self.held_out,
+            self.trigger,
             *self.settings,
             *self.rewards,
             *self.weights,
@@ -177,6 +195,7 @@ class TrainTab:
             self.algorithm: config.algorithm.name,
             self.prompts: format_prompt_source(config.prompts.source),
             self.held_out: format_prompt_source(config.evaluation.prompts),
+            self.trigger: (config.references and config.references.trigger) or "",
         }
         for box, (key, _, _) in zip(self.settings, FORM_FIELDS, strict=True):
             value = attrgetter(key)(config)
@@ -214,6 +233,7 @@ class TrainTab:
             rewards=rewards,
             settings=settings,
             references=self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], keep=keep_uploads),
+            trigger=form[self.trigger],
         )
 
     def _update_estimate(self, *values: Value) -> str:

@@ -6,12 +6,14 @@ import hashlib
 import os
 import shutil
 import time
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from threading import Lock
 
 from raftdiff.config.schema import ReferencesConfig
 from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.data.image_folders import CAPTION_EXTENSIONS
 from raftdiff.data.references import load_references
 from raftdiff.storage.files import publish_folder, remove, wrap_os_errors
 
@@ -36,7 +38,7 @@ class ExampleUploads:
         """Collect uploaded files into folders, and check them.
 
         Args:
-            liked: the paths of the uploaded examples.
+            liked: the paths of the uploaded examples and their captions.
             disliked: those of the disliked images.
             keep: whether the folders must outlast the app, as a run does.
 
@@ -45,13 +47,14 @@ class ExampleUploads:
 
         Raises:
             ConfigError: there are only disliked images.
-            DataError: the images cannot be used. See `load_references`.
+            DataError: a caption fits several images, or the images cannot be used. See `load_references`.
             StorageError: a folder cannot be written.
         """
         if not liked:
             if disliked:
                 raise ConfigError("disliked images are compared with example images: drop some of those too")
             return {}
+        _check_captions_are_unambiguous(liked)
         with self._lock:
             folders = {"path": self._link(liked)}
             if disliked:
@@ -97,6 +100,15 @@ class ExampleUploads:
             with publish_folder(folder, meta={}) as staging:
                 shutil.copytree(links, staging, dirs_exist_ok=True)
         return folder
+
+
+def _check_captions_are_unambiguous(files: Sequence[str]) -> None:
+    """Reject equal file names that have a caption, because uploads lose the folders that tell them apart."""
+    paths = [Path(file) for file in files]
+    captioned = {path.stem for path in paths if path.suffix.lower() in CAPTION_EXTENSIONS}
+    for name, count in Counter(path.name for path in paths).items():
+        if count > 1 and Path(name).stem in captioned:
+            raise DataError(f"{count} files are called {name}, so captions cannot be matched with images; rename one")
 
 
 def _link_or_copy(source: Path, target: Path) -> None:

@@ -14,7 +14,7 @@ from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
-from raftdiff.core.errors import mask_passwords
+from raftdiff.core.errors import ConfigError, mask_passwords
 from raftdiff.core.registry import REWARDS
 
 # The numeric fields of the form: dotted key, label, and whether the value is an integer.
@@ -102,6 +102,7 @@ def apply_form(
     rewards: Sequence[tuple[str, float]],
     settings: Mapping[str, float | None],
     references: Mapping[str, str | None] | None = None,
+    trigger: str = "",
 ) -> RunConfig:
     """Apply the form to its template, and validate the result without loading weights.
 
@@ -116,6 +117,7 @@ def apply_form(
         rewards: keys of `templates.rewards()`, with their weights.
         settings: a value for each key of `FORM_FIELDS`.
         references: the result of `ExampleUploads.make_folders`. If empty, the template's example images are kept.
+        trigger: the word that stands for the example images, or an empty string.
 
     Returns:
         The configuration of the new run.
@@ -141,9 +143,12 @@ def apply_form(
         "evaluation.prompts": _parse_prompts(held_out, config.evaluation.prompts) or None,
         "evaluation.held_out_rewards": held_out_rewards,
     }
-    if references:
-        inherited = config.references.model_dump() if config.references else {}
-        overrides["references"] = inherited | dict(references)
+    examples = config.references.model_dump() if config.references else {}
+    examples.update(references or {})
+    if examples:
+        overrides["references"] = examples | {"trigger": trigger.strip() or None}
+    elif trigger.strip():
+        raise ConfigError("a trigger word stands for example images: drop some, or remove it")
     if model != config.model.path:
         overrides["model"] = get_by_name("model", model, templates.models())
     if algorithm != config.algorithm.name:

@@ -10,7 +10,7 @@ from raftdiff.config.loading import find_url_with_password, validate_settings
 from raftdiff.config.schema import NO_REWARD_MESSAGE, REFERENCE_REWARD, WEIGHT_SETTINGS, ReferencesConfig, RunConfig
 from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.policy import Policy
+from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import DifferentiableReward, Reward
 from raftdiff.data.references import load_references
@@ -96,7 +96,8 @@ def check_run(
     uses_reward_gradients = algorithm.needs_reward_gradients
     _check_references(config, reward_objects or {})
     reward_check(config, reward_objects or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
-    if algorithm.supported_policies:  # loading a policy class imports diffusers
+    contract = ImagePolicy if config.model.modality == "image" else TextPolicy
+    if algorithm.supported_policies and contract not in algorithm.supported_policies:  # loading imports diffusers
         check_policy_supported(algorithm, name, POLICIES.load(config.model.modality))
     if sharded and config.sampling.vllm:
         raise ConfigError("sampling.vllm does not support sharded weights (FSDP); remove it")
@@ -190,11 +191,13 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
         )
     if algorithm.is_offline and resolve_data(config, algorithm) is None:
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path")
+    if algorithm.starts_on_data and resolve_data(config, algorithm) is None:
+        raise ConfigError(f"algorithm {name} needs example images: give their folder with --references FOLDER")
     if not algorithm.is_offline and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
     if config.data and config.data.eval_fraction and not algorithm.pairs:
         raise ConfigError(f"data.eval_fraction is for preferences, and algorithm {name} trains on none: remove it")
-    if config.model.training_adapter and algorithm.trains_on_sampling_steps:
+    if config.model.training_adapter and not algorithm.has_denoising_loss:
         raise ConfigError(
             f"model.training_adapter is for the denoising loss, but algorithm {name} trains on the steps of sampling, "
             "which run without it: set it to null"

@@ -554,7 +554,7 @@ class EvaluationConfig(BaseConfig):
 class DataConfig(ShorthandConfig):
     """The user's own training data (`data`)."""
 
-    path: str
+    path: PathString
     """Your own images with captions, preferences between images, or texts (docs/data.md): a folder, a .jsonl, .json,
     .csv, .parquet or .tar file, a dataset of the Hugging Face Hub (`owner/name`, or `owner/name:split`), or .parquet
     files at a URI such as `s3://bucket/*.parquet`. `raftdiff data PATH` shows what is found there."""

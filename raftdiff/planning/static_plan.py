@@ -76,7 +76,7 @@ def build_static_plan(
         speed = None
         if gpu and resources:
             sampling = config.sampling.model_copy(update={"guidance_scale": guidance_scale})
-            resolved_config = config.model_copy(update={"sampling": sampling})
+            resolved_config = _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling})
             speed = estimate_speed(gpu, replace(resources, config=resolved_config), passes)
         return Plan(
             config=config,
@@ -146,6 +146,8 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     passes["train"] = algorithm.passes(config.trajectory_length)
     if algorithm.trains_on_sampling_steps:
         passes["train"] *= sampling_rows
+    if algorithm.starts_on_data:
+        passes["sft"] = 3
     return passes
 
 

@@ -144,7 +144,8 @@ def _count_repeats(plan: Plan) -> float:
     num_examples = 0
     for round_plan in plan.rounds[1:]:
         report = round_plan.report
-        total_rows += compute_round_size(plan.config.training, plan.algorithm, report.selected).num_rows
+        size = compute_round_size(plan.config.training, plan.algorithm, report.selected, on_data=report.phase.on_data)
+        total_rows += size.num_rows
         if report.round == 1 or "sample" in round_plan.work:  # the other rounds reuse examples
             num_examples += report.selected
     return total_rows / max(1, num_examples)

@@ -1,4 +1,4 @@
-# Stable Diffusion XL with your example images (--references FOLDER) and CLIP, judged by held-out examples.
+# Stable Diffusion XL learns the subject or style of your example images (--references FOLDER), judged by held-out ones.
 name: sdxl-like
 model:
   path: stabilityai/stable-diffusion-xl-base-1.0
@@ -7,11 +7,12 @@ model:
   width: 1024
   gradient_checkpointing: true
   vae_slicing: true
+  vae_tiling: true # saves 4 GB of the reward gradients
+algorithm: subject
 # Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
 prompts: {source: "packaged:train", per_round: 24}
 rewards: # equal weights, not tuned
-  - {name: reference-similarity, label: content, options: {diversity: true}}
-  - {name: reference-similarity, label: style, options: {compare: style}}
+  - {name: reference-similarity}
   - {name: clip} # keeps the images close to their prompts
 sampling:
   samples_per_prompt: 4
@@ -20,4 +21,4 @@ sampling:
   guidance_scale: 5.0 # the pipeline's default
 evaluation:
   prompts: packaged:held-out
-  every: 4 # other rounds are checked on 16 images
+  every: 4 # and after the supervised round; other rounds are checked on 16 images

@@ -534,10 +534,17 @@ def test_run_on_dropped_images(app, runs, visit, tmp_path):
     page.locator("#rd-liked tr", has_text="copy").get_by_role("button").click()
     expect(page.locator("#rd-plan")).to_contain_text("rounds: 1,")
     drop_files(page, "#rd-disliked", write_examples(tmp_path / "disliked", 3, BLUE))
+    (tmp_path / "1.txt").write_text("on a desk")
+    page.locator("#rd-liked input[type=file]").set_input_files(tmp_path / "1.txt")
+    expect(page.locator("#rd-liked tr")).to_have_count(11)
+    page.fill("#rd-trigger textarea, #rd-trigger input", "sks")
     page.click("#rd-begin")
     try:
         expect(page.locator("#rd-jobs .queue")).to_contain_text("ended")
-        references = load_references(load_config(runs / "like" / "config.yaml").references)
+        settings = load_config(runs / "like" / "config.yaml").references
+        assert settings.trigger == "sks"
+        assert Path(settings.path, "1.txt").read_text() == "on a desk"
+        references = load_references(settings)
         assert (len(references.train), len(references.held_out), len(references.disliked)) == (8, 2, 3)
         page.close()
         report = page.context.new_page()

@@ -29,7 +29,7 @@ from raftdiff.config.loading import load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import load_references
+from raftdiff.data.references import ExampleData, load_references
 from raftdiff.loop.budget import compute_round_size
 from support.references import BLUE, RED, write_examples
 from support.tiny_app import save_model, vote_for_red
@@ -122,6 +122,29 @@ def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
     assert is_kept_by_next_app()
     config.paths.config.unlink()
     assert not is_kept_by_next_app()
+
+
+def test_dropped_captions_and_trigger_reach_the_data(templates, tmp_path):
+    view, values = open_form(templates, "preset sdxl-like")
+    folder = write_examples(tmp_path / "a", 3, RED)
+    for image in list(folder.iterdir()):
+        image.with_suffix(".txt").write_text("on a desk")
+    files = [str(file) for file in folder.iterdir()]
+    values[view.form.index(view.liked)] = files
+    values[view.form.index(view.trigger)] = " sks "
+    rows = ExampleData.from_references(view._read_form(values).references).iter_rows()
+    assert [row.values["caption"] for row in rows] == ["sks, on a desk"] * 2  # one is held out
+
+    values[view.form.index(view.liked)] = [*files, str(write_examples(tmp_path / "b", 1, BLUE) / "0.png")]
+    with pytest.raises(DataError, match=r"0\.png"):
+        view._read_form(values)
+
+
+def test_trigger_without_images_is_rejected(templates):
+    view, values = open_form(templates, "preset demo")
+    values[view.form.index(view.trigger)] = "sks"
+    with pytest.raises(ConfigError, match="trigger"):
+        view._read_form(values)
 
 
 def test_disliked_images_alone_are_rejected(templates, tmp_path):

@@ -40,7 +40,7 @@ def test_references_add_reward_and_judge_once():
 def test_preset_keeps_its_rewards_and_gains_judge():
     values = yaml.safe_load(run_cli("show-config", "--preset=sdxl-like", "--references", "images").out)
     config = RunConfig.model_validate(values)
-    assert config.trained_rewards == ["content", "style", "clip"]
+    assert config.trained_rewards == ["reference-similarity", "clip"]
     assert [judge.label for judge in config.evaluation.held_out_rewards] == ["held-out-examples"]
 
 

@@ -88,7 +88,7 @@ def test_nothing_is_compiled_after_first_round(dtype: str, tmp_path: Path, monke
 def test_missing_compiler_is_reported_early(monkeypatch):
     monkeypatch.setattr(torch._inductor.config.cpp, "cxx", ("no-such-compiler",))
     with pytest.raises(
-        ConfigError, match=r"model\.compile: .* install a C\+\+ compiler .* set model\.compile to false"
+        ConfigError, match=r"model\.compile: .* install .* a C\+\+ compiler .* set model\.compile to false"
     ):
         build_policy(RunConfig(model={"compile": True}), build("sd-eps"))
 

@@ -170,8 +170,9 @@ def test_memory_counts_pairs_and_guidance():
             "train"
         ]
 
-    row = train("raft", 5.0)
-    assert [train("dpo", 5.0), train("policy-gradient", 5.0), train("policy-gradient", 1.0)] == [2 * row, 2 * row, row]
+    row = train("rwr", 5.0)
+    assert [train(name, 5.0) for name in ("raft", "dpo", "policy-gradient")] == [2 * row] * 3
+    assert train("policy-gradient", 1.0) == row
 
 
 @pytest.mark.slow
@@ -186,7 +187,7 @@ def test_reward_gradient_memory_counts_all_models_and_vae():
         gpu: describe_memory_shortage(build_static_plan(found.config, found.algorithm, find_gpu(gpu)))
         for gpu in ("RTX 4080", "RTX 4090")
     }
-    assert output["RTX 4080"].startswith("batches of one need about 19")
+    assert output["RTX 4080"].startswith("batches of one need about 17")
     assert "batches are halved until they fit" in output["RTX 4090"]
     assert "offload" in output["RTX 4080"]
     assert ["batch_size" in text for text in output.values()] == [False, True]
@@ -218,8 +219,9 @@ def test_memory_counts_default_guidance(tmp_path):
 def test_memory_is_weights_plus_stage():
     found = compute_estimate({"offload": "none", "height": 512, "width": 512}, adapter={"rank": 32})
     assert found.parameters == 46_448_640  # of a LoRA of rank 32 on the attention layers
-    # 2,567 + 84 + 818 million weights and CLIP's in 16 bits, the LoRA with gradients and two moments, and the libraries
-    weights = 2 * (2567.46e6 + 83.65e6 + 817.72e6 + 428e6) + 16 * found.parameters + 1e9
+    # 2,567 + 84 + 818 million weights and CLIP's in 16 bits, and the libraries. The LoRA has gradients, two moments
+    # and a copy from the start of the round.
+    weights = 2 * (2567.46e6 + 83.65e6 + 817.72e6 + 428e6) + 20 * found.parameters + 1e9
     assert found.memory(80e9, images=0)["train"] == pytest.approx(weights, rel=1e-4)
     assert found.memory(80e9)["train"] == pytest.approx(weights + 8 * found.activations["train"], rel=1e-4)
 
@@ -256,12 +258,12 @@ def test_disk_counts_downloads_of_rewards(sd3_estimate):
 @pytest.mark.slow
 def test_time_counts_decoding_of_previews(sd3_estimate):
     values = sd3_estimate.config.model_dump(mode="json")
-    values["sampling"]["pruning"] = [{"after": 9, "keep": 4}, {"after": 14, "keep": 1}]
+    values["sampling"] |= {"samples_per_prompt": 16, "pruning": [{"after": 9, "keep": 4}, {"after": 14, "keep": 2}]}
     estimate = replace(sd3_estimate, config=parse_config(values, where="run.yaml"))
     seconds = estimate.seconds(find_gpu("RTX 4090"), {"sample": 0, "calibrate": 0, "evaluate": 0, "train": 0})
     one_decode = seconds["evaluate"] - 2 * SCORING_S
-    assert seconds["sample"] == pytest.approx(one_decode * (16 + 4 + 1) / 16)
-    assert seconds["score"] == pytest.approx(SCORING_S * (16 + 4 + 1) / 16)
+    assert seconds["sample"] == pytest.approx(one_decode * (16 + 4 + 2) / 16)
+    assert seconds["score"] == pytest.approx(SCORING_S * (16 + 4 + 2) / 16)
     assert seconds["calibrate"] == pytest.approx((one_decode + SCORING_S) * (2 + 4 + 1))  # drafts, previews, image
 
 

@@ -29,6 +29,7 @@ from raftdiff.planning.plan import PerformanceEstimate, Plan, StageWork
 from raftdiff.planning.probe import LONG_PROBE_STEPS, build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import format_summary, list_warnings
+from raftdiff.reporting.model_card import MODEL_CARD_FILE, PREVIEW_FILE
 from raftdiff.reporting.tables import format_bytes, format_estimate
 from raftdiff.shapes import WEIGHTS_DIR
 from support import tiny_models
@@ -229,6 +230,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "algorithm": {"options": {"variant": "draft-lv", "kl_weight": 0.1}},
     },
     "ppo": {"training": ONE_EPOCH},
+    "subject": {"sampling": {"guidance_scale": 2.0}, "evaluation": {"every": 2}, "data": write_captioned_images},
 }
 """Settings that exercise the count of an algorithm. One that is not listed runs with its defaults."""
 COUNTED_BY_HAND = {"sft", "rwr", "dpo", "nft"}
@@ -272,6 +274,8 @@ def test_counts_match_cost_tracker(tmp_path, models, name):
     reports = run_rounds(build(config, rewards={"seed": SeedReward()})).reports
     spent = [{cost.stage: cost.passes for cost in report.costs if cost.passes} for report in reports]
     counted = [{stage: work.passes for stage, work in one.items() if work.passes} for one in list_planned_work(config)]
+    if "sft" in counted[1]:  # the plan names it apart from `train`, because its images cost less
+        counted[1]["train"] = counted[1].pop("sft")
     assert spent == counted, "if `train` differs, the algorithm's `passes` does not count what its `loss` does"
 
 
@@ -319,9 +323,11 @@ def test_disk_estimate_matches_run(tmp_path):
     made = build_measured_plan(make_pipeline_run(config))
     images, checkpoints, _ = made.disk_bytes
     run_rounds(make_pipeline_run(config))
+    for name in (MODEL_CARD_FILE, PREVIEW_FILE):  # only this tiny LoRA is not far larger than these
+        (config.paths.lora / name).unlink()
     stored, kept = (
         sum(file.stat().st_size for name in names for file in (config.folder / name).rglob("*") if file.is_file())
-        for names in (("samples", "evaluation"), ("checkpoints", "lora"))
+        for names in (("samples", "evaluation"), ("checkpoints", "rounds", "lora"))
     )
     assert (images, checkpoints) == (pytest.approx(stored, rel=0.1), pytest.approx(kept, rel=0.1))
 
@@ -369,7 +375,7 @@ def test_command_prints_summary_first(monkeypatch, tmp_path):
     warned = [line.removeprefix("warning: ").split(":")[0] for line in others if line.startswith("warning: ")]
     assert warned == [
         "the model changes little in 8 updates",
-        "evaluations take 53% of all passes",
+        "evaluations take 52% of all passes",
         "each round takes all 1,397 prompts, so 2,794 images",
     ]
 

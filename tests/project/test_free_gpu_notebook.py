@@ -34,9 +34,9 @@ def emulated_bf16(monkeypatch) -> None:
 
 
 @pytest.mark.slow
-def test_run_is_planned_at_20_minutes(settings):
+def test_run_is_planned_at_35_minutes(settings):
     plan = plan_run(parse_config(settings, where="test"), gpu="T4")
-    assert plan.total_seconds / 60 == pytest.approx(20, abs=2)
+    assert plan.total_seconds / 60 == pytest.approx(35, abs=2)
 
 
 @pytest.mark.slow

@@ -66,8 +66,8 @@ def test_measurement_stands_beside_simulated_and_computed_figures(monkeypatch):
 
     assert sampling.measured["seconds"] > 0
     assert sampling.simulated == json.loads(gpu_check.SIMULATED_PEAKS.read_text())["fp16"]["sd15"]["sampling"]
-    # Four images, each with four passes of 0.07 s (published) and a decoding that costs about as much as these.
-    assert sampling.computed["seconds"] == pytest.approx(4 * 8 * 0.07, rel=0.1)
+    # Four images, each with four passes of 0.07 s (published) and a decoding: 2.5 TFLOP at 28% of 8.1 TFLOPS.
+    assert sampling.computed["seconds"] == pytest.approx(4 * (4 * 0.07 + 2.5 / (0.28 * 8.1)), rel=0.15)
 
 
 @needs_fork

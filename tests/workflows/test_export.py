@@ -77,6 +77,8 @@ def test_kohya_skips_unmapped_layers_with_warning(tmp_path: Path, caplog):
     base = copy.deepcopy(pipeline)
     policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2, targets="all"), **settings)
     perturb_adapter(policy)
+    policy.export(tmp_path / "lora")
+    policy = DiffusionPolicy(copy.deepcopy(base), AdapterConfig(init_from=tmp_path / "lora"), **settings)  # as `export`
     file, before = tmp_path / "kohya.safetensors", policy.adapter_state()
     assert policy.export(file, format="kohya") is None
     names = ", ".join(f"unet.add_embedding.{name}" for name in ("pool.k_proj", "pool.q_proj", "pool.v_proj", "proj"))

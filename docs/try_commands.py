@@ -46,7 +46,7 @@ PARSED_ALONE = {
     r"examples/minimal_raft\.py": "tests/project/test_examples.py runs it",
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
     r"demo (photos|bias)|examples/(translation|short_answers|principles|yes_or_no)": "`make test-hub` runs it in small",
-    r"examples/reference_images|--reward reference-similarity": "it needs the hub, and `make test-hub` covers it",
+    r"--reward reference-similarity": "it needs the hub, and `make test-hub` covers it",
     r"--judge endpoint|runs/mine\b": "it needs a server",
     r"--model \./my-|train (style|try)\.yaml|preferences\.parquet": "it needs your own model, LoRA or votes",
     r"--prompts\.source=prompts\.txt": "it needs a few hundred prompts",

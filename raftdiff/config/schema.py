@@ -456,7 +456,8 @@ class TrainingConfig(BaseConfig):
     """Passes over the round's training set. Without `steps`, the default is 8 for `raft` with a baseline, and otherwise
     1. With both, a round ends at whichever comes first."""
     steps: PositiveInt | None = None
-    """Optimizer steps in each round."""
+    """Optimizer steps in each round. If absent, `sft` and `subject` take 500 in all on example images. With `subject`,
+    this, `epochs`, `batch_size` and `learning_rate` apply to the first round alone."""
     batch_size: PositiveInt | None = None
     """Samples in each optimizer step, over all processes. If absent, 8. A run that finds its own learning rate takes
     fewer if a round would otherwise have less than 16 steps."""

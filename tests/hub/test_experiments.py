@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
+from benchmarks import subject
 from raftdiff.config.loading import PRESETS_DIR
 from raftdiff.workflows.compare import CompareConfig, load_compare_config, merge_settings
 from support.cli import run_cli
@@ -56,7 +57,9 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
     if task == "photos":
         sizes["sampling"]["pruning"] = [{"after": 6, "keep": 1, "draft": True}]
-    config = shrink_comparison(config, ["raft"], **sizes, algorithm={"options": {"anchor_below": 0.3}})
+    config = shrink_comparison(
+        config, ["raft"], **sizes, algorithm={"options": {"baseline": False, "anchor_below": 0.3}}
+    )
     monkeypatch.setattr("raftdiff.cli.runs.load_compare_config", lambda _: config)
     shown = run_cli("demo", task, "--output", tmp_path)
     assert shown.code == 0 and "is kept, but" not in shown.out, shown
@@ -65,13 +68,17 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     assert "pipe.unet = peft.PeftModel.from_pretrained" in model_card
 
 
-def test_reference_images_experiment(download, run_example, monkeypatch):
-    [*map(download, (*PHOTOS, "facebook/dinov2-small"))]
+def test_subject_experiment(download, tmp_path, monkeypatch):
+    [*map(download, ("google/siglip-base-patch16-224", "facebook/dinov2-small"))]
     monkeypatch.setattr("raftdiff.loop.sampling.NUM_BASELINE_SAMPLES", 2)
-    constants = {"NUM_EXAMPLES": 2, "NUM_CANDIDATES": 3}
-    sizes = {"sampling": {"num_inference_steps": 4}, "evaluation": {"seeds_per_prompt": 2}}
-    found = run_example("reference_images", constants, ["random", "sft"], **sizes)
-    assert {"reference-similarity", "held-out-examples", "vit-car-or-truck"} < found["sft"]["gains"].keys()
+    monkeypatch.setattr(subject, "NUM_EXAMPLES", 5)
+    monkeypatch.setitem(subject.FIRST_STAGE, "rings", {"steps": 2})
+    prompts = subject.CASES["rings"]["prompts"]
+    sizes = {"prompts": prompts[:1], "evaluation": {"prompts": prompts[1:3], "seeds_per_prompt": 2}}
+    monkeypatch.setitem(subject.CASES, "rings", merge_settings(subject.CASES["rings"], sizes))
+    outcomes = subject.train_methods("rings", 0, tmp_path)
+    subject.print_case("rings", [outcomes])
+    assert {"held-out-examples", "ring", "adherence"} < outcomes["then reward gradients"].evaluation.gains.keys()
 
 
 def test_sentiment_experiment(download, tmp_path):

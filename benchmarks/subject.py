@@ -3,10 +3,9 @@
 The toy model learns rings, which it has never seen, from 20 captioned drawings. The CIFAR-10 model learns a gift box
 from 20 views of a public-domain picture that comes with matplotlib. Four examples of each are held out.
 
-Each seed runs the algorithm `subject`: a supervised round, then two rounds of reward gradients on the DINOv2 similarity
-to the examples. The control continues the LoRA of its first round with `sft` for the same time. The judge is the SigLIP
-similarity to the held-out examples. For the rings, the pixels also show whether the shape is right, and whether the
-colors follow the prompt.
+Each seed first trains with `sft`. Two runs continue that LoRA for the same time: one with reward gradients on the
+DINOv2 similarity to the examples, and one with `sft`. The judge is the SigLIP similarity to the held-out examples. For
+the rings, the pixels also show whether the shape is right, and whether the colors follow the prompt.
 
     python -m benchmarks.subject
     python -m benchmarks.subject --cases rings --seeds 0
@@ -40,7 +39,6 @@ from raftdiff.workflows.compare import merge_settings
 from .common import compare_runs, format_interval, parse_args, print_table, run_or_resume
 
 NUM_EXAMPLES = 20
-NUM_ROUNDS = 3
 HOLE = 0.5  # the inner radius of a ring, relative to the outer one
 CAPTION = "a {} ring on a {} background"
 PAIRS = list(product(COLORS, BACKGROUNDS))
@@ -144,8 +142,8 @@ def train(case: str, method: str, seed: int, output: Path, changes: dict[str, An
         "seed": seed,
         "references": str(examples),
         "rewards": [{"name": "reference-similarity", "options": {"diversity": True}}],
-        "training": FIRST_STAGE[case],
-        "evaluation": {"every": NUM_ROUNDS},
+        "training": {"ema_decay": 0.95},
+        "evaluation": {"every": 2, "early_stopping": False},
         "tracker": "none",
     }
     config = parse_config(merge_settings(CASES[case], shared, changes), where=method)
@@ -161,34 +159,27 @@ class Outcome(NamedTuple):
     near_copies: int
 
 
-def read_outcome(result: Result, first_round: int, last_round: int) -> Outcome:
-    """Describe the stage that consists of these rounds."""
-    reports = result.reports[first_round : last_round + 1]
+def read_outcome(result: Result, round: int) -> Outcome:
+    """Describe a run after one of its rounds."""
+    reports = result.reports[: round + 1]
     seconds = sum(cost.seconds for report in reports for cost in report.costs if cost.stage == "train")
-    matches = MatchStore(result.config.folder).read_matches(last_round)
+    matches = MatchStore(result.config.folder).read_matches(round)
     return Outcome(reports[-1].evaluations[0], seconds, sum(match.is_near_copy for match in matches.values()))
 
 
 def train_methods(case: str, seed: int, output: Path) -> dict[str, Outcome]:
-    """Run both stages, and then the control."""
-    settings = {"algorithm": "subject", "rounds": NUM_ROUNDS, "adapter": {"targets": "all"}}
-    both = train(case, "subject", seed, output, settings)
-    first = read_outcome(both, 1, 1)
-    second = read_outcome(both, 2, NUM_ROUNDS)
-    steps = round(FIRST_STAGE[case]["steps"] * second.seconds / first.seconds)
-    settings = {
-        "algorithm": "sft",
-        "rounds": 1,
-        "adapter": {"init_from": str(both.config.paths.round_lora(1)), "reference": "base"},
-        "training": {"steps": steps, "ema_decay": both.config.training.ema_decay},
-    }
-    control = train(case, "sft", seed, output, settings)
-    return {
-        "base model": read_outcome(both, 0, 0),
-        "sft": first,
-        "then more sft": read_outcome(control, 1, 1),
-        "then reward gradients": second,
-    }
+    """Run the first stage, and both second stages for the same time."""
+    sft = {"algorithm": "sft", "rounds": 1, "training": FIRST_STAGE[case]}
+    first = train(case, "first", seed, output, sft | {"adapter": {"targets": "all"}})
+    outcomes = {"base model": read_outcome(first, 0), "sft": read_outcome(first, 1)}
+
+    continued = {"adapter": {"init_from": str(first.lora_path), "reference": "base"}}
+    # The cap is relative to the base model, which the first stage has already left far behind.
+    gradients = {"algorithm": {"name": "reward-gradient", "options": {"reward_cap": None}}, "rounds": 2}
+    second = read_outcome(train(case, "gradients", seed, output, continued | gradients), 2)
+    steps = round(FIRST_STAGE[case]["steps"] * second.seconds / outcomes["sft"].seconds)
+    longer = train(case, "longer", seed, output, merge_settings(sft, continued, {"training": {"steps": steps}}))
+    return outcomes | {"then more sft": read_outcome(longer, 1), "then reward gradients": second}
 
 
 def print_case(case: str, runs: Sequence[dict[str, Outcome]]) -> None:

@@ -18,10 +18,10 @@ from raftdiff.storage.samples import open_evaluation_store
 NUM_COLUMNS = 8
 GUIDANCE_SCALES = {"rings": 3.0, "gift": 1.0}
 RUNS_AND_ROUNDS = {
-    "base model": ("subject", 0),
-    "sft": ("subject", 1),
-    "then more sft": ("sft", 1),
-    "then reward gradients": ("subject", 3),
+    "base model": ("first", 0),
+    "sft": ("first", 1),
+    "then more sft": ("longer", 1),
+    "then reward gradients": ("gradients", 2),
 }
 
 

@@ -191,13 +191,11 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
         )
     if algorithm.is_offline and resolve_data(config, algorithm) is None:
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path")
-    if algorithm.starts_on_data and resolve_data(config, algorithm) is None:
-        raise ConfigError(f"algorithm {name} needs example images: give their folder with --references FOLDER")
     if not algorithm.is_offline and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
     if config.data and config.data.eval_fraction and not algorithm.pairs:
         raise ConfigError(f"data.eval_fraction is for preferences, and algorithm {name} trains on none: remove it")
-    if config.model.training_adapter and not algorithm.has_denoising_loss:
+    if config.model.training_adapter and algorithm.trains_on_sampling_steps:
         raise ConfigError(
             f"model.training_adapter is for the denoising loss, but algorithm {name} trains on the steps of sampling, "
             "which run without it: set it to null"

@@ -53,7 +53,7 @@ def resolve_data(config: RunConfig, algorithm: Algorithm) -> DataConfig | None:
     Raises:
         DataError: the example images cannot be used.
     """
-    is_supervised = algorithm.starts_on_data or (algorithm.is_offline and not algorithm.pairs)
+    is_supervised = algorithm.is_offline and not algorithm.pairs
     if config.data is None and config.references and is_supervised:
         return ExampleData.from_references(config.references)
     return config.data

@@ -456,11 +456,10 @@ class TrainingConfig(BaseConfig):
     """Passes over the round's training set. Without `steps`, the default is 8 for `raft` with a baseline, and otherwise
     1. With both, a round ends at whichever comes first."""
     steps: PositiveInt | None = None
-    """Optimizer steps in each round. If absent, `sft` and `subject` take 500 in all on example images. With `subject`,
-    this, `epochs`, `batch_size` and `learning_rate` apply to the first round alone."""
+    """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its rounds."""
     batch_size: PositiveInt | None = None
-    """Samples in each optimizer step, over all processes. If absent, 8. A run that finds its own learning rate takes
-    fewer if a round would otherwise have less than 16 steps."""
+    """Samples in each optimizer step, over all processes. If absent, 8, or 4 for `sft` on example images. A run that
+    finds its own learning rate takes fewer if a round would otherwise have less than 16 steps."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `raftdiff train` and `resume` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""

@@ -11,7 +11,7 @@ import torch
 from .policy import Policy
 from .types import Batch, Example, Group, Phase, RoundReport
 
-TrainsOn = Literal["samples", "own samples", "samples and data", "data", "prompts", "data, then prompts"]
+TrainsOn = Literal["samples", "own samples", "samples and data", "data", "prompts"]
 """Where the training examples of an algorithm come from.
 
 - `samples`: `select` chooses them from a round's samples. A teacher may generate these, and samples of earlier rounds
@@ -21,8 +21,6 @@ TrainsOn = Literal["samples", "own samples", "samples and data", "data", "prompt
 - `data`: offline, from the user's data alone. Nothing is sampled, and `select` is not called.
 - `prompts`: nothing is sampled or scored before training. `select` gets the round's prompts and seeds as samples
   without outputs and rewards, and `loss` generates what it needs.
-- `data, then prompts`: like `data` in rounds with `Phase.on_data`, and like `prompts` in the later ones. Those choose
-  their own batch size, number of steps and learning rate.
 
 Other modules read the properties of `Algorithm` that follow from it, such as `samples`.
 """
@@ -33,7 +31,6 @@ INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "samples and data": ("algorithm.replay",),
     "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer"),
     "prompts": ("algorithm.teacher", "algorithm.replay", "data"),
-    "data, then prompts": ("algorithm.teacher", "algorithm.replay"),
 }
 """The settings that are rejected for each `TrainsOn`, because they would add examples from another source."""
 
@@ -114,11 +111,6 @@ class Algorithm(ABC):
         return self.trains_on == "data"
 
     @property
-    def starts_on_data(self) -> bool:
-        """Whether its first rounds train on the user's data alone, and the others on prompts."""
-        return self.trains_on == "data, then prompts"
-
-    @property
     def ranks_data(self) -> bool:
         """Whether the user's data is scored and selected like samples, instead of being mixed into the selection."""
         return self.trains_on == "samples and data"
@@ -127,11 +119,6 @@ class Algorithm(ABC):
     def trains_on_sampling_steps(self) -> bool:
         """Whether its loss follows the steps of sampling, instead of adding noise to finished samples."""
         return self.noise_level is not None or self.needs_reward_gradients
-
-    @property
-    def has_denoising_loss(self) -> bool:
-        """Whether any of its rounds adds noise to finished samples."""
-        return self.starts_on_data or not self.trains_on_sampling_steps
 
     @property
     def predictions(self) -> int:

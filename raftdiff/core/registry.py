@@ -314,7 +314,6 @@ ALGORITHMS = Registry(
         "nft": "raftdiff.algorithms.forward_process.nft:Nft",
         "ram": "raftdiff.algorithms.forward_process.ram:Ram",
         "reward-gradient": "raftdiff.algorithms.reward_gradient:RewardGradient",
-        "subject": "raftdiff.algorithms.subject:Subject",
     },
     entry_point_group="raftdiff.algorithms",
 )

@@ -31,7 +31,7 @@ _SYNONYMS = {
     "reinforce": "policy-gradient",
     "flow-dppo": "policy-gradient",
     "grpo-guard": "policy-gradient",
-    "dreambooth": "subject",
+    "dreambooth": "sft",
     "refl": "reward-gradient",
     "draft": "reward-gradient",
     "alignprop": "reward-gradient",

@@ -138,23 +138,13 @@ def compute_run_verdict(settings: EvaluationConfig, reports: Sequence[RoundRepor
         best held-out rewards, if the run has any.
     """
     history = [report.evaluations[0] for report in reports if report.evaluations]
-    patience = settings.plateau_rounds or 3
-    verdict = compute_verdict(history, settings.seeds_per_prompt, patience=patience, start=find_start(reports))
+    verdict = compute_verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
     verdict = replace(verdict, message=verdict.message + _describe_norm(history))
     if settings.on_reward_hacking == "rollback" and verdict.alarm and history[0].judges:
         verdict = replace(verdict, best=find_best_held_out(history))
     improved = _is_improved(history, verdict.best or verdict.fallback, settings.seeds_per_prompt)
     kind = "unimproved" if improved is False and verdict.kind == "healthy" else verdict.kind
     return replace(verdict, kind=kind, improved=improved)
-
-
-def find_start(reports: Sequence[RoundReport]) -> int:
-    """Find the evaluation that diversity is compared with: that of the last round on data, or else the base model's.
-
-    A model that has learned one subject rightly draws less varied images than one that did not know it.
-    """
-    evaluated = [report for report in reports if report.evaluations]
-    return max((index for index, report in enumerate(evaluated) if report.phase.on_data), default=0)
 
 
 def _is_improved(history: Sequence[Evaluation], exported: int, seeds_per_prompt: int) -> bool | None:
@@ -168,9 +158,7 @@ def _is_improved(history: Sequence[Evaluation], exported: int, seeds_per_prompt:
     return gain is not None and gain.low > 0
 
 
-def describe_harm(
-    history: Sequence[Evaluation], reference: int, seeds_per_prompt: int, *, start: int = 0
-) -> str | None:
+def describe_harm(history: Sequence[Evaluation], reference: int, seeds_per_prompt: int) -> str | None:
     """Check whether the last model is significantly worse than an earlier one, or its images have collapsed.
 
     Texts cannot collapse in this sense, because many tasks have a single right answer.
@@ -179,7 +167,6 @@ def describe_harm(
         history: the base model's evaluation, then those of the run in order.
         reference: the index of the model to compare the reward with.
         seeds_per_prompt: the number of samples for each prompt in these evaluations.
-        start: the index of the model to compare the diversity with. See `find_start`.
 
     Returns:
         The harm, as a clause for the user. None if there is none, or if the evaluations are too small to tell.
@@ -193,8 +180,9 @@ def describe_harm(
     if change.high < 0:
         other = "that of the best round" if reference else "the base model's"
         return f"the held-out reward is {-change.mean:.3g} below {other}"
-    if last.modality == "image" and (collapse := _describe_collapse(history, start)):
-        return f"diversity has collapsed to {collapse}"
+    diversity_ratio = _compute_diversity_ratio(history)
+    if last.modality == "image" and diversity_ratio < MIN_DIVERSITY:
+        return f"diversity has collapsed to {diversity_ratio:.0%} of the base model's"
     return None
 
 
@@ -237,9 +225,7 @@ def find_best_held_out(history: Sequence[Evaluation]) -> int:
     return max(range(1, len(history)), key=sum_standardized_gains, default=0)
 
 
-def compute_verdict(
-    history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: int = 3, start: int = 0
-) -> Verdict:
+def compute_verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: int = 3) -> Verdict:
     """Distinguish progress from reward hacking, by comparing the last evaluation with the earlier ones.
 
     - collapsed: diversity is below `MIN_DIVERSITY` of the base model's;
@@ -259,7 +245,6 @@ def compute_verdict(
         history: the base model's evaluation, then those of the run in order, all at one guidance scale.
         seeds_per_prompt: the number of samples for each prompt in these evaluations.
         patience: the number of evaluations without improvement that make a plateau.
-        start: the index of the model to compare the diversity with. See `find_start`.
 
     Returns:
         The verdict on the last evaluation, and the model to keep.
@@ -267,7 +252,7 @@ def compute_verdict(
     assert history
     metric = HELD_OUT_PAIRS if HELD_OUT_PAIRS in history[0].metrics else "reward"
     means = [_get_mean(evaluation, metric) for evaluation in history]
-    failures = [_find_failure(history[: index + 1], seeds_per_prompt, start) for index in range(len(history))]
+    failures = [_find_failure(history[: index + 1], seeds_per_prompt) for index in range(len(history))]
     eligible = [index for index, failure in enumerate(failures) if failure is None and not math.isnan(means[index])]
     best = max(eligible, key=lambda index: means[index], default=0)
     fallback = _choose_fallback(history, failures, metric)
@@ -335,11 +320,12 @@ def _compute_improvement(means: Sequence[float], patience: int) -> float:
     return max(means[-patience:]) - max(means[:-patience])
 
 
-def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int, start: int) -> Failure | None:
+def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int) -> Failure | None:
     """Check the last evaluation for collapse and over-optimization."""
     last = history[-1]
-    if collapse := _describe_collapse(history, start):
-        return "collapsed", f"Collapsed: sample diversity dropped to {collapse}."
+    diversity_ratio = _compute_diversity_ratio(history)
+    if diversity_ratio < MIN_DIVERSITY:
+        return "collapsed", f"Collapsed: sample diversity dropped to {diversity_ratio:.0%} of the base model's."
 
     # Bonferroni correction: the peak of several evaluations is partly due to chance.
     num_comparisons = max(1, len(history) - 1)
@@ -356,16 +342,9 @@ def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int, start: i
     return None
 
 
-def _describe_collapse(history: Sequence[Evaluation], start: int) -> str | None:
-    """Return the last model's diversity relative to that of `history[start]`, if it is below `MIN_DIVERSITY`."""
-    if start >= len(history):
-        return None
-    initial = _get_mean(history[start], "diversity")
-    ratio = _get_mean(history[-1], "diversity") / initial if initial else math.nan
-    if not ratio < MIN_DIVERSITY:
-        return None
-    other = "that after supervised training" if start else "the base model's"
-    return f"{ratio:.0%} of {other}"
+def _compute_diversity_ratio(history: Sequence[Evaluation]) -> float:
+    base_diversity = _get_mean(history[0], "diversity")
+    return _get_mean(history[-1], "diversity") / base_diversity if base_diversity else math.nan
 
 
 def _get_mean(evaluation: Evaluation, name: str) -> float:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from raftdiff.config.schema import ImageSize, RunConfig, TrainingConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.types import Phase, RoundReport
+from raftdiff.core.types import RoundReport
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out pair of images, the same for every model
 NUM_PROBE_SAMPLES = 8  # on which the drift is measured
@@ -46,9 +46,7 @@ class RoundSize(NamedTuple):
     """The last batch may be smaller."""
 
 
-def compute_round_size(
-    config: TrainingConfig, algorithm: Algorithm, num_examples: int, *, on_data: bool = False
-) -> RoundSize:
+def compute_round_size(config: TrainingConfig, algorithm: Algorithm, num_examples: int) -> RoundSize:
     """Divide the examples of a round into optimizer steps.
 
     A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
@@ -57,13 +55,10 @@ def compute_round_size(
         config: the training settings.
         algorithm: the run's algorithm.
         num_examples: the number of examples in the round.
-        on_data: the round's `Phase.on_data`.
 
     Returns:
         The size of the round. It has no steps and no rows without examples.
     """
-    if algorithm.starts_on_data and not on_data:
-        config = config.model_copy(update={"steps": None, "epochs": None, "batch_size": None})
     batch_size = config.max_batch_size
     if not num_examples:
         return RoundSize(0, 0, batch_size)
@@ -71,20 +66,14 @@ def compute_round_size(
     if config.steps:
         max_rows = config.steps * batch_size
         num_rows = min(num_rows, max_rows) if config.epochs else max_rows
-    elif config.batch_size is None and follows_drift(config, algorithm) and not on_data:
+    elif config.batch_size is None and follows_drift(config, algorithm):
         batch_size = min(batch_size, max(1, num_rows // MIN_STEPS_WITH_DRIFT))
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 
 def follows_drift(config: TrainingConfig, algorithm: Algorithm) -> bool:
-    """Return whether a run sets its learning rate by the drift of its rounds, except those on data."""
-    is_automatic = config.learning_rate == "auto" or algorithm.starts_on_data
-    return is_automatic and config.optimizer != "prodigy" and algorithm.target_drift is not None
-
-
-def is_evaluation_due(config: RunConfig, round: int, phase: Phase) -> bool:
-    """Return whether a round is evaluated in full. One on data is, because later rounds are compared with it."""
-    return phase.on_data or round % config.evaluation.every == 0
+    """Return whether a run sets its learning rate by the drift of its rounds."""
+    return config.learning_rate == "auto" and config.optimizer != "prodigy" and algorithm.target_drift is not None
 
 
 def screens_rounds(config: RunConfig, algorithm: Algorithm, num_held_out_samples: int) -> bool:

@@ -15,7 +15,7 @@ from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import ResumeError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Features, WeightedReward
-from raftdiff.core.types import Evaluation, Phase, RoundReport, Sample
+from raftdiff.core.types import Evaluation, RoundReport, Sample
 from raftdiff.functional.diversity import compute_diversity, group_by_prompt
 from raftdiff.functional.evaluation import summarize_evaluation
 from raftdiff.functional.objectives import compute_base_moments, compute_combined_reward, compute_moments
@@ -37,7 +37,7 @@ from raftdiff.storage.samples import SampleStore
 
 from . import early_stopping, sampling, scoring
 from .base_cache import cache_base_images
-from .budget import configure_full_size, is_evaluation_due
+from .budget import configure_full_size
 from .checkpointing import load_checkpoint, load_export_adapter, restore_trainer
 from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
@@ -46,13 +46,12 @@ from .references import record_nearest_examples, restore_baseline, set_baselines
 from .run import Run, Session
 
 
-def evaluate(session: Session, round: int, phase: Phase, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
+def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
     """Evaluate the policy if that is due, or if a few samples suggest harm.
 
     Args:
         session: the run in progress.
         round: the round that was just trained.
-        phase: its position in the schedule of the algorithm.
         earlier: the reports of the base model and of the earlier rounds.
 
     Returns:
@@ -62,7 +61,7 @@ def evaluate(session: Session, round: int, phase: Phase, earlier: Sequence[Round
     round_passes = int(all_reduce_sum(session.run.accelerator, session.cost_tracker.passes))
     total_passes = count_training_passes(earlier) + round_passes
     is_last = round == config.rounds or total_passes >= (config.budget or math.inf)
-    is_due = is_evaluation_due(config, round, phase)
+    is_due = round % config.evaluation.every == 0
     if not (is_due or is_last or early_stopping.screen(session, earlier[0].evaluations[0])):
         return ()
     return _evaluate_all_scales(session, round, earlier[0].evaluations)

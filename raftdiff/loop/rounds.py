@@ -79,7 +79,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         examples = selection.select(session, round, phase, prompts, groups, reports)
         metrics = training.train(session, round, phase, examples, reports, first_step=first_step)
         with session.trainer.use_ema():
-            evaluations = evaluation.evaluate(session, round, phase, reports)
+            evaluations = evaluation.evaluate(session, round, reports)
         report = publishing.summarize_round(
             session, round, phase, groups, moments, examples, metrics, evaluations, schedules
         )

@@ -38,7 +38,7 @@ def select(
         The algorithm's selection, followed by replayed and user-supplied examples. If it is offline, `run.data`.
     """
     run = session.run
-    if run.algorithm.is_offline or phase.on_data:
+    if run.algorithm.is_offline:
         return run.data
     if not run.algorithm.samples:
         groups = group_jobs(sampling.make_round_jobs(run.config, prompts, round))

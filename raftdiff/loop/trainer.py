@@ -112,7 +112,6 @@ class Trainer:
         *,
         round: int,
         learning_rate: float = 1.0,
-        on_data: bool = False,
         first_step: int = 0,
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
         is_out_of_time: Callable[[], bool] = lambda: False,
@@ -125,7 +124,6 @@ class Trainer:
             examples: the examples to train on.
             round: the round number, from 1.
             learning_rate: a factor on the configured learning rate, or on the root of the target drift.
-            on_data: the round's `Phase.on_data`. Its learning rate is fixed, and the optimizer restarts after it.
             first_step: the step to resume from, after `load_state`.
             after_step: called with the number of steps taken and the metrics of the last one.
             is_out_of_time: called after each step but the last. If it returns True, the round ends there.
@@ -141,7 +139,7 @@ class Trainer:
             TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
             ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
         """
-        size = compute_round_size(self.config, self.algorithm, len(examples), on_data=on_data)
+        size = compute_round_size(self.config, self.algorithm, len(examples))
         num_steps = size.num_steps
         self._reward = reward
         # Two epochs are cached, because a batch can reach into the next one.
@@ -153,7 +151,7 @@ class Trainer:
             self._start_round()
         elif self._keeps_old_weights and self._old is None:  # the learning rate has changed to `auto` in this round
             self._old = self._copy_parameters()
-        controller = self.controller if num_steps and not on_data else None
+        controller = self.controller if num_steps else None
         if controller is not None:
             assert make_probe is not None
             with self.use_old_policy():
@@ -162,7 +160,7 @@ class Trainer:
         consecutive_skips = 0
         for step in range(first_step, num_steps):
             rate_factor = learning_rate * self._get_schedule_factor(round, step / num_steps)
-            self._set_learning_rate(rate_factor, controller)
+            self._set_learning_rate(rate_factor)
             indices = _get_batch_indices(epoch_order, len(examples), size, step)
             with self._seed_dropout(round, step):
                 metrics = self._step([examples[index] for index in indices], round, step)
@@ -184,9 +182,6 @@ class Trainer:
             if step + 1 < num_steps and is_out_of_time():
                 break
         self._old = None
-        if on_data:  # the gradients of the next loss have another scale
-            self.optimizer.state.clear()
-            self.steps_done = 0
 
         counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
         means = {name: total / counts["steps"] for name, total in self._round_totals.items() if name not in counts}
@@ -263,9 +258,9 @@ class Trainer:
         warmup_factor = min(1.0, (self.steps_done + 1) / (config.warmup_steps + 1))
         return schedule_factors[config.schedule] * warmup_factor
 
-    def _set_learning_rate(self, factor: float, controller: DriftController | None) -> None:
-        if controller is not None:  # its target has the factor
-            rates = [controller.learning_rate] * 2
+    def _set_learning_rate(self, factor: float) -> None:
+        if self.controller is not None:  # its target has the factor
+            rates = [self.controller.learning_rate] * 2
         else:
             peak_rate = get_peak_learning_rate(self.config)
             rates = [factor * peak_rate, factor * (self.config.text_encoder_learning_rate or peak_rate)]
@@ -394,11 +389,7 @@ class Trainer:
                     reward=self._reward,
                 )
                 loss_B, metrics = self.algorithm.loss(self.policy, batch)
-                loss = self.scaler.scale(loss_B[:num_real_rows].sum() / len(rows))
-                if batch.reward is None:
-                    self.policy.backward(loss)
-                else:  # rollouts run without the training adapter
-                    loss.backward()
+                self.policy.backward(self.scaler.scale(loss_B[:num_real_rows].sum() / len(rows)))
                 # With a `device_map`, a reward is on the device of the VAE.
                 for name, value_B in {"loss": loss_B, **metrics}.items():
                     partial_sums.append((name, value_B.detach()[:num_real_rows].sum().float().to(self.device)))

@@ -70,17 +70,16 @@ def train(
         return is_late
 
     reward = None
-    if run.algorithm.needs_reward_gradients and not phase.on_data:
+    if run.algorithm.needs_reward_gradients:
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps = compute_round_size(run.config.training, run.algorithm, len(examples), on_data=phase.on_data).num_steps
+    num_steps = compute_round_size(run.config.training, run.algorithm, len(examples)).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         return trainer.train(
             examples,
             round=round,
             learning_rate=phase.learning_rate,
-            on_data=phase.on_data,
             first_step=first_step,
             after_step=after_step,
             is_out_of_time=is_out_of_time,

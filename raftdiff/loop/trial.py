@@ -86,15 +86,15 @@ def run_trial_step(run: Run) -> None:
     with fork_global_rngs(run.policy.device), torch.compiler.set_stance("force_eager"):
         run = replace(run, rewards=_copy_rewards(run.rewards), held_out_rewards=_copy_rewards(run.held_out_rewards))
         sample = _generate_and_score(run)
-        examples: list[tuple[Example, bool]] = []  # and whether each is the user's data
+        examples = []
         if sample is not None:
             with _report_errors(f"the selection of algorithm {run.config.algorithm.name}"):
-                examples += [(example, False) for example in _select(run, sample)]
+                examples += _select(run, sample)
         if run.data:
-            examples.append((run.data[0], True))
-        for example, is_data in examples:
+            examples.append(run.data[0])
+        for example in examples:
             with _report_errors(f"the loss of algorithm {run.config.algorithm.name} or its backward pass"):
-                _backpropagate(run, example, is_data=is_data)
+                _backpropagate(run, example)
         if sample is not None:
             verify_model(run, sample)
 
@@ -204,11 +204,11 @@ def _restore_prompt_and_seed(example: Example, sample: Sample) -> Example:
     return replace(example, sample=restored, others=others)
 
 
-def _backpropagate(run: Run, example: Example, *, is_data: bool) -> None:
+def _backpropagate(run: Run, example: Example) -> None:
     """Compute and check the gradients of an example, with a trainer whose optimizer, scaler and EMA are discarded."""
     config = run.config
     reward = None
-    if run.algorithm.needs_reward_gradients and not is_data:
+    if run.algorithm.needs_reward_gradients:
         moments = {weighted.reward.name: UNIT_MOMENTS for weighted in run.rewards}
         reward = partial(compute_differentiable_reward, run.rewards, config.combine, moments)
     trainer = Trainer(

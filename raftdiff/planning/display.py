@@ -93,9 +93,6 @@ def _describe_rounds(plan: Plan) -> str:
     if report.requested:
         samples = f"{plan.prompts_per_round} prompts x {plan.config.sampling.samples_per_prompt}"
         return f"rounds: {num_rounds}, each of {samples} = {report.requested} {plan.noun}"
-    if report.phase.on_data:
-        later = f", then {plan.rounds[2].report.selected} prompts with seeds in each" if num_rounds > 1 else ""
-        return f"rounds: {num_rounds}, first {report.selected} of your own examples{later}"
     examples = "of your own examples" if plan.data else "prompts with seeds"
     return f"rounds: {num_rounds}, each on {report.selected} {examples}"
 

@@ -36,7 +36,6 @@ from raftdiff.loop.budget import (
     count_full_size_ratio,
     follows_drift,
     get_stop_reason,
-    is_evaluation_due,
     screens_rounds,
 )
 from raftdiff.storage.checkpoints import CheckpointManager
@@ -247,10 +246,8 @@ class Plan:
             work["log-ratio"] = self._count_work("log-ratio", self._samples_per_round)
 
         num_examples, samples_per_example = self._count_examples(number, phase)
-        num_steps, num_rows, _ = compute_round_size(config.training, algorithm, num_examples, on_data=phase.on_data)
-        if phase.on_data:
-            work["sft"] = self._count_work("sft", num_rows, steps=num_steps)
-        elif num_rows:
+        num_steps, num_rows, _ = compute_round_size(config.training, algorithm, num_examples)
+        if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
             if follows_drift(config.training, algorithm):
                 work["train"] += self._count_drift_probe(num_steps)
@@ -258,7 +255,7 @@ class Plan:
         num_requested = self._samples_per_round if algorithm.samples else 0
         report = replace(EMPTY_REPORT, round=number, phase=phase, requested=num_requested, selected=num_examples)
         stop_reason = _find_stop_reason(config, [*earlier, RoundPlan(work=work, report=report)])
-        if stop_reason or number == config.rounds or is_evaluation_due(config, number, phase):
+        if stop_reason or number == config.rounds or number % config.evaluation.every == 0:
             work["evaluate"] = self._count_evaluation(is_base_model=False)
             if self.held_out_data:
                 work["judge"] = self._count_work("judge", self.held_out_data)
@@ -283,7 +280,7 @@ class Plan:
     def _count_examples(self, number: int, phase: Phase) -> tuple[int, int]:
         """Return the number of training examples of a round, and the number of samples in each."""
         config = self.config
-        if self.algorithm.is_offline or phase.on_data:
+        if self.algorithm.is_offline:
             samples_per_example = 2 if self.algorithm.pairs else 1
             return self.data, samples_per_example
         if not self.algorithm.samples:

@@ -146,8 +146,6 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     passes["train"] = algorithm.passes(config.trajectory_length)
     if algorithm.trains_on_sampling_steps:
         passes["train"] *= sampling_rows
-    if algorithm.starts_on_data:
-        passes["sft"] = 3
     return passes
 
 

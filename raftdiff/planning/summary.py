@@ -110,7 +110,7 @@ def list_warnings(plan: Plan) -> list[str]:
             "training.batch_size"
         )
     repeats = _count_repeats(plan)
-    # A few examples of a subject have to be repeated, and the evaluation looks for copies of them.
+    # A few examples of a subject are repeated often, and are still quick to learn. The evaluation looks for copies.
     trains_on_references = plan.data > 0 and plan.config.data is None
     if repeats > MAX_REPEATS and not trains_on_references:
         warnings.append(
@@ -118,7 +118,7 @@ def list_warnings(plan: Plan) -> list[str]:
             "steps, or use more prompts or data"
         )
     evaluation_fraction = plan.stages["evaluate"].passes / max(1, plan.total_passes)
-    if evaluation_fraction > MAX_EVALUATION_FRACTION:
+    if evaluation_fraction > MAX_EVALUATION_FRACTION and not trains_on_references:
         warnings.append(
             f"evaluations take {evaluation_fraction:.0%} of all passes: raise evaluation.every, or lower "
             "evaluation.seeds_per_prompt"
@@ -144,8 +144,7 @@ def _count_repeats(plan: Plan) -> float:
     num_examples = 0
     for round_plan in plan.rounds[1:]:
         report = round_plan.report
-        size = compute_round_size(plan.config.training, plan.algorithm, report.selected, on_data=report.phase.on_data)
-        total_rows += size.num_rows
+        total_rows += compute_round_size(plan.config.training, plan.algorithm, report.selected).num_rows
         if report.round == 1 or "sample" in round_plan.work:  # the other rounds reuse examples
             num_examples += report.selected
     return total_rows / max(1, num_examples)

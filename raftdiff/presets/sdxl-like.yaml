@@ -7,13 +7,11 @@ model:
   width: 1024
   gradient_checkpointing: true
   vae_slicing: true
-  vae_tiling: true # saves 4 GB of the reward gradients
-algorithm: subject
-# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
-prompts: {source: "packaged:train", per_round: 24}
-rewards: # equal weights, not tuned
+algorithm: sft
+prompts: {source: "packaged:train", per_round: 24} # for other algorithms
+rewards: # they choose the round to export; equal weights, not tuned
   - {name: reference-similarity}
-  - {name: clip} # keeps the images close to their prompts
+  - {name: clip} # falls if the images ignore their prompts
 sampling:
   samples_per_prompt: 4
   batch_size: 4
@@ -21,4 +19,4 @@ sampling:
   guidance_scale: 5.0 # the pipeline's default
 evaluation:
   prompts: packaged:held-out
-  every: 4 # and after the supervised round; other rounds are checked on 16 images
+  every: 2

@@ -80,12 +80,12 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
         config = config.model_copy(update={"data": config.data.model_copy(update={"path": "."})})
     plan = build_static_plan(apply_recipe(config), check_run(config))
     passes = {stage: work.passes for stage, work in plan.stages.items()}
-    assert plan.optimizer_steps >= 64
-    num_evaluations = 3 if plan.algorithm.starts_on_data else 2
-    assert passes["evaluate"] <= num_evaluations * sum(passes.values()) / 6
-    for made in plan.rounds[1:]:
-        if not made.report.phase.on_data:  # a few example images are repeated far more often
-            assert made.work["train"].images / (2 if votes else 1) <= 20 * made.report.selected
+    assert plan.stages["train"].steps >= 64
+    if config.references:  # a few images are repeated often, and take less time than their evaluation
+        return
+    assert passes["evaluate"] <= sum(passes.values()) / 3
+    rows = [made.work["train"].images / (2 if votes else 1) for made in plan.rounds[1:]]
+    assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
 
 
 @pytest.mark.parametrize("name", ["demo", *(name for name in LARGE if name != "sdxl-votes")])

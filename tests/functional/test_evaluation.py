@@ -14,7 +14,7 @@ import torch
 from raftdiff.config.schema import EvaluationConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Features
-from raftdiff.core.types import Completion, Evaluation, Interval, Phase, Prompt, RoundReport, Sample
+from raftdiff.core.types import Completion, Evaluation, Interval, Prompt, RoundReport, Sample
 from raftdiff.functional.diversity import compute_diversity, group_by_prompt, pairwise_distance
 from raftdiff.functional.evaluation import summarize_evaluation
 from raftdiff.functional.intervals import paired_interval
@@ -409,17 +409,6 @@ def test_verdict_mentions_only_high_prediction_norm(norm: float, words: str):
 
     assert judged(0.5, norm).message.partition(" The prediction norm is ")[2] == words
     assert not judged(0.5, norm).alarm and "norm" not in judged(0.5).message
-
-
-def test_diversity_is_compared_with_supervised_round():
-    history = [make_evaluation(reward, diversity=diversity) for reward, diversity in enumerate([1.0, 0.3, 0.2, 0.1])]
-    reports = list(make_reports(*history))
-    settings = EvaluationConfig(seeds_per_prompt=1)
-    assert compute_run_verdict(settings, reports[:2]).kind == "collapsed"
-    reports[1] = replace(reports[1], phase=Phase(sampled_round=1, on_data=True))
-    assert not compute_run_verdict(settings, reports[:3]).alarm
-    verdict = compute_run_verdict(settings, reports)
-    assert (verdict.kind, verdict.best) == ("collapsed", 2)
 
 
 def test_rollback_never_selects_base_model():

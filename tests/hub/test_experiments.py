@@ -57,9 +57,8 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
     if task == "photos":
         sizes["sampling"]["pruning"] = [{"after": 6, "keep": 1, "draft": True}]
-    config = shrink_comparison(
-        config, ["raft"], **sizes, algorithm={"options": {"baseline": False, "anchor_below": 0.3}}
-    )
+    options = {"baseline": False, "anchor_below": 0.3}
+    config = shrink_comparison(config, ["raft"], **sizes, algorithm={"options": options})
     monkeypatch.setattr("raftdiff.cli.runs.load_compare_config", lambda _: config)
     shown = run_cli("demo", task, "--output", tmp_path)
     assert shown.code == 0 and "is kept, but" not in shown.out, shown

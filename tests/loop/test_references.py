@@ -11,8 +11,10 @@ import yaml
 from torchvision.transforms.v2.functional import to_pil_image
 
 import raftdiff
+from raftdiff.assembly.checks import check_run
+from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.assembly.rewards import bind_references
-from raftdiff.config.loading import dump_config
+from raftdiff.config.loading import dump_config, list_presets, load_preset
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import DataError, ResumeError
@@ -136,6 +138,19 @@ def test_sft_trains_on_examples_that_are_not_held_out(tmp_path):
     split.train[0].path.with_suffix(".txt").write_text("another caption")
     with pytest.raises(ResumeError, match="images"):
         raftdiff.run_rounds(make_pipeline_run(config), resume=True)
+
+
+def test_sft_takes_500_steps_on_examples():
+    training = apply_recipe(RunConfig(algorithm="sft", references="images", rounds=4)).training
+    assert (training.steps, training.batch_size) == (125, 4)
+    for settings in ({"training": {"epochs": 3}}, {"data": "other-images"}):
+        assert apply_recipe(RunConfig(algorithm="sft", references="images", **settings)).training.steps is None
+
+
+@pytest.mark.parametrize("name", [name for name in list_presets() if "/" in load_preset(name).model.path])
+def test_large_presets_take_sft_on_examples(tmp_path, name):
+    changes = {"algorithm": "sft", "references": write_examples(tmp_path / "images", 2, RED), "data": None}
+    assert check_run(RunConfig.model_validate(load_preset(name).model_dump() | changes)).is_offline
 
 
 def test_plan_counts_examples_of_sft(tmp_path):

@@ -75,8 +75,8 @@ def test_algorithm_aligns_pipeline(name: str, precision: str, tmp_path: Path):
     settings = dict(IMAGE_SETTINGS.get(name, {}))
     settings["algorithm"] = settings.get("algorithm", {}) | {"name": name}
     settings["training"] = settings.get("training", {}) | {"precision": precision}
-    settings["data"] = write_images(tmp_path / "images") if name in ("sft", "subject") else None
-    if precision == "bf16" and name not in ("reward-gradient", "subject"):  # these need the VAE on the GPU
+    settings["data"] = write_images(tmp_path / "images") if name == "sft" else None
+    if precision == "bf16" and name != "reward-gradient":  # whose gradient needs the VAE on the GPU
         settings["model"] = {"offload": "stages"}
     pipeline = make_tiny_pipeline().to(GPU, DTYPES[precision])
 

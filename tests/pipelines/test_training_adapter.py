@@ -22,7 +22,6 @@ from raftdiff.planning.estimate import estimate_resources
 from support.families import make_batch, make_pipeline, make_policy, perturb_adapter
 from support.gpu import align_briefly, assert_trained, flatten_trained_weights, needs_gpu
 from support.hub import serve_hub
-from support.references import RED, write_examples
 from support.rounding import assert_all_same, assert_different, assert_same
 from support.tiny_runs import ADAPTER_FILE, Redness, make_tiny_config, make_tiny_pipeline, read_exported_adapter
 
@@ -136,21 +135,6 @@ def test_align_trains_with_adapter_and_returns_pipeline_without_it(adapter: str,
     reloaded = make_tiny_pipeline()
     reloaded.load_lora_weights(result.lora_path, weight_name=ADAPTER_FILE)
     assert_same(generate(pipeline), generate(reloaded))
-
-
-def test_subject_uses_adapter_in_supervised_round_alone(adapter: str, tmp_path: Path):
-    images = write_examples(tmp_path / "images", 3, RED)
-
-    def train_subject(name: str, **model: Any) -> torch.Tensor:
-        settings = {"algorithm": "subject", "rounds": 2, "data": {"path": images, "uncaptioned": "empty"}}
-        result = align_briefly(make_tiny_pipeline(), tmp_path / name, model=model, **settings)
-        return torch.tensor([report.training["gradient_norm"] for report in result.reports[1:]])
-
-    norms = train_subject("stored", training_adapter=adapter)
-    assert norms[0] != train_subject("plain")[0]
-    # Recomputed layers would differ from those of a rollout if its backward pass had the adapter.
-    recomputed = train_subject("recomputed", training_adapter=adapter, gradient_checkpointing=True)
-    torch.testing.assert_close(recomputed, norms, rtol=1e-2, atol=0)
 
 
 def test_resume_needs_the_same_adapter(model: dict, adapter: str, tmp_path: Path):

@@ -55,7 +55,7 @@ def train_without_changing(family: str, pipeline: Any, output: Path, algorithm: 
 # -- a prompt and a seed fix the sample --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("algorithm", sorted({*ALGORITHMS.names()} - {"sft", "subject", "ppo"}))  # need data or texts
+@pytest.mark.parametrize("algorithm", sorted(set(ALGORITHMS.names()) - {"sft", "ppo"}))  # these need data, or texts
 @pytest.mark.parametrize("family", ["sd-eps", "flux", pytest.param("z-image", marks=pytest.mark.slow)])
 def test_run_without_learning_gains_exactly_zero(family: str, algorithm: str, tmp_path: Path):
     assert_no_gain(train_without_changing(family, make_pipeline(family), tmp_path, algorithm))

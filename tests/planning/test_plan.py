@@ -230,7 +230,6 @@ RUNS: dict[str, dict[str, Any]] = {
         "algorithm": {"options": {"variant": "draft-lv", "kl_weight": 0.1}},
     },
     "ppo": {"training": ONE_EPOCH},
-    "subject": {"sampling": {"guidance_scale": 2.0}, "evaluation": {"every": 2}, "data": write_captioned_images},
 }
 """Settings that exercise the count of an algorithm. One that is not listed runs with its defaults."""
 COUNTED_BY_HAND = {"sft", "rwr", "dpo", "nft"}
@@ -274,8 +273,6 @@ def test_counts_match_cost_tracker(tmp_path, models, name):
     reports = run_rounds(build(config, rewards={"seed": SeedReward()})).reports
     spent = [{cost.stage: cost.passes for cost in report.costs if cost.passes} for report in reports]
     counted = [{stage: work.passes for stage, work in one.items() if work.passes} for one in list_planned_work(config)]
-    if "sft" in counted[1]:  # the plan names it apart from `train`, because its images cost less
-        counted[1]["train"] = counted[1].pop("sft")
     assert spent == counted, "if `train` differs, the algorithm's `passes` does not count what its `loss` does"
 
 

@@ -6,7 +6,6 @@ import re
 import subprocess
 from collections.abc import Sequence
 
-from raftdiff.assembly.recipe import create_algorithm
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import TrainingConfig
 from tools.simulated_gpu.environment import ROOT
@@ -46,12 +45,10 @@ def run_scenario(name: str, runner: Runner) -> list[Measurement]:
     if name == SDXL_GRADIENTS:
         return _run_sdxl_with_gradients(runner)
     run_folder = f"runs/{name}"
-    config = load_preset(name)
-    options = shorten(config, runner.folder)
-    rounds = 3 if create_algorithm(config).starts_on_data else 2  # the last two are of one kind
+    options = shorten(load_preset(name), runner.folder)
     return runner.run(
-        ["train", "--preset", name, f"--rounds={rounds}", "--training.steps=1", *options],
-        ["resume", run_folder, f"--rounds={rounds + 1}"],
+        ["train", "--preset", name, "--rounds=2", "--training.steps=1", *options],
+        ["resume", run_folder, "--rounds=3"],
         ["export", run_folder, "--format=kohya"],
     )
 
@@ -96,7 +93,7 @@ def find_problems(measurements: Sequence[Measurement]) -> list[str]:
     if peak.host > MAX_HOST_BYTES:
         problems.append(f"host memory peaks at {peak.host / 1e9:.1f} GB, above the limit of {MAX_HOST_BYTES / 1e9:g}")
     planned = planned_peak(measurements)
-    *_, previous_round, last_round = measurements[0].after_training
+    first_round, *_, last_round = measurements[0].after_training
     for memory, label in (("gpu", "GPU memory"), ("host", "host memory")):
         peak_bytes = getattr(peak, memory)
         planned_bytes = getattr(planned, memory)
@@ -104,7 +101,7 @@ def find_problems(measurements: Sequence[Measurement]) -> list[str]:
             problems.append(
                 f"{label} peaks at {peak_bytes / 1e9:.1f} GB, but `plan` estimates {planned_bytes / 1e9:.1f}"
             )
-        growth = getattr(last_round, memory) - getattr(previous_round, memory)
+        growth = getattr(last_round, memory) - getattr(first_round, memory)
         if growth > getattr(MAX_GROWTH, memory):
             problems.append(f"{label} grows by {growth / 1e6:.0f} MB between rounds")
     return problems

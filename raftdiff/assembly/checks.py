@@ -91,10 +91,10 @@ def check_run(
             f"{key} has a password, which would be saved in the run folder: leave only the name before the @, and set "
             "the password in the environment (docs/troubleshooting.md#passwords)"
         )
+    _check_references(config, reward_objects or {})
     algorithm = build_algorithm(config, allow_code=allow_code)
     name = config.algorithm.name
     uses_reward_gradients = algorithm.needs_reward_gradients
-    _check_references(config, reward_objects or {})
     reward_check(config, reward_objects or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
     contract = ImagePolicy if config.model.modality == "image" else TextPolicy
     if algorithm.supported_policies and contract not in algorithm.supported_policies:  # loading imports diffusers
@@ -190,7 +190,7 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
             f"{algorithm.min_samples_per_prompt}"
         )
     if algorithm.is_offline and resolve_data(config, algorithm) is None:
-        raise ConfigError(f"algorithm {name} trains only on your own data: set data.path")
+        raise ConfigError(f"algorithm {name} trains only on your own data: set data.path, or for sft, references")
     if not algorithm.is_offline and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
     if config.data and config.data.eval_fraction and not algorithm.pairs:

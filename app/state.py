@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from os.path import expanduser
 from pathlib import Path
 
-from raftdiff.assembly.prompts import load_model_prompts
+from raftdiff.assembly.prompts import add_run_trigger, load_model_prompts
 from raftdiff.assembly.rewards import bind_references, build_reward
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig, SamplingConfig
@@ -228,7 +228,8 @@ def _choose_prompts(
         return load_model_prompts(source, model)
     for config in run_configs:
         try:
-            return load_model_prompts(config.evaluation.prompts or config.prompts.source, model)
+            prompts = load_model_prompts(config.evaluation.prompts or config.prompts.source, model)
+            return add_run_trigger(prompts, config)
         except (DataError, OSError) as error:
             warnings.append(f"Cannot read the prompts of {config.name}: {error}")
     pipeline_class = get_pipeline_class(model)

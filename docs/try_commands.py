@@ -47,7 +47,9 @@ PARSED_ALONE = {
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
     r"demo (photos|bias)|examples/(translation|short_answers|principles|yes_or_no)": "`make test-hub` runs it in small",
     r"--reward reference-similarity": "it needs the hub, and `make test-hub` covers it",
+    r"plan --preset \S+ --probe": "it downloads a large model, and needs a GPU",
     r"--judge endpoint|runs/mine\b": "it needs a server",
+    r"--model\.path=models/": "it needs the files of ComfyUI",
     r"--model \./my-|train (style|try)\.yaml|preferences\.parquet": "it needs your own model, LoRA or votes",
     r"--prompts\.source=prompts\.txt": "it needs a few hundred prompts",
 }

@@ -32,7 +32,7 @@ HINT = "Runs continue in the background if you close this page or stop the app."
 PROMPT_BOX_OPTIONS: EventOptions = {"lines": 3, "max_lines": 6, "max_length": 200_000}
 EXAMPLES_HINT = (
     "Drop 10 to 200 images. Similarity to them is added to the rewards below. The algorithm sft trains on the images "
-    "themselves, with the captions in text files of the same names."
+    "themselves, with the captions in text files of the same names, and uses disliked images only to judge."
 )
 IMAGE_BOX_OPTIONS: EventOptions = {"file_count": "multiple", "height": 180, "min_width": 220}
 # Reads a file in the browser, so that it need not be uploaded.
@@ -60,7 +60,7 @@ class TrainTab:
         self.device_queue = device_queue
         self.live_estimator = LiveEstimator()
         self.uploads = ExampleUploads(folder, templates.runs.folder)
-        self.uploads.remove_unused(queue.list_config_files())
+        self.uploads.remove_unused([*templates.files, *queue.list_config_files()])
 
     # -- layout ---------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from raftdiff.data.references import load_references
 from raftdiff.storage.files import publish_folder, remove, wrap_os_errors
 
 EXAMPLES_DIR = ".examples"  # next to the run folders
-MIN_AGE_S = 60
+MIN_AGE_S = 7 * 24 * 3600  # time to try a run again that failed before it saved its configuration
 
 
 class ExampleUploads:
@@ -73,7 +73,6 @@ class ExampleUploads:
         with wrap_os_errors(self._copies):
             configs = [file.read_text(encoding="utf-8", errors="replace") for file in config_files]
             for folder in self._copies.glob("*"):
-                # Another app may have copied it for a run that it is about to queue.
                 is_recent = time.time() - folder.stat().st_mtime < MIN_AGE_S
                 if not is_recent and not any(folder.name in config for config in configs):
                     remove(folder)
@@ -99,6 +98,8 @@ class ExampleUploads:
         if not folder.exists():
             with publish_folder(folder, meta={}) as staging:
                 shutil.copytree(links, staging, dirs_exist_ok=True)
+        with wrap_os_errors(folder):
+            os.utime(folder)  # for `MIN_AGE_S`
         return folder
 
 

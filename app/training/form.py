@@ -45,6 +45,7 @@ class ConfigTemplates:
     def __init__(self, runs: RunIndex, files: Sequence[Path], model: ModelConfig, rewards: Sequence[RewardConfig] = ()):
         presets = sorted(list_presets(), key=lambda name: name != "demo")
         self.runs = runs
+        self.files = list(files)
         self._model = model
         self._rewards = list(rewards)
         self._files_and_presets = {f"file {path.name}": load_config(path) for path in files}

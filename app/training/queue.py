@@ -29,6 +29,7 @@ import psutil
 import torch
 from filelock import BaseFileLock, FileLock
 
+from raftdiff.app.runs import RunIndex
 from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
@@ -99,7 +100,7 @@ class TrainingQueue:
 
     def list_config_files(self) -> list[Path]:
         """Return the configuration files of the runs that exist, and of those that are yet to start."""
-        started = [RunPaths(folder).config for folder in self.runs.glob("*")]
+        started = [RunPaths(self.runs / name).config for name in RunIndex(self.runs).names()]
         queued = [self.folder / name / "run.yaml" for name, run in self.list_runs().items() if run.state != "ended"]
         return [file for file in (*started, *queued) if file.is_file()]
 

@@ -18,7 +18,8 @@ from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import describe_references, load_references
+from raftdiff.data.references import ExampleData, describe_captions, describe_references, load_references
+from raftdiff.data.sources import find_source
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.distributed import detect_lost_peers
@@ -41,7 +42,7 @@ from .devices import (
     resolve_dtypes,
 )
 from .prompts import build_prompts
-from .recipe import apply_recipe
+from .recipe import apply_recipe, resolve_data
 from .rewards import as_reward, build_reward
 from .user_data import find_user_data, read_user_data
 
@@ -195,6 +196,8 @@ def _log_inputs(
         display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
     if config.references:
         display.log(describe_references(load_references(config.references)))
+    if isinstance(data := resolve_data(config, algorithm), ExampleData):
+        display.log(describe_captions([row.caption for row in find_source(data).rows()]))
     if initial_lora := config.adapter.init_from:
         baseline = "it" if config.adapter.reference == "start" else "the base model without it"
         display.log(f"training starts from the LoRA {initial_lora}, and evaluations compare with {baseline}")

@@ -92,11 +92,10 @@ def build_prompts(
         ConfigError: every training prompt is also held out.
         DataError: as in `load_model_prompts`.
     """
-    trigger = config.references.trigger if config.references else None
 
     def load(source: PromptSource, *, require_variety: bool = False) -> list[Prompt]:
         prompts = load_model_prompts(source, config.model, pipeline, inspect=inspect, require_variety=require_variety)
-        return _add_trigger(prompts, trigger) if trigger else prompts
+        return add_run_trigger(prompts, config)
 
     if config.evaluation.prompts and not trains:
         return [], load(config.evaluation.prompts)
@@ -113,8 +112,11 @@ def build_prompts(
     return prompts, held_out
 
 
-def _add_trigger(prompts: Sequence[Prompt], trigger: str) -> list[Prompt]:
-    """Add the trigger to each prompt, and remove the duplicates that this creates."""
+def add_run_trigger(prompts: Sequence[Prompt], config: RunConfig) -> list[Prompt]:
+    """Add the trigger of a run, if it has one, to each prompt, and remove the duplicates that this creates."""
+    trigger = config.references.trigger if config.references else None
+    if trigger is None:
+        return list(prompts)
     triggered = [replace(prompt, text=add_trigger(prompt.text, trigger)) for prompt in prompts]
     return list({prompt.id: prompt for prompt in triggered}.values())
 

@@ -17,7 +17,7 @@ from PIL import Image
 from raftdiff.assembly import best_of_n
 from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.devices import get_default_device
-from raftdiff.assembly.prompts import load_model_prompts
+from raftdiff.assembly.prompts import add_run_trigger, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import parse_config
 from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards
@@ -52,6 +52,9 @@ def run(args: Namespace, console: Console) -> None:
         config = _build_config(args, saved.config if saved else RunConfig())
         lora = _find_lora(args, saved)
         prompts = _read_prompts(args.prompts, config.model)
+        if saved and saved.config.references and saved.config.references.trigger:
+            prompts = add_run_trigger(prompts, saved.config)
+            console.print(f"the trigger {saved.config.references.trigger!r} is added to the prompts that lack it")
         assert config.sampling.pruning != "auto"  # --pruning only takes explicit steps
         sampler = build_sampler(config, load_model(config.model, get_default_device()))
         if saved and config.model.quantization in (None, saved.config.model.quantization):

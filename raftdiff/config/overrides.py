@@ -33,10 +33,10 @@ from raftdiff.config.schema import (
 )
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.fields import PathString
+from raftdiff.core.fields import PathString, Phrase
 from raftdiff.core.layout import RunPaths
 
-_STRING_TYPES = (str, str | None, PathString, PathString | None)
+_STRING_TYPES = (str, str | None, PathString, PathString | None, Phrase | None)
 
 # The settings that determine what a model generates, apart from its weights.
 GENERATION_SETTINGS = {

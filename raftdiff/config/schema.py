@@ -28,6 +28,7 @@ from raftdiff.core.fields import (
     OneOrMany,
     Options,
     PathString,
+    Phrase,
     PositiveFloat,
     PositiveFraction,
     PositiveInt,
@@ -222,7 +223,7 @@ class AdapterConfig(BaseConfig):
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
     every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`,
-    `linear` in the recipe for images (docs/recipe.md), and otherwise `attention`."""
+    `linear` in the recipe for images (docs/recipe.md) and for `sft` on example images, and otherwise `attention`."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
@@ -299,7 +300,7 @@ def _read_rewards(value: object) -> object:
     if not isinstance(value, dict) or list(value) != ["from"]:
         return value
     file = value["from"]
-    if not isinstance(file, str):
+    if not isinstance(file, str | Path):
         raise ConfigError(f"from is {short_repr(file)}; give the path of a YAML file")
     values = read_yaml(file, if_missing="`raftdiff preference weights` writes one")
     if not isinstance(values, dict) or not isinstance(values.get("rewards"), list):
@@ -543,6 +544,9 @@ class EvaluationConfig(BaseConfig):
     """What to do if an evaluation shows that the reward is being hacked (docs/troubleshooting.md#reward-hacking):
     `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
     rewards; `off` does nothing."""
+    min_diversity: UnitInterval | None = None
+    """Fraction of the base model's diversity below which a round has collapsed. If absent, 0.5, but 0 for `sft` on
+    example images, because a model that has learned one subject rightly draws less varied images."""
     early_stopping: bool = True
     """Stop a run that makes the model worse, or whose reward gives no signal. A run that finds its own learning rate
     first goes back to its best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
@@ -608,8 +612,9 @@ class ReferencesConfig(ShorthandConfig):
     place."""
     eval_fraction: FractionBelowOne = 0.2
     """Fraction of the images in `path` that are held out for evaluation."""
-    trigger: Annotated[str, Field(pattern=r"\S")] | None = None
-    """A word or phrase that stands for the examples. It is put in front of each prompt and caption that lacks it."""
+    trigger: Phrase | None = None
+    """A word or phrase that stands for the examples. It is put in front of each prompt, and each caption of an example,
+    that lacks it."""
 
 
 REFERENCE_REWARD = "reference-similarity"

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, TypeAdapter
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, TypeAdapter, field_validator
 
 _ItemT = TypeVar("_ItemT")
 
@@ -75,6 +75,8 @@ PositiveFraction = Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)]
 FractionBelowOne = Annotated[float, Field(ge=0, lt=1)]
 PathString = Annotated[str, BeforeValidator(_expand_home)]
 """A string that may be a path. A leading `~` is expanded."""
+Phrase = Annotated[str, Field(pattern=r"\S")]
+"""A string that is not blank."""
 OneOrMany = Annotated[list[_ItemT], BeforeValidator(_wrap_in_list)]
 """A list. A single value is accepted as a list of one item."""
 Options = Annotated[dict[str, object], AfterValidator(_make_serializable)]
@@ -89,6 +91,12 @@ class BaseConfig(BaseModel):
     model_config = ConfigDict(
         extra="forbid", frozen=True, allow_inf_nan=False, use_attribute_docstrings=True, protected_namespaces=()
     )
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _convert_path(cls, value: object) -> object:
+        """Accept a `Path` for any setting that takes text."""
+        return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
 class PruningStage(BaseConfig):

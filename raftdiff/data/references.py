@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 
 from PIL import Image, ImageOps
 
 from raftdiff.config.schema import DataConfig, ReferencesConfig
-from raftdiff.core.errors import DataError
+from raftdiff.core.errors import DataError, short_repr
 from raftdiff.core.references import ReferenceImage, ReferenceSet
 from raftdiff.storage.files import describe_file, wrap_read_errors
 
-from .image_folders import CAPTION_EXTENSIONS, iter_directories, iter_image_rows
+from .image_folders import CAPTION_EXTENSIONS, iter_directories
 from .images import FORMATS, decode_image
 from .rows import DataRow
+from .webui_syntax import escape_brackets, strip_webui_syntax
 
 MIN_IMAGES = 2
 MIN_RECOMMENDED_IMAGES = 10
@@ -40,23 +40,24 @@ class ExampleData(DataConfig):
         files = sorted(str(image.path) for image in load_references(config).train)
         return cls(path=config.path, uncaptioned="empty", files=files, trigger=config.trigger)
 
-    def iter_rows(self) -> Iterator[DataRow]:
-        """Yield each image with its caption, or with the trigger alone if it has none."""
-        files = set(self.files)
-        for row in iter_image_rows(Path(self.path), class_folders=False):
-            if str(row.values["file_name"]) in files:
-                caption = add_trigger(str(row.values["caption"] or ""), self.trigger)
-                yield replace(row, values={**row.values, "caption": caption})
+    def iter_rows(self, captions: Mapping[Path, str]) -> Iterator[DataRow]:
+        """Yield each image with the trigger and its caption. `captions` has plain texts by resolved paths."""
+        for file in self.files:
+            caption = add_trigger(captions.get(Path(file).resolve(), ""), self.trigger)
+            yield DataRow(file, {"file_name": Path(file), "caption": escape_brackets(caption)})
 
 
 def add_trigger(text: str, trigger: str | None) -> str:
-    """Put a trigger in front of a prompt or a caption, unless it has these words already.
+    """Put a trigger in front of a plain prompt or caption, unless it has these words already.
 
     Example:
         >>> add_trigger("on a desk", "sks"), add_trigger("a SKS dog", "sks"), add_trigger("two desks", "sks")
         ('sks, on a desk', 'a SKS dog', 'sks, two desks')
     """
-    if trigger is None or re.search(rf"(?<!\w){re.escape(trigger)}(?!\w)", text, re.IGNORECASE):
+    if trigger is None:
+        return text
+    trigger = strip_webui_syntax(trigger)
+    if re.search(rf"(?<!\w){re.escape(trigger)}(?!\w)", text, re.IGNORECASE):
         return text
     return f"{trigger}, {text}" if text else trigger
 
@@ -97,6 +98,16 @@ def describe_references(references: ReferenceSet) -> str:
     if len(references.liked) < MIN_RECOMMENDED_IMAGES:
         line += f"; with fewer than {MIN_RECOMMENDED_IMAGES}, the reward also follows their chance details"
     return line
+
+
+def describe_captions(captions: Sequence[str]) -> str:
+    """Return one line with the first of the texts that the examples are trained with, or a caution if any is empty."""
+    if num_empty := captions.count(""):
+        return (
+            f"{num_empty} of the {len(captions)} examples have no caption and are trained with an empty prompt; if the "
+            "model takes prompts, add captions or set references.trigger"
+        )
+    return f"the examples are trained with captions such as {short_repr(captions[0])}"
 
 
 def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:

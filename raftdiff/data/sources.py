@@ -85,11 +85,10 @@ def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:
     Raises:
         DataError: the path does not exist, or has data in several formats.
     """
+    with wrap_read_errors(data.path):
+        source = _detect_source(data.path, pairs)
     if isinstance(data, ExampleData):
-        source = DataSource("example images", data.iter_rows)
-    else:
-        with wrap_read_errors(data.path):
-            source = _detect_source(data.path, pairs)
+        source = _select_examples(source, data)
 
     def rows() -> Iterator[DataRow]:
         row = None
@@ -102,6 +101,20 @@ def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:
             )
 
     return replace(source, rows=rows, pairs=pairs)
+
+
+def _select_examples(source: DataSource, data: ExampleData) -> DataSource:
+    """Take the training examples of a folder, with the captions that they have in `source`."""
+
+    def rows() -> Iterator[DataRow]:
+        captions = {}
+        for row in source.examples():
+            [cell] = row.outputs
+            if cell.is_file and isinstance(file := cell.read(), Path):
+                captions[file.resolve()] = row.caption
+        return data.iter_rows(captions)
+
+    return DataSource("example images", rows, source.folder)
 
 
 def _with_target_image(row: DataRow) -> DataRow:

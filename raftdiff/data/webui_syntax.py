@@ -44,6 +44,11 @@ def strip_webui_syntax(text: str) -> str:
     return _ESCAPED_BRACKET.sub(r"\1", text)
 
 
+def escape_brackets(text: str) -> str:
+    """Put a backslash before each bracket of a plain text, so that `strip_webui_syntax` keeps them."""
+    return re.sub(r"([()\[\]])", r"\\\1", text)
+
+
 def has_emphasis(text: str) -> bool:
     """Return whether a text has syntax that prose does not have: `(red:1.2)`, `((red))` or `<lora:flat:0.8>`.
 

@@ -19,7 +19,7 @@ from .evaluation import HELD_OUT_PAIRS, PREDICTION_NORM
 from .intervals import CONFIDENCE_LEVEL, paired_interval, simultaneous_level
 from .objectives import STD_FLOOR, compute_moments
 
-MIN_DIVERSITY = 0.5  # relative to the base model; below it the run has collapsed
+MIN_DIVERSITY = 0.5  # the default of `evaluation.min_diversity`
 MIN_COUNT_TO_ACT = 12  # evaluation prompts; with fewer, bootstrap intervals are too narrow to stop a run by
 NO_SIGNAL_PATIENCE = 3  # evaluations
 HIGH_NORM_RATIO = 1.1  # of the prediction norm, relative to the base model; docs/log.md has runs on both sides
@@ -138,13 +138,23 @@ def compute_run_verdict(settings: EvaluationConfig, reports: Sequence[RoundRepor
         best held-out rewards, if the run has any.
     """
     history = [report.evaluations[0] for report in reports if report.evaluations]
-    verdict = compute_verdict(history, settings.seeds_per_prompt, patience=settings.plateau_rounds or 3)
+    verdict = compute_verdict(
+        history,
+        settings.seeds_per_prompt,
+        patience=settings.plateau_rounds or 3,
+        min_diversity=get_min_diversity(settings),
+    )
     verdict = replace(verdict, message=verdict.message + _describe_norm(history))
     if settings.on_reward_hacking == "rollback" and verdict.alarm and history[0].judges:
         verdict = replace(verdict, best=find_best_held_out(history))
     improved = _is_improved(history, verdict.best or verdict.fallback, settings.seeds_per_prompt)
     kind = "unimproved" if improved is False and verdict.kind == "healthy" else verdict.kind
     return replace(verdict, kind=kind, improved=improved)
+
+
+def get_min_diversity(settings: EvaluationConfig) -> float:
+    """Return the fraction of the base model's diversity below which a round has collapsed."""
+    return MIN_DIVERSITY if settings.min_diversity is None else settings.min_diversity
 
 
 def _is_improved(history: Sequence[Evaluation], exported: int, seeds_per_prompt: int) -> bool | None:
@@ -158,7 +168,9 @@ def _is_improved(history: Sequence[Evaluation], exported: int, seeds_per_prompt:
     return gain is not None and gain.low > 0
 
 
-def describe_harm(history: Sequence[Evaluation], reference: int, seeds_per_prompt: int) -> str | None:
+def describe_harm(
+    history: Sequence[Evaluation], reference: int, seeds_per_prompt: int, *, min_diversity: float = MIN_DIVERSITY
+) -> str | None:
     """Check whether the last model is significantly worse than an earlier one, or its images have collapsed.
 
     Texts cannot collapse in this sense, because many tasks have a single right answer.
@@ -167,6 +179,7 @@ def describe_harm(history: Sequence[Evaluation], reference: int, seeds_per_promp
         history: the base model's evaluation, then those of the run in order.
         reference: the index of the model to compare the reward with.
         seeds_per_prompt: the number of samples for each prompt in these evaluations.
+        min_diversity: the fraction of the base model's diversity below which a model has collapsed.
 
     Returns:
         The harm, as a clause for the user. None if there is none, or if the evaluations are too small to tell.
@@ -181,7 +194,7 @@ def describe_harm(history: Sequence[Evaluation], reference: int, seeds_per_promp
         other = "that of the best round" if reference else "the base model's"
         return f"the held-out reward is {-change.mean:.3g} below {other}"
     diversity_ratio = _compute_diversity_ratio(history)
-    if last.modality == "image" and diversity_ratio < MIN_DIVERSITY:
+    if last.modality == "image" and diversity_ratio < min_diversity:
         return f"diversity has collapsed to {diversity_ratio:.0%} of the base model's"
     return None
 
@@ -225,10 +238,12 @@ def find_best_held_out(history: Sequence[Evaluation]) -> int:
     return max(range(1, len(history)), key=sum_standardized_gains, default=0)
 
 
-def compute_verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: int = 3) -> Verdict:
+def compute_verdict(
+    history: Sequence[Evaluation], seeds_per_prompt: int, *, patience: int = 3, min_diversity: float = MIN_DIVERSITY
+) -> Verdict:
     """Distinguish progress from reward hacking, by comparing the last evaluation with the earlier ones.
 
-    - collapsed: diversity is below `MIN_DIVERSITY` of the base model's;
+    - collapsed: diversity is below `min_diversity` of the base model's;
     - over-optimized: since its best evaluation, a held-out reward has fallen while the trained reward has risen, and no
       other held-out reward has risen (Gao et al., arXiv 2210.10760);
     - plateau: in the last `patience` evaluations, the trained reward has not risen by more than the half-width of its
@@ -245,6 +260,7 @@ def compute_verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, pat
         history: the base model's evaluation, then those of the run in order, all at one guidance scale.
         seeds_per_prompt: the number of samples for each prompt in these evaluations.
         patience: the number of evaluations without improvement that make a plateau.
+        min_diversity: the fraction of the base model's diversity below which a model has collapsed.
 
     Returns:
         The verdict on the last evaluation, and the model to keep.
@@ -252,7 +268,7 @@ def compute_verdict(history: Sequence[Evaluation], seeds_per_prompt: int, *, pat
     assert history
     metric = HELD_OUT_PAIRS if HELD_OUT_PAIRS in history[0].metrics else "reward"
     means = [_get_mean(evaluation, metric) for evaluation in history]
-    failures = [_find_failure(history[: index + 1], seeds_per_prompt) for index in range(len(history))]
+    failures = [_find_failure(history[: index + 1], seeds_per_prompt, min_diversity) for index in range(len(history))]
     eligible = [index for index, failure in enumerate(failures) if failure is None and not math.isnan(means[index])]
     best = max(eligible, key=lambda index: means[index], default=0)
     fallback = _choose_fallback(history, failures, metric)
@@ -320,11 +336,11 @@ def _compute_improvement(means: Sequence[float], patience: int) -> float:
     return max(means[-patience:]) - max(means[:-patience])
 
 
-def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int) -> Failure | None:
+def _find_failure(history: Sequence[Evaluation], seeds_per_prompt: int, min_diversity: float) -> Failure | None:
     """Check the last evaluation for collapse and over-optimization."""
     last = history[-1]
     diversity_ratio = _compute_diversity_ratio(history)
-    if diversity_ratio < MIN_DIVERSITY:
+    if diversity_ratio < min_diversity:
         return "collapsed", f"Collapsed: sample diversity dropped to {diversity_ratio:.0%} of the base model's."
 
     # Bonferroni correction: the peak of several evaluations is partly due to chance.

@@ -12,7 +12,13 @@ import torch
 
 from raftdiff.core.types import Evaluation, Phase, RoundReport, Sample
 from raftdiff.functional.objectives import compute_base_moments, compute_combined_reward
-from raftdiff.functional.verdict import compute_run_verdict, compute_verdict, describe_harm, lacks_signal
+from raftdiff.functional.verdict import (
+    compute_run_verdict,
+    compute_verdict,
+    describe_harm,
+    get_min_diversity,
+    lacks_signal,
+)
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
@@ -88,14 +94,17 @@ def _find_harms(run: Run, reports: Sequence[RoundReport]) -> dict[int, str]:
     settings = run.config.evaluation
     if not settings.early_stopping or run.algorithm.is_offline:  # its rewards are only measured
         return {}
+    min_diversity = get_min_diversity(settings)
     harms = {}
     for index, report in enumerate(reports[1:], start=1):
         if not report.evaluations:
             continue
         history = _list_evaluations(reports[: index + 1])
         # Going back costs a round, and stopping all that are left. So only a loss against the base model stops a run.
-        best = compute_verdict(history[:-1], settings.seeds_per_prompt).best if run.can_go_back else 0
-        if harm := describe_harm(history, best, settings.seeds_per_prompt):
+        best = 0
+        if run.can_go_back:
+            best = compute_verdict(history[:-1], settings.seeds_per_prompt, min_diversity=min_diversity).best
+        if harm := describe_harm(history, best, settings.seeds_per_prompt, min_diversity=min_diversity):
             harms[report.round] = harm
     return harms
 

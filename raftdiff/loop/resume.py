@@ -138,9 +138,10 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if checkpoint is None:
         return 0
     restore_trainer(session, checkpoint)
-    if session.is_main:  # they are sums over all processes
-        for cost in checkpoint.meta.get("costs", ()):
-            session.cost_tracker.add(StageCost(**cost))
+    for values in checkpoint.meta.get("costs", ()):
+        cost = StageCost(**values)
+        # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
+        session.cost_tracker.add(cost if session.is_main else StageCost(stage=cost.stage, seconds=cost.seconds))
     position = f"round {checkpoint.round}"
     if checkpoint.step:
         position += f" and {checkpoint.step} steps"

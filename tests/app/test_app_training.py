@@ -30,6 +30,7 @@ from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import ExampleData, load_references
+from raftdiff.data.sources import find_source
 from raftdiff.loop.budget import compute_round_size
 from support.references import BLUE, RED, write_examples
 from support.tiny_app import save_model, vote_for_red
@@ -113,14 +114,21 @@ def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
         open_form(templates, "preset sdxl-like")
         return examples.exists()
 
-    assert is_kept_by_next_app()  # the run is about to be queued
+    assert is_kept_by_next_app()
+    yesterday = time.time() - 24 * 3600
+    os.utime(examples, (yesterday, yesterday))
+    assert is_kept_by_next_app()  # its run may have failed before it saved anything
     os.utime(examples, (0, 0))
     view.queue.add(config)
     assert is_kept_by_next_app()
     config.folder.mkdir()
     (view.queue.folder / config.name / "run.yaml").rename(config.paths.config)
     assert is_kept_by_next_app()
-    config.paths.config.unlink()
+    moved = config.folder.with_name("old") / config.name
+    moved.parent.mkdir()
+    config.folder.rename(moved)
+    assert is_kept_by_next_app()
+    (moved / "config.yaml").unlink()
     assert not is_kept_by_next_app()
 
 
@@ -132,8 +140,8 @@ def test_dropped_captions_and_trigger_reach_the_data(templates, tmp_path):
     files = [str(file) for file in folder.iterdir()]
     values[view.form.index(view.liked)] = files
     values[view.form.index(view.trigger)] = " sks "
-    rows = ExampleData.from_references(view._read_form(values).references).iter_rows()
-    assert [row.values["caption"] for row in rows] == ["sks, on a desk"] * 2  # one is held out
+    rows = find_source(ExampleData.from_references(view._read_form(values).references)).rows()
+    assert [row.caption for row in rows] == ["sks, on a desk"] * 2  # one is held out
 
     values[view.form.index(view.liked)] = [*files, str(write_examples(tmp_path / "b", 1, BLUE) / "0.png")]
     with pytest.raises(DataError, match=r"0\.png"):

@@ -10,6 +10,7 @@ import torch
 from PIL import Image
 
 from raftdiff.config.loading import dump_config, parse_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt
@@ -61,3 +62,16 @@ def test_prompts_may_be_any_iterable():
     assert serialize_source(text for text in "ab") == ["a", "b"]
     with pytest.raises(DataError, match="prompts: None"):
         serialize_source(None)
+
+
+def test_settings_take_path_objects():
+    def build(convert: type) -> RunConfig:
+        return RunConfig(
+            output=convert("out"),
+            model={"path": convert("model"), "loras": convert("style.safetensors")},
+            prompts={"source": convert("prompts.txt")},
+            algorithm={"name": "raft", "teacher": convert("teacher")},
+            evaluation={"prompts": convert("held-out.txt"), "lpips": convert("lpips")},
+        )
+
+    assert build(Path) == build(str)

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 import torch
 
-from raftdiff.config.schema import EvaluationConfig
+from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.config.schema import EvaluationConfig, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Features
 from raftdiff.core.types import Completion, Evaluation, Interval, Prompt, RoundReport, Sample
@@ -20,6 +21,7 @@ from raftdiff.functional.evaluation import summarize_evaluation
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.verdict import (
     Verdict,
+    choose_export_round,
     compute_run_verdict,
     compute_trend,
     compute_verdict,
@@ -392,6 +394,15 @@ def test_rollback_keeps_best_held_out_round_and_warning_best_trained_round():
     assert kept("warn", 4) == ("over-optimized", 2)
     assert kept("rollback", 4) == ("over-optimized", 1)
     assert kept("rollback", 3) == ("healthy", 2)
+
+
+@pytest.mark.parametrize(("algorithm", "kind", "exported"), [("raft", "collapsed", 1), ("sft", "healthy", 2)])
+def test_learning_a_subject_is_no_collapse(algorithm: str, kind: str, exported: int):
+    diversities = (0.317, 0.086, 0.061)  # of the rings in docs/example-images.md
+    reports = make_reports(*(make_evaluation(index, diversity=value) for index, value in enumerate(diversities)))
+    config = RunConfig(algorithm=algorithm, references="images", evaluation={"seeds_per_prompt": 1})
+    verdict = compute_run_verdict(apply_recipe(config).evaluation, reports)
+    assert (verdict.kind, choose_export_round(reports, verdict).round) == (kind, exported)
 
 
 @pytest.mark.parametrize(

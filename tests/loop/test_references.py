@@ -12,6 +12,7 @@ from torchvision.transforms.v2.functional import to_pil_image
 
 import raftdiff
 from raftdiff.assembly.checks import check_run
+from raftdiff.assembly.prompts import add_run_trigger
 from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.assembly.rewards import bind_references
 from raftdiff.config.loading import dump_config, list_presets, load_preset
@@ -19,8 +20,10 @@ from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import DataError, ResumeError
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import load_references
+from raftdiff.data.references import ExampleData, describe_captions, load_references
+from raftdiff.data.sources import find_source
 from raftdiff.loop.evaluation import evaluate_run
+from raftdiff.reporting.model_card import build_modelspec
 from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
 from raftdiff.storage.samples import SampleStore, open_baseline_store, open_evaluation_store
 from support.cli import run_cli, run_cli_failing
@@ -134,10 +137,56 @@ def test_sft_trains_on_examples_that_are_not_held_out(tmp_path):
     result = raftdiff.run_rounds(run)
     assert result.reports[1].selected == 4
     assert result.config.data is None  # so that a run derived from this one follows its own `references`
-    assert "**Trigger:** star" in (result.lora_path / "README.md").read_text()
+    card = (result.lora_path / "README.md").read_text()
+    assert "**Trigger:** star" in card and "**Trained on:** example images, without a reward" in card
+    assert "aligned with a reward" not in card and "| trained |" not in card
+    assert build_modelspec(result.config, [])["modelspec.trigger_phrase"] == "star"
     split.train[0].path.with_suffix(".txt").write_text("another caption")
     with pytest.raises(ResumeError, match="images"):
         raftdiff.run_rounds(make_pipeline_run(config), resume=True)
+
+
+def read_captions(folder: Path, trigger: str | None = None) -> list[str]:
+    data = ExampleData.from_references(ReferencesConfig(path=folder, trigger=trigger, eval_fraction=0))
+    return [row.caption for row in find_source(data).rows()]
+
+
+def test_captions_come_from_metadata_table(tmp_path):
+    write_examples(tmp_path, 2, RED)
+    (tmp_path / "metadata.jsonl").write_text('{"file_name": "1.png", "text": "on a desk"}\n')
+    assert read_captions(tmp_path, "sks") == ["sks", "sks, on a desk"]
+    assert describe_captions(read_captions(tmp_path)).startswith("1 of the 2 examples have no caption")
+
+
+def test_captions_come_from_name_of_kohya_folder(tmp_path):
+    write_examples(tmp_path / "10_sks dog", 2, RED)
+    assert read_captions(tmp_path) == ["sks dog", "sks dog"]
+
+
+@pytest.mark.parametrize("trigger", ["saber (fate)", r"saber \(fate\)"])
+def test_trigger_with_parentheses_is_the_same_in_captions_and_prompts(tmp_path, trigger):
+    write_examples(tmp_path, 2, RED)
+    (tmp_path / "0.txt").write_text(r"saber \(fate\), 1girl")
+    (tmp_path / "1.txt").write_text("a (red:1.2) coat")
+    assert read_captions(tmp_path, trigger) == ["saber (fate), 1girl", "saber (fate), a red coat"]
+    config = RunConfig(references={"path": tmp_path, "trigger": trigger})
+    assert add_run_trigger([Prompt(text="at sea")], config) == [Prompt(text="saber (fate), at sea")]
+
+
+def test_trigger_option_is_not_read_as_yaml(tmp_path):
+    folder = write_examples(tmp_path, 2, RED)
+    shown = run_cli("show-config", "--references", folder, "--references.trigger=[V] dog")
+    assert yaml.safe_load(shown.out)["references"]["trigger"] == "[V] dog"
+
+
+def test_sample_adds_trigger_of_run(tmp_path):
+    references = {"path": write_examples(tmp_path / "images", 2, RED), "trigger": "star", "eval_fraction": 0}
+    make_tiny_pipeline().save_pretrained(tmp_path / "model")
+    settings = {"model": {"path": tmp_path / "model"}, "rounds": 1, "algorithm": "sft", "references": references}
+    result = raftdiff.run_rounds(raftdiff.build(make_tiny_config(tmp_path, **settings, **TOY_REFERENCE_REWARDS)))
+    sampled = run_cli("sample", "--lora", result.folder, "--prompts=a circle", "--out", tmp_path / "out")
+    assert sampled.code == 0, sampled.err
+    assert "star, a circle" in (tmp_path / "out" / "metadata.jsonl").read_text()
 
 
 def test_sft_takes_500_steps_on_examples():

@@ -33,7 +33,7 @@ def make_report(round: int, mean: float, gain: Interval | None = None) -> RoundR
         failed=0,
     )
     return RoundReport(
-        round=round, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={},
+        round=round, requested=round, scored=round, failed=0, skipped=0, selected=0, rewards={}, training={},
         evaluations=(evaluation,),
     )  # fmt: skip
 

@@ -24,7 +24,7 @@ TOY_REFERENCE_REWARDS: dict[str, Any] = {
 
 def write_examples(folder: Path, count: int, color: tuple[int, int, int]) -> Path:
     """Write images of random blocks around one color, named 0.png and so on. Returns the folder."""
-    folder.mkdir(parents=True)
+    folder.mkdir(parents=True, exist_ok=True)
     for index in range(count):
         blocks = np.random.default_rng([index, *color]).integers(-50, 50, (4, 4, 3)) + color
         image = Image.fromarray(blocks.astype(np.uint8)).resize((32, 32), Image.Resampling.NEAREST)

@@ -27,7 +27,7 @@ DEFAULT_FAMILIES = {
     "pixart-sigma",
     "qwen-image-edit-plus",
 }
-"""Together they go through every mechanism. The others have the marker `families`."""
+"""Together they go through every mechanism. The others have the marker `slow`."""
 CALLS = {name: {"height": 16, "width": 16} for name in tiny_models.FAMILIES} | parts.CALLS
 GUIDED_BY_TRUE_CFG = {"qwen-image-2.1", "flux", "flux-schnell", "flux-img2img", "flux-kontext"}
 GUIDED_BY_TRUE_CFG |= {"qwen-image", "qwen-image-edit", "qwen-image-edit-plus"}

@@ -108,7 +108,7 @@ test: $(TEST) ## Run the tests, on the CPU.
 	@$(PYTEST) $(IN_PARALLEL)
 
 test-slow: $(TEST) ## Run the slow tests: all model families, compiled models, corrupt input, the wheel.
-	@$(PYTEST) $(IN_PARALLEL) -m "slow and not gpu"
+	@$(PYTEST) $(IN_PARALLEL) -m "slow and not gpu and not app"
 
 fuzz: $(TEST) ## Search at random for corrupt or hostile input that causes a traceback or a wrong result.
 	@$(PYTEST) $(IN_PARALLEL) tests/fuzz -m slow --hypothesis-profile long
@@ -157,16 +157,17 @@ $(PROCESSORS): test-%:
 		output=$$($($*) $(PYTEST) -q -m processor 2>&1); status=$$?; \
 		printf '%s\n' "-- $($*)" "$$output"; exit $$status
 
-DEVICE_TESTS ?= gpu
+# With QUICK=1, test-device and test-app leave out their slow tests.
+QUICK_TESTS := $(if $(QUICK), and not slow)
 
 # On a real GPU in one process, because some tests measure and limit its memory.
 test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on a simulated one if torch sees none.
 	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
 		echo "-- on the real GPU"; \
-		OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "$(DEVICE_TESTS)"; \
+		OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "gpu$(QUICK_TESTS)"; \
 	else \
 		echo "-- on simulated GPUs (tools/simulated_gpu), because torch sees no real one"; \
-		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m "$(DEVICE_TESTS)" $(IN_PARALLEL); \
+		OMP_NUM_THREADS=1 $(BIN)/python -m tools.simulated_gpu pytest -m "gpu$(QUICK_TESTS)" $(IN_PARALLEL); \
 	fi
 
 dry-run: $(TEST) $(WATERMARK) ## Run the large presets and the T4 notebook at full size on a simulated GPU, and check their memory.
@@ -180,7 +181,7 @@ test-app: $(BROWSER) ## Test the web app in a real browser; installs playwright,
 		|| { apt-get update && apt-get install -y chromium; } >/dev/null 2>&1 \
 		|| { echo "make test-app needs chromium, which apt-get could not install here (it takes root on Debian):" \
 			"install it, then run this again"; exit 1; }
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m app tests/app
+	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "app$(QUICK_TESTS)" tests/app
 
 INSTALLED := raftdiff raftdiff.pipelines raftdiff.reward_models raftdiff.app
 

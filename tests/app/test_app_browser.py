@@ -239,6 +239,7 @@ def test_slider_mixes_loras(app, visit):
     expect(mixed).not_to_have_attribute("src", before)
 
 
+@pytest.mark.slow
 def test_slider_change_during_generation_is_deferred(app, visit):
     page = visit(app)
     expand_section(page, "#rd-mix")
@@ -272,6 +273,7 @@ def test_generation_shows_steps_and_can_be_canceled(app, visit):
     generate(page)
 
 
+@pytest.mark.slow
 def test_queue_shows_position(app, visit):
     first, second = visit(app), visit(app)
     set_number(first, "#rd-steps", "150")
@@ -288,6 +290,7 @@ def test_queue_shows_position(app, visit):
     second.wait_for_selector("#rd-compare-status .done")
 
 
+@pytest.mark.slow
 def test_closing_page_cancels_request(app, visit):
     leaving, staying = visit(app), visit(app)
     set_number(leaving, "#rd-steps", "150")
@@ -302,6 +305,7 @@ def test_closing_page_cancels_request(app, visit):
     expect(staying.locator("#rd-device")).to_contain_text("idle")
 
 
+@pytest.mark.slow
 def test_best_of_n_images_are_labeled(app, visit):
     page = visit(app)
     expand_section(page, "#rd-more")
@@ -310,6 +314,7 @@ def test_best_of_n_images_are_labeled(app, visit):
     expect(page.locator("#rd-board .badge")).to_have_text(["best of 3"] * 3)
 
 
+@pytest.mark.slow
 def test_loras_rewards_and_arena_pairs_can_be_added(app, runs, visit, tmp_path):
     [weights] = (runs / "first" / "lora").glob("*.safetensors")
     shutil.copy(weights, tmp_path / "dropped.safetensors")
@@ -387,6 +392,7 @@ def test_votes_are_blind_counted_and_exported(app, runs, visit, tmp_path):
     assert len(list(load_images(make_data_config(path), pairs=True, sizes=[(16, 16)]))) == decided
 
 
+@pytest.mark.slow
 def test_votes_train_first_lora_for_next_pairs(runs, visit, tmp_path):
     model = runs.parent / "model"
     votes_config = run_config(
@@ -427,6 +433,7 @@ def test_votes_train_first_lora_for_next_pairs(runs, visit, tmp_path):
         page.close()
 
 
+@pytest.mark.slow
 def test_arrow_keys_vote_only_in_arena_outside_text_fields(app, runs, visit):
     page = visit(app)
     open_tab(page, "Arena")
@@ -470,6 +477,7 @@ def choose(page: Any, dropdown: str, option: str) -> None:
     page.get_by_role("option", name=option, exact=True).click()
 
 
+@pytest.mark.slow
 def test_run_page_updates_during_training(app, runs, visit):
     """The run's metrics grow and its lock is held while the page is open."""
     live = runs / "live"
@@ -556,6 +564,7 @@ def test_run_on_dropped_images(app, runs, visit, tmp_path):
         shutil.rmtree(TrainingQueue(runs, ["cpu"]).folder / "like", ignore_errors=True)
 
 
+@pytest.mark.slow
 def test_run_start_monitor_stop_and_resume(app, runs, visit, tmp_path):
     (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n")
     page = visit(app)
@@ -627,6 +636,7 @@ def test_grid_sweeps_two_settings_and_fills_gallery(app, visit):
 # ------------------------------------------------------------------------------------------------ the page as a whole
 
 
+@pytest.mark.slow
 def test_tabs_are_accessible_to_screen_readers(app, visit):
     """By the rules of axe-core for WCAG 2 A and AA. Gradio's own parts are not judged."""
     page = visit(app)
@@ -647,6 +657,7 @@ def test_tabs_are_accessible_to_screen_readers(app, visit):
 
 @pytest.mark.parametrize("viewport", [WIDE, NARROW], ids=["1280", "390"])
 @pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.slow
 def test_pages_are_responsive_and_follow_color_scheme(app, visit, viewport, scheme):
     page = visit(app, viewport, scheme)
     generate(page)
@@ -659,6 +670,7 @@ def test_pages_are_responsive_and_follow_color_scheme(app, visit, viewport, sche
     assert (red < 64 and text > 192) if scheme == "dark" else (red > 192 and text < 64)
 
 
+@pytest.mark.slow
 def test_empty_pages_show_instructions(runs, visit, tmp_path):
     with serve_app(tmp_path, base=str(runs.parent / "model")) as url:
         page = visit(url)
@@ -674,6 +686,7 @@ def test_empty_pages_show_instructions(runs, visit, tmp_path):
 # ------------------------------------------------------------------------------------------------ durability
 
 
+@pytest.mark.slow
 def test_concurrent_votes_survive_server_kill(runs, tmp_path):
     shutil.copytree(runs, tmp_path / "runs")
     path, port = tmp_path / "runs" / "votes.sqlite", find_free_port()

@@ -125,6 +125,7 @@ def test_resume_rejects_changed_data(tmp_path):
     assert len(run_rounds(make_pipeline_run(longer), resume=True).reports) == 3
 
 
+@pytest.mark.slow
 def test_each_process_encodes_contiguous_shard(tmp_path, encoding_log):
     data = write_preferences(tmp_path / "data", lines=7)
     config = make_tiny_config(tmp_path, algorithm=DPO, data={"path": str(data)})
@@ -137,6 +138,7 @@ def test_each_process_encodes_contiguous_shard(tmp_path, encoding_log):
     assert [text for piece in pieces for text in piece] == [f"picture {i}" for i in range(7)]
 
 
+@pytest.mark.slow
 def test_prompt_cache_is_reused_per_model(tmp_path):
     def calls(name: str, **changes: float) -> int:
         pipeline = make_tiny_pipeline()

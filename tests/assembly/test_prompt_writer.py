@@ -124,6 +124,7 @@ def parse_or_none(text: str) -> Any:
         return None
 
 
+@pytest.mark.slow
 def test_prompts_depend_only_on_seed_and_round(prefixes, first_round_prompts):
     other = make_writer(batch_size=3)
     assert other(prefixes, round=1) == first_round_prompts
@@ -199,6 +200,7 @@ class FailingWriter:
         return self.writer(prefixes, round=round)
 
 
+@pytest.mark.slow
 def test_resume_reuses_written_prompts(tmp_path, reference_run):
     def stop(round: int, stage: str) -> None:
         if (round, stage) == (2, "sample"):
@@ -239,6 +241,7 @@ def test_distributed_run_writes_prompts_once(tmp_path, reference_run):
     assert [(s.id, s.prompt) for s in two] == [(s.id, s.prompt) for s in one]
 
 
+@pytest.mark.slow
 def test_rest_writes_once_for_each_grow(tmp_path):
     options = {"thresholds": [0.1, 0.5], "gate": False}
     result = run_rounds(
@@ -248,6 +251,7 @@ def test_rest_writes_once_for_each_grow(tmp_path):
     assert [report.phase.sampled_round for report in result.reports[1:]] == [1, 1, 3]
 
 
+@pytest.mark.slow
 def test_plan_counts_and_probes_writer(tmp_path):
     config = make_writer_config(tmp_path)
     _, first, second = (made.work for made in build_static_plan(config, build_algorithm(config)).rounds)
@@ -287,6 +291,7 @@ def test_incompatible_settings_are_rejected(tmp_path, settings, message):
         RunConfig.model_validate(plain | settings)
 
 
+@pytest.mark.slow
 def test_invalid_writer_model_is_rejected_early(tmp_path, tiny_text):
     def writing(**writer: Any) -> dict[str, Any]:
         return {"rewards": [{"name": "jpeg"}], "prompts": {"source": PREFIXES, "writer": writer}}
@@ -350,6 +355,7 @@ def test_example_trains_on_written_prompts_and_evaluates_on_others(tmp_path):
     assert all(parse_caption(text) for text in read_texts(result.folder / "prompts" / "round-0001.jsonl"))
 
 
+@pytest.mark.slow
 def test_all_prefixes_are_used_by_default(tmp_path):
     config = make_writer_config(tmp_path, rounds=1, prompts={"source": PREFIXES, "writer": {"max_new_tokens": 24}})
     assert run_rounds(make_pipeline_run(config)).reports[1].requested == 32 * 2

@@ -34,6 +34,7 @@ from support.gpu import (
     needs_two_gpus,
     write_images,
 )
+from support.marks import mark_slow
 from support.rounding import assert_different, assert_same
 from support.tiny_app import serve_app
 from support.tiny_runs import make_tiny_pipeline
@@ -123,7 +124,9 @@ def sample_image(out: Path, *args: object) -> torch.Tensor:
     return read_image(out / "00000.png")
 
 
-@pytest.mark.parametrize(("family", "offload"), [("sdxl", "stages"), ("sd3", "components")])
+@pytest.mark.parametrize(
+    ("family", "offload"), mark_slow([("sdxl", "stages"), ("sd3", "components")], except_for=("sdxl",))
+)
 def test_image_run_from_training_to_export(family: str, offload: str, save_model, tmp_path: Path):
     model = {"path": save_model(family), "offload": offload, "vae_slicing": True}
     config = write_config(tmp_path, IMAGE_RUN, model=model, data=write_images(tmp_path / "images"))
@@ -142,6 +145,7 @@ def test_image_run_from_training_to_export(family: str, offload: str, save_model
     assert_same(exported, trained)
 
 
+@pytest.mark.slow
 def test_text_run_from_training_to_export(save_model, tmp_path: Path):
     config = write_config(tmp_path, TEXT_RUN, model={"path": save_model("text"), "offload": "stages"})
     run = tmp_path / "run"
@@ -160,11 +164,11 @@ def test_text_run_from_training_to_export(save_model, tmp_path: Path):
     ("name", "quantization", "offload"),
     [
         ("flux", "nf4", "stages"),
-        ("flux", "int8", "components"),
+        pytest.param("flux", "int8", "components", marks=pytest.mark.slow),
         ("sd3", "fp8", "stages"),
-        ("sd", "nf4", "components"),
-        ("text", "nf4", "none"),
-        ("text", "int8", "none"),
+        pytest.param("sd", "nf4", "components", marks=pytest.mark.slow),
+        pytest.param("text", "nf4", "none", marks=pytest.mark.slow),
+        pytest.param("text", "int8", "none", marks=pytest.mark.slow),
     ],
 )
 def test_quantized_model_trains_and_samples(name: str, quantization: str, offload: str, save_model, tmp_path: Path):
@@ -186,6 +190,7 @@ def test_sample_keeps_best_of_pruned_candidates(save_model, tmp_path: Path):
 
 
 @needs_two_gpus
+@pytest.mark.slow
 def test_model_teacher_and_rewards_use_configured_devices(save_model, tmp_path: Path):
     """Unless a reward is on the first GPU, nothing may be allocated there: another program may have filled it."""
     model = {"path": save_model("sd"), "device": str(GPUS[1]), "offload": "stages"}

@@ -58,6 +58,7 @@ def get_error_line(*arguments: object) -> str:
 
 
 @pytest.mark.parametrize("hub", ["pipeline", "language model", "reward"], indirect=True)
+@pytest.mark.slow
 def test_failed_download_is_reported_and_retry_succeeds(hub):
     hub.name = "someone/else"
     assert f"the model '{NAME}' is not a folder, and the Hub has no such model" in run_cli_failing(
@@ -77,6 +78,7 @@ def test_failed_download_is_reported_and_retry_succeeds(hub):
 
 
 @pytest.mark.parametrize("hub", ["language model"], indirect=True)
+@pytest.mark.slow
 def test_hub_outage_suggests_offline_mode_once(hub, caplog):
     hub.is_down = True
     assert run_cli("train", "run.yaml").code == 1
@@ -90,6 +92,7 @@ def test_hub_outage_suggests_offline_mode_once(hub, caplog):
 
 
 @pytest.mark.parametrize("hub", ["pipeline", "language model"], indirect=True)
+@pytest.mark.slow
 def test_resume_pins_model_revision(hub):
     earlier = hub.commit
     assert run_cli("train", "run.yaml").code == 0
@@ -104,6 +107,7 @@ def test_resume_pins_model_revision(hub):
 
 
 @pytest.mark.parametrize("hub", ["reward"], indirect=True)
+@pytest.mark.slow
 def test_changed_hub_reward_is_rejected(hub, caplog):
     assert run_cli("train", "run.yaml").code == run_cli("resume", "runs/run", "--rounds", 2).code == 0
     assert "may differ" not in caplog.text

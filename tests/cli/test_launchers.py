@@ -73,6 +73,7 @@ def test_processes_that_accelerate_has_not_connected_are_rejected(write_run_conf
 
 
 @pytest.mark.parametrize(("num_processes", "warns"), [(1, False), (2, True)])
+@pytest.mark.slow
 def test_accelerate_launch_warns_if_it_starts_fewer_processes(write_run_config, caplog, num_processes, warns):
     options = f"--num_processes {num_processes} --num_machines 1 --mixed_precision no --dynamo_backend no train.py"
     args = launch_command_parser().parse_args(options.split())
@@ -86,6 +87,7 @@ def test_accelerate_launch_warns_if_it_starts_fewer_processes(write_run_config, 
 
 
 @pytest.mark.parametrize("dead_rank", [pytest.param(0, marks=pytest.mark.slow), 1])
+@pytest.mark.slow
 def test_dead_peer_is_one_line_with_resume_command(write_run_config, tmp_path, dead_rank):
     def die_in_round_2(rank: int) -> None:
         if rank == dead_rank:

@@ -7,12 +7,13 @@ import pytest
 from raftdiff.config.loading import list_presets, load_config, load_preset
 from support.cli import run_cli
 from support.gpu import NEEDS_GPU
+from support.marks import mark_slow
 from tools.simulated_gpu.dry_run.runner import large_presets, write_votes
 
 pytestmark = NEEDS_GPU
 
 
-@pytest.mark.parametrize("name", sorted(set(list_presets()) - set(large_presets())))
+@pytest.mark.parametrize("name", mark_slow(sorted(set(list_presets()) - set(large_presets())), except_for=("demo",)))
 def test_built_in_preset_trains_resumes_and_exports(name, tmp_path):
     config = load_preset(name)
     prompt_set = config.prompts.source.partition("/")[0]

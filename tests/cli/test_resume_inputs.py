@@ -155,6 +155,7 @@ def test_reward_that_differs_only_by_noise_is_accepted(tmp_path, reward_name):
     assert len(result.reports) == 3
 
 
+@pytest.mark.slow
 def test_run_without_fingerprints_is_checked_by_its_samples(write_run_config, tmp_path):
     prompts_file = tmp_path / "prompts.txt"
     prompts_file.write_text("".join(f"circle {index}\n" for index in range(40)))
@@ -220,6 +221,7 @@ def test_verify_rewards_false_accepts_changed_reward(binary_run):
     assert len(binary_run(invert, verify_rewards=False).reports) == 3
 
 
+@pytest.mark.slow
 def test_align_resumes_with_hold_out_setting_of_run(tmp_path):
     prompts = [f"circle {index}" for index in range(40)]
     sampling = {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0, "batch_size": 80}

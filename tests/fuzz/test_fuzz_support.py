@@ -22,6 +22,7 @@ def test_unexpected_exception_fails():
         raise ValueError("one line")
 
 
+@pytest.mark.slow
 def test_edited_tree_shrinks_to_relevant_edit():
     original = {"a": [1, 2], "b": 0.5}
     found = find(edited_trees(original), lambda tree: isinstance(tree.get("b"), str), settings=SEARCH)

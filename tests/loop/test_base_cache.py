@@ -36,6 +36,7 @@ def test_base_cache_leaves_one_batch_to_run_that_trains_differently(tmp_path, fi
     assert second.evaluations[0].per_sample == first_evaluation.evaluations[0].per_sample
 
 
+@pytest.mark.slow
 def test_base_cache_misses_if_prompt_after_first_batch_differs(tmp_path):
     for last in ("a cat", "a dog"):
         evaluation = {"seeds_per_prompt": 4, "prompts": ["a bird", "a fish", last]}
@@ -43,12 +44,14 @@ def test_base_cache_misses_if_prompt_after_first_batch_differs(tmp_path):
     assert count_batches(report) == NUM_BATCHES
 
 
+@pytest.mark.slow
 def test_base_cache_misses_if_hook_changes_model(tmp_path, first_evaluation):
     pipeline = make_tiny_pipeline()
     pipeline.unet.conv_out.register_forward_hook(lambda module, inputs, output: 1.1 * output)
     assert count_batches(evaluate_base(tmp_path, "hooked", pipeline)) == NUM_BATCHES
 
 
+@pytest.mark.slow
 def test_base_cache_repairs_corrupt_shard(tmp_path, first_evaluation):
     [shard] = tmp_path.glob(".cache/evaluation-*/samples/*/part-00001.arrow")
     shard.write_bytes(b"corrupt")

@@ -49,6 +49,7 @@ def test_prompts_are_divided_among_sizes():
     ],
     ids=["raft", "dpo", "policy-gradient"],
 )
+@pytest.mark.slow
 def test_batches_and_prompts_have_one_size(tmp_path, settings):
     sampling = settings["sampling"] | {"sizes": SIZES}
     result = run_rounds(make_pipeline_run(make_tiny_config(tmp_path, rounds=1, **settings | {"sampling": sampling})))
@@ -69,6 +70,7 @@ def test_distributed_run_generates_same_sizes(tmp_path):
     assert_same_samples(one.folder, two.folder, 1)
 
 
+@pytest.mark.slow
 def test_differentiable_rewards_get_one_size_per_batch(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, algorithm={"name": "reward-gradient"}, sampling={"sizes": SIZES})
     planned = build_measured_plan(make_pipeline_run(config))

@@ -69,6 +69,7 @@ def test_running_statistics_cover_all_rounds(tmp_path):
         assert report.moments["greenness"].variance == pytest.approx(everything.variance)
 
 
+@pytest.mark.slow
 def test_resume_with_running_statistics_is_exact(tmp_path):
     rewards = [{"name": "redness"}, {"name": "greenness", "weight": 0.5}]
     settings = {"rewards": rewards, "combine": "soft-max-min"}
@@ -162,6 +163,7 @@ def test_sentinel_stops_run_and_resume_adds_no_round(tmp_path, warned_run):
     )
 
 
+@pytest.mark.slow
 def test_rollback_exports_best_held_out_round_after_resume(tmp_path, warned_run):
     levels = [report.evaluations[0].metrics["moderate"].mean for report in warned_run[0].reports]
     whole = run_reward_hacking(tmp_path / "whole", "rollback")
@@ -182,6 +184,7 @@ def test_rollback_exports_best_held_out_round_after_resume(tmp_path, warned_run)
     ) == read_exported_adapter(whole.folder)
 
 
+@pytest.mark.slow
 def test_disabled_sentinel_is_silent_and_keeps_verdict(tmp_path, warned_run):
     display = RecordingDisplay()
     assert run_reward_hacking(tmp_path, "off", display=display).verdict == warned_run[0].verdict

@@ -157,6 +157,7 @@ def test_calibration_continues_if_tiny_vae_cannot_be_downloaded(tmp_path, caplog
     assert caplog.text.count("sampling.tiny_vae") == 1
 
 
+@pytest.mark.slow
 def test_drafts_are_chosen_if_previews_cannot_be_scored(tmp_path, caplog):
     run = make_run(make_config(tmp_path, rounds=2), preview=torch.nan)
     report = run_rounds(run).reports[2]
@@ -179,6 +180,7 @@ def test_all_candidates_are_finished_if_calibration_finds_nothing(tmp_path, prom
 
 
 @pytest.mark.parametrize(("preview", "num_warnings"), [(1, 0), (-1, 1)])
+@pytest.mark.slow
 def test_fixed_schedule_that_fails_audit_gets_warning(tmp_path, caplog, preview, num_warnings):
     config = make_config(tmp_path, prompts=4, rounds=2, pruning=[{"after": 1, "keep": 1}], audit_every=2)
     report = run_rounds(make_run(config, preview=preview)).reports[2]
@@ -189,6 +191,7 @@ def test_fixed_schedule_that_fails_audit_gets_warning(tmp_path, caplog, preview,
 @pytest.mark.parametrize(
     ("factors", "num_pruned"), [({"draft": torch.nan}, 3), ({"draft": 0, "preview": torch.nan}, 0)]
 )
+@pytest.mark.slow
 def test_fixed_schedule_skips_stages_that_cannot_rank(tmp_path, caplog, factors, num_pruned):
     pruning = [{"after": 2, "keep": 2, "draft": True}, {"after": 3, "keep": 1}]
     config = make_config(tmp_path, prompts=3, batch_size=2, num_inference_steps=4, pruning=pruning)
@@ -202,6 +205,7 @@ def test_fixed_schedule_skips_stages_that_cannot_rank(tmp_path, caplog, factors,
     assert caplog.text.count("failed on") == 1
 
 
+@pytest.mark.slow
 def test_auto_calibrates_again_after_failed_audit(tmp_path):
     run_rounds(make_run(make_config(tmp_path, audit_every=2)))
     reports = run_rounds(make_run(make_config(tmp_path, rounds=3, audit_every=2), preview=-1), resume=True).reports

@@ -33,6 +33,7 @@ from support.gpu import (
     needs_two_gpus,
     write_images,
 )
+from support.marks import mark_slow
 from support.rounding import assert_same, list_modules
 from support.tiny_runs import POLICY_GRADIENT, make_tiny_pipeline
 from support.tiny_text import make_tiny_encoder_decoder, make_tiny_language_model, make_tiny_tokenizer
@@ -84,7 +85,7 @@ def test_algorithm_aligns_pipeline(name: str, precision: str, tmp_path: Path):
 
 
 @pytest.mark.parametrize("precision", [pytest.param("bf16", marks=pytest.mark.slow), "fp16"])
-@pytest.mark.parametrize("name", TEXT_SETTINGS)
+@pytest.mark.parametrize("name", mark_slow(TEXT_SETTINGS, except_for=("raft", "ppo")))
 def test_algorithm_aligns_language_model(name: str, precision: str, tmp_path: Path):
     settings = dict(TEXT_SETTINGS[name])
     settings["training"] = settings.get("training", {}) | {"precision": precision}
@@ -93,7 +94,7 @@ def test_algorithm_aligns_language_model(name: str, precision: str, tmp_path: Pa
     assert_trained(align_text(model, tmp_path, **settings))
 
 
-@pytest.mark.parametrize("family", [*tiny_text.FAMILIES, *tiny_text.STARTS])
+@pytest.mark.parametrize("family", mark_slow([*tiny_text.FAMILIES, *tiny_text.STARTS], except_for=("llama",)))
 def test_language_model_matches_cpu_and_its_lora_loads_in_peft(family: str, tmp_path: Path):
     def load() -> Any:
         build = make_tiny_language_model if family in tiny_text.FAMILIES else make_tiny_encoder_decoder
@@ -163,6 +164,7 @@ def test_interrupted_run_resumes_to_same_weights(placement: str, settings: dict[
 
 
 @pytest.mark.parametrize(("first", "second"), [("cuda", "cpu"), ("cpu", "cuda"), ("cuda", "diffusers-offload")])
+@pytest.mark.slow
 def test_run_resumes_on_another_device(first: str, second: str, tmp_path: Path):
     settings: dict[str, Any] = {"name": "run", "training": {"precision": "fp32"}}
     align_briefly(load_pipeline(first), tmp_path, **settings)

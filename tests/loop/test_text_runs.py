@@ -35,6 +35,7 @@ from raftdiff.workflows.compare import CompareConfig, compare_methods
 from support.align import align
 from support.cli import run_cli, run_cli_failing
 from support.data import make_data_config
+from support.marks import mark_slow
 from support.processes import assert_same_samples, run_distributed, sample_bytes
 from support.rounding import assert_all_same, assert_different, assert_same
 from support.tiny_runs import RecordingDisplay, copy_run
@@ -72,7 +73,7 @@ def read_exported_adapter(folder: Path) -> bytes:
 
 
 @pytest.mark.processor
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", mark_slow(ALGORITHMS, except_for=("raft", "dpo", "policy-gradient")))
 def test_each_algorithm_raises_reward(tmp_path, name: str):
     settings: dict[str, Any] = {
         "rounds": 4,

@@ -111,6 +111,7 @@ def test_multiple_input_images_per_prompt():
     policy.per_sample_loss(samples, policy.draw_noise(samples, torch.Generator().manual_seed(0))).sum().backward()
 
 
+@pytest.mark.slow
 def test_dpo_trains_on_pairs_of_edits(tmp_path):
     """Offline: each row has the image, what to do, and a preferred and a rejected result."""
     data = write_preferences(tmp_path / "data")

@@ -158,6 +158,7 @@ def test_llm_starts_from_peft_folder(tmp_path: Path):
         assert_same(policy.per_sample_loss(samples, noise), start_B)
 
 
+@pytest.mark.slow
 def test_mismatched_lora_is_rejected(tmp_path: Path):
     assert make_trained_policy().export(tmp_path / "lora") is None
     make_trained_policy(method="dora").export(tmp_path / "dora")
@@ -182,6 +183,7 @@ def test_mismatched_lora_is_rejected(tmp_path: Path):
         make_initialized_policy(tmp_path / "lora", "flux")
 
 
+@pytest.mark.slow
 def test_run_starts_from_earlier_run_and_resumes(tmp_path: Path):
     first, display = (
         run_rounds(make_pipeline_run(make_tiny_config(tmp_path, name="first", rounds=1))),

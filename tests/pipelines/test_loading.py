@@ -430,6 +430,7 @@ def test_8_bit_optimizer_resumes_exactly_from_checkpoint(monkeypatch):
     assert saved["absmax1.0"].shape == (32,) and saved["qmap2.0"].shape == (256,)
 
 
+@pytest.mark.slow
 def test_adafactor_and_prodigy_resume_exactly_from_checkpoint(capsys):
     saved = check_exact_resume(TrainingConfig(optimizer="adafactor", learning_rate=0.05, steps=6, batch_size=1))
     assert saved["exp_avg_sq_row.0"].shape == (64,) and saved["exp_avg_sq_col.0"].shape == (128,)
@@ -642,6 +643,7 @@ def test_scheduler_with_wrong_output_std_is_rejected(name: str, steps: int, foun
         build_policy(RunConfig(sampling={"num_inference_steps": steps}), own)
 
 
+@pytest.mark.slow
 def test_export_check_passes_with_many_step_scheduler(tmp_path: Path):
     model = ModelConfig(path="shapes", scheduler="KDPM2AncestralDiscreteScheduler")
     policy = build_policy(RunConfig(model=model, sampling={"num_inference_steps": 20}), load_pipeline(model))
@@ -650,6 +652,7 @@ def test_export_check_passes_with_many_step_scheduler(tmp_path: Path):
     assert policy.export(tmp_path) is None
 
 
+@pytest.mark.slow
 def test_precompiled_denoiser_training_matches_eager(tmp_path: Path):
     settings = make_tiny_config(tmp_path, rounds=1, training={"steps": 1}).model_dump(include={"sampling", "training"})
     pipeline = make_tiny_pipeline()

@@ -42,9 +42,9 @@ from support.gpu import (
     exact,  # noqa: F401
     flatten_trained_weights,
     list_devices,
-    mark_slow,
     measure_redness,
 )
+from support.marks import mark_slow
 from support.rounding import assert_same
 from support.tiny_text import make_tiny_language_model
 
@@ -148,7 +148,7 @@ REJECTED_STATES: dict[str, tuple[str, Callable[[Any], object], str]] = {
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.parametrize("state", mark_slow(SUPPORTED_STATES, except_for=("model offload", "compiled", "fp16 weights")))
+@pytest.mark.parametrize("state", mark_slow(SUPPORTED_STATES, except_for=("model offload", "fp16 weights")))
 def test_supported_state_trains(state: str, algorithm: str, tmp_path: Path):
     family, apply_state = SUPPORTED_STATES[state]
     pipeline = make_pipeline(family).to(GPU)
@@ -170,6 +170,7 @@ def test_supported_state_trains(state: str, algorithm: str, tmp_path: Path):
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("state", REJECTED_STATES)
+@pytest.mark.slow
 def test_unsupported_state_is_rejected_before_first_round(state: str, algorithm: str, tmp_path: Path):
     family, apply_state, remedy = REJECTED_STATES[state]
     pipeline = make_pipeline(family).to(GPU)
@@ -181,6 +182,7 @@ def test_unsupported_state_is_rejected_before_first_round(state: str, algorithm:
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.slow
 def test_pag_is_rejected_and_trains_as_plain_pipeline_if_switched_off(algorithm: str, tmp_path: Path):
     plain = make_pipeline("sd-eps").to(GPU)
     guided = AutoPipelineForText2Image.from_pipe(plain, enable_pag=True, pag_applied_layers="attn1")
@@ -195,6 +197,7 @@ def test_pag_is_rejected_and_trains_as_plain_pipeline_if_switched_off(algorithm:
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("family", ["sd-ip-adapter", "sd-controlnet"])
+@pytest.mark.slow
 def test_image_adapter_trains(family: str, algorithm: str, tmp_path: Path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))  # where `align` saves input images
     prompt = make_prompts(family)[0]
@@ -214,6 +217,7 @@ def test_pipeline_loaded_in_4_bits_trains(algorithm: str, tmp_path: Path):
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("family", ["flux", "sd3"])  # SD 3's VAE gets another GPU than its transformer
+@pytest.mark.slow
 def test_pipeline_loaded_with_device_map_trains(family: str, algorithm: str, tmp_path: Path):
     saved = make_pipeline(family)
     saved.save_pretrained(tmp_path / "model")
@@ -224,6 +228,7 @@ def test_pipeline_loaded_with_device_map_trains(family: str, algorithm: str, tmp
 
 
 @pytest.mark.verifies
+@pytest.mark.slow
 def test_language_model_prepared_for_kbit_training_gets_no_note(tmp_path: Path):
     make_tiny_language_model().save_pretrained(tmp_path / "model")
     quantization = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_compute_dtype=torch.bfloat16)
@@ -352,7 +357,7 @@ def reference_run(request, tmp_path_factory) -> tuple[str, Result]:
     return request.param, train_two_steps(pipeline, tmp_path_factory.mktemp("reference"), request.param)
 
 
-@pytest.mark.parametrize("state", TORCH_STATES)
+@pytest.mark.parametrize("state", mark_slow(TORCH_STATES, except_for=("autocast", "inference mode")))
 def test_torch_state_does_not_change_lora(state: str, reference_run, tmp_path: Path):
     algorithm, expected = reference_run
     pipeline = make_pipeline("sd-eps").to(GPU)

@@ -22,7 +22,7 @@ from raftdiff.functional.pruning import MIN_CALIBRATION_PROMPTS
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.storage.samples import SampleStore
-from support.families import CALLS, DEFAULT_FAMILIES, FAMILIES, MODULAR, generate_reference, make_pipeline, make_prompts
+from support.families import CALLS, FAMILIES, MODULAR, generate_reference, make_pipeline, make_prompts
 from support.families.labels import MODELS as LABEL_MODELS
 from support.families.video import VIDEO_CALL, VIDEO_FAMILIES, make_video_pipeline
 from support.gpu import (
@@ -35,11 +35,11 @@ from support.gpu import (
     flatten_trained_weights,
     list_devices,
     load_trained_weights,
-    mark_slow,
     move_to_gpu,
     needs_simulation,
     write_images,
 )
+from support.marks import mark_slow
 from support.rounding import (
     DIFFERENCE_FACTOR,
     assert_all_same,
@@ -82,7 +82,7 @@ def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> R
 # -- families ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("family", "precision"), mark_slow(PRECISIONS.items(), except_for=DEFAULT_FAMILIES))
+@pytest.mark.parametrize(("family", "precision"), mark_slow(PRECISIONS.items(), except_for=("sdxl", "flux", "anima")))
 @pytest.mark.verifies
 def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
     """With offloading and pruning, pipelines ask offloaded modules for their device."""
@@ -103,6 +103,7 @@ def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, 
 
 
 @pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("flux", "bf16")])
+@pytest.mark.slow
 def test_pruning_is_calibrated_with_offloading(family: str, precision: str, tmp_path: Path):
     prompts = [f"{count} red circles" for count in range(MIN_CALIBRATION_PROMPTS)]
     settings = {
@@ -118,6 +119,7 @@ def test_pruning_is_calibrated_with_offloading(family: str, precision: str, tmp_
 
 
 @pytest.mark.parametrize(("family", "precision"), list(zip(VIDEO_FAMILIES, cycle(["bf16", "fp16"]))))
+@pytest.mark.slow
 def test_video_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
     pipeline = move_to_gpu(make_video_pipeline(family), precision)
     settings = {
@@ -129,6 +131,7 @@ def test_video_family_aligns_with_offloading_and_pruning(family: str, precision:
 
 
 @pytest.mark.parametrize(("family", "precision"), list(zip(LABEL_MODELS, cycle(["bf16", "fp16"]))))
+@pytest.mark.slow
 def test_family_without_text_encoder_aligns_with_offloading(family: str, precision: str, tmp_path: Path):
     build, prompts = LABEL_MODELS[family]
     pipeline = move_to_gpu(build(), precision)
@@ -137,6 +140,7 @@ def test_family_without_text_encoder_aligns_with_offloading(family: str, precisi
 
 
 @pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("sd3", "bf16"), ("z-image", "bf16")])
+@pytest.mark.slow
 def test_family_aligns_with_guided_policy_gradients(family: str, precision: str, tmp_path: Path):
     settings = {
         "algorithm": "policy-gradient",
@@ -159,8 +163,8 @@ def test_reward_gradients_train_weights_of_another_dtype_than_autocast(family: s
     [
         ("sdxl", "fp16", {"text_encoders": True}),
         ("flux", "bf16", {"targets": "linear"}),
-        ("aura-flow", "bf16", {}),
-        ("sd-eps", "bf16", {"method": "dora"}),
+        pytest.param("aura-flow", "bf16", {}, marks=pytest.mark.slow),
+        pytest.param("sd-eps", "bf16", {"method": "dora"}, marks=pytest.mark.slow),
     ],
 )
 def test_exported_lora_loads_into_new_pipeline(family: str, precision: str, adapter: dict, tmp_path: Path):
@@ -178,6 +182,7 @@ def test_exported_lora_loads_into_new_pipeline(family: str, precision: str, adap
 
 
 @pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("flux", "bf16"), ("sd-controlnet", "bf16")])
+@pytest.mark.slow
 def test_exported_full_fine_tune_loads_into_new_pipeline(family: str, precision: str, tmp_path: Path):
     settings = {
         "adapter": {"method": "full", "rank": None},
@@ -228,10 +233,10 @@ def assert_same_samples(result: Result, expected: Result, within: float) -> None
         ("sdxl", "components"),
         ("sd3", "diffusers"),
         ("flux", "stages"),
-        ("z-image", "components"),
-        ("lcm", "diffusers"),
-        ("sd-inpaint", "components"),
-        ("qwen-image-edit-plus", "stages"),
+        pytest.param("z-image", "components", marks=pytest.mark.slow),
+        pytest.param("lcm", "diffusers", marks=pytest.mark.slow),
+        pytest.param("sd-inpaint", "components", marks=pytest.mark.slow),
+        pytest.param("qwen-image-edit-plus", "stages", marks=pytest.mark.slow),
     ],
 )
 def test_samples_and_gradients_match_cpu(family: str, offload: str, tmp_path: Path):
@@ -352,6 +357,7 @@ def test_reward_gradients_offload_only_text_encoders(tmp_path: Path):
 
 
 @pytest.mark.parametrize("family", ["flux2-klein-distilled", "flux3-klein-distilled"])
+@pytest.mark.slow
 def test_klein_trains_with_algorithm_and_offloading_of_its_preset(family: str, tmp_path: Path):
     preset = load_preset("klein")
     settings = {

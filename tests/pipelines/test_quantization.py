@@ -137,6 +137,7 @@ def test_dora_is_not_merged_into_quantized_weights(quantization: Any, save_model
 
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
+@pytest.mark.slow
 def test_base_lora_keeps_its_whole_effect_on_quantized_weights(quantization, save_model, tmp_path, bitsandbytes_on_cpu):
     policy = make_policy("flux", load_quantized(save_model("flux"), quantization))
     base = policy.sample(PROMPTS[:1], [0])[0].image
@@ -153,6 +154,7 @@ def test_base_lora_keeps_its_whole_effect_on_quantized_weights(quantization, sav
     assert_trains("flux", stacked)
 
 
+@pytest.mark.slow
 def test_quantized_run_with_base_lora_exports_merged_model(save_model, tmp_path: Path):
     policy = make_policy("flux")
     perturb_adapter(policy)

@@ -140,6 +140,7 @@ def sample_base(config: RunConfig) -> list[Sample]:
         return policy.sample([Prompt(text=text) for text in PROMPTS], range(4))
 
 
+@pytest.mark.slow
 def test_incompatible_server_is_rejected(tmp_path):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))

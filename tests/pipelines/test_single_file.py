@@ -113,6 +113,7 @@ def test_few_steps_start_at_last_timestep(write_model, steps: int, first: int, d
     assert policy.timesteps == distribution
 
 
+@pytest.mark.slow
 def test_timesteps_of_teacher_depend_on_its_own_path(published_models: Path, tmp_path: Path, monkeypatch):
     folder = str(published_models / "sdxl")
     monkeypatch.setattr("raftdiff.pipelines.diffusion.loading.infer_config_repo", lambda path: folder)
@@ -124,6 +125,7 @@ def test_timesteps_of_teacher_depend_on_its_own_path(published_models: Path, tmp
     assert run.policy.runner.get_timesteps(2)[0] == 501
 
 
+@pytest.mark.slow
 def test_merged_model_has_scheduler_of_run(write_model, tmp_path: Path):
     model = write_model("sdxl", {"v_pred": MARKER}, scheduler="DDIMScheduler")
     config = make_tiny_config(tmp_path, rounds=1, model=model, rewards=[{"name": "jpeg"}])

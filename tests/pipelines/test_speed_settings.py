@@ -96,6 +96,7 @@ def test_missing_compiler_is_reported_early(monkeypatch):
 # -- channels last -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_channels_last_keeps_results_and_stored_weights(tmp_path: Path):
     plain, policy = (make_policy("sd-eps", AdapterConfig(rank=2, targets="all")) for _ in range(2))
     perturb_adapter(plain), perturb_adapter(policy)
@@ -116,6 +117,7 @@ def test_trained_weights_keep_their_layout():
     assert all(tensor.is_contiguous() for tensor in policy.adapter_state().values())
 
 
+@pytest.mark.slow
 def test_channels_last_supports_fsdp(tmp_path: Path):
     torch.distributed.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     try:

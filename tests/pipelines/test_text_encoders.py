@@ -41,6 +41,7 @@ def test_text_encoders_are_trained_and_exported_with_denoiser(family: str, tmp_p
     assert_same(started.per_sample_loss(samples, noise), moved_B)
 
 
+@pytest.mark.slow
 def test_text_encoder_lora_works_in_16_bits_and_unloads(tmp_path: Path):
     policy = make_policy("sd-eps", make_pipeline("sd-eps").to(torch.bfloat16), adapter=ADAPTER, precision="bf16")
     perturb_adapter(policy, 0.1)

@@ -57,6 +57,7 @@ def test_tiles_lower_peak_memory_and_keep_images():
 
 
 @pytest.mark.parametrize(("tiling", "width"), [(False, 72), (True, 36 + 8)])
+@pytest.mark.slow
 def test_reward_gradients_follow_vae_tiling(tiling: bool, width: int, tmp_path: Path):
     pipeline = make_pipeline("sd-eps")
     widths = set()

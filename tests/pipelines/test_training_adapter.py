@@ -137,6 +137,7 @@ def test_align_trains_with_adapter_and_returns_pipeline_without_it(adapter: str,
     assert_same(generate(pipeline), generate(reloaded))
 
 
+@pytest.mark.slow
 def test_resume_needs_the_same_adapter(model: dict, adapter: str, tmp_path: Path):
     whole = train(tmp_path, name="whole", model=model)
     train(tmp_path, model=model, rounds=1)
@@ -148,6 +149,7 @@ def test_resume_needs_the_same_adapter(model: dict, adapter: str, tmp_path: Path
     assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
 
 
+@pytest.mark.slow
 def test_export_and_evaluation_need_no_adapter(model: dict, adapter: str, tmp_path: Path):
     result = train(tmp_path, model=model, rounds=1)
     Path(adapter).unlink()

@@ -19,6 +19,7 @@ from raftdiff.loop.trial import run_trial_step
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.reporting.result import Result
 from support.families import CALLS, FAMILIES, PROMPTS, SEEDS, make_pipeline, make_policy, make_prompts, perturb_adapter
+from support.marks import mark_slow
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 from support.tiny_text import make_text_config, make_text_run, make_tiny_language_model
@@ -56,7 +57,7 @@ def train_without_changing(family: str, pipeline: Any, output: Path, algorithm: 
 
 
 @pytest.mark.parametrize("algorithm", sorted(set(ALGORITHMS.names()) - {"sft", "ppo"}))  # these need data, or texts
-@pytest.mark.parametrize("family", ["sd-eps", "flux", pytest.param("z-image", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("family", mark_slow(["sd-eps", "flux", "z-image"], except_for=("flux",)))
 def test_run_without_learning_gains_exactly_zero(family: str, algorithm: str, tmp_path: Path):
     assert_no_gain(train_without_changing(family, make_pipeline(family), tmp_path, algorithm))
 

@@ -130,8 +130,8 @@ def train_lora(family: str, dtype: str, precision: str, attention: str, output: 
     [
         ("sdxl", "fp16", "fp16"),
         ("sd3.5", "fp32", "bf16"),  # under autocast, its queries and keys are fp32 and its values bf16
-        ("flux", "fp32", "fp32"),
-        ("flux", "bf16", "bf16"),
+        pytest.param("flux", "fp32", "fp32", marks=pytest.mark.slow),
+        pytest.param("flux", "bf16", "bf16", marks=pytest.mark.slow),
     ],
 )
 def test_lora_trained_through_xformers_matches_sdpa(family, dtype, precision, backward_calls, tmp_path):

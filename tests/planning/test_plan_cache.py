@@ -58,6 +58,7 @@ def test_second_plan_imports_no_model_library(model, tmp_path, monkeypatch):
     assert imported & {"torch", "diffusers", "transformers", "torchvision"} == {"torch"}
 
 
+@pytest.mark.slow
 def test_changed_adapters_and_model_files_are_traced_again(model):
     parameters = make_plan(model).speed.parameters
     assert make_plan(model, adapter={"rank": 8}).speed.parameters == 2 * parameters
@@ -70,6 +71,7 @@ def test_changed_adapters_and_model_files_are_traced_again(model):
 
 
 @pytest.mark.parametrize("changed_file", ["editable/__init__.py", "library-2.0.dist-info"])
+@pytest.mark.slow
 def test_changed_code_is_traced_again(model, trace, tmp_path, monkeypatch, changed_file):
     (tmp_path / "editable").mkdir()
     (tmp_path / "editable" / "__init__.py").touch()
@@ -82,6 +84,7 @@ def test_changed_code_is_traced_again(model, trace, tmp_path, monkeypatch, chang
     assert trace.call_count == 2
 
 
+@pytest.mark.slow
 def test_corrupt_profile_is_ignored(model, tmp_path):
     expected = make_plan(model).speed
     [entry] = tmp_path.glob("plans/profile-*")

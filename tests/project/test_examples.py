@@ -133,6 +133,7 @@ def test_pipeline_example_aligns_saved_pipeline(align_any_pipeline, tmp_path):
     assert result.reports[-1].scored == 4
 
 
+@pytest.mark.slow
 def test_minimal_raft_improves_toy_model(monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(str(EXAMPLES))
     monkeypatch.setattr("minimal_raft.NUM_ROUNDS", 1)

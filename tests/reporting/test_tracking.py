@@ -52,6 +52,7 @@ def test_tensorboard_logs_each_round(tmp_path):
     assert threading.active_count() == before
 
 
+@pytest.mark.slow
 def test_trackers_log_same_held_out_prompts_at_each_evaluation(tmp_path):
     config = make_tiny_config(tmp_path, tracker="tensorboard", evaluation={"seeds_per_prompt": 2})
     result = run_rounds(make_pipeline_run(config))
@@ -91,6 +92,7 @@ def test_write_failure_skips_rounds_with_one_warning(tmp_path, monkeypatch, capl
     assert message.endswith("; the run continues, but curves will be missing")
 
 
+@pytest.mark.slow
 def test_tracker_failure_does_not_change_lora(tmp_path, monkeypatch, caplog, capfd):
     whole = run_rounds(make_pipeline_run(make_tiny_config(tmp_path / "whole", tracker="tensorboard")))
     assert [round for round, _ in read_curves(whole.folder / "tensorboard")["train/loss"]] == [1, 2]
@@ -154,6 +156,7 @@ class WandbRun:
         self.exit_code = exit_code
 
 
+@pytest.mark.slow
 def test_each_run_gets_and_finishes_its_own_wandb_run(tmp_path, monkeypatch):
     runs = [WandbRun("the caller's")]
 

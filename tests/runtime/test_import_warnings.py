@@ -53,6 +53,7 @@ def run_python(script: str, *arguments: str) -> subprocess.CompletedProcess[str]
     return subprocess.run([sys.executable, "-c", script, *arguments], capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_importing_align_is_quiet_and_leaves_other_loggers_unchanged():
     result = run_python(LIBRARY_SCRIPT, *NOISY_LOGGERS, KERNELS_LOGGER)
     assert result.returncode == 0, result.stderr

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -155,12 +155,3 @@ def write_images(folder: Path) -> dict[str, str]:
         rows.append(json.dumps({"file_name": f"{color}.png", "text": color}))
     (folder / "metadata.jsonl").write_text("\n".join(rows))
     return {"path": str(folder)}
-
-
-def mark_slow(cases: Iterable[Any], except_for: Container[Any]) -> list[Any]:
-    """Mark all but some cases of a test as slow. A case is a value, or a tuple whose first value identifies it."""
-    marked = []
-    for case in cases:
-        values = case if isinstance(case, tuple) else (case,)
-        marked.append(pytest.param(*values, marks=() if values[0] in except_for else pytest.mark.slow))
-    return marked

@@ -78,6 +78,7 @@ def test_methods_stop_at_budget(tmp_path):
         assert rounds[-1].evaluations  # although only every second round is
 
 
+@pytest.mark.slow
 def test_finished_runs_are_reused_and_interrupted_runs_resume(tmp_path):
     built: list[str] = []
     first = run_comparison(tmp_path, built)
@@ -130,6 +131,7 @@ def test_results_file_has_curve_per_method(tmp_path):
     assert [point["passes"] for point in best["curve"]] == [0, 52, 104]
 
 
+@pytest.mark.slow
 def test_unscored_held_out_samples_are_reported_in_all_tables(tmp_path, capsys):
     def build(config: RunConfig) -> Any:
         def reward(images: list[Any], prompts: list[str]) -> list[float | None]:
@@ -158,6 +160,7 @@ def test_unscored_base_samples_are_reported():
     )
 
 
+@pytest.mark.slow
 def test_per_method_seed_count_is_shown(tmp_path):
     outcomes = run_comparison(tmp_path, methods={"all": {}, "control": {"seeds": 1}}, seeds=[3, 4])
     assert [outcome.config.name for outcome in outcomes] == ["all-3", "all-4", "control-3"]
@@ -169,6 +172,7 @@ def test_per_method_seed_count_is_shown(tmp_path):
         run_comparison(tmp_path, methods={"control": {"seeds": [4]}})
 
 
+@pytest.mark.slow
 def test_base_evaluation_is_shared_between_methods(tmp_path):
     methods = make_settings(tmp_path)["methods"] | {"other": {"sampling": {"num_inference_steps": 3}}}
     outcomes = run_comparison(tmp_path, methods=methods, seeds=[0, 1])

@@ -14,6 +14,7 @@ import pytest
 import raftdiff
 from raftdiff.config.loading import load_preset
 from raftdiff.config.overrides import override_config
+from support.marks import mark_slow
 
 ROOT = Path(__file__).resolve().parents[2]
 WORKFLOWS = [
@@ -51,7 +52,7 @@ def hub(project, tmp_path, monkeypatch) -> Mock:
     return hub
 
 
-@pytest.mark.parametrize("name", WORKFLOWS)
+@pytest.mark.parametrize("name", mark_slow(WORKFLOWS, except_for=set(WORKFLOWS) - {"compare_methods"}))
 def test_example_runs(name, hub):
     docstring = inspect.getdoc(getattr(raftdiff, name))
     example = doctest.DocTestParser().get_doctest(docstring, {"raftdiff": raftdiff}, name, None, 0)

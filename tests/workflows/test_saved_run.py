@@ -107,6 +107,7 @@ def test_replaced_scheduler_is_restored(trained, tmp_path: Path):
 
 
 @pytest.mark.parametrize(("change", "cause"), [(replace_vae, "differs in the model's vae"), (enable_freeu, "levels")])
+@pytest.mark.slow
 def test_other_changes_are_reported(change: Callable, cause: str, model: Path, tmp_path: Path, caplog):
     pipeline = DiffusionPipeline.from_pretrained(model)
     change(pipeline)
@@ -123,6 +124,7 @@ def test_other_changes_are_reported(change: Callable, cause: str, model: Path, t
     assert cause in warning
 
 
+@pytest.mark.slow
 def test_workflows_take_loaded_pipeline_and_leave_it_unchanged(model: Path, tmp_path: Path):
     pipeline = DiffusionPipeline.from_pretrained(model)
     replace_vae(pipeline)
@@ -151,6 +153,7 @@ def test_evaluate_takes_loaded_language_model(tmp_path: Path):
     assert evaluation.aligned[0].per_sample["goodness"] == result.aligned[0].per_sample["goodness"]
 
 
+@pytest.mark.slow
 def test_run_on_single_file_asks_for_that_file(model: Path, tmp_path: Path):
     file = tmp_path / "model.safetensors"
     write_checkpoint(make_tiny_pipeline(), file)
@@ -202,6 +205,7 @@ def test_commands_take_round(trained, tmp_path: Path):
     assert "from 1 to 6" in run_cli_failing("export", trained.folder, "--round=7", code=1)
 
 
+@pytest.mark.slow
 def test_commands_take_strength(trained, model: Path, tmp_path: Path):
     base = read_stored(trained.folder, 0)
     half = raftdiff.export_lora(trained.folder, strength=0.5, output=tmp_path / "half")
@@ -219,6 +223,7 @@ def test_commands_take_strength(trained, model: Path, tmp_path: Path):
     assert raftdiff.evaluate_lora(trained.folder, strength=0, rewards=REWARDS).aligned[0].gains["redness"].mean == 0
 
 
+@pytest.mark.slow
 def test_evaluate_scores_lora_on_another_model_and_size(trained, tmp_path: Path):
     other = make_tiny_pipeline()
     other.unet.conv_out.weight.data *= 2
@@ -237,6 +242,7 @@ def test_adapter_of_checkpoint_is_not_loaded_as_lora(trained):
 
 
 @pytest.mark.parametrize("strength", [0.0, 0.01, 0.7])
+@pytest.mark.slow
 def test_strength_of_dora_interpolates_its_weights(strength: float, tmp_path: Path):
     policy = make_policy("sd-eps", adapter=AdapterConfig(rank=2, method="dora"))
     perturb_adapter(policy)

@@ -41,13 +41,14 @@ class RunIndex:
     def names(self) -> list[str]:
         """Return the names of all runs, most recently updated first. Symlinks that leave the folder are skipped."""
         root = self.folder.resolve()
-        paths = []
-        for depth in range(1, MAX_DEPTH + 1):
-            for config_path in self.folder.glob("*/" * depth + RELATIVE_PATHS.config.name):
-                if config_path.parent.resolve().is_relative_to(root):
-                    paths.append(config_path.parent)
+        paths = [file.parent for file in self.list_config_files() if file.parent.resolve().is_relative_to(root)]
         paths.sort(key=lambda path: (-_get_mtime(RunPaths(path).metrics), str(path)))
         return [path.relative_to(self.folder).as_posix() for path in paths]
+
+    def list_config_files(self) -> list[Path]:
+        """Return the configuration files of all runs, including those that symlinks lead to."""
+        patterns = ["*/" * depth + RELATIVE_PATHS.config.name for depth in range(1, MAX_DEPTH + 1)]
+        return [file for pattern in patterns for file in self.folder.glob(pattern)]
 
     def open(self, name: str) -> RunFolder:
         """Open a run.

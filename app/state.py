@@ -224,8 +224,11 @@ def _uses_same_components(run: RunFolder, model: ModelConfig) -> bool:
 def _choose_prompts(
     source: str | None, run_configs: Sequence[RunConfig], model: ModelConfig, warnings: list[str]
 ) -> list[Prompt]:
+    if len({config.trigger for config in run_configs}) > 1:
+        warnings.append(f"These runs have different triggers, and the prompts get only that of {run_configs[0].name}")
     if source is not None:
-        return load_model_prompts(source, model)
+        prompts = load_model_prompts(source, model)
+        return add_run_trigger(prompts, run_configs[0]) if run_configs else prompts
     for config in run_configs:
         try:
             prompts = load_model_prompts(config.evaluation.prompts or config.prompts.source, model)

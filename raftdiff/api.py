@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -118,8 +119,9 @@ def align(
     held_out_names = reward_names[len(trained_rewards) :]
 
     run_name = name or find_unused_name(settings.get("output", RunConfig().output), "align")
-    prompt_source = serialize_source(prompts, image_arguments=image_arguments)
-    held_out_source = None if held_out is None else serialize_source(held_out, image_arguments=image_arguments)
+    serialize = partial(serialize_source, image_arguments=image_arguments, system_messages=tokenizer is not None)
+    prompt_source = serialize(prompts)
+    held_out_source = None if held_out is None else serialize(held_out)
     evaluation = {"prompts": held_out_source, "held_out_rewards": [{"name": name} for name in held_out_names]}
     model = {"path": model_path, "modality": "image" if tokenizer is None else "text"}
     from_arguments = {

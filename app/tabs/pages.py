@@ -154,7 +154,9 @@ def render_training(name: str, queue: Mapping[str, QueuedRun], run: RunFolder | 
     """
     caption, samples = run.latest_batch if run else ("", [])
     all_charts = draw_run_charts([run]) if run else []
-    charts = [chart for chart in all_charts if chart.role == "trained" or chart.key in TRAINING_CHART_KEYS]
+    charts = [
+        chart for chart in all_charts if chart.role in ("trained", "judged by") or chart.key in TRAINING_CHART_KEYS
+    ]
     return render(
         "training",
         name=name,

@@ -195,8 +195,9 @@ class TrainTab:
             self.algorithm: config.algorithm.name,
             self.prompts: format_prompt_source(config.prompts.source),
             self.held_out: format_prompt_source(config.evaluation.prompts),
-            self.trigger: (config.references and config.references.trigger) or "",
         }
+        if config.references:  # otherwise the trigger belongs to dropped images, which stay
+            updates[self.trigger] = config.trigger or ""
         for box, (key, _, _) in zip(self.settings, FORM_FIELDS, strict=True):
             value = attrgetter(key)(config)
             updates[box] = 0 if value == "auto" else value

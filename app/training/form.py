@@ -12,6 +12,7 @@ from pathlib import Path
 from raftdiff.app.runs import RunIndex, get_by_name
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.prompts import build_prompts
+from raftdiff.assembly.recipe import remove_recipe
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, mask_passwords
@@ -153,6 +154,7 @@ def apply_form(
     if model != config.model.path:
         overrides["model"] = get_by_name("model", model, templates.models())
     if algorithm != config.algorithm.name:
+        config = remove_recipe(config)
         overrides["algorithm"] = {"name": algorithm}
     return apply_overrides(config, templates, name, overrides)
 

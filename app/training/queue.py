@@ -100,7 +100,7 @@ class TrainingQueue:
 
     def list_config_files(self) -> list[Path]:
         """Return the configuration files of the runs that exist, and of those that are yet to start."""
-        started = [RunPaths(self.runs / name).config for name in RunIndex(self.runs).names()]
+        started = RunIndex(self.runs).list_config_files()
         queued = [self.folder / name / "run.yaml" for name, run in self.list_runs().items() if run.state != "ended"]
         return [file for file in (*started, *queued) if file.is_file()]
 

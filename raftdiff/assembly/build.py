@@ -18,8 +18,7 @@ from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import ExampleData, describe_captions, describe_references, load_references
-from raftdiff.data.sources import find_source
+from raftdiff.data.references import ExampleData, describe_references, load_references
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.distributed import detect_lost_peers
@@ -197,7 +196,7 @@ def _log_inputs(
     if config.references:
         display.log(describe_references(load_references(config.references)))
     if isinstance(data := resolve_data(config, algorithm), ExampleData):
-        display.log(describe_captions([row.caption for row in find_source(data).rows()]))
+        display.log(data.describe_captions())
     if initial_lora := config.adapter.init_from:
         baseline = "it" if config.adapter.reference == "start" else "the base model without it"
         display.log(f"training starts from the LoRA {initial_lora}, and evaluations compare with {baseline}")
@@ -231,7 +230,9 @@ def _build_prompt_writer(
         return None
     from .prompt_writer import PromptWriter
 
-    writer = PromptWriter(config.prompts.writer, held_out=held_out, seed=config.seed, device=str(device))
+    writer = PromptWriter(
+        config.prompts.writer, held_out=held_out, seed=config.seed, trigger=config.trigger, device=str(device)
+    )
     writer.check(prefixes)
     return writer
 

@@ -94,17 +94,18 @@ def build_prompts(
     """
 
     def load(source: PromptSource, *, require_variety: bool = False) -> list[Prompt]:
-        prompts = load_model_prompts(source, config.model, pipeline, inspect=inspect, require_variety=require_variety)
-        return add_run_trigger(prompts, config)
+        return load_model_prompts(source, config.model, pipeline, inspect=inspect, require_variety=require_variety)
 
     if config.evaluation.prompts and not trains:
-        return [], load(config.evaluation.prompts)
+        return [], add_run_trigger(load(config.evaluation.prompts), config)
     prompts = load(config.prompts.source, require_variety=True)
+    if config.prompts.writer is None:  # otherwise they are prefixes, and the writer adds the trigger
+        prompts = add_run_trigger(prompts, config)
     if not config.evaluation.prompts:
         if config.evaluation.hold_out and trains_on_prompts:
             return _split_prompts(prompts)
         return prompts, prompts
-    held_out = load(config.evaluation.prompts)
+    held_out = add_run_trigger(load(config.evaluation.prompts), config)
     held_out_ids = {prompt.id for prompt in held_out}
     prompts = [prompt for prompt in prompts if prompt.id not in held_out_ids]
     if not prompts:
@@ -114,10 +115,9 @@ def build_prompts(
 
 def add_run_trigger(prompts: Sequence[Prompt], config: RunConfig) -> list[Prompt]:
     """Add the trigger of a run, if it has one, to each prompt, and remove the duplicates that this creates."""
-    trigger = config.references.trigger if config.references else None
-    if trigger is None:
+    if config.trigger is None:
         return list(prompts)
-    triggered = [replace(prompt, text=add_trigger(prompt.text, trigger)) for prompt in prompts]
+    triggered = [replace(prompt, text=add_trigger(prompt.text, config.trigger)) for prompt in prompts]
     return list({prompt.id: prompt for prompt in triggered}.values())
 
 
@@ -158,7 +158,7 @@ def load_model_prompts(
         DataError: as in `load_prompts`, or an input image is missing or unsuitable for the pipeline.
     """
     if model.modality == "text":
-        return load_prompts(source, verbatim=True, require_variety=require_variety)
+        return load_prompts(source, verbatim=True, system_messages=True, require_variety=require_variety)
     signature = inspect(model, pipeline)
     if signature is None:  # loading the model reports the reason
         return [Prompt(text="")] if source in EMPTY_SOURCES else load_prompts(source, require_variety=require_variety)

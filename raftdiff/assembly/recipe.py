@@ -47,6 +47,24 @@ def apply_recipe(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     return _resolve_pruning(config, create_algorithm(config, allow_code=allow_code))
 
 
+def remove_recipe(config: RunConfig) -> RunConfig:
+    """Reset the settings that have their value in `Algorithm.recipe`, so that another algorithm can fill them in.
+
+    Args:
+        config: the settings that a run has saved. The algorithm's options are left as they are.
+
+    Raises:
+        ConfigError: the algorithm or one of its options is invalid.
+    """
+    for key, value in create_algorithm(config).recipe(config).items():
+        section_name, _, name = key.partition(".")
+        section = getattr(config, section_name)
+        if not name.startswith("options.") and getattr(section, name) == value:
+            default = type(section).model_fields[name].default
+            config = config.model_copy(update={section_name: section.model_copy(update={name: default})})
+    return config
+
+
 def resolve_data(config: RunConfig, algorithm: Algorithm) -> DataConfig | None:
     """Return the data that a run trains on: `data`, or for supervised training without it, the example images.
 

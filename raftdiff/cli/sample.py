@@ -52,9 +52,9 @@ def run(args: Namespace, console: Console) -> None:
         config = _build_config(args, saved.config if saved else RunConfig())
         lora = _find_lora(args, saved)
         prompts = _read_prompts(args.prompts, config.model)
-        if saved and saved.config.references and saved.config.references.trigger:
+        if saved and saved.config.trigger:
             prompts = add_run_trigger(prompts, saved.config)
-            console.print(f"the trigger {saved.config.references.trigger!r} is added to the prompts that lack it")
+            console.print(f"the trigger {saved.config.trigger!r} is added to the prompts that lack it")
         assert config.sampling.pruning != "auto"  # --pruning only takes explicit steps
         sampler = build_sampler(config, load_model(config.model, get_default_device()))
         if saved and config.model.quantization in (None, saved.config.model.quantization):

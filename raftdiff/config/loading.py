@@ -53,21 +53,36 @@ def load_saved_config(path: Path) -> RunConfig:
         ConfigError: as in `load_config`.
     """
     values = _read_mapping(path)
-    _drop_removed_settings(values)
+    if isinstance(training := values.get("training"), dict) and "error_space" in training:  # only 0.2.0 saved this
+        try:
+            _upgrade_settings(values)
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ConfigError(f"{path} is incomplete; copy the one from a checkpoint of the run") from error
     return parse_config(values, where=str(path))
 
 
-def _drop_removed_settings(values: dict[str, Any]) -> None:
-    """Delete the settings that only 0.2.0 had, if they are at their defaults. A run saves every setting."""
-    removed = [(values.get("training"), {"guidance_scale": 1.0, "error_space": "prediction"})]
-    evaluation = values.get("evaluation")
-    for rewards in (values.get("rewards"), isinstance(evaluation, dict) and evaluation.get("held_out_rewards")):
-        if isinstance(rewards, list):
-            removed += [(reward, {"floor": None}) for reward in rewards]
-    for section, defaults in removed:
-        for name, default in defaults.items():
-            if isinstance(section, dict) and name in section and section[name] == default:
-                del section[name]
+def _upgrade_settings(values: dict[str, Any]) -> None:
+    """Rewrite the settings that 0.2.0 saved, so that the run opens, and resumes with the method that it began with."""
+    training = values["training"]
+    rewards = [*values["rewards"], *values["evaluation"]["held_out_rewards"]]
+    removed = [(training, "guidance_scale", 1.0), (training, "error_space", "prediction")]
+    removed += [(reward, "floor", None) for reward in rewards]
+    for section, name, default in removed:
+        if section[name] == default:  # other values are left for validation to reject
+            del section[name]
+
+    options = values["algorithm"]["options"]
+    for name in options.keys() & {"kl_beta", "kl_coefficient"}:
+        options["kl_weight"] = options.pop(name)
+    adapter = values["adapter"]
+    if values["model"]["modality"] == "text":
+        del training["caption_dropout"]
+    elif values["algorithm"]["name"] == "raft":
+        options.setdefault("baseline", False)
+    elif values["algorithm"]["name"] == "reward-gradient":
+        values["algorithm"]["options"] = {"variant": "draft", "last_steps": 1, "reward_cap": None} | options
+        if not adapter["init_from"] and adapter["method"] != "full":
+            adapter["targets"] = adapter["targets"] or "attention"
 
 
 def _read_mapping(path: Path | str) -> dict[str, object]:

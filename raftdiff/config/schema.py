@@ -727,6 +727,11 @@ class RunConfig(BaseConfig):
         return [reward.reported_name for reward in self.rewards if reward.weight]
 
     @property
+    def trigger(self) -> str | None:
+        """The trigger of the example images, if the run has one."""
+        return self.references.trigger if self.references else None
+
+    @property
     def penalties(self) -> list[str]:
         """The reported names of the rewards with a negative weight, for which lower is better."""
         return [reward.reported_name for reward in self.rewards if reward.weight < 0]

@@ -27,6 +27,11 @@ TRAINER_EXTENSIONS = (".npz", ".npy", ".pt", ".safetensors", ".toml", ".yaml", "
 IMAGE_FOLDERS = {"images", "image", "img"}
 MASK_FOLDERS = {"mask", "masks", "_masks", "_controls", "conditioning_images"}
 """Folders with the masks or conditioning images of the training images next to them."""
+TRAIN = "train"
+OTHER_SPLITS = ("test", "validation", "valid", "val", "dev", "eval")
+KOHYA_IMAGE_FOLDER = "img"
+KOHYA_OTHER_FOLDERS = ("reg", "model", "log")
+"""The folders that kohya's trainers work with. `reg` has images of the class, for regularization."""
 
 _LABEL_SUFFIX = re.compile(r"-(masklabel|condlabel)$", re.IGNORECASE)  # OneTrainer
 _MASK_SUFFIX = re.compile(r"[-_.](mask|control|conditioning)$", re.IGNORECASE)
@@ -241,7 +246,7 @@ RATINGS = {
 }
 MIN_GOOD_RATING = 4  # the lowest rating that supervised training uses
 
-_REPEATS_PREFIX = re.compile(r"^\d+_")  # kohya's trainers name folders "10_red circle"
+_REPEATS_PREFIX = re.compile(r"^\d{1,3}_")  # kohya's trainers name folders "10_red circle"; a year is no count
 
 
 def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
@@ -263,6 +268,49 @@ def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
             yield _make_row(file, _REPEATS_PREFIX.sub("", file.parent.name, count=1))
         else:
             yield _make_row(file, _read_caption(file, caption_files))
+
+
+def read_captions(folder: Path) -> dict[Path, str]:
+    """Read the captions of the images below a folder as kohya's trainers do.
+
+    Args:
+        folder: an image folder.
+
+    Returns:
+        A plain text for each image: its caption as in `iter_image_rows`, or else the name of a folder such as
+        `10_red circle` without the number, or else an empty string.
+
+    Raises:
+        DataError: as in `iter_image_rows`.
+    """
+    captions = {}
+    for file, caption_files in _iter_images(folder):
+        caption = _read_caption(file, caption_files)
+        if caption is None and _REPEATS_PREFIX.match(file.parent.name):
+            caption = _REPEATS_PREFIX.sub("", file.parent.name, count=1)
+        captions[file] = _make_row(file, caption).caption
+    return captions
+
+
+def find_train_folder(folder: Path) -> tuple[Path, list[str]]:
+    """Find the subfolder with the training images, in a dataset with splits or a project of kohya's trainers.
+
+    Args:
+        folder: any folder.
+
+    Returns:
+        The subfolder and the names of the others beside it. For other layouts, `folder` and an empty list.
+    """
+    top = next(iter_directories(folder))
+    subfolders = [name for name in top.folders if not is_empty(folder / name)]
+    for train_name, known_siblings in ((TRAIN, OTHER_SPLITS), (KOHYA_IMAGE_FOLDER, KOHYA_OTHER_FOLDERS)):
+        if top.images or train_name not in subfolders:
+            continue
+        siblings = [name for name in subfolders if name != train_name]
+        # Among unrelated folders, "train" is a class of images.
+        if not siblings or any(name in known_siblings for name in siblings):
+            return folder / train_name, siblings
+    return folder, []
 
 
 def has_class_folders(folder: Path) -> bool:

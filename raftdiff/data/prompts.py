@@ -42,6 +42,7 @@ def load_prompts(
     image_arguments: Collection[str] = (),
     limit: int | None = None,
     verbatim: bool = False,
+    system_messages: bool = False,
     require_variety: bool = False,
 ) -> list[Prompt]:
     """Load the distinct prompts of a source, in order. Empty prompts are skipped.
@@ -70,6 +71,8 @@ def load_prompts(
         limit: maximum number of prompts. Files are read only up to there.
         verbatim: whether to keep texts as they are, for language models: no comments, options or web UI syntax are
             removed, and only the lines of a text file lose their surrounding whitespace.
+        system_messages: whether a column `system` turns a text into a conversation, for language models. Otherwise it
+            is metadata.
         require_variety: whether to reject a source that only repeats one prompt.
 
     Returns:
@@ -88,7 +91,10 @@ def load_prompts(
         if isinstance(row, DataRow) and row.values.keys() == {LINE_COLUMN}:
             line = str(row.values[LINE_COLUMN]).strip()
             row = replace(row, values={"prompt": line} if verbatim else _parse_line(line))
-        prompt = row if isinstance(row, Prompt) else _to_prompt(row, image_arguments, verbatim=verbatim)
+        if isinstance(row, Prompt):
+            prompt: Prompt | None = row
+        else:
+            prompt = _to_prompt(row, image_arguments, verbatim=verbatim, system_messages=system_messages)
         if prompt is not None:
             duplicates += prompt.id in prompts
             prompts.setdefault(prompt.id, prompt)
@@ -199,7 +205,9 @@ def _find_prompt_column(row: DataRow) -> str:
     raise DataError(f"{row.where}: none of {', '.join(PROMPT_COLUMNS)} among {names}; rename one")
 
 
-def _to_prompt(row: DataRow, image_arguments: Collection[str], *, verbatim: bool) -> Prompt | None:
+def _to_prompt(
+    row: DataRow, image_arguments: Collection[str], *, verbatim: bool, system_messages: bool
+) -> Prompt | None:
     """Convert a row to a prompt, or to None if its text is empty."""
     column = _find_prompt_column(row)
     if has_messages(row, column):
@@ -219,7 +227,7 @@ def _to_prompt(row: DataRow, image_arguments: Collection[str], *, verbatim: bool
             if images:
                 input_images[name] = images
     used_columns = (column, *image_arguments)
-    if verbatim and not input_images:
+    if system_messages:
         return build_text_prompt(row, text, used_columns=used_columns)
     metadata = row.metadata(without=used_columns)
     if not verbatim and has_emphasis(original):
@@ -237,12 +245,15 @@ def is_registered_source(source: str) -> bool:
     return bool(colon) and name in PROMPTS.names()
 
 
-def serialize_source(source: PromptSource, *, image_arguments: Collection[str] = ()) -> str | list[str]:
+def serialize_source(
+    source: PromptSource, *, image_arguments: Collection[str] = (), system_messages: bool = False
+) -> str | list[str]:
     """Convert a source of prompts to a value that a configuration file can hold.
 
     Args:
         source: as in `load_prompts`.
         image_arguments: as in `load_prompts`.
+        system_messages: as in `load_prompts`.
 
     Returns:
         A path or name as a string, and plain texts as a list. Other prompts are saved to a file in the user's cache,
@@ -257,7 +268,8 @@ def serialize_source(source: PromptSource, *, image_arguments: Collection[str] =
     texts = [row for row in rows if isinstance(row, str)]
     if len(texts) == len(rows):
         return texts
-    prompts = load_prompts(rows, image_arguments=image_arguments, verbatim=True)  # the run strips web UI syntax
+    # Verbatim, because the run strips web UI syntax.
+    prompts = load_prompts(rows, image_arguments=image_arguments, verbatim=True, system_messages=system_messages)
     content = _to_jsonl(prompts)
     file = get_cache_path(f"prompts/{hashlib.sha256(content).hexdigest()[:16]}.jsonl")
     write_file(file, content)

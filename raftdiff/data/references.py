@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
 
@@ -15,11 +15,20 @@ from raftdiff.core.errors import DataError, short_repr
 from raftdiff.core.references import ReferenceImage, ReferenceSet
 from raftdiff.storage.files import describe_file, wrap_read_errors
 
-from .image_folders import CAPTION_EXTENSIONS, iter_directories
+from .image_folders import (
+    CAPTION_EXTENSIONS,
+    MIN_GOOD_RATING,
+    RATINGS,
+    find_train_folder,
+    iter_directories,
+    read_captions,
+)
 from .images import FORMATS, decode_image
+from .readers import iter_file_rows
 from .rows import DataRow
 from .webui_syntax import escape_brackets, strip_webui_syntax
 
+METADATA_TABLES = ("metadata.jsonl", "metadata.csv", "metadata.parquet")  # those that `datasets` reads
 MIN_IMAGES = 2
 MIN_RECOMMENDED_IMAGES = 10
 MAX_SHORT_SIDE = 512  # pixels; encoders take less
@@ -40,11 +49,36 @@ class ExampleData(DataConfig):
         files = sorted(str(image.path) for image in load_references(config).train)
         return cls(path=config.path, uncaptioned="empty", files=files, trigger=config.trigger)
 
-    def iter_rows(self, captions: Mapping[Path, str]) -> Iterator[DataRow]:
-        """Yield each image with the trigger and its caption. `captions` has plain texts by resolved paths."""
-        for file in self.files:
-            caption = add_trigger(captions.get(Path(file).resolve(), ""), self.trigger)
-            yield DataRow(file, {"file_name": Path(file), "caption": escape_brackets(caption)})
+    def iter_rows(self) -> Iterator[DataRow]:
+        """Yield each image with the trigger and its caption."""
+        for file, caption in zip(self.files, self._read_captions(), strict=True):
+            text = add_trigger(caption, self.trigger)
+            yield DataRow(file, {"file_name": Path(file), "caption": escape_brackets(text)})
+
+    def describe_captions(self) -> str:
+        """Return one line that shows a caption as it is trained with, and counts the images without one."""
+        captions = self._read_captions()
+        parts = []
+        if first := next(filter(None, captions), None):
+            example = short_repr(add_trigger(first, self.trigger))
+            parts.append(f"the examples are trained with captions such as {example}")
+        if num_missing := captions.count(""):
+            text = "the trigger alone"
+            if self.trigger is None:
+                text = "an empty prompt; if the model takes prompts, add captions or set references.trigger"
+            parts.append(f"{num_missing} of the {len(captions)} examples have no caption and are trained with {text}")
+        return "; ".join(parts)
+
+    def _read_captions(self) -> list[str]:
+        """Return a plain text for each of `files`. A metadata table takes precedence over other captions."""
+        folder = Path(self.path)
+        captions = read_captions(folder)
+        for table in sorted(table for name in METADATA_TABLES for table in folder.rglob(name)):
+            for row in iter_file_rows(table):
+                name = row.values.get(row.image_column)
+                if isinstance(name, str) and row.caption:
+                    captions[table.parent / name.replace("\\", "/")] = row.caption
+        return [captions[Path(file)] for file in self.files]
 
 
 def add_trigger(text: str, trigger: str | None) -> str:
@@ -72,7 +106,8 @@ def load_references(config: ReferencesConfig) -> ReferenceSet:
         The examples. Unless `eval_fraction` is 0, at least one is held out and at least one is not.
 
     Raises:
-        DataError: a folder is missing or has too few images, a file cannot be read, or two files have equal pixels.
+        DataError: a folder is missing, has too few images or has subfolders of other images (`reg`, `test`, `bad`), a
+            file cannot be read, or two files have equal pixels.
     """
     liked = _read_folder("references.path", Path(config.path))
     if len(liked) < MIN_IMAGES:
@@ -100,21 +135,12 @@ def describe_references(references: ReferenceSet) -> str:
     return line
 
 
-def describe_captions(captions: Sequence[str]) -> str:
-    """Return one line with the first of the texts that the examples are trained with, or a caution if any is empty."""
-    if num_empty := captions.count(""):
-        return (
-            f"{num_empty} of the {len(captions)} examples have no caption and are trained with an empty prompt; if the "
-            "model takes prompts, add captions or set references.trigger"
-        )
-    return f"the examples are trained with captions such as {short_repr(captions[0])}"
-
-
 def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:
     """Return the images below a folder, at least one, sorted by digest."""
     with wrap_read_errors(folder):
         if not folder.is_dir():
             raise DataError(f"{setting}: there is no folder {folder}; give a folder of images")
+        _check_layout(setting, folder)
         directories = list(iter_directories(folder))
     images = []
     for directory in directories:
@@ -130,6 +156,20 @@ def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:
     if not images:
         raise DataError(f"{setting}: {folder} has no images; add some, or give another folder")
     return sorted(images, key=lambda image: image.digest)
+
+
+def _check_layout(setting: str, folder: Path) -> None:
+    """Raise DataError if the names of the subfolders say that only some of their images are examples."""
+    train_folder, siblings = find_train_folder(folder)
+    if siblings:
+        raise DataError(f"{setting}: {folder} also has {', '.join(siblings)}; give {train_folder} instead")
+    ratings = {name: RATINGS.get(name.lower()) for name in next(iter_directories(folder)).folders}
+    low = [name for name, rating in ratings.items() if rating and rating < MIN_GOOD_RATING and not name.isdecimal()]
+    if low and any(rating and rating >= MIN_GOOD_RATING for rating in ratings.values()):
+        raise DataError(
+            f"{setting}: {folder} has images by rating; give the good ones as references.path, and "
+            f"{folder / low[0]} as references.disliked"
+        )
 
 
 @lru_cache(MAX_CACHED_DIGESTS)

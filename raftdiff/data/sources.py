@@ -16,7 +16,7 @@ from raftdiff.core.errors import DataError, MissingExtraError, truncate
 from raftdiff.storage.files import wrap_read_errors
 
 from . import image_folders
-from .image_folders import MIN_GOOD_RATING, RATINGS
+from .image_folders import MIN_GOOD_RATING, OTHER_SPLITS, RATINGS, TRAIN
 from .images import IMAGE_EXTENSIONS
 from .preference_pairs import iter_pairs
 from .readers import READERS, iter_file_rows
@@ -29,11 +29,6 @@ TABLE_FORMATS = {
     ".tar": "WebDataset shards",
     ".json": ".json files",
 }
-TRAIN = "train"
-OTHER_SPLITS = ("test", "validation", "valid", "val", "dev", "eval")
-KOHYA_IMAGE_FOLDER = "img"
-KOHYA_OTHER_FOLDERS = ("reg", "model", "log")
-"""The folders that kohya's trainers work with. `reg` has images of the class, for regularization."""
 PARQUET_REVISION = "refs/convert/parquet"  # the branch where the Hub keeps parquet files of datasets in other formats
 
 _SPLIT = re.compile(rf"(?:^|[-_.])({'|'.join((TRAIN, *OTHER_SPLITS))})(?:$|[-_.])")
@@ -85,10 +80,11 @@ def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:
     Raises:
         DataError: the path does not exist, or has data in several formats.
     """
-    with wrap_read_errors(data.path):
-        source = _detect_source(data.path, pairs)
     if isinstance(data, ExampleData):
-        source = _select_examples(source, data)
+        source = DataSource("example images", data.iter_rows, Path(data.path))
+    else:
+        with wrap_read_errors(data.path):
+            source = _detect_source(data.path, pairs)
 
     def rows() -> Iterator[DataRow]:
         row = None
@@ -101,20 +97,6 @@ def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:
             )
 
     return replace(source, rows=rows, pairs=pairs)
-
-
-def _select_examples(source: DataSource, data: ExampleData) -> DataSource:
-    """Take the training examples of a folder, with the captions that they have in `source`."""
-
-    def rows() -> Iterator[DataRow]:
-        captions = {}
-        for row in source.examples():
-            [cell] = row.outputs
-            if cell.is_file and isinstance(file := cell.read(), Path):
-                captions[file.resolve()] = row.caption
-        return data.iter_rows(captions)
-
-    return DataSource("example images", rows, source.folder)
 
 
 def _with_target_image(row: DataRow) -> DataRow:
@@ -213,18 +195,12 @@ def _select_train_split(files: Sequence[Path]) -> tuple[Sequence[Path], str]:
 
 def _find_images(folder: Path, pairs: bool) -> DataSource:
     """Detect the layout of a folder that has no tables at its top level."""
-    top = next(image_folders.iter_directories(folder))
-    subfolders = [name for name in top.folders if not image_folders.is_empty(folder / name)]
-    for train_folder, known_siblings in ((TRAIN, OTHER_SPLITS), (KOHYA_IMAGE_FOLDER, KOHYA_OTHER_FOLDERS)):
-        if top.images or train_folder not in subfolders:
-            continue
-        siblings = [name for name in subfolders if name != train_folder]
-        # Among unrelated folders, "train" is a class of images.
-        if not siblings or any(name in known_siblings for name in siblings):
-            source = _find_in_folder(folder / train_folder, pairs)
-            note = f" (not {', '.join(siblings)})" if siblings else ""
-            return replace(source, description=f"{source.description}, of the folder {train_folder}{note}")
-    if "data" in subfolders and any((folder / "data").glob("*.parquet")):  # a downloaded Hub dataset
+    train_folder, siblings = image_folders.find_train_folder(folder)
+    if train_folder != folder:
+        source = _find_in_folder(train_folder, pairs)
+        note = f" (not {', '.join(siblings)})" if siblings else ""
+        return replace(source, description=f"{source.description}, of the folder {train_folder.name}{note}")
+    if any((folder / "data").glob("*.parquet")):  # a downloaded Hub dataset
         return _find_in_folder(folder / "data", pairs)
 
     rating_folders = image_folders.find_rating_folders(folder)

@@ -44,6 +44,7 @@ def summarize_evaluation(
     diversity: Mapping[str, float],
     kl: Sequence[float] = (),
     judges: Sequence[str] = (),
+    is_offline: bool = False,
     base: Evaluation | None = None,
 ) -> Evaluation:
     """Summarize one model's samples on the held-out prompts and seeds, and compare them with the base model's.
@@ -55,6 +56,7 @@ def summarize_evaluation(
         diversity: the diversity of the samples of each prompt, by prompt id.
         kl: for texts, log p(text) - log p_base(text) in nats, [N].
         judges: the names of the held-out rewards. See `Evaluation.judges`.
+        is_offline: see `Evaluation.is_offline`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
 
     Returns:
@@ -102,6 +104,7 @@ def summarize_evaluation(
         failed=num_failed,
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(judges),
+        is_offline=is_offline,
     )
 
 

@@ -70,8 +70,8 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
     if config.trained_rewards:
         description += f" Rewards: {', '.join(config.trained_rewards)}."
     entries = {"modelspec.title": config.name, "modelspec.description": description}
-    if config.references and config.references.trigger:
-        entries["modelspec.trigger_phrase"] = config.references.trigger
+    if config.trigger:
+        entries["modelspec.trigger_phrase"] = config.trigger
     sample = next((sample for sample in samples if sample.image is not None and not sample.invalid_reason), None)
     if sample is not None:
         height, width = sample.size
@@ -131,7 +131,7 @@ def write_model_card(
         config=config,
         on_hub=_is_hub_id(config.model.path),
         result=result,
-        is_offline=not any(report.requested for report in result.reports),
+        is_offline=result.is_offline,
         trained=[(reward.reported_name, reward.weight) for reward in config.rewards if reward.weight],
         measured=[name for name in reward_names if name not in config.trained_rewards],
         tables=group_by_guidance(result.rows),

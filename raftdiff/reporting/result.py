@@ -100,6 +100,11 @@ class Result:
         return self.reports[0].evaluations
 
     @property
+    def is_offline(self) -> bool:
+        """Whether the run trains on the user's data instead of a reward."""
+        return any(evaluation.is_offline for evaluation in self.base)
+
+    @property
     def exported(self) -> RoundReport:
         """The report of the round whose adapter is exported. The base model's if no other round has been evaluated."""
         return choose_export_round(self.reports, self.verdict)
@@ -107,7 +112,7 @@ class Result:
     @property
     def no_gain_message(self) -> str | None:
         """What to tell the user if no round is significantly better than the base model. None if one is."""
-        only_measures_rewards = self.config.data is not None and not any(report.requested for report in self.reports)
+        only_measures_rewards = self.config.data is not None and self.is_offline
         if self.verdict.improved is not False or only_measures_rewards:
             return None
         gain = self.aligned[0].gains["reward"]

@@ -17,8 +17,9 @@ from raftdiff.runtime.terminal import Table, to_literal_text
 from raftdiff.storage.files import write_file
 
 MISSING_VALUE = "\N{EN DASH}"
-MetricRole = Literal["trained", "not trained on", ""]
-"""Whether a run optimizes a reward. Empty for statistics, which do not measure quality."""
+MetricRole = Literal["trained", "judged by", "not trained on", ""]
+"""Whether a run optimizes a reward, only chooses its best round by it, or neither. Empty for statistics, which do not
+measure quality."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,7 +141,7 @@ def get_metric_roles(evaluation: Evaluation, trained: Collection[str]) -> dict[s
     roles: dict[str, MetricRole] = {}
     for name in names:
         if name == "reward" or name in trained:
-            roles[name] = "trained"
+            roles[name] = "judged by" if evaluation.is_offline else "trained"
     for name in names:
         if name == HELD_OUT_PAIRS or name in evaluation.judges:
             roles[name] = "not trained on"

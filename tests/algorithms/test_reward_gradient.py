@@ -195,6 +195,7 @@ def test_run_raises_reward_and_resume_is_exact(tmp_path: Path):
     assert whole.aligned[0].gains["redness"].low > 0
     assert first.requested == 0 and first.selected == 8  # prompts with seeds
     assert not (whole.folder / "samples").exists()
+    assert "**Trained on:** redness" in (whole.lora_path / "README.md").read_text()
     assert {"reward", "loss"} <= first.training.keys() and "kl" not in first.training
 
     copy_run(whole.config, tmp_path / "stopped", until=1)

@@ -24,8 +24,8 @@ from raftdiff.app.tabs.train import TrainTab
 from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
-from raftdiff.assembly.recipe import create_algorithm
-from raftdiff.config.loading import load_config, load_preset
+from raftdiff.assembly.recipe import apply_recipe, create_algorithm
+from raftdiff.config.loading import dump_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
@@ -80,6 +80,16 @@ def test_form_changes_rewards_prompts_and_numbers(templates):
     assert changed.sampling.samples_per_prompt == 3 and changed.training == load_preset("demo").training
 
 
+def test_other_algorithm_does_not_inherit_recipe_of_run(templates, tmp_path):
+    examples = {"path": write_examples(tmp_path / "images", 2, RED)}
+    config = apply_recipe(RunConfig(name="dog", output=templates.runs.folder, algorithm="sft", references=examples))
+    config.folder.mkdir(parents=True)
+    config.paths.config.write_text(dump_config(config))
+    changed = submit_form(templates, "run dog", algorithm="raft")
+    assert changed.training == RunConfig().training
+    assert changed.evaluation.min_diversity == RunConfig().evaluation.min_diversity
+
+
 def open_form(templates: ConfigTemplates, template: str) -> tuple[TrainTab, list[Any]]:
     """Build the Train tab, and return it with the values that a browser sends for an unchanged template."""
     with gr.Blocks() as page, gr.Tab("Train") as tab:
@@ -87,7 +97,7 @@ def open_form(templates: ConfigTemplates, template: str) -> tuple[TrainTab, list
             templates, TrainingQueue(templates.runs.folder, ["cpu"]), DeviceQueue(), templates.runs.folder.parent
         )
         view.build(page, tab)
-    updates = view._fill_form(template) | {view.template: template}
+    updates = {view.trigger: ""} | view._fill_form(template) | {view.template: template}
     values = [updates.get(field) for field in view.form]
     return view, [value.value if isinstance(value, gr.Dropdown) else value for value in values]
 
@@ -127,6 +137,9 @@ def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
     moved = config.folder.with_name("old") / config.name
     moved.parent.mkdir()
     config.folder.rename(moved)
+    assert is_kept_by_next_app()
+    moved = moved.rename(tmp_path / "on another disk")
+    config.folder.symlink_to(moved)
     assert is_kept_by_next_app()
     (moved / "config.yaml").unlink()
     assert not is_kept_by_next_app()

@@ -16,6 +16,7 @@ import pytest
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.prompt_writer import MAX_ATTEMPTS, PromptWriter, generate_prompts
+from raftdiff.assembly.prompts import build_prompts
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import ModelConfig, RunConfig, WriterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
@@ -139,6 +140,21 @@ def test_held_out_text_is_never_written(prefixes, first_round_prompts):
     strict = PromptWriter(WriterConfig(max_new_tokens=24), held_out=[Prompt(text=t) for t in held_out], seed=7)
     again = {p.text for p in strict(prefixes, round=1)}
     assert again.isdisjoint(held_out) and len(again) > len(held_out)
+
+
+def test_trigger_goes_to_written_prompts_instead_of_prefixes(tmp_path, prefixes, first_round_prompts):
+    held_out, *others = (prompt.text for prompt in first_round_prompts)
+    config = RunConfig(
+        prompts={"source": PREFIXES, "writer": {"max_new_tokens": 24}},
+        evaluation={"prompts": [held_out]},
+        references={"path": tmp_path, "trigger": "sks"},
+    )
+    loaded_prefixes, loaded_held_out = build_prompts(config)
+    assert loaded_prefixes == prefixes
+    writer = PromptWriter(config.prompts.writer, held_out=loaded_held_out, seed=7, trigger=config.trigger)
+    written = {prompt.text for prompt in writer(prefixes, round=1)}
+    assert f"sks, {others[0]}" in written
+    assert f"sks, {held_out}" not in written
 
 
 def test_writer_uses_lora_of_finished_run(tmp_path, prefixes, first_round_prompts):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Annotated
 
 import pytest
 import yaml
 
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import (
     diff_configs,
     dump_config,
@@ -265,10 +267,27 @@ def test_path_settings_expand_tilde(tmp_path, monkeypatch):
     )
 
 
-def test_saved_run_may_have_removed_settings_only_at_their_defaults(tmp_path):
-    file = tmp_path / "config.yaml"
-    file.write_text("rewards: [{name: jpeg, floor: null}]\ntraining: {guidance_scale: 1.0, error_space: prediction}")
-    assert load_saved_config(file).trained_rewards == ["jpeg"]
-    file.write_text("training: {guidance_scale: 3.0}")
-    with pytest.raises(ConfigError, match="guidance_scale"):
-        load_saved_config(file)
+SAVED_BY_PREVIOUS_VERSION = Path(__file__).with_name("saved-0.2.0")
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "options"),
+    [
+        ("raft", {"baseline": False}),
+        ("reward-gradient", {"variant": "draft", "last_steps": 1, "reward_cap": None}),
+        ("ppo", {"kl_weight": 0.1}),
+    ],
+)
+def test_run_of_previous_version_keeps_its_method(algorithm, options):
+    saved = load_saved_config(SAVED_BY_PREVIOUS_VERSION / f"{algorithm}.yaml")
+    resumed = apply_recipe(saved)
+    assert resumed.algorithm.options.items() >= options.items()
+    assert resumed.algorithm == saved.algorithm
+    assert resumed.adapter == saved.adapter
+
+
+def test_run_that_used_a_removed_setting_is_rejected(tmp_path):
+    text = (SAVED_BY_PREVIOUS_VERSION / "raft.yaml").read_text()
+    (tmp_path / "config.yaml").write_text(text.replace("error_space: prediction", "error_space: x0"))
+    with pytest.raises(ConfigError, match="error_space"):
+        load_saved_config(tmp_path / "config.yaml")

@@ -14,7 +14,7 @@ from raftdiff.cli.sample import write_texts
 from raftdiff.config.schema import DataConfig, ModelConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.data.prompts import load_prompts
+from raftdiff.data.prompts import load_prompts, serialize_source
 from raftdiff.data.user_data import load_texts
 from raftdiff.reward_models.remote.reward import SamplePayload, from_payload, to_json
 from support.cli import run_cli
@@ -122,9 +122,14 @@ def test_remote_rewards_receive_messages(tmp_path):
 def test_system_column_is_first_message(prompt, tmp_path: Path):
     path = write_row(tmp_path, {"system": "Be brief.", "prompt": prompt, "completion": "Blue."})
     assert read_examples(path) == [([SYSTEM, USER], "Blue.")]
-    [loaded] = load_prompts(path, verbatim=True)
+    [loaded] = load_model_prompts(path, ModelConfig(modality="text"))
     assert loaded.content == [SYSTEM, USER]
     assert "system" not in loaded.metadata
+
+
+def test_system_column_is_metadata_of_image_prompts():
+    source = serialize_source([{"prompt": "a red circle", "system": "solar"}])
+    assert load_model_prompts(source, ModelConfig()) == [Prompt(text="a red circle", metadata={"system": "solar"})]
 
 
 def test_system_column_must_agree_with_system_message(tmp_path: Path):

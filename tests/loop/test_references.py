@@ -20,7 +20,7 @@ from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import DataError, ResumeError
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import ExampleData, describe_captions, load_references
+from raftdiff.data.references import ExampleData, load_references
 from raftdiff.data.sources import find_source
 from raftdiff.loop.evaluation import evaluate_run
 from raftdiff.reporting.model_card import build_modelspec
@@ -140,6 +140,8 @@ def test_sft_trains_on_examples_that_are_not_held_out(tmp_path):
     card = (result.lora_path / "README.md").read_text()
     assert "**Trigger:** star" in card and "**Trained on:** example images, without a reward" in card
     assert "aligned with a reward" not in card and "| trained |" not in card
+    assert {row.metric: row.role for row in result.rows}["reference-similarity"] == "judged by"
+    assert ">trained<" not in result.report_path.read_text()
     assert build_modelspec(result.config, [])["modelspec.trigger_phrase"] == "star"
     split.train[0].path.with_suffix(".txt").write_text("another caption")
     with pytest.raises(ResumeError, match="images"):
@@ -155,7 +157,31 @@ def test_captions_come_from_metadata_table(tmp_path):
     write_examples(tmp_path, 2, RED)
     (tmp_path / "metadata.jsonl").write_text('{"file_name": "1.png", "text": "on a desk"}\n')
     assert read_captions(tmp_path, "sks") == ["sks", "sks, on a desk"]
-    assert describe_captions(read_captions(tmp_path)).startswith("1 of the 2 examples have no caption")
+    data = ExampleData.from_references(ReferencesConfig(path=tmp_path, trigger="sks", eval_fraction=0))
+    assert "'sks, on a desk'; 1 of the 2 examples have no caption" in data.describe_captions()
+
+
+def test_metadata_table_may_list_other_images_than_the_folder_has(tmp_path):
+    write_examples(tmp_path, 2, RED)
+    (tmp_path / "0.txt").write_text("not listed")
+    (tmp_path / "metadata.csv").write_text("file_name,text\n1.png,listed\ndeleted.png,gone\n")
+    (tmp_path / "train_config.json").write_text("{}")
+    assert read_captions(tmp_path) == ["not listed", "listed"]
+
+
+@pytest.mark.parametrize("names", [("1", "2"), ("2024_05_01", "New folder")])
+def test_other_subfolders_are_neither_ratings_nor_captions(tmp_path, names):
+    for name, color in zip(names, (RED, BLUE), strict=True):
+        write_examples(tmp_path / name, 1, color)
+    assert read_captions(tmp_path, "sks") == ["sks", "sks"]
+
+
+@pytest.mark.parametrize(("examples", "others"), [("img", "reg"), ("train", "test"), ("good", "bad")])
+def test_folder_with_other_images_beside_the_examples_is_rejected(tmp_path, examples, others):
+    write_examples(tmp_path / examples, 2, RED)
+    write_examples(tmp_path / others, 2, BLUE)
+    with pytest.raises(DataError, match=f"references.path: .* has .*{others}"):
+        load_references(ReferencesConfig(path=tmp_path))
 
 
 def test_captions_come_from_name_of_kohya_folder(tmp_path):

@@ -82,7 +82,9 @@ class TrainTab:
         self.requests = SessionRequests(page)
         filled_components = [*self.fields, *self.reward_rows]
         page.load(self._fill_form, self.template, filled_components, **PRIVATE_EVENT)
-        choose_template = self.template.input(self._fill_form, self.template, filled_components, **PRIVATE_EVENT)
+        choose_template = self.template.input(
+            self._fill_form, [self.template, self.liked], filled_components, **PRIVATE_EVENT
+        )
         # Selecting a reward reveals the row for the next one.
         for reward, row in zip(self.rewards, self.reward_rows[1:], strict=False):
             reward.input(lambda reward: gr.Row(visible=True) if reward else gr.skip(), reward, row, **PRIVATE_EVENT)
@@ -186,8 +188,8 @@ class TrainTab:
 
     # -- the form -------------------------------------------------------------------------------------------------
 
-    def _fill_form(self, template: str) -> Updates:
-        """Fill in the form from a template."""
+    def _fill_form(self, template: str, dropped_images: Sequence[str] | None = None) -> Updates:
+        """Fill in the form from a template. Dropped images stay, and so does their trigger."""
         config = get_by_name("configuration", template, self.templates.all())
         updates: Updates = {
             self.name: self.queue.make_unique_name(config.name),
@@ -196,7 +198,7 @@ class TrainTab:
             self.prompts: format_prompt_source(config.prompts.source),
             self.held_out: format_prompt_source(config.evaluation.prompts),
         }
-        if config.references:  # otherwise the trigger belongs to dropped images, which stay
+        if not dropped_images:
             updates[self.trigger] = config.trigger or ""
         for box, (key, _, _) in zip(self.settings, FORM_FIELDS, strict=True):
             value = attrgetter(key)(config)

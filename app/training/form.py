@@ -16,7 +16,7 @@ from raftdiff.assembly.recipe import remove_recipe
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, mask_passwords
-from raftdiff.core.registry import REWARDS
+from raftdiff.core.registry import ALGORITHMS, REWARDS
 
 # The numeric fields of the form: dotted key, label, and whether the value is an integer.
 FORM_FIELDS = (
@@ -49,12 +49,12 @@ class ConfigTemplates:
         self.files = list(files)
         self._model = model
         self._rewards = list(rewards)
-        self._files_and_presets = {f"file {path.name}": load_config(path) for path in files}
-        self._files_and_presets |= {f"preset {name}": load_preset(name) for name in presets}
+        self.files_and_presets = {f"file {path.name}": load_config(path) for path in files}
+        self.files_and_presets |= {f"preset {name}": load_preset(name) for name in presets}
 
     def all(self) -> dict[str, RunConfig]:
         """Return all readable templates by label: files, then presets (the demo first), then runs."""
-        return self._files_and_presets | {f"run {run.name}": run.config for run in self.runs.iter_readable([])}
+        return self.files_and_presets | {f"run {run.name}": run.config for run in self.runs.iter_readable([])}
 
     def models(self) -> dict[str, ModelConfig]:
         """Return the app's model and the models of all templates, by path."""
@@ -154,7 +154,9 @@ def apply_form(
     if model != config.model.path:
         overrides["model"] = get_by_name("model", model, templates.models())
     if algorithm != config.algorithm.name:
-        config = remove_recipe(config)
+        is_run = template not in templates.files_and_presets
+        if is_run and config.algorithm.name in ALGORITHMS.names():
+            config = remove_recipe(config)
         overrides["algorithm"] = {"name": algorithm}
     return apply_overrides(config, templates, name, overrides)
 

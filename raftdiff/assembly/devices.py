@@ -13,7 +13,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_flag_from_env
 
-from raftdiff.config.loading import load_config
+from raftdiff.config.loading import load_saved_config
 from raftdiff.config.schema import AutoDtype, Dtype, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.policy import Sampler
@@ -261,7 +261,7 @@ def _choose_reward_dtype(reward: RewardConfig, device: torch.device, *, allow_co
 def _load_existing_config(config: RunConfig) -> RunConfig | None:
     """Load the config.yaml in the run folder. Returns None if it is missing or invalid."""
     try:
-        return load_config(config.paths.config)
+        return load_saved_config(config.paths.config)
     except RaftdiffError:
         return None
 

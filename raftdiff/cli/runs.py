@@ -13,7 +13,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
 from raftdiff.assembly.recipe import apply_recipe
-from raftdiff.config.loading import PRESETS_DIR, load_config, load_preset, validate_settings
+from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, read_run_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -144,7 +144,8 @@ def download_run(uri: str, output: Path) -> Path:
     with TemporaryDirectory() as scratch:
         config_file = RunPaths(Path(scratch)).config
         download_path(config_file, config_uri)
-        config = load_config(config_file) if config_file.is_file() else RunConfig()  # `fetch_run` reports a missing one
+        # `fetch_run` reports a missing file.
+        config = load_saved_config(config_file) if config_file.is_file() else RunConfig()
     accelerator = build_accelerator(config)
     with accelerator.main_process_first():
         if accelerator.is_main_process:

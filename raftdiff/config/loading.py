@@ -71,15 +71,17 @@ def _upgrade_settings(values: dict[str, Any]) -> None:
         if section[name] == default:  # other values are left for validation to reject
             del section[name]
 
+    algorithm = values["algorithm"]["name"]
     options = values["algorithm"]["options"]
-    for name in options.keys() & {"kl_beta", "kl_coefficient"}:
-        options["kl_weight"] = options.pop(name)
+    old_name = {"raft": "kl_beta", "policy-gradient": "kl_beta", "ppo": "kl_coefficient"}.get(algorithm)
+    if old_name in options:
+        options["kl_weight"] = options.pop(old_name)
     adapter = values["adapter"]
     if values["model"]["modality"] == "text":
         del training["caption_dropout"]
-    elif values["algorithm"]["name"] == "raft":
+    elif algorithm == "raft":
         options.setdefault("baseline", False)
-    elif values["algorithm"]["name"] == "reward-gradient":
+    elif algorithm == "reward-gradient":
         values["algorithm"]["options"] = {"variant": "draft", "last_steps": 1, "reward_cap": None} | options
         if not adapter["init_from"] and adapter["method"] != "full":
             adapter["targets"] = adapter["targets"] or "attention"

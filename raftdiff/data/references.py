@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -24,11 +25,12 @@ from .image_folders import (
     read_captions,
 )
 from .images import FORMATS, decode_image
-from .readers import iter_file_rows
-from .rows import DataRow
+from .readers import READERS, iter_file_rows
+from .rows import DataRow, find_file, validate_text
 from .webui_syntax import escape_brackets, strip_webui_syntax
 
-METADATA_TABLES = ("metadata.jsonl", "metadata.csv", "metadata.parquet")  # those that `datasets` reads
+# Names of subfolders whose images are not examples: kohya's images of the class, and those with low ratings.
+OTHER_FOLDERS = ("reg", *(name for name, rating in RATINGS.items() if rating < MIN_GOOD_RATING and name.isalpha()))
 MIN_IMAGES = 2
 MIN_RECOMMENDED_IMAGES = 10
 MAX_SHORT_SIDE = 512  # pixels; encoders take less
@@ -72,13 +74,14 @@ class ExampleData(DataConfig):
     def _read_captions(self) -> list[str]:
         """Return a plain text for each of `files`. A metadata table takes precedence over other captions."""
         folder = Path(self.path)
-        captions = read_captions(folder)
-        for table in sorted(table for name in METADATA_TABLES for table in folder.rglob(name)):
+        captions = {file.resolve(): caption for file, caption in read_captions(folder).items()}
+        for table in sorted(path for path in folder.rglob("metadata.*") if path.suffix in READERS):
             for row in iter_file_rows(table):
                 name = row.values.get(row.image_column)
                 if isinstance(name, str) and row.caption:
-                    captions[table.parent / name.replace("\\", "/")] = row.caption
-        return [captions[Path(file)] for file in self.files]
+                    with suppress(OSError, RuntimeError):  # a name that is too long, or circular links
+                        captions[find_file(table.parent, validate_text(name, row.where)).resolve()] = row.caption
+        return [captions[Path(file).resolve()] for file in self.files]
 
 
 def add_trigger(text: str, trigger: str | None) -> str:
@@ -117,6 +120,7 @@ def load_references(config: ReferencesConfig) -> ReferenceSet:
         )
     disliked = _read_folder("references.disliked", Path(config.disliked)) if config.disliked else []
     _check_no_duplicates([*liked, *disliked])
+    _check_no_other_images(Path(config.path), liked)
 
     num_held_out = 0
     if config.eval_fraction:
@@ -140,7 +144,6 @@ def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:
     with wrap_read_errors(folder):
         if not folder.is_dir():
             raise DataError(f"{setting}: there is no folder {folder}; give a folder of images")
-        _check_layout(setting, folder)
         directories = list(iter_directories(folder))
     images = []
     for directory in directories:
@@ -158,18 +161,16 @@ def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:
     return sorted(images, key=lambda image: image.digest)
 
 
-def _check_layout(setting: str, folder: Path) -> None:
-    """Raise DataError if the names of the subfolders say that only some of their images are examples."""
-    train_folder, siblings = find_train_folder(folder)
-    if siblings:
-        raise DataError(f"{setting}: {folder} also has {', '.join(siblings)}; give {train_folder} instead")
-    ratings = {name: RATINGS.get(name.lower()) for name in next(iter_directories(folder)).folders}
-    low = [name for name, rating in ratings.items() if rating and rating < MIN_GOOD_RATING and not name.isdecimal()]
-    if low and any(rating and rating >= MIN_GOOD_RATING for rating in ratings.values()):
-        raise DataError(
-            f"{setting}: {folder} has images by rating; give the good ones as references.path, and "
-            f"{folder / low[0]} as references.disliked"
-        )
+def _check_no_other_images(folder: Path, images: Sequence[ReferenceImage]) -> None:
+    """Raise DataError if the names of the subfolders say that only some of the images are examples."""
+    _, siblings = find_train_folder(folder)
+    for image in images:
+        top = image.path.relative_to(folder).parts[0]
+        if top in siblings or top.lower() in OTHER_FOLDERS:
+            raise DataError(
+                f"references.path: the images in {folder / top} do not look like examples; give the subfolder that "
+                "has the examples, or move these away"
+            )
 
 
 @lru_cache(MAX_CACHED_DIGESTS)

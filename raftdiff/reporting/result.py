@@ -102,7 +102,7 @@ class Result:
     @property
     def is_offline(self) -> bool:
         """Whether the run trains on the user's data instead of a reward."""
-        return any(evaluation.is_offline for evaluation in self.base)
+        return any(evaluation.is_offline for report in self.reports for evaluation in report.evaluations)
 
     @property
     def exported(self) -> RoundReport:

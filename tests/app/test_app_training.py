@@ -97,9 +97,15 @@ def open_form(templates: ConfigTemplates, template: str) -> tuple[TrainTab, list
             templates, TrainingQueue(templates.runs.folder, ["cpu"]), DeviceQueue(), templates.runs.folder.parent
         )
         view.build(page, tab)
-    updates = {view.trigger: ""} | view._fill_form(template) | {view.template: template}
+    updates = view._fill_form(template) | {view.template: template}
     values = [updates.get(field) for field in view.form]
     return view, [value.value if isinstance(value, gr.Dropdown) else value for value in values]
+
+
+def test_template_replaces_trigger_only_without_dropped_images(templates):
+    view, _ = open_form(templates, "preset demo")
+    assert view._fill_form("preset sdxl-like")[view.trigger] == ""
+    assert view.trigger not in view._fill_form("preset sdxl-like", ["dog.png"])
 
 
 def test_dropped_images_outlast_the_uploads(templates, tmp_path):

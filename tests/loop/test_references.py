@@ -176,16 +176,24 @@ def test_other_subfolders_are_neither_ratings_nor_captions(tmp_path, names):
     assert read_captions(tmp_path, "sks") == ["sks", "sks"]
 
 
-@pytest.mark.parametrize(("examples", "others"), [("img", "reg"), ("train", "test"), ("good", "bad")])
+@pytest.mark.parametrize(("examples", "others"), [("img", "reg"), ("train", "test"), ("good", "bad"), (".", "reg")])
 def test_folder_with_other_images_beside_the_examples_is_rejected(tmp_path, examples, others):
     write_examples(tmp_path / examples, 2, RED)
     write_examples(tmp_path / others, 2, BLUE)
-    with pytest.raises(DataError, match=f"references.path: .* has .*{others}"):
+    with pytest.raises(DataError, match=f"references.path: .*{others} do not"):
         load_references(ReferencesConfig(path=tmp_path))
 
 
+def test_metadata_table_may_be_a_json_list(tmp_path):
+    write_examples(tmp_path / "images", 2, RED)
+    (tmp_path / "metadata.json").write_text('[{"file_name": "images/1.png", "text": "on a desk"}]')
+    assert read_captions(tmp_path) == ["", "on a desk"]
+
+
 def test_captions_come_from_name_of_kohya_folder(tmp_path):
-    write_examples(tmp_path / "10_sks dog", 2, RED)
+    write_examples(tmp_path / "img" / "10_sks dog", 2, RED)
+    (tmp_path / "log").mkdir()
+    (tmp_path / "log" / "train.log").write_text("done")
     assert read_captions(tmp_path) == ["sks dog", "sks dog"]
 
 

@@ -76,9 +76,11 @@ def demo(args: Namespace, console: Console) -> None:
     diversity = result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean
     console.print(f"diversity is {diversity:.0%} of the base model's; below {MIN_DIVERSITY:.0%} it has collapsed")
     if args.task == "text":
-        load_base = f'model = AutoModelForCausalLM.from_pretrained("{model_path(preset.model.path, "text")}")'
+        path = str(model_path(preset.model.path, "text"))
+        load_base = f"model = AutoModelForCausalLM.from_pretrained({path!r})"
     else:
-        load_base = f'pipe = DiffusionPipeline.from_pretrained("{model_path(preset.model.path, "pipeline")}")'
+        path = str(model_path(preset.model.path, "pipeline"))
+        load_base = f"pipe = DiffusionPipeline.from_pretrained({path!r})"
     console.print(result.no_gain_message or f"load it  {load_base}; {result.load_snippet}", soft_wrap=True)
 
 

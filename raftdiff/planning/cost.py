@@ -167,7 +167,8 @@ def fake_gpu(precision: torch.dtype) -> Iterator[str]:
         precision: the dtype that attention computes in.
 
     Yields:
-        The device type of the tensors. It is `cpu` if torch is built without CUDA, which changes the counts little.
+        The device type of the tensors. It is `cpu` if torch is built without CUDA, which changes the estimates: for
+        `sdxl-taste` on an RTX 4090, the peak is 20 GB instead of 15.
     """
     device_type = "cuda" if torch.backends.cuda.is_built() else "cpu"
 

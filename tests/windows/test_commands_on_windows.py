@@ -19,6 +19,7 @@ import raftdiff
 from raftdiff.app.runs import RunFolder
 from raftdiff.app.server import AppConfig, start
 from raftdiff.app.training.queue import TrainingQueue
+from raftdiff.cli.doctor.probes import probe_packages
 from raftdiff.config.loading import dump_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import model_path
@@ -113,3 +114,7 @@ def test_app_serves_its_page_and_a_download(tmp_path):
 def test_plan_estimates_a_gpu_without_cuda():
     result = run_cli("plan", "--preset", "sd15-aesthetic", "--gpu", "RTX 4090")
     assert "On an RTX 4090: about" in result.out
+
+
+def test_doctor_can_try_torch():
+    assert "math" in probe_packages(["torch"])["torch"]["attention"]

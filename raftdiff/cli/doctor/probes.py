@@ -136,6 +136,9 @@ def _list_attention_backends(gpus: Sequence[ProbeResult]) -> list[str]:
     if gpus:
         device = "cuda"
         dtype = torch.bfloat16 if gpus[0]["bf16"] else torch.float16
+    else:
+        # These exist only for GPUs, and under Wine the attempt ends the process.
+        del backends["memory-efficient"], backends["cudnn"]
     working = []
     for name, backend in backends.items():
         try:

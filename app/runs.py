@@ -266,18 +266,20 @@ def draw_run_charts(runs: Sequence[RunFolder]) -> list[Chart]:
     if len(runs) == 1:
         return draw_charts(runs[0].reports, runs[0].config.trained_rewards)
     trained = {name for run in runs for name in run.config.trained_rewards}
-    held_out: dict[tuple[str, str], list[Curve]] = {}
+    held_out: dict[str, list[Curve]] = {}
+    roles: dict[str, set[str]] = {}
     logged: dict[str, dict[str, dict[int, float]]] = {}
     for run in runs:
         for name, role, curves in build_held_out_curves(run.reports, trained):
-            held_out.setdefault((name, role), []).append(replace(curves[0], label=run.name))
+            held_out.setdefault(name, []).append(replace(curves[0], label=run.name))
+            roles.setdefault(name, set()).add(role)
         for report in run.reports:
             means = {f"training: {name}": mean for name, mean in report.training.items() if name not in NOT_CHARTED}
             if "reward" in report.rewards:
                 means["samples generated for training"] = report.rewards["reward"]
             for name, mean in means.items():
                 logged.setdefault(name, {}).setdefault(run.name, {})[report.round] = mean
-    charts = [draw_chart(*chart, curves) for chart, curves in held_out.items()]
+    charts = [draw_chart(name, " or ".join(sorted(roles[name])), curves) for name, curves in held_out.items()]
     for name, means_by_run in logged.items():
         curves = [Curve(label=run, xs=[*means], values=[*means.values()]) for run, means in means_by_run.items()]
         charts.append(draw_chart(name, "", curves))

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# After a cancel, gradio starts the next request while the canceled one still computes, also with a limit of 1.
+# Whether gradio keeps a concurrency limit of 1 after a cancel depends on the version of anyio, which it does not pin.
 #
-# Canceling frees the place in the queue at once, but the function's thread goes on until it next yields. A model that
-# must not be called twice at a time needs a lock of its own.
+# With anyio 4.16, canceling frees the place in the queue at once, and the next request starts while the canceled one
+# still computes. With 4.17, the cancel waits until the function next yields. A model that must not be called twice at
+# a time needs a lock of its own.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -59,8 +60,13 @@ print(f"at once without a cancel: {two_requests(cancel=False)}")
 print(f"at once after a cancel:   {two_requests(cancel=True)}", flush=True)
 os._exit(0)  # without waiting for the threads of server and clients
 PYTHON
-"$folder/venv/bin/pip" list --disable-pip-version-check 2>/dev/null | grep -E '^gradio '
-found=$("$folder/venv/bin/python" "$folder/overlap.py" 2>/dev/null)
-echo "$found"
-[ "$found" = "at once without a cancel: 1
-at once after a cancel:   2" ] || { echo "CHANGED: gradio waits for the canceled request, or runs two without a cancel."; exit 1; }
+check() {
+  "$folder/venv/bin/pip" install --quiet --disable-pip-version-check "anyio==$1"
+  "$folder/venv/bin/pip" list --disable-pip-version-check 2>/dev/null | grep -E '^(gradio|anyio) '
+  found=$("$folder/venv/bin/python" "$folder/overlap.py" 2>/dev/null)
+  echo "$found"
+  [ "$found" = "at once without a cancel: 1
+at once after a cancel:   $2" ] || { echo "CHANGED: expected 1 without a cancel, and $2 after one."; exit 1; }
+}
+check 4.16.0 2
+check 4.17.0 1

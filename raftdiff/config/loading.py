@@ -68,8 +68,9 @@ def _upgrade_settings(values: dict[str, Any]) -> None:
     removed = [(training, "guidance_scale", 1.0), (training, "error_space", "prediction")]
     removed += [(reward, "floor", None) for reward in rewards]
     for section, name, default in removed:
-        if section[name] == default:  # other values are left for validation to reject
+        if name in section and section[name] == default:  # other values are left for validation to reject
             del section[name]
+    values["evaluation"].setdefault("early_stopping", False)
 
     algorithm = values["algorithm"]["name"]
     options = values["algorithm"]["options"]
@@ -78,7 +79,7 @@ def _upgrade_settings(values: dict[str, Any]) -> None:
         options["kl_weight"] = options.pop(old_name)
     adapter = values["adapter"]
     if values["model"]["modality"] == "text":
-        del training["caption_dropout"]
+        training.pop("caption_dropout", None)
     elif algorithm == "raft":
         options.setdefault("baseline", False)
     elif algorithm == "reward-gradient":

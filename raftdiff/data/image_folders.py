@@ -246,7 +246,8 @@ RATINGS = {
 }
 MIN_GOOD_RATING = 4  # the lowest rating that supervised training uses
 
-_REPEATS_PREFIX = re.compile(r"^\d{1,3}_")  # kohya's trainers name folders "10_red circle"; a year is no count
+# kohya's trainers name folders "10_red circle". A year is no count.
+_REPEATS_PREFIX = re.compile(r"^(?!(?:19|20)\d\d_)\d+_")
 
 
 def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:

@@ -164,12 +164,15 @@ def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:
 def _check_no_other_images(folder: Path, images: Sequence[ReferenceImage]) -> None:
     """Raise DataError if the names of the subfolders say that only some of the images are examples."""
     _, siblings = find_train_folder(folder)
-    for image in images:
-        top = image.path.relative_to(folder).parts[0]
-        if top in siblings or top.lower() in OTHER_FOLDERS:
+    subfolders = sorted({image.path.parent.relative_to(folder).parts for image in images} - {()})
+    top_names = {names[0] for names in subfolders}
+    is_rated = "5" in top_names and top_names <= RATINGS.keys()  # without a 5, numbers are more likely a count
+    for names in subfolders:
+        is_other_top = names[0] in siblings or (is_rated and RATINGS[names[0]] < MIN_GOOD_RATING)
+        if is_other_top or any(name.lower() in OTHER_FOLDERS for name in names):
             raise DataError(
-                f"references.path: the images in {folder / top} do not look like examples; give the subfolder that "
-                "has the examples, or move these away"
+                f"references.path: the images in {folder.joinpath(*names)} do not look like examples; give the "
+                "subfolder that has the examples, or move these away"
             )
 
 

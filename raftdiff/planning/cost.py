@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.overrides import TorchFunctionMode
 from torch.utils.flop_counter import flop_registry
 
 from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
@@ -167,8 +168,7 @@ def fake_gpu(precision: torch.dtype) -> Iterator[str]:
         precision: the dtype that attention computes in.
 
     Yields:
-        The device type of the tensors. It is `cpu` if torch is built without CUDA, which changes the estimates: for
-        `sdxl-taste` on an RTX 4090, the peak is 20 GB instead of 15.
+        The device type of the tensors. It is `cpu` if torch is built without CUDA.
     """
     device_type = "cuda" if torch.backends.cuda.is_built() else "cpu"
 
@@ -181,8 +181,25 @@ def fake_gpu(precision: torch.dtype) -> Iterator[str]:
         patch_attribute(torch.nn.functional, "scaled_dot_product_attention", fused),
         patch_attribute(torch.cuda.amp.common, "amp_definitely_not_available", lambda: False),
         patch_attribute(torch.cuda, "is_bf16_supported", lambda: True),
+        _CudaAutocastOnCpu(),
     ):
         yield device_type
+
+
+class _CudaAutocastOnCpu(TorchFunctionMode):
+    """Run norms in fp32 under autocast, as CUDA does and the CPU does not. It adds a third to SDXL's activations."""
+
+    FP32_FUNCTIONS = (torch.nn.functional.group_norm, torch.nn.functional.layer_norm)
+
+    def __torch_function__(self, function: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if function in self.FP32_FUNCTIONS and torch.is_autocast_enabled("cpu"):
+            args, kwargs = _compat.tree_map(_to_fp32, (args, kwargs))
+        return function(*args, **kwargs)
+
+
+def _to_fp32(value: Any) -> Any:
+    return value.float() if isinstance(value, torch.Tensor) else value
 
 
 def materialize_weights(model: torch.nn.Module) -> None:

@@ -170,19 +170,21 @@ def build_held_out_curves(
     Returns:
         The name, role and curves of each metric, trained ones first. There is one curve for each guidance scale.
     """
-    metrics: dict[tuple[str, MetricRole], dict[str, dict[int, Interval]]] = {}
+    metrics: dict[str, dict[str, dict[int, Interval]]] = {}
+    roles: dict[str, MetricRole] = {}
     for report in reports:
         for evaluation in report.evaluations:
             label = format_guidance(evaluation.guidance_scale, evaluation.modality)
             for name, role in get_metric_roles(evaluation, trained).items():
-                by_label = metrics.setdefault((name, role), {})
+                roles[name] = role
+                by_label = metrics.setdefault(name, {})
                 by_round = by_label.setdefault(label, {})
                 by_round[report.round] = evaluation.metrics[name]
 
     charts: list[tuple[str, str, Sequence[Curve]]] = []
-    for (name, role), by_label in metrics.items():
+    for name, by_label in metrics.items():
         curves = [_build_interval_curve(label, by_round) for label, by_round in by_label.items()]
-        charts.append((name, role, curves))
+        charts.append((name, roles[name], curves))
     return charts
 
 

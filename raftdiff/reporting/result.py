@@ -112,7 +112,7 @@ class Result:
     @property
     def no_gain_message(self) -> str | None:
         """What to tell the user if no round is significantly better than the base model. None if one is."""
-        only_measures_rewards = self.config.data is not None and self.is_offline
+        only_measures_rewards = self.config.data is not None and not any(report.requested for report in self.reports)
         if self.verdict.improved is not False or only_measures_rewards:
             return None
         gain = self.aligned[0].gains["reward"]

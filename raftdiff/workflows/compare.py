@@ -18,7 +18,7 @@ from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import (
-    dump_config,
+    diff_configs,
     get_section_class,
     load_preset,
     load_saved_config,
@@ -220,8 +220,11 @@ def compare_methods(
         run_config = resolve_dtypes(apply_recipe(run_config, allow_code=allow_code), device)  # as it is saved
         saved_path = run_config.paths.config
         is_started = saved_path.exists()
-        if is_started and dump_config(load_saved_config(saved_path)) != dump_config(run_config):
-            raise ResumeError(f"{run_config.folder} holds a run with other settings; give the comparison a new name")
+        if is_started and (changes := diff_configs(load_saved_config(saved_path), run_config)):
+            raise ResumeError(
+                f"{run_config.folder} holds a run with other settings ({', '.join(changes)}); give the comparison a "
+                "new name"
+            )
         if not is_finished(run_config.folder):
             with make_display(run_config) as display:
                 display.log(f"{run_config.name}:")

@@ -65,6 +65,16 @@ def test_run_verdict_and_charts_match_report(runs, monkeypatch):
         assert chart.title in titles and [drawing.label for drawing in chart.drawings] == ["first", "second"]
 
 
+def test_metric_has_one_chart_whatever_its_roles(runs):
+    run = RunIndex(runs).open("first")
+    offline = RunIndex(runs).open("first")
+    offline.name = "offline"
+    last = offline.reports[-1]
+    offline.reports[-1] = replace(last, evaluations=tuple(replace(each, is_offline=True) for each in last.evaluations))
+    for shown, role in (([offline], "judged by"), ([run, offline], "judged by or trained")):
+        assert [chart.role for chart in draw_run_charts(shown) if chart.title == "jpeg"] == [role]
+
+
 def test_train_tab_charts_rewards_loss_and_drift(runs):
     run = RunIndex(runs).open("first")
     run.reports[-1] = replace(run.reports[-1], training={"loss": 1.0, "drift": 0.1, "grad_norm": 2.0})

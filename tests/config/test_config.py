@@ -284,6 +284,15 @@ def test_run_of_previous_version_keeps_its_method(algorithm, options):
     assert resumed.algorithm.options.items() >= options.items()
     assert resumed.algorithm == saved.algorithm
     assert resumed.adapter == saved.adapter
+    assert not resumed.evaluation.early_stopping
+
+
+def test_run_of_previous_version_opens_after_a_removed_setting_is_deleted(tmp_path):
+    original = SAVED_BY_PREVIOUS_VERSION / "raft.yaml"
+    values = yaml.safe_load(original.read_text())
+    del values["rewards"][0]["floor"]
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
+    assert load_saved_config(tmp_path / "config.yaml") == load_saved_config(original)
 
 
 def test_run_that_used_a_removed_setting_is_rejected(tmp_path):

@@ -210,7 +210,12 @@ def test_unused_negative_prompt_is_reported(tmp_path, caplog):
 
 
 def test_repeats_come_only_from_folder_name_prefix(tmp_path):
-    for name in ("10_route66_sign", "b52_bomber"):
+    for name in ("1000_dog", "10_route66_sign", "2024_summer", "b52_bomber"):
         (tmp_path / name).mkdir()
         Image.new("RGB", (8, 8)).save(tmp_path / name / "a.png")
-    assert [sample.prompt.text for sample in read_image_folder(tmp_path)] == ["route66_sign", "b52_bomber"]
+    assert [sample.prompt.text for sample in read_image_folder(tmp_path)] == [
+        "dog",
+        "route66_sign",
+        "2024_summer",
+        "b52_bomber",
+    ]

@@ -176,7 +176,10 @@ def test_other_subfolders_are_neither_ratings_nor_captions(tmp_path, names):
     assert read_captions(tmp_path, "sks") == ["sks", "sks"]
 
 
-@pytest.mark.parametrize(("examples", "others"), [("img", "reg"), ("train", "test"), ("good", "bad"), (".", "reg")])
+@pytest.mark.parametrize(
+    ("examples", "others"),
+    [("img", "reg"), ("train", "test"), ("good", "bad"), (".", "reg"), ("5", "1"), ("dog/img/10_sks", "dog/reg/1_dog")],
+)
 def test_folder_with_other_images_beside_the_examples_is_rejected(tmp_path, examples, others):
     write_examples(tmp_path / examples, 2, RED)
     write_examples(tmp_path / others, 2, BLUE)

@@ -62,6 +62,20 @@ def test_pass_latency_matches_published_value(path, published_s):
     assert seconds == pytest.approx(published_s, rel=0.15)
 
 
+def test_activations_are_the_same_with_a_torch_that_has_no_cuda(monkeypatch):
+    def measure_activations() -> int:
+        denoiser = pick_denoiser(tiny_models.FAMILIES["sdxl"]().components)
+        torch.nn.Module.to(denoiser, torch.bfloat16)
+        with fake_gpu(torch.bfloat16) as device_type, torch.autocast(device_type, torch.bfloat16):
+            materialize_weights(denoiser)
+            denoise = partial(denoiser, **make_denoiser_inputs(denoiser, 256, 256))
+            return measure_blocks(denoiser, denoise).peak_with_gradients
+
+    expected = measure_activations()
+    monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: False)
+    assert measure_activations() == pytest.approx(expected, rel=0.03)
+
+
 def estimate_training_seconds(model: dict[str, Any], rank: int, batch_size: int) -> float:
     """Return the training time per image on an RTX 4090, with gradient checkpointing."""
     model = model | {"gradient_checkpointing": True}

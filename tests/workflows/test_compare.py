@@ -90,7 +90,7 @@ def test_finished_runs_are_reused_and_interrupted_runs_resume(tmp_path):
 
 def test_run_with_other_settings_is_not_reused(tmp_path):
     run_comparison(tmp_path)
-    with pytest.raises(ResumeError, match="best-0 holds a run with other settings"):
+    with pytest.raises(ResumeError, match=r"best-0 holds a run with other settings \(.*budget"):
         run_comparison(tmp_path, budget=BUDGET + 1)
 
 

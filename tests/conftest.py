@@ -17,8 +17,6 @@ gc.disable()  # until all modules are imported: none of what they create becomes
 torch.set_num_threads(1)
 os.fsync = lambda descriptor: None  # no test cuts the power, so none has to wait for the disk
 
-PUBLISHED_DATA = Path(__file__).resolve().parents[2] / "shared" / "data"
-
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # libraries have a million objects that stay
@@ -65,6 +63,7 @@ def verify_if_marked(request, verify_model) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def published_data() -> Path:
     """The folder of published weights and prompts that are not part of the repository."""
-    if not PUBLISHED_DATA.is_dir():
-        pytest.skip(f"the published data is not on this machine: no folder {PUBLISHED_DATA}")
-    return PUBLISHED_DATA
+    folder = os.environ.get("PUBLISHED_DATA")
+    if not folder:
+        pytest.skip("PUBLISHED_DATA is not set (see CONTRIBUTING.md)")
+    return Path(folder)

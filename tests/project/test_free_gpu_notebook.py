@@ -14,6 +14,7 @@ from raftdiff.config.loading import load_config, parse_config
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.pipelines.diffusion.patches import make_safe_decode
 from raftdiff.planning.gpus import detect_local_gpu, find_gpu
+from raftdiff.reporting.tables import format_estimate
 from support.cli import run_cli
 from support.gpu import GPU, align_briefly, flatten_trained_weights, load_trained_weights, needs_gpu
 from support.tiny_runs import make_tiny_pipeline
@@ -36,7 +37,7 @@ def emulated_bf16(monkeypatch) -> None:
 @pytest.mark.slow
 def test_run_is_planned_at_35_minutes(settings):
     plan = plan_run(parse_config(settings, where="test"), gpu="T4")
-    assert plan.total_seconds / 60 == pytest.approx(35, abs=2)
+    assert format_estimate(plan.total_seconds) == "35 min"
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ def load_preferences(run_folder: Path) -> Iterator[Example]:
     Yields:
         One example per pair: `sample` is the chosen sample, and `others[0]` holds the rejected one.
     """
-    config = raftdiff.load_config(run_folder / "config.yaml")
+    config = raftdiff.load_saved_config(run_folder / "config.yaml")
     store = raftdiff.SampleStore(run_folder)
     reports = raftdiff.read_metrics(run_folder / "metrics.jsonl")
     for round in store.rounds():

@@ -4,6 +4,7 @@ from .api import align as align
 from .assembly.best_of_n import best_of as best_of
 from .assembly.build import build as build
 from .config.loading import load_config as load_config
+from .config.loading import load_saved_config as load_saved_config
 from .config.schema import AdapterConfig as AdapterConfig
 from .config.schema import RewardConfig as RewardConfig
 from .config.schema import RunConfig as RunConfig

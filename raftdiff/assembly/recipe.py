@@ -56,10 +56,13 @@ def remove_recipe(config: RunConfig) -> RunConfig:
     Raises:
         ConfigError: the algorithm or one of its options is invalid.
     """
-    for key, value in create_algorithm(config).recipe(config).items():
+    algorithm = create_algorithm(config)
+    # A resumed run may have more rounds than it had when its recipe was applied.
+    recipes = [algorithm.recipe(config.model_copy(update={"rounds": rounds})) for rounds in range(1, config.rounds + 1)]
+    for key in recipes[-1]:
         section_name, _, name = key.partition(".")
         section = getattr(config, section_name)
-        if not name.startswith("options.") and getattr(section, name) == value:
+        if not name.startswith("options.") and any(getattr(section, name) == recipe.get(key) for recipe in recipes):
             default = type(section).model_fields[name].default
             config = config.model_copy(update={section_name: section.model_copy(update={name: default})})
     return config

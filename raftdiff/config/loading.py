@@ -41,7 +41,7 @@ def load_config(path: Path | str) -> RunConfig:
 
 
 def load_saved_config(path: Path) -> RunConfig:
-    """Load the config.yaml that a run wrote.
+    """Load the config.yaml that a run wrote, with this version or with 0.2.0.
 
     Args:
         path: the file.

@@ -80,9 +80,11 @@ def test_form_changes_rewards_prompts_and_numbers(templates):
     assert changed.sampling.samples_per_prompt == 3 and changed.training == load_preset("demo").training
 
 
-def test_other_algorithm_does_not_inherit_recipe_of_run(templates, tmp_path):
+@pytest.mark.parametrize("added_rounds", [0, 3])
+def test_other_algorithm_does_not_inherit_recipe_of_run(templates, tmp_path, added_rounds):
     examples = {"path": write_examples(tmp_path / "images", 2, RED)}
     config = apply_recipe(RunConfig(name="dog", output=templates.runs.folder, algorithm="sft", references=examples))
+    config = config.model_copy(update={"rounds": config.rounds + added_rounds})  # as `resume --rounds` does
     config.folder.mkdir(parents=True)
     config.paths.config.write_text(dump_config(config))
     changed = submit_form(templates, "run dog", algorithm="raft")

@@ -18,7 +18,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.cli.main import main
 from raftdiff.config.loading import load_preset
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import DataConfig, RunConfig
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Interval, Moments, Prompt, Sample
 from raftdiff.functional.verdict import describe_harm
@@ -239,6 +239,16 @@ def test_run_without_signal_stops_and_finds_nothing(tmp_path):
     assert result.reports[-1].round == 3
     assert "no signal" in display.text
     assert "found nothing" in result.no_gain_message
+
+
+def test_run_on_data_is_not_judged_by_a_reward(tmp_path):
+    run, _ = make_scripted_run(tmp_path, [0, 0])
+    reports = run_rounds(run).reports
+    config = run.config.model_copy(update={"data": DataConfig(path=str(tmp_path))})
+    assert "found nothing" in raftdiff.Result.from_reports(config, reports).no_gain_message
+    # As in an offline run of 0.2.0, whose evaluations do not say that it was offline.
+    without_samples = [replace(report, requested=0) for report in reports]
+    assert raftdiff.Result.from_reports(config, without_samples).no_gain_message is None
 
 
 def test_round_between_evaluations_is_evaluated_if_a_few_images_got_worse(tmp_path):

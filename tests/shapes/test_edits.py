@@ -99,7 +99,7 @@ tracker: none
 
 @pytest.mark.slow
 def test_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "C\\Users"))  # the snippet must escape a backslash
     (tmp_path / "demo-edit.yaml").write_text(SMALL, encoding="utf-8")
     monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
     monkeypatch.setattr(Result, "no_gain_message", None)  # so small a run gains nothing

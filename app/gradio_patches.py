@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 
 from raftdiff.app.tabs.widgets import Value, format_error
-from raftdiff.core.errors import ConfigError, RaftdiffError, escape_control_characters
+from raftdiff.core.errors import ConfigError, RaftdiffError
 
 from .security import (
     SecurityMiddleware,
@@ -46,7 +46,7 @@ class Page(gr.Blocks):
             return [_validate_input(component, value) for component, value in zip(block_fn.inputs, values, strict=True)]
         except Exception as error:
             reason = error.message if isinstance(error, gr.Error) else "the function does not take these inputs"
-            raise ConfigError(escape_control_characters(reason)) from None
+            raise ConfigError(reason) from None
 
     async def postprocess_data(self, block_fn: BlockFunction, predictions: Value, state: SessionState | None) -> Value:
         """Convert the outputs of an event handler, and free the component copies that Gradio leaks."""

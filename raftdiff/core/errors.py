@@ -86,7 +86,8 @@ class RaftdiffError(Exception):
     exit_code = 1
 
     def __str__(self) -> str:
-        return mask_passwords(super().__str__())
+        # Messages quote files and the errors of other libraries.
+        return escape_control_characters(mask_passwords(super().__str__()))
 
 
 class ConfigError(RaftdiffError, ValueError):

@@ -23,7 +23,11 @@ from raftdiff.app.server import AppConfig, start
 from support.fuzzing import ENCODABLE_TEXTS, VALUES, corrupted, json_files, rarely
 from support.timeouts import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    # Gradio's queue calls `random.shuffle` in the server's thread, and Hypothesis blames the strategy that is drawing.
+    pytest.mark.filterwarnings("ignore:Do not use the `random` module inside strategies"),
+]
 
 SECRET = b"the content of a private file"
 FOREIGN_HOST = "evil.example"

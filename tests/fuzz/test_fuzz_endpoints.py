@@ -263,19 +263,20 @@ def test_judge_returns_right_grade_or_warns(response):
 
 
 @pytest.fixture(scope="module")
-def judge_cache(tmp_path_factory) -> Iterator[tuple[str, bytes]]:
+def judge_cache(tmp_path_factory) -> Iterator[tuple[str, Path]]:
     """The URL of a judge, which is part of the cache key, and a cache file with its grade of `SAMPLE`."""
     file = tmp_path_factory.mktemp("judge") / "cache.sqlite"
     reply = build_reply("7", [{"token": "7", "logprob": 0.0}])
     with serve(Response(body=json.dumps(reply).encode())) as url:
         EndpointJudge("m", base_url=url, cache=file, **CLIENT_SETTINGS).grade([SAMPLE], QUALITY)
         assert count_cached_answers(file) == 1
-        yield url, file.read_bytes()
+        yield url, file  # its bytes would be too long for the report of a failure
 
 
 @given(data=st.data())
 def test_corrupt_judge_cache_gives_valid_grade_or_is_rejected(judge_cache, data):
-    url, content = judge_cache
+    url, original = judge_cache
+    content = original.read_bytes()
     with temporary_folder() as folder, allow_clear_error(), check_messages():
         file = folder / "cache.sqlite"
         file.write_bytes(data.draw(splices(content)).apply(content))

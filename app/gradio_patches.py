@@ -15,6 +15,7 @@ from starlette.responses import PlainTextResponse
 
 from raftdiff.app.tabs.widgets import Value, format_error
 from raftdiff.core.errors import ConfigError, RaftdiffError
+from raftdiff.data.rows import is_valid_text
 
 from .security import (
     SecurityMiddleware,
@@ -59,11 +60,13 @@ class Page(gr.Blocks):
 
 
 def _validate_input(component: Block, value: Value) -> Value:
-    """Reject values of the wrong type that Gradio lets through, and replace None by "" in text boxes and dropdowns."""
+    """Reject invalid values that Gradio lets through, and replace None by "" in text boxes and dropdowns."""
     if isinstance(component, gr.Checkbox) and not isinstance(value, bool):
         raise TypeError
     if isinstance(component, gr.Dropdown) and isinstance(value, list):
         raise TypeError
+    if isinstance(component, gr.Textbox) and value and not is_valid_text(value):
+        raise gr.Error("a text has a NUL character or half of a surrogate pair; type it again")
     return "" if value is None and isinstance(component, (gr.Textbox, gr.Dropdown)) else value
 
 

@@ -24,6 +24,7 @@ from gradio_client.exceptions import AppError
 from PIL import Image
 
 from raftdiff.app import server
+from raftdiff.app.gradio_patches import Page
 from raftdiff.app.security import (
     FAILED_LOGIN_DELAY_S,
     MAX_PENDING_LOGINS,
@@ -384,6 +385,17 @@ def test_malformed_body_is_no_server_error(app, path, body):
 
 def test_overlong_path_is_not_looked_up(app):
     assert request(app, "GET", f"/static/{'x' * 256}")[0] == 404
+
+
+def test_text_that_cannot_be_stored_does_not_reach_its_handler():
+    received = []
+    with Page() as page:
+        box = gr.Textbox()
+        box.submit(lambda text: received.append(text), box)
+    asyncio.run(page.process_api(0, ["Zoë"]))
+    with pytest.raises(gr.Error, match="half of a surrogate pair"):
+        asyncio.run(page.process_api(0, ["Zo\ud800"]))
+    assert received == ["Zoë"]
 
 
 def test_invalid_event_inputs_are_rejected_without_traceback(app, capfd):

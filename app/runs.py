@@ -8,6 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
+from raftdiff.config.loading import load_given_config
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
@@ -119,6 +120,7 @@ class RunFolder:
         if not self.paths.has_run:  # opening a pipe could block forever
             raise ConfigError(f"{self.paths.config} is not a regular file; remove it")
         self.config: RunConfig = read_run_config(path)
+        self.given_config: RunConfig = load_given_config(self.paths)
         self.reports: list[RoundReport] = read_metrics(self.paths.metrics)
 
     @property

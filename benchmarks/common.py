@@ -12,8 +12,8 @@ import numpy as np
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
-from raftdiff.assembly.recipe import apply_recipe
-from raftdiff.config.loading import dump_config, load_config, load_preset, parse_config
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.loading import dump_config, load_preset, load_saved_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Interval
@@ -95,11 +95,11 @@ def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, 
 
 def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None) -> Result:
     """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
-    config = apply_recipe(config)
+    config = resolve(config)
     config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)), reward_objects=rewards or {})
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may resume with a larger budget
-    saved_config = load_config(config.folder / "config.yaml") if begun else config
+    saved_config = resolve(load_saved_config(config.paths.config)) if begun else config
     if dump_config(saved_config.model_copy(update=unbounded)) != dump_config(config.model_copy(update=unbounded)):
         raise SystemExit(f"{config.folder} holds a run with other settings; remove it, or choose another --output")
     with TerminalDisplay(console, config) as display:

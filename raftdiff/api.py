@@ -19,12 +19,15 @@ from raftdiff.core.reward import Reward
 from raftdiff.data.prompts import PromptSource, serialize_source
 from raftdiff.loop.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import create_display
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 
 logger = logging.getLogger(__name__)
+
+_DEFAULTS = RunConfig()
 
 
 @block_hub_kernels()
@@ -35,8 +38,8 @@ def align(
     reward: str | Callable | Reward | Mapping[Any, float] = "clip",
     *,
     references: str | Path | Mapping[str, object] | None = None,
-    rounds: int = 4,
-    prompts_per_round: int | None = 32,
+    rounds: int = _DEFAULTS.rounds,
+    prompts_per_round: int | None = _DEFAULTS.prompts.per_round,
     held_out: PromptSource | None = None,
     held_out_rewards: Sequence[str | Callable | Reward] = (),
     tokenizer: object = None,
@@ -50,7 +53,8 @@ def align(
 
     Everything else about the pipeline is restored afterwards, such as its hooks, devices and scheduler. If the call
     raises, the pipeline comes back without the new LoRA. The caller's grad mode and autocast have no effect on the run.
-    docs/models.md#a-pipeline-that-you-have-loaded lists the supported states of a pipeline.
+    docs/models.md#a-pipeline-that-you-have-loaded lists the supported states of a pipeline. The run is fitted into the
+    GPU's memory as in `raftdiff train` (docs/gpu.md#reduce-memory-usage).
 
     The LoRA of an earlier call is removed first. To train it further, pass it as `adapter.init_from`:
 
@@ -104,7 +108,8 @@ def align(
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments
     from raftdiff.runtime import _compat
 
-    model_path = str(_compat.get_name_or_path(pipeline) or type(pipeline).__name__)
+    name_or_path = _compat.get_name_or_path(pipeline)
+    model_path = str(name_or_path or type(pipeline).__name__)
     if tokenizer is not None:
         from raftdiff.pipelines.language.model import LanguageModel
 
@@ -118,7 +123,7 @@ def align(
     trained_names = reward_names[: len(trained_rewards)]
     held_out_names = reward_names[len(trained_rewards) :]
 
-    run_name = name or find_unused_name(settings.get("output", RunConfig().output), "align")
+    run_name = name or find_unused_name(settings.get("output", _DEFAULTS.output), "align")
     serialize = partial(serialize_source, image_arguments=image_arguments, system_messages=tokenizer is not None)
     prompt_source = serialize(prompts)
     held_out_source = None if held_out is None else serialize(held_out)
@@ -143,6 +148,8 @@ def align(
         if remove_policy_lora(pipeline):
             logger.info("removed the LoRA of an earlier run from the pipeline: each run starts from the base model")
         run = build(config, pipeline=pipeline, rewards=reward_objects, display=display)
+        if name_or_path:  # the estimate reads the model's configuration from there
+            run = fit_memory(run)
         if overwrite and run.accelerator.is_main_process:
             discard_run(config.folder)
         run.accelerator.wait_for_everyone()  # all processes must choose the name before one creates the folder

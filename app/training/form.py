@@ -12,11 +12,11 @@ from pathlib import Path
 from raftdiff.app.runs import RunIndex, get_by_name
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.recipe import remove_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, mask_passwords
-from raftdiff.core.registry import ALGORITHMS, REWARDS
+from raftdiff.core.registry import REWARDS
 
 # The numeric fields of the form: dotted key, label, and whether the value is an integer.
 FORM_FIELDS = (
@@ -54,7 +54,7 @@ class ConfigTemplates:
 
     def all(self) -> dict[str, RunConfig]:
         """Return all readable templates by label: files, then presets (the demo first), then runs."""
-        return self.files_and_presets | {f"run {run.name}": run.config for run in self.runs.iter_readable([])}
+        return self.files_and_presets | {f"run {run.name}": run.given_config for run in self.runs.iter_readable([])}
 
     def models(self) -> dict[str, ModelConfig]:
         """Return the app's model and the models of all templates, by path."""
@@ -154,9 +154,6 @@ def apply_form(
     if model != config.model.path:
         overrides["model"] = get_by_name("model", model, templates.models())
     if algorithm != config.algorithm.name:
-        is_run = template not in templates.files_and_presets
-        if is_run and config.algorithm.name in ALGORITHMS.names():
-            config = remove_recipe(config)
         overrides["algorithm"] = {"name": algorithm}
     return apply_overrides(config, templates, name, overrides)
 
@@ -186,7 +183,7 @@ def apply_overrides(
         parent = values[section] if section else values
         parent[field] = value
     new_config = parse_config(values, where="settings")
-    check_run(new_config)
+    check_run(resolve(new_config))
     build_prompts(new_config)
     return new_config
 

@@ -83,21 +83,26 @@ def configure_pipeline(
     if model.attention != "sdpa":
         set_attention(denoiser, model.attention, device)
 
+    enable_memory_savers(pipeline, model)
     vae = getattr(pipeline, "vae", None)
-    if model.vae_slicing:
-        _enable_feature(vae, "enable_slicing", "vae_slicing")
     if model.vae_tiling:
         _enable_feature(vae, "enable_tiling", "vae_tiling")
     if getattr(vae, "use_tiling", False):
         tile_size = _enlarge_tiles(vae)
         _warn_if_tiled(pipeline, denoiser, sizes or [model], tile_size)
-    if model.gradient_checkpointing:
-        _enable_feature(denoiser, "enable_gradient_checkpointing", "gradient_checkpointing")
     if model.offload in ("stages", "components") and device.type == "cpu":
         # Not an error, so that a run from a GPU can be exported and sampled without one.
         logger.warning("model.offload has no effect, because the pipeline is on the CPU")
     elif model.offload == "components":
         offload_components(pipeline, device)
+
+
+def enable_memory_savers(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
+    """Turn on `model.vae_slicing` and `model.gradient_checkpointing`, if they are set. The LoRA may be attached."""
+    if model.vae_slicing:
+        _enable_feature(getattr(pipeline, "vae", None), "enable_slicing", "vae_slicing")
+    if model.gradient_checkpointing:
+        _enable_feature(get_denoiser(pipeline), "enable_gradient_checkpointing", "gradient_checkpointing")
 
 
 def _check_offloading(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> None:

@@ -22,6 +22,7 @@ from peft.utils import SAFETENSORS_WEIGHTS_NAME, get_peft_model_state_dict, load
 from safetensors.torch import load_file
 from transformers.pytorch_utils import Conv1D
 
+from raftdiff.config.open_settings import FALLBACKS
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
@@ -63,7 +64,6 @@ from .targets import ENCODER_ATTENTION_MODULES, find_target_modules
 
 ADAPTER_NAME = "raftdiff"
 RELOADED_ADAPTER_NAME = "check"  # a saved LoRA is loaded under this name for verification
-DEFAULT_RANK = 16
 TRAINABLE_TEXT_ENCODERS = ("text_encoder", "text_encoder_2")
 RTOL_BY_DTYPE = {torch.float32: 1e-3, torch.float16: 2e-2}
 """The relative difference that rounding may cause between two outputs of the same model."""
@@ -699,7 +699,7 @@ def build_lora_config(
     if initial_state and adapter.targets is None:
         targets = list(ranks)
     else:
-        targets = find_target_modules(denoiser, adapter.targets or "attention", attention)
+        targets = find_target_modules(denoiser, adapter.targets or FALLBACKS["adapter.targets"], attention)
     if initial_state:
         if ranks.keys() != set(targets):
             raise ConfigError(
@@ -708,7 +708,7 @@ def build_lora_config(
             )
         rank, _ = Counter(ranks.values()).most_common(1)[0]
     else:
-        rank = adapter.rank or DEFAULT_RANK
+        rank = adapter.rank or FALLBACKS["adapter.rank"]
     rank_pattern = {f"^{layer}": layer_rank for layer, layer_rank in ranks.items() if layer_rank != rank}
     has_bias = any(name.endswith(BIAS) for name in initial_state)
     return LoraConfig(

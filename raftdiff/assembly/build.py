@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
+from raftdiff.config.schema import WEIGHT_SETTINGS, DataConfig, ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
@@ -41,7 +41,7 @@ from .devices import (
     resolve_dtypes,
 )
 from .prompts import build_prompts
-from .recipe import apply_recipe, resolve_data
+from .resolve import resolve, resolve_data
 from .rewards import as_reward, build_reward
 from .user_data import find_user_data, read_user_data
 
@@ -65,7 +65,7 @@ def build(
     allow_code: bool = False,
     trains: bool = True,
     display: Display | None = None,
-    before_loading: Callable[[Algorithm, InputCounts], None] = lambda algorithm, counts: None,
+    before_loading: Callable[[RunConfig, Algorithm, InputCounts], None] = lambda config, algorithm, counts: None,
 ) -> Run:
     """Build everything that a run needs. Cheap checks come first, before any weights are loaded.
 
@@ -76,11 +76,11 @@ def build(
         allow_code: whether names like `module:Class` may be imported.
         trains: False for a run that is only evaluated, which needs no training prompts and no training adapter.
         display: receives progress and messages. By default, messages go to the log.
-        before_loading: called after prompts and data are checked, and before the model is loaded. Its exceptions
-            propagate.
+        before_loading: called with the resolved settings after prompts and data are checked, and before the model is
+            loaded. Its exceptions propagate.
 
     Returns:
-        The run, to pass to `run_rounds`. Its `config` has the algorithm's recipe, and dtypes in place of `auto`.
+        The run, to pass to `run_rounds`. Its `config` has the resolved settings, with dtypes in place of `auto`.
 
     Raises:
         ConfigError: a setting is invalid, or incompatible with the model, the algorithm or the device.
@@ -92,11 +92,12 @@ def build(
     is_user_pipeline = pipeline is not None
     has_user_objects = bool(reward_objects) or is_user_pipeline
     display = display or LoggingDisplay()
+    given_config = config
     if not trains:
         config = config.model_copy(update={"model": config.model.model_copy(update={"training_adapter": None})})
 
     # Checks and inputs that need no weights.
-    config = apply_recipe(config, allow_code=allow_code)
+    config = resolve(config, allow_code=allow_code)
     accelerator = build_accelerator(config)
     sharded = should_shard(accelerator)
     algorithm = check_run(
@@ -107,10 +108,12 @@ def build(
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     if not is_user_pipeline:
         _configure_backends(config, device, display)
-    data_summary = find_user_data(config, algorithm, accelerator)
+    data_summary = None
+    if user_data := resolve_data(config, algorithm):
+        data_summary = find_user_data(user_data, config.model.modality, accelerator, pairs=algorithm.pairs)
     num_examples = 0 if data_summary is None else data_summary.num_examples
-    before_loading(algorithm, InputCounts(len(prompts), len(held_out), num_examples))
-    _log_inputs(config, algorithm, prompts, held_out, display)
+    before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples))
+    _log_inputs(config, algorithm, prompts, held_out, user_data, display)
     _log_ignored_settings(config, algorithm, display)
     _check_training_adapter(config.model, is_user_pipeline=is_user_pipeline)
     writer = _build_prompt_writer(config, prompts, held_out, device)
@@ -144,6 +147,7 @@ def build(
     )
     return Run(
         config=config,
+        given_config=given_config,
         policy=policy,
         algorithm=algorithm,
         rewards=scorers.trained,
@@ -184,7 +188,12 @@ def _configure_backends(config: RunConfig, device: torch.device, display: Displa
 
 
 def _log_inputs(
-    config: RunConfig, algorithm: Algorithm, prompts: Sequence[Prompt], held_out: Sequence[Prompt], display: Display
+    config: RunConfig,
+    algorithm: Algorithm,
+    prompts: Sequence[Prompt],
+    held_out: Sequence[Prompt],
+    data: DataConfig | None,
+    display: Display,
 ) -> None:
     """Log how the run uses its prompts, its example images and the LoRA that it starts from."""
     if not config.evaluation.prompts and held_out != prompts:
@@ -195,7 +204,7 @@ def _log_inputs(
         display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
     if config.references:
         display.log(describe_references(load_references(config.references)))
-    if isinstance(data := resolve_data(config, algorithm), ExampleData):
+    if isinstance(data, ExampleData):
         display.log(data.describe_captions())
     if initial_lora := config.adapter.init_from:
         baseline = "it" if config.adapter.reference == "start" else "the base model without it"

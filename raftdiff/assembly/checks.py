@@ -15,7 +15,7 @@ from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import DifferentiableReward, Reward
 from raftdiff.data.references import load_references
 
-from .recipe import apply_recipe, create_algorithm, resolve_data
+from .resolve import create_algorithm, resolve, trains_on_references
 from .rewards import bind_references, resolve_reward_class
 
 
@@ -72,7 +72,7 @@ def check_run(
     """Build the algorithm, and run all checks that need neither weights nor the device of the run.
 
     Args:
-        config: the settings of the run.
+        config: the resolved settings of the run.
         pipeline: a loaded pipeline to align instead of `config.model.path`.
         reward_objects: Reward objects by name, used instead of registered ones.
         sharded: whether the weights are sharded across processes (FSDP).
@@ -92,7 +92,8 @@ def check_run(
             "the password in the environment (docs/troubleshooting.md#passwords)"
         )
     _check_references(config, reward_objects or {})
-    algorithm = build_algorithm(config, allow_code=allow_code)
+    algorithm = create_algorithm(config, allow_code=allow_code)
+    _check_algorithm(config, algorithm)
     name = config.algorithm.name
     uses_reward_gradients = algorithm.needs_reward_gradients
     reward_check(config, reward_objects or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
@@ -169,18 +170,24 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
     """Build the configured algorithm, and check that the other settings are compatible with it.
 
     Args:
-        config: the settings of the run.
+        config: the settings of the run, which need not be resolved.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
-        The algorithm, constructed with `algorithm.options`.
+        The algorithm, constructed with the resolved `algorithm.options`.
 
     Raises:
         ConfigError: the name or an option is unknown, or a setting is incompatible with the algorithm.
     """
-    name = config.algorithm.name
-    config = apply_recipe(config, allow_code=allow_code)
+    config = resolve(config, allow_code=allow_code)
     algorithm = create_algorithm(config, allow_code=allow_code)
+    _check_algorithm(config, algorithm)
+    return algorithm
+
+
+def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
+    """Raise ConfigError if one of the resolved settings is incompatible with the algorithm."""
+    name = config.algorithm.name
     unused = [key for key in INCOMPATIBLE_SETTINGS[algorithm.trains_on] if attrgetter(key)(config)]
     if unused:
         raise ConfigError(f"algorithm {name} trains only on {algorithm.trains_on}: remove {' and '.join(unused)}")
@@ -189,7 +196,7 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
             f"algorithm {name} compares the samples of a prompt: set sampling.samples_per_prompt >= "
             f"{algorithm.min_samples_per_prompt}"
         )
-    if algorithm.is_offline and resolve_data(config, algorithm) is None:
+    if algorithm.is_offline and config.data is None and not trains_on_references(config, algorithm):
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path, or for sft, references")
     if not algorithm.is_offline and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
@@ -202,7 +209,6 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
         )
     algorithm.validate(config)
     _check_pruning(config, algorithm)
-    return algorithm
 
 
 def _check_pruning(config: RunConfig, algorithm: Algorithm) -> None:

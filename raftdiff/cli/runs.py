@@ -12,7 +12,6 @@ from raftdiff.api import find_unused_name
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
-from raftdiff.assembly.recipe import apply_recipe
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, read_run_config
 from raftdiff.config.schema import RunConfig
@@ -22,7 +21,7 @@ from raftdiff.core.registry import model_path
 from raftdiff.functional.verdict import MIN_DIVERSITY
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.planning.micro_batches import fit_micro_batch_size
+from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.report import sum_work
@@ -102,19 +101,17 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     if creates_folder:  # other ranks cannot check this: the folder may exist by the time they get here
         check_unused(config.folder)
 
-    config = apply_recipe(config, allow_code=allow_code)  # for the estimate
-
-    def log_estimate(algorithm: Algorithm, counts: InputCounts) -> None:
+    def log_estimate(resolved: RunConfig, algorithm: Algorithm, counts: InputCounts) -> None:
         if creates_folder:
-            for line in format_run_estimate(config, algorithm, counts):
+            for line in format_run_estimate(resolved, algorithm, counts):
                 display.log(line)
         display.log(f"loading {config.model.path} and its rewards")
 
     with TerminalDisplay(console, config) as display:
         run = build(config, allow_code=allow_code, display=display, before_loading=log_estimate)
-        result = run_rounds(fit_micro_batch_size(run), resume=resume)
+        result = run_rounds(fit_memory(run), resume=resume)
     console.print()
-    console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
+    console.print(build_results_table(result.base, result.aligned, run.config.trained_rewards, run.config.penalties))
     console.print()
     console.print(result.verdict.message)
     if result.full_size_message:

@@ -13,8 +13,10 @@ from pydantic.fields import FieldInfo
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
+from .open_settings import FALLBACKS, complete_settings
 from .schema import RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
@@ -41,7 +43,7 @@ def load_config(path: Path | str) -> RunConfig:
 
 
 def load_saved_config(path: Path) -> RunConfig:
-    """Load the config.yaml that a run wrote, with this version or with 0.2.0.
+    """Load the config.yaml that a run wrote, with this version or an earlier one since 0.2.0.
 
     Args:
         path: the file.
@@ -52,6 +54,22 @@ def load_saved_config(path: Path) -> RunConfig:
     Raises:
         ConfigError: as in `load_config`.
     """
+    return complete_settings(_load_upgraded_config(path), FALLBACKS)
+
+
+def load_given_config(paths: RunPaths) -> RunConfig:
+    """Load the settings that a run was started with, before they were resolved.
+
+    Args:
+        paths: the run folder. Up to 0.3.0 it has only config.yaml, which includes the recipe of its algorithm.
+
+    Raises:
+        ConfigError: as in `load_config`.
+    """
+    return _load_upgraded_config(paths.given_config if paths.given_config.is_file() else paths.config)
+
+
+def _load_upgraded_config(path: Path) -> RunConfig:
     values = _read_mapping(path)
     if isinstance(training := values.get("training"), dict) and "error_space" in training:  # only 0.2.0 saved this
         try:
@@ -267,13 +285,14 @@ def load_preset(name: str) -> RunConfig:
     return parse_config(parse_yaml(text, where=where), where=where)
 
 
-def dump_config(config: RunConfig) -> str:
+def dump_config(config: RunConfig, *, exclude_defaults: bool = False) -> str:
     """Return a configuration as YAML that `load_config` reads.
 
     Args:
-        config: the configuration. Every setting is written, including those that have their defaults.
+        config: the configuration.
+        exclude_defaults: whether to leave out the settings that have the defaults of the schema.
     """
-    return dump_yaml(config.model_dump(mode="json"))
+    return dump_yaml(config.model_dump(mode="json", exclude_defaults=exclude_defaults))
 
 
 # -- resuming ---------------------------------------------------------------------------------------------------------

@@ -3,6 +3,8 @@
 The docstring under each field is its help on the command line and its description in docs/reference.md. A field that is
 annotated with `IMAGE_ONLY` or `TEXT_ONLY` must keep its default for models of the other modality. Settings that exclude
 each other are checked in `_find_conflicts`, at the end of this file.
+
+The schema only validates. Settings that are absent are chosen in raftdiff/assembly/resolve.py.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Discriminator, Field, Tag, ValidationInfo, field_validator, model_validator
+from pydantic import BeforeValidator, Discriminator, Field, Tag, field_validator, model_validator
 from pydantic.fields import FieldInfo
 
 from raftdiff.core.errors import ConfigError, short_repr
@@ -172,14 +174,16 @@ class ModelConfig(ShorthandConfig):
     """Attention kernels: PyTorch's own, xformers or flash-attn. The last two need an NVIDIA GPU and a model that
     supports them (docs/gpu.md#speed-up-training)."""
     gradient_checkpointing: bool = False
-    """Recompute activations in the backward pass. Saves memory; training takes about a third longer."""
+    """Recompute activations in the backward pass. Saves memory; training takes about a third longer. A run turns it on
+    if `plan` expects that not even one example would fit on the GPU."""
     offload: Literal["auto", "none", "stages", "components"] = "auto"
     """Which models are offloaded to the CPU while they are not used, on an NVIDIA GPU. `stages`: text encoders, the VAE
     and rewards; each is moved to the GPU as a whole for its stage. `components`: the same, but text encoders and the
     VAE are moved layer by layer, which is slower and takes the least memory. `none`: no models. `auto` is `stages` if
     the weights of the model being aligned take more than a quarter of the GPU's memory, and `none` otherwise."""
     vae_slicing: Annotated[bool, IMAGE_ONLY] = False
-    """Decode a batch one image at a time. Saves memory; the images are the same."""
+    """Decode a batch one image at a time. Saves memory; the images are the same. A run turns it on if `plan` expects
+    that a batch would not fit on the GPU."""
     vae_tiling: Annotated[bool, IMAGE_ONLY] = False
     """Decode images of more than 512 pixels in tiles. Saves memory; changes the images, and so their rewards.
     Reward gradients also pass through the VAE in tiles, which makes them approximate."""
@@ -213,7 +217,7 @@ class AdapterConfig(BaseConfig):
     """What evaluations, preference losses and KL penalties compare the model with: the model with the LoRA
     `init_from`, or the base model. They are the same without `init_from`."""
     rank: PositiveInt | None = None
-    """LoRA rank; 16 if absent, or the rank of `init_from`."""
+    """LoRA rank. With `init_from`, it is the rank of that LoRA."""
     alpha: PositiveFloat | None = None
     """LoRA alpha; the rank if absent, for a scale of 1."""
     rank_stabilized: bool = False
@@ -462,7 +466,7 @@ class TrainingConfig(BaseConfig):
     """Samples in each optimizer step, over all processes. If absent, 8, or 4 for `sft` on example images. A run that
     finds its own learning rate takes fewer if a round would otherwise have less than 16 steps."""
     micro_batch_size: PositiveInt | None = None
-    """Samples in one forward pass of one process. If absent, `raftdiff train` and `resume` take as many as `plan`
+    """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """Learning rate schedule over the whole run, after the warm-up."""
@@ -618,13 +622,6 @@ class ReferencesConfig(ShorthandConfig):
 
 
 REFERENCE_REWARD = "reference-similarity"
-# Another encoder than the trained reward's, which gradients can exploit. It has no contrast, because with one, any
-# change of the model would count as a gain.
-REFERENCE_JUDGE = RewardConfig(
-    name=REFERENCE_REWARD,
-    label="held-out-examples",
-    options={"model": "google/siglip-base-patch16-224", "contrast": 0},
-)
 
 
 class RunConfig(BaseConfig):
@@ -649,7 +646,7 @@ class RunConfig(BaseConfig):
     references: ReferencesConfig | None = None
     """Example images to resemble. This adds `reference-similarity` to `rewards`, and to `evaluation.held_out_rewards`
     for the held-out examples, unless they list it already."""
-    rewards: RewardConfigList = Field(default=DEFAULT_REWARDS, validate_default=True)
+    rewards: RewardConfigList = DEFAULT_REWARDS
     """Rewards to train on, as a weighted combination. `{from: runs/demo/preference/weights.yaml}` takes the list
     `rewards` of another file (docs/ai-feedback.md#how-to-run-it)."""
     combine: CombineMethod = "standardized"
@@ -659,7 +656,7 @@ class RunConfig(BaseConfig):
     algorithm: AlgorithmConfig = AlgorithmConfig()
     sampling: SamplingConfig = SamplingConfig()
     training: TrainingConfig = TrainingConfig()
-    evaluation: EvaluationConfig = Field(default=EvaluationConfig(), validate_default=True)
+    evaluation: EvaluationConfig = EvaluationConfig()
     data: DataConfig | None = None
     """Your own examples, mixed into each round's training set as an anchor."""
     remote_uri: str | None = None
@@ -676,32 +673,6 @@ class RunConfig(BaseConfig):
     """Where to log curves, in addition to metrics.jsonl and report.html."""
     max_failed: UnitInterval = 0.25
     """Maximum fraction of a round's samples that may fail to be scored, or contain NaN. Above it the run stops."""
-
-    @field_validator("rewards")
-    @classmethod
-    def _add_reference_reward(cls, rewards: list[RewardConfig], info: ValidationInfo) -> list[RewardConfig]:
-        if not info.data.get("references") or any(reward.uses_run_references for reward in rewards):
-            return rewards
-        is_toy_model = "model" in info.data and info.data["model"].path == ModelConfig().path
-        if rewards == DEFAULT_REWARDS and not is_toy_model:  # the toy model's CLIP is of no use to other models
-            rewards = []
-        return [*rewards, RewardConfig(name=REFERENCE_REWARD)]
-
-    @field_validator("evaluation")
-    @classmethod
-    def _add_reference_judge(cls, evaluation: EvaluationConfig, info: ValidationInfo) -> EvaluationConfig:
-        references = info.data.get("references")
-        judges = evaluation.held_out_rewards
-        if not references or not references.eval_fraction:
-            # It is there if these settings override a validated configuration.
-            judges = [
-                judge for judge in judges if judge.label != REFERENCE_JUDGE.label or not judge.uses_run_references
-            ]
-        elif not any(judge.uses_run_references for judge in judges):
-            judges = [*judges, REFERENCE_JUDGE]
-        if judges == evaluation.held_out_rewards:
-            return evaluation
-        return evaluation.model_copy(update={"held_out_rewards": judges})
 
     @model_validator(mode="after")
     def _check_consistency(self) -> RunConfig:
@@ -782,7 +753,7 @@ def find_inapplicable_settings(config: RunConfig) -> dict[str, bool]:
 
 def _find_conflicts(config: RunConfig) -> Iterator[str]:
     """Yield an error message, with the remedy, for each combination of settings that cannot run."""
-    yield from _find_reward_conflicts(config)
+    yield from find_reward_conflicts(config)
     yield from _find_evaluation_conflicts(config)
     yield from _find_modality_conflicts(config)
     yield from _find_sample_source_conflicts(config)
@@ -793,9 +764,15 @@ def _find_conflicts(config: RunConfig) -> Iterator[str]:
     yield from _find_text_encoder_conflicts(config)
 
 
-def _find_reward_conflicts(config: RunConfig) -> Iterator[str]:
-    if not config.trained_rewards and config.data is None:
+def find_reward_conflicts(config: RunConfig) -> Iterator[str]:
+    """Yield the conflicts that concern rewards, allowing for those that `resolve` adds for example images."""
+    references = config.references
+    gains_reward = references and not any(reward.uses_run_references for reward in config.rewards)
+    if not config.trained_rewards and config.data is None and not gains_reward:
         yield NO_REWARD_MESSAGE
+    has_judge = config.evaluation.held_out_rewards or (references and references.eval_fraction)
+    if config.evaluation.on_reward_hacking == "rollback" and not has_judge:
+        yield "evaluation.on_reward_hacking: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
     labels = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
     for label, count in Counter(labels).items():
         if count > 1:
@@ -813,8 +790,6 @@ def _find_evaluation_conflicts(config: RunConfig) -> Iterator[str]:
     evaluation = config.evaluation
     if len(set(evaluation.guidance_scales)) < len(evaluation.guidance_scales):
         yield "evaluation.guidance_scales: a scale is listed twice; remove one"
-    if evaluation.on_reward_hacking == "rollback" and not evaluation.held_out_rewards:
-        yield "evaluation.on_reward_hacking: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
     if config.prompts.writer and not evaluation.prompts:
         yield "prompts.writer: the training prompts change in every round; set evaluation.prompts to evaluate on"
 

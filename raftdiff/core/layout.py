@@ -25,8 +25,13 @@ class RunPaths:
 
     @property
     def config(self) -> Path:
-        """Every setting, with its value."""
+        """Every setting, with the value that the run uses."""
         return self.folder / "config.yaml"
+
+    @property
+    def given_config(self) -> Path:
+        """The settings that the run was started with, without those that it chose itself."""
+        return self.folder / "given.yaml"
 
     @property
     def metrics(self) -> Path:
@@ -166,7 +171,8 @@ class RunPaths:
     @property
     def files(self) -> list[Path]:
         """The files."""
-        return [self.config, self.metrics, self.report, self.fingerprints, self.pruning, self.upload_record]
+        settings = [self.config, self.given_config]
+        return [*settings, self.metrics, self.report, self.fingerprints, self.pruning, self.upload_record]
 
     @property
     def sample_folders(self) -> list[Path]:

@@ -41,25 +41,27 @@ MAX_CACHED_DIGESTS = 65_536  # the app checks the folders after each edit of its
 class ExampleData(DataConfig):
     """Example images as the data of supervised training. A run derives this from `references`, and never saves it."""
 
-    files: list[str]
-    """The images that are not held out."""
+    captions: dict[str, str]
+    """The plain caption, or "", of each image file that is not held out."""
     trigger: str | None
 
     @classmethod
     def from_references(cls, config: ReferencesConfig) -> ExampleData:
-        """Take the training examples of a folder. Raises DataError like `load_references`."""
+        """Read the training examples of a folder, and their captions. Raises DataError like `load_references`."""
         files = sorted(str(image.path) for image in load_references(config).train)
-        return cls(path=config.path, uncaptioned="empty", files=files, trigger=config.trigger)
+        found = _read_example_captions(Path(config.path))
+        captions = {file: found[Path(file).resolve()] for file in files}
+        return cls(path=config.path, uncaptioned="empty", captions=captions, trigger=config.trigger)
 
     def iter_rows(self) -> Iterator[DataRow]:
         """Yield each image with the trigger and its caption."""
-        for file, caption in zip(self.files, self._read_captions(), strict=True):
+        for file, caption in self.captions.items():
             text = add_trigger(caption, self.trigger)
             yield DataRow(file, {"file_name": Path(file), "caption": escape_brackets(text)})
 
     def describe_captions(self) -> str:
         """Return one line that shows a caption as it is trained with, and counts the images without one."""
-        captions = self._read_captions()
+        captions = list(self.captions.values())
         parts = []
         if first := next(filter(None, captions), None):
             example = short_repr(add_trigger(first, self.trigger))
@@ -71,17 +73,17 @@ class ExampleData(DataConfig):
             parts.append(f"{num_missing} of the {len(captions)} examples have no caption and are trained with {text}")
         return "; ".join(parts)
 
-    def _read_captions(self) -> list[str]:
-        """Return a plain text for each of `files`. A metadata table takes precedence over other captions."""
-        folder = Path(self.path)
-        captions = {file.resolve(): caption for file, caption in read_captions(folder).items()}
-        for table in sorted(path for path in folder.rglob("metadata.*") if path.suffix in READERS):
-            for row in iter_file_rows(table):
-                name = row.values.get(row.image_column)
-                if isinstance(name, str) and row.caption:
-                    with suppress(OSError, RuntimeError):  # a name that is too long, or circular links
-                        captions[find_file(table.parent, validate_text(name, row.where)).resolve()] = row.caption
-        return [captions[Path(file).resolve()] for file in self.files]
+
+def _read_example_captions(folder: Path) -> dict[Path, str]:
+    """Return a plain text for each image, by its resolved path. A metadata table takes precedence."""
+    captions = {file.resolve(): caption for file, caption in read_captions(folder).items()}
+    for table in sorted(path for path in folder.rglob("metadata.*") if path.suffix in READERS):
+        for row in iter_file_rows(table):
+            name = row.values.get(row.image_column)
+            if isinstance(name, str) and row.caption:
+                with suppress(OSError, RuntimeError):  # a name that is too long, or circular links
+                    captions[find_file(table.parent, validate_text(name, row.where)).resolve()] = row.caption
+    return captions
 
 
 def add_trigger(text: str, trigger: str | None) -> str:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.open_settings import FALLBACKS, complete_settings, list_default_options
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
@@ -132,6 +132,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             _discard_later_samples(session.store, checkpoint.round if checkpoint else 0)
         if session.remote.maintains_folder:
             _restore_metrics(session.paths.metrics, checkpoint, run.display)
+            if run.given_config and not started:
+                write_file(paths.given_config, dump_config(run.given_config, exclude_defaults=True).encode())
             write_file(paths.config, dump_config(run.config).encode())
     session.wait_for_everyone()
 
@@ -188,7 +190,7 @@ def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
     run = session.run
     checkpoint, skip_messages = session.checkpoints.load_latest()
     session.remote.check_same_checkpoint(checkpoint)
-    _check_settings(run.config, checkpoint, run.display)
+    _check_settings(run, checkpoint)
     for message in skip_messages:
         run.display.log(message)
 
@@ -207,12 +209,15 @@ def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
     return checkpoint
 
 
-def _check_settings(config: RunConfig, checkpoint: Checkpoint | None, display: Display) -> None:
+def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
     """Log the settings that have changed, and raise ResumeError if one of them is immutable."""
+    # Earlier versions saved open settings, and a run that is constructed by hand still has them.
+    defaults = FALLBACKS | list_default_options(type(run.algorithm))
+    config = complete_settings(run.config, defaults)
     folder = config.folder
     # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
     original_folder = checkpoint.folder if checkpoint else folder
-    original = load_saved_config(RunPaths(original_folder).config)
+    original = complete_settings(load_saved_config(RunPaths(original_folder).config), defaults)
     if checkpoint and config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
@@ -225,7 +230,7 @@ def _check_settings(config: RunConfig, checkpoint: Checkpoint | None, display: D
             "new ones"
         )
     for change in changes.values():
-        display.log(mask_passwords(f"resuming with {change}"))
+        run.display.log(mask_passwords(f"resuming with {change}"))
 
 
 def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:

@@ -106,6 +106,9 @@ class Run:
     """The objects of a run. `raftdiff.build` creates them from a configuration."""
 
     config: RunConfig
+    """The settings that the run uses."""
+    given_config: RunConfig | None = None
+    """The settings before they were resolved, which a new run saves as well."""
     policy: Policy
     algorithm: Algorithm
     rewards: Sequence[WeightedReward]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftdiff.assembly.checks import InputCounts, check_run
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
@@ -62,7 +62,7 @@ def plan_run(
     named_gpu = find_gpu(gpu) if gpu else None
     if named_gpu and probe:
         raise ConfigError("--probe measures this machine, so it cannot plan for --gpu; remove one of them")
-    config = apply_recipe(config, allow_code=allow_code)
+    config = resolve(config, allow_code=allow_code)
     algorithm = check_run(config, allow_code=allow_code, reward_check=check_rewards_cached)
     if not probe:
         target_gpu = named_gpu or detect_local_gpu(config.model.device) or find_gpu(DEFAULT_GPU)

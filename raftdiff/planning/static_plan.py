@@ -11,7 +11,7 @@ import torch
 
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.recipe import resolve_data
+from raftdiff.assembly.resolve import resolve_data
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
@@ -66,7 +66,15 @@ def build_static_plan(
         if guidance_scale is None:
             guidance_scale = GuidanceArgument(pipeline).default
         trajectory = make_dummy_trajectory(config, algorithm, pipeline.scheduler)
-    resources = estimate_resources(_resolve_dtypes(config, gpu), algorithm) if gpu else None
+    sampling = config.sampling.model_copy(update={"guidance_scale": guidance_scale})
+    resources = None
+    if gpu:
+        resources = estimate_resources(
+            _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling}), algorithm
+        )
+    if gpu and resources:  # the run will do the same, in `fit_memory`
+        model = config.model.model_copy(update=resources.choose_memory_savers(gpu.memory))
+        config = config.model_copy(update={"model": model})
 
     def build_plan(config: RunConfig) -> Plan:
         if config.model.modality == "text":
@@ -107,11 +115,12 @@ def _resolve_dtypes(config: RunConfig, gpu: GpuSpec) -> RunConfig:
 
 
 def _count_examples(config: RunConfig, algorithm: Algorithm) -> int:
-    if resolve_data(config, algorithm) is None:
+    data = resolve_data(config, algorithm)
+    if data is None:
         return 0
     from raftdiff.assembly.user_data import count_user_data  # imports diffusers
 
-    return count_user_data(config, algorithm)
+    return count_user_data(data, config.model.modality, pairs=algorithm.pairs)
 
 
 def _count_text_passes(algorithm: Algorithm, num_tokens: int) -> dict[str, float]:

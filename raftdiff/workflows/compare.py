@@ -16,7 +16,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import (
     diff_configs,
     get_section_class,
@@ -215,12 +215,14 @@ def compare_methods(
     _check_same_held_out([run_config for _, run_config in runs])
 
     outcomes: list[RunOutcome] = []
-    for method, run_config in runs:
-        device = resolve_device(run_config, build_accelerator(run_config))
-        run_config = resolve_dtypes(apply_recipe(run_config, allow_code=allow_code), device)  # as it is saved
+    for method, given_config in runs:
+        device = resolve_device(given_config, build_accelerator(given_config))
+        run_config = resolve_dtypes(resolve(given_config, allow_code=allow_code), device)  # as it is saved
         saved_path = run_config.paths.config
         is_started = saved_path.exists()
-        if is_started and (changes := diff_configs(load_saved_config(saved_path), run_config)):
+        # Earlier versions did not save the options that have their defaults.
+        saved_config = resolve(load_saved_config(saved_path), allow_code=allow_code) if is_started else run_config
+        if changes := diff_configs(saved_config, run_config):
             raise ResumeError(
                 f"{run_config.folder} holds a run with other settings ({', '.join(changes)}); give the comparison a "
                 "new name"
@@ -229,7 +231,7 @@ def compare_methods(
             with make_display(run_config) as display:
                 display.log(f"{run_config.name}:")
                 try:
-                    run = build(run_config, rewards=rewards, allow_code=allow_code, display=display)
+                    run = build(given_config, rewards=rewards, allow_code=allow_code, display=display)
                     if not is_started:
                         _reuse_base_samples(outcomes, run)
                     run_rounds(run, resume=is_started)

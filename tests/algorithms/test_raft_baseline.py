@@ -11,7 +11,7 @@ import torch
 
 from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample
@@ -100,15 +100,15 @@ def test_baseline_is_the_default_for_images(settings, baseline):
 
 
 def test_recipe_fills_only_the_settings_that_are_left_open():
-    default = apply_recipe(RunConfig())
+    default = resolve(RunConfig())
     assert (default.adapter.targets, default.training.epochs, default.training.caption_dropout) == ("linear", 8, 0)
-    assert apply_recipe(default) == default
+    assert resolve(default) == default
 
     training = {"steps": 5, "timesteps": "uniform", "caption_dropout": 0.1}
     explicit = RunConfig.model_validate({"adapter": {"targets": "attention"}, "training": training})
-    assert apply_recipe(explicit).adapter == explicit.adapter
-    assert apply_recipe(explicit).training == explicit.training
-    assert apply_recipe(RunConfig.model_validate({"adapter": {"init_from": "lora"}})).adapter.targets is None
+    assert resolve(explicit).adapter.targets == "attention"
+    assert resolve(explicit).training.model_dump(include={*training, "epochs"}) == training | {"epochs": None}
+    assert resolve(RunConfig.model_validate({"adapter": {"init_from": "lora"}})).adapter.targets is None
 
 
 def test_pruning_must_finish_a_loser_for_each_winner():

@@ -24,7 +24,7 @@ from raftdiff.app.tabs.train import TrainTab
 from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
-from raftdiff.assembly.recipe import apply_recipe, create_algorithm
+from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.config.loading import dump_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
@@ -80,16 +80,16 @@ def test_form_changes_rewards_prompts_and_numbers(templates):
     assert changed.sampling.samples_per_prompt == 3 and changed.training == load_preset("demo").training
 
 
-@pytest.mark.parametrize("added_rounds", [0, 3])
-def test_other_algorithm_does_not_inherit_recipe_of_run(templates, tmp_path, added_rounds):
+def test_other_algorithm_inherits_given_settings_of_run_but_not_its_recipe(templates, tmp_path):
     examples = {"path": write_examples(tmp_path / "images", 2, RED)}
-    config = apply_recipe(RunConfig(name="dog", output=templates.runs.folder, algorithm="sft", references=examples))
-    config = config.model_copy(update={"rounds": config.rounds + added_rounds})  # as `resume --rounds` does
-    config.folder.mkdir(parents=True)
-    config.paths.config.write_text(dump_config(config))
+    training = {"batch_size": 4}  # which the recipe would have chosen too
+    given = RunConfig(name="dog", output=templates.runs.folder, algorithm="sft", references=examples, training=training)
+    given.folder.mkdir(parents=True)
+    given.paths.config.write_text(dump_config(resolve(given)))
+    given.paths.given_config.write_text(dump_config(given))
     changed = submit_form(templates, "run dog", algorithm="raft")
-    assert changed.training == RunConfig().training
-    assert changed.evaluation.min_diversity == RunConfig().evaluation.min_diversity
+    assert changed.training == given.training
+    assert changed.evaluation.min_diversity == given.evaluation.min_diversity
 
 
 def open_form(templates: ConfigTemplates, template: str) -> tuple[TrainTab, list[Any]]:

@@ -16,7 +16,7 @@ from PIL import Image
 
 from raftdiff import plan_run
 from raftdiff.assembly.checks import check_run
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import RunConfig
 from raftdiff.data.prompts import load_packaged_prompts
@@ -78,7 +78,7 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
     assert shown.code == 0 and shown.err == "" and "warning" not in shown.out.lower(), shown
     if config.data:
         config = config.model_copy(update={"data": config.data.model_copy(update={"path": "."})})
-    plan = build_static_plan(apply_recipe(config), check_run(config))
+    plan = build_static_plan(resolve(config), check_run(resolve(config)))
     passes = {stage: work.passes for stage, work in plan.stages.items()}
     assert plan.stages["train"].steps >= 64
     if config.references:  # a few images are repeated often, and take less time than their evaluation

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import EvaluationConfig, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Features
@@ -401,7 +401,7 @@ def test_learning_a_subject_is_no_collapse(algorithm: str, kind: str, exported: 
     diversities = (0.317, 0.086, 0.061)  # of the rings in docs/example-images.md
     reports = make_reports(*(make_evaluation(index, diversity=value) for index, value in enumerate(diversities)))
     config = RunConfig(algorithm=algorithm, references="images", evaluation={"seeds_per_prompt": 1})
-    verdict = compute_run_verdict(apply_recipe(config).evaluation, reports)
+    verdict = compute_run_verdict(resolve(config).evaluation, reports)
     assert (verdict.kind, choose_export_round(reports, verdict).round) == (kind, exported)
 
 

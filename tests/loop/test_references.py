@@ -13,7 +13,7 @@ from torchvision.transforms.v2.functional import to_pil_image
 import raftdiff
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.prompts import add_run_trigger
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.rewards import bind_references
 from raftdiff.config.loading import dump_config, list_presets, load_preset
 from raftdiff.config.overrides import override_config
@@ -33,18 +33,18 @@ from support.tiny_runs import Redness, copy_run, make_pipeline_run, make_tiny_co
 
 
 def test_references_add_reward_and_judge_once():
-    config = RunConfig(model="owner/model", references="images")
+    config = resolve(RunConfig(model="owner/model", references="images"))
     [reward] = config.rewards
     [judge] = config.evaluation.held_out_rewards
     assert bind_references(config, reward).options["split"] == "train"
     assert bind_references(config, judge).options["split"] == "held-out"
-    assert RunConfig.model_validate(yaml.safe_load(dump_config(config))) == config
-    assert override_config(config, references={"eval_fraction": 0}).evaluation.held_out_rewards == []
+    assert resolve(RunConfig.model_validate(yaml.safe_load(dump_config(config)))) == config
+    assert resolve(override_config(config, references={"eval_fraction": 0})).evaluation.held_out_rewards == []
 
 
 def test_preset_keeps_its_rewards_and_gains_judge():
     values = yaml.safe_load(run_cli("show-config", "--preset=sdxl-like", "--references", "images").out)
-    config = RunConfig.model_validate(values)
+    config = resolve(RunConfig.model_validate(values))
     assert config.trained_rewards == ["reference-similarity", "clip"]
     assert [judge.label for judge in config.evaluation.held_out_rewards] == ["held-out-examples"]
 
@@ -227,16 +227,16 @@ def test_sample_adds_trigger_of_run(tmp_path):
 
 
 def test_sft_takes_500_steps_on_examples():
-    training = apply_recipe(RunConfig(algorithm="sft", references="images", rounds=4)).training
+    training = resolve(RunConfig(algorithm="sft", references="images", rounds=4)).training
     assert (training.steps, training.batch_size) == (125, 4)
     for settings in ({"training": {"epochs": 3}}, {"data": "other-images"}):
-        assert apply_recipe(RunConfig(algorithm="sft", references="images", **settings)).training.steps is None
+        assert resolve(RunConfig(algorithm="sft", references="images", **settings)).training.steps is None
 
 
 @pytest.mark.parametrize("name", [name for name in list_presets() if "/" in load_preset(name).model.path])
 def test_large_presets_take_sft_on_examples(tmp_path, name):
     changes = {"algorithm": "sft", "references": write_examples(tmp_path / "images", 2, RED), "data": None}
-    assert check_run(RunConfig.model_validate(load_preset(name).model_dump() | changes)).is_offline
+    assert check_run(resolve(RunConfig.model_validate(load_preset(name).model_dump() | changes))).is_offline
 
 
 def test_plan_counts_examples_of_sft(tmp_path):

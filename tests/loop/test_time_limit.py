@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import AlgorithmConfig
 from raftdiff.loop.rounds import run_rounds
@@ -96,4 +96,4 @@ def test_presets_take_reward_gradients_by_name(preset):
     sampling = config.sampling.model_copy(update={"pruning": "auto"})
     config = config.model_copy(update={"algorithm": AlgorithmConfig(name="reward-gradient"), "sampling": sampling})
     assert build_algorithm(config).needs_reward_gradients
-    assert apply_recipe(config).sampling.pruning == []
+    assert resolve(config).sampling.pruning == []

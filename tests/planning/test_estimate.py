@@ -12,6 +12,7 @@ import torch.utils.checkpoint
 from diffusers import AutoencoderKL
 
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.config.schema import ModelConfig
 from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
@@ -261,6 +262,18 @@ def test_batch_of_eight_is_split_evenly_into_micro_batches_that_fit(sd3_estimate
     gpu_bytes = (weight_bytes + room * example_bytes) / 0.9
     assert sd3_estimate.choose_micro_batch_size(gpu_bytes) == expected
     assert sd3_estimate.memory(gpu_bytes)["train"] == pytest.approx(weight_bytes + expected * example_bytes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("gpu", "savers"),
+    [("RTX 3060", {"gradient_checkpointing", "vae_slicing"}), ("RTX 4090", {"vae_slicing"}), ("H100", set())],
+)
+def test_plan_turns_on_the_memory_savers_that_sdxl_needs(gpu, savers):
+    config = parse_config({"model": SDXL, "prompts": ["a fox"], "rewards": "pickscore"}, where="test")
+    plan = build_static_plan(resolve(config), build_algorithm(config), find_gpu(gpu))
+    assert plan.config.model.model_dump(exclude_defaults=True).keys() == {"path", *savers}
+    assert plan.speed.peak_bytes < plan.speed.memory
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from PIL import Image
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.registry import ALGORITHMS
@@ -40,7 +40,7 @@ from support.tiny_text import TEXT_ONLY_ALGORITHMS, make_text_config, make_text_
 
 
 def plan(config: RunConfig) -> Plan:
-    return build_static_plan(apply_recipe(config), build_algorithm(config))
+    return build_static_plan(resolve(config), build_algorithm(config))
 
 
 def list_planned_work(config: RunConfig) -> list[dict[str, StageWork]]:

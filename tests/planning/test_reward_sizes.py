@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RewardConfig
 from raftdiff.planning.estimate import estimate_resources
 
 
 def estimate_reward_gb(*names: str) -> float:
-    config = apply_recipe(load_preset("sd15-aesthetic"))
+    config = resolve(load_preset("sd15-aesthetic"))
     evaluation = config.evaluation.model_copy(update={"held_out_rewards": []})
     config = config.model_copy(
         update={"rewards": [RewardConfig(name=name) for name in names], "evaluation": evaluation}

@@ -68,7 +68,7 @@ def _run_readme_example(runner: Runner) -> list[Measurement]:
     assert example is not None, "README.md has no Python example after a block of shell commands"
     shell_commands, python_code = example.groups()
     subprocess.run(["sh", "-c", shell_commands], cwd=runner.folder, check=True)
-    python_code = python_code.replace("**memory)", "rounds=2, **memory)")
+    python_code = python_code.replace("held_out=", "rounds=2, held_out=")
     (runner.folder / "example.py").write_text(python_code, encoding="utf-8")
     return runner.run(["example.py"], ["plan", "runs/align/config.yaml"])
 

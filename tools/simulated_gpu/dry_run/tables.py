@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.recipe import apply_recipe
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import dump_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.planning.estimate import estimate_resources
@@ -83,7 +83,7 @@ def low_memory_config(path: str, quantization: str | None = None, batch_size: in
         "sampling": {"batch_size": batch_size, "samples_per_prompt": 4, "num_inference_steps": 4},
         "training": {"batch_size": batch_size, "micro_batch_size": batch_size, "epochs": 16},
     }
-    return apply_recipe(parse_config(settings, where=path))
+    return resolve(parse_config(settings, where=path))
 
 
 def planned_peaks(path: str) -> Iterator[tuple[str | None, int, float]]:

@@ -1,0 +1,73 @@
+"""Fill in the settings that a configuration leaves open: those that are absent or `auto`."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from .schema import RunConfig, find_inapplicable_settings
+
+FALLBACKS: dict[str, Any] = {
+    "adapter.targets": "attention",
+    "adapter.rank": 16,
+    "training.epochs": 1,
+    "training.caption_dropout": 0.1,
+    "training.ema_decay": 0.0,
+}
+"""What an absent setting means where `resolve` has not chosen it: in a policy or `Run` that is constructed by hand, and
+in a config.yaml of 0.3.0 or earlier. Those runs were trained with these values, so they must never change."""
+
+
+def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunConfig:
+    """Give each open setting its value in `values`, by dotted key, unless it does not apply to the run."""
+    skipped_keys = _find_overruled_settings(config) | find_inapplicable_settings(config).keys()
+    for key, value in values.items():
+        section_name, _, name = key.partition(".")
+        section = getattr(config, section_name)
+        if name.startswith("options."):
+            options = dict(section.options)
+            options.setdefault(name.removeprefix("options."), value)
+            changes: dict[str, object] = {"options": options}
+        elif key not in skipped_keys and getattr(section, name) in (None, "auto"):
+            changes = {name: value}
+        else:
+            continue
+        config = config.model_copy(update={section_name: section.model_copy(update=changes)})
+    return config
+
+
+def complete_settings(config: RunConfig, defaults: Mapping[str, object]) -> RunConfig:
+    """Fill in the last defaults, and then the LoRA's alpha, which follows from its rank."""
+    config = fill_open_settings(config, defaults)
+    rank = config.adapter.rank
+    return fill_open_settings(config, {"adapter.alpha": float(rank)}) if rank else config
+
+
+def list_default_options(algorithm_class: type) -> dict[str, object]:
+    """Return the defaults of an algorithm's options by dotted key, if YAML can hold them."""
+    defaults = {}
+    for name, parameter in inspect.signature(algorithm_class).parameters.items():
+        default = parameter.default
+        if isinstance(default, tuple) and all(_is_scalar(item) for item in default):
+            defaults[f"algorithm.options.{name}"] = list(default)
+        elif _is_scalar(default):
+            defaults[f"algorithm.options.{name}"] = default
+    return defaults
+
+
+def _is_scalar(value: object) -> bool:
+    return math.isfinite(value) if isinstance(value, float) else isinstance(value, int | str | None)
+
+
+def _find_overruled_settings(config: RunConfig) -> set[str]:
+    """Return the keys that must stay absent, because another setting decides in their place."""
+    keys = set()
+    if config.adapter.init_from or config.adapter.method == "full":
+        keys |= {"adapter.targets", "adapter.rank", "adapter.alpha"}
+    if config.training.steps:
+        keys.add("training.epochs")
+    if config.training.epochs:
+        keys.add("training.steps")
+    return keys

@@ -270,7 +270,8 @@ def test_batch_of_eight_is_split_evenly_into_micro_batches_that_fit(sd3_estimate
     [("RTX 3060", {"gradient_checkpointing", "vae_slicing"}), ("RTX 4090", {"vae_slicing"}), ("H100", set())],
 )
 def test_plan_turns_on_the_memory_savers_that_sdxl_needs(gpu, savers):
-    config = parse_config({"model": SDXL, "prompts": ["a fox"], "rewards": "pickscore"}, where="test")
+    settings = {"model": SDXL, "prompts": ["a fox"], "rewards": "pickscore", "sampling": {"guidance_scale": 5}}
+    config = parse_config(settings, where="test")
     plan = build_static_plan(resolve(config), build_algorithm(config), find_gpu(gpu))
     assert plan.config.model.model_dump(exclude_defaults=True).keys() == {"path", *savers}
     assert plan.speed.peak_bytes < plan.speed.memory

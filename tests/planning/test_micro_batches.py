@@ -1,4 +1,4 @@
-"""`train` and `resume` start from the micro-batch size that the plan expects to fit."""
+"""`train`, `resume` and `align` start from the settings that the plan expects to fit."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 import yaml
+from diffusers import DiffusionPipeline
 
+import raftdiff
 from raftdiff.algorithms.raft import Raft
 from support.cli import run_cli
 from support.gpu import NEEDS_GPU, PROMPTS
@@ -57,3 +59,13 @@ def test_configured_micro_batch_size_overrides_plan(batch_sizes: list[int], monk
     monkeypatch.setattr("raftdiff.planning.estimate.USABLE_GPU_FRACTION", 0)
     assert run_cli("train", "run.yaml", "--training.micro_batch_size=2").code == 0
     assert max(batch_sizes) == 2
+
+
+def test_align_fits_memory_and_restores_pipeline(batch_sizes: list[int], monkeypatch):
+    monkeypatch.setattr("raftdiff.planning.estimate.USABLE_GPU_FRACTION", 0)
+    settings = yaml.safe_load(Path("run.yaml").read_text())
+    pipeline = DiffusionPipeline.from_pretrained(settings["model"].pop("path")).to("cuda")
+    result = raftdiff.align(pipeline, settings.pop("prompts"), settings.pop("rewards")[0], **settings)
+    assert max(batch_sizes) == 1
+    assert raftdiff.load_saved_config(result.config.paths.config).model.vae_slicing
+    assert not pipeline.vae.use_slicing

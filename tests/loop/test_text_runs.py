@@ -38,7 +38,7 @@ from support.data import make_data_config
 from support.marks import mark_slow
 from support.processes import assert_same_samples, run_distributed, sample_bytes
 from support.rounding import assert_all_same, assert_different, assert_same
-from support.tiny_runs import RecordingDisplay, copy_run
+from support.tiny_runs import RecordingDisplay, copy_run, resolve_on_cpu
 from support.tiny_text import (
     ALGORITHMS,
     PROMPTS,
@@ -280,7 +280,7 @@ def test_compare_uses_equal_token_budget(tmp_path):
         }
     )
 
-    with patch("raftdiff.workflows.compare.build", lambda run_config, **_: make_text_run(run_config)):
+    with patch("raftdiff.workflows.compare.build", lambda run_config, **_: make_text_run(resolve_on_cpu(run_config))):
         comparison = compare_methods(config)
     assert all(outcome.sum_costs()["passes"] >= 300 for outcome in comparison.outcomes)
     moved = comparison.methods[0].gains["drift"]

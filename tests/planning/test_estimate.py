@@ -267,7 +267,11 @@ def test_batch_of_eight_is_split_evenly_into_micro_batches_that_fit(sd3_estimate
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("gpu", "savers"),
-    [("RTX 3060", {"gradient_checkpointing", "vae_slicing"}), ("RTX 4090", {"vae_slicing"}), ("H100", set())],
+    [
+        ("RTX 3060", {"gradient_checkpointing", "vae_slicing"}),
+        ("RTX 4090", {"gradient_checkpointing"}),
+        ("H100", set()),
+    ],
 )
 def test_plan_turns_on_the_memory_savers_that_sdxl_needs(gpu, savers):
     settings = {"model": SDXL, "prompts": ["a fox"], "rewards": "pickscore", "sampling": {"guidance_scale": 5}}

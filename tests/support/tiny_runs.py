@@ -19,6 +19,8 @@ from safetensors.torch import save_file
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.devices import resolve_dtypes
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AlgorithmConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import WeightsError
@@ -185,6 +187,11 @@ def make_tiny_config(output: Path, **settings: Any) -> RunConfig:
     if algorithm.name == "raft":  # the baseline needs a denoiser, which `ThreeWeights` is not
         plain["algorithm"] = algorithm.model_copy(update={"options": {"baseline": False} | algorithm.options})
     return RunConfig.model_validate(plain)
+
+
+def resolve_on_cpu(config: RunConfig) -> RunConfig:
+    """Resolve the settings as `build` does, for a function that takes its place."""
+    return resolve_dtypes(resolve(config), torch.device("cpu"))
 
 
 def make_pipeline_run(config: RunConfig, *, display: Display | None = None, pipeline: Any = None) -> Run:

@@ -34,7 +34,7 @@ from raftdiff.workflows.compare import (
     summarize_methods,
 )
 from support.cli import run_cli
-from support.tiny_runs import PROMPTS, make_three_weights_run, redness
+from support.tiny_runs import PROMPTS, make_three_weights_run, redness, resolve_on_cpu
 
 BUDGET = 60
 
@@ -55,7 +55,7 @@ def make_settings(output: Path, **changes: Any) -> dict[str, Any]:
 
 
 def compare_with(config: CompareConfig, build: Callable[[RunConfig], Run]) -> Comparison:
-    with patch("raftdiff.workflows.compare.build", lambda run_config, **_: build(run_config)):
+    with patch("raftdiff.workflows.compare.build", lambda run_config, **_: build(resolve_on_cpu(run_config))):
         return compare_methods(config)
 
 

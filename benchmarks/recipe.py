@@ -1,20 +1,19 @@
-"""Do the default settings improve a model, at the guidance scales that people use?
+"""Do the default settings improve a model, with every algorithm and in every modality?
 
-Each run states only its model, prompts, rewards, steps and guidance. The cases are the toy model at three guidance
-scales, its distilled student, and a public CIFAR-10 model, which is downloaded. The variations of the toy model change
-the LoRA's rank or alpha, replace the reward with noise, or take the short rounds of the presets. Every run
-resumes from its folder in `--output`.
+Each run states only its model, prompts, rewards or data, and how it samples. `TABLE` lists the cases and their
+algorithms. Other cases change the guidance scale or the LoRA of the toy model, take its distilled student or a public
+CIFAR-10 model, replace the reward with noise, or take the short rounds of the presets. `sentiment`, `rings` and
+`photos` download models. Every run resumes from its folder in `--output`.
 
     python -m benchmarks.recipe
-    python -m benchmarks.recipe --cases guidance-5 --algorithms raft --seeds 0
+    python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
+    python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student photos short
     python -m benchmarks.recipe --cases rank-4 rank-64 alpha-4 alpha-64 noise --seeds 0
-    python -m benchmarks.recipe --cases short
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import product
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -23,17 +22,32 @@ import torch
 
 from raftdiff.config.loading import PRESETS_DIR, load_preset, parse_config
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
 from raftdiff.workflows.compare import load_compare_config
 
+from . import datasets, subject
 from .common import parse_args, print_table, run_or_resume
 from .few_steps import STUDENT_STEPS, find_student
 
-CASES = ["guidance-1.5", "guidance-5", "guidance-7.5", "student", "photos"]
+TABLE = {
+    "guidance-5": ["raft", "reward-gradient", "dpo", "rest", "rwr", "policy-gradient", "nft", "ram"],
+    "votes": ["dpo"],
+    "rings": ["sft"],
+    "translation": ["raft", "dpo", "rest", "rwr", "policy-gradient", "ppo"],
+    "translation-pairs": ["dpo"],
+    "translation-examples": ["sft"],
+    "sentiment": ["raft", "dpo", "rest", "ppo"],
+}
+"""The algorithms of each case. Every algorithm has a row for each modality that it supports."""
+OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
-COLUMNS = ["case", "algorithm", "reward, by seed", "mean", "judge", "diversity", "exported rounds", "passes"]
+COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "judge", "diversity", "exported rounds", "passes"]
+GAIN_METRICS = {"votes": "shapes-rating", "rings": "ring"}  # in their own units; in other cases the combined reward
+OFFLINE_DPO = {"name": "dpo", "options": {"source": "offline"}}
+SST2 = {"model": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
 
 
 class NoiseReward(DifferentiableReward):
@@ -78,12 +92,74 @@ def describe_photos(algorithm: str) -> dict[str, Any]:
     }
 
 
+def describe_votes(output: Path) -> dict[str, Any]:
+    """Return the toy model with votes and without a reward. The true rating only judges the result."""
+    toy_model = describe_toy_model(5.0)
+    return toy_model | {
+        "algorithm": OFFLINE_DPO,
+        "data": str(datasets.find_dataset(output / "votes", datasets.write_votes) / datasets.TABLE),
+        "prompts": toy_model["evaluation"]["prompts"],
+        "rewards": [],
+        "evaluation": {"held_out_rewards": ["shapes-oracle", "shapes-rating"]},
+    }
+
+
+def describe_rings(output: Path) -> dict[str, Any]:
+    """Return the toy model with the example images of `benchmarks.subject`."""
+    rings = subject.CASES["rings"]
+    return rings | {
+        "references": str(datasets.find_dataset(output / "rings", subject.draw_rings)),
+        "evaluation": rings["evaluation"] | {"held_out_rewards": ["adherence", "ring"]},
+    }
+
+
+def describe_translation(case: str, output: Path) -> dict[str, Any]:
+    """Return the toy language model with its exact reward, and with data in the cases that have any."""
+    judge = {"name": "shapes-translation", "label": "translation-strict", "options": {"strict": True}}
+    settings: dict[str, Any] = {
+        "model": {"modality": "text", "path": "shapes"},
+        "prompts": "shapes-text:translation/400",
+        "rewards": ["shapes-translation"],
+        "sampling": {"max_new_tokens": 32, "batch_size": 128},
+        "evaluation": {"prompts": "shapes-text:translation/96/12", "held_out_rewards": [judge]},
+    }
+    if case == "translation-pairs":
+        settings["algorithm"] = OFFLINE_DPO
+        settings["data"] = str(datasets.find_dataset(output / case, datasets.write_translation_pairs) / datasets.TABLE)
+    elif case == "translation-examples":
+        settings["data"] = str(datasets.find_dataset(output / case, datasets.write_translations) / datasets.TABLE)
+    return settings
+
+
+def describe_sentiment() -> dict[str, Any]:
+    """Return DistilGPT-2 with a sentiment lexicon as the reward, and a classifier as the judge."""
+    judge = {"name": "reward-model", "label": "sst-2", "options": SST2}
+    return {
+        "model": {"modality": "text", "path": "distilbert/distilgpt2"},
+        "prompts": "shapes-text:continuation/256/1",
+        "rewards": ["sentiment"],
+        "sampling": {"max_new_tokens": 12, "batch_size": 64},
+        "evaluation": {"prompts": "shapes-text:continuation/48/2", "held_out_rewards": [judge]},
+    }
+
+
 def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
     """Return the settings of a case."""
+    if case == "votes":
+        return describe_votes(output)
+    if case == "rings":
+        return describe_rings(output)
+    if case in ("translation", "translation-pairs", "translation-examples"):
+        return describe_translation(case, output)
+    if case == "sentiment":
+        return describe_sentiment()
     if case == "photos":
         return describe_photos(algorithm)
     if case.startswith("guidance-"):
-        return describe_toy_model(float(case.removeprefix("guidance-")))
+        settings = describe_toy_model(float(case.removeprefix("guidance-")))
+        if algorithm == "policy-gradient":  # it needs a sampler with stochastic steps
+            settings["model"] = {"path": "shapes", "scheduler": "DDIMScheduler"}
+        return settings
     settings = describe_toy_model(5.0)
     if case == "student":
         settings["model"] = str(find_student(output / "few-steps"))
@@ -99,7 +175,7 @@ def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
     elif case in ADAPTERS:
         settings["adapter"] = ADAPTERS[case]
     else:
-        cases = ["guidance-SCALE", "student", "photos", "noise", "short", *ADAPTERS]
+        cases = [*TABLE, "guidance-SCALE", "student", "photos", "noise", "short", *ADAPTERS]
         raise SystemExit(f"unknown case {case}; choose from {', '.join(cases)}")
     return settings
 
@@ -111,11 +187,17 @@ def configure(case: str, algorithm: str, seed: int, output: Path) -> RunConfig:
     return parse_config(settings | describe_case(case, algorithm, output), where=name)
 
 
-def compute_gain(result: Result) -> float:
-    """Return the gain of the exported round in the reward. After training on noise, this is the demo's reward."""
+def train(config: RunConfig) -> Result:
+    """Run or resume a case, with the rewards that are not registered."""
+    rewards = [NoiseReward(), subject.RingReward(), subject.AdherenceReward()]
+    return run_or_resume(config, rewards={reward.name: reward for reward in rewards})
+
+
+def compute_gain(case: str, result: Result) -> float:
+    """Return the gain of the exported round. After training on noise, this is the gain in the demo's reward."""
     gains = result.aligned[0].gains
-    if result.config.trained_rewards != [NoiseReward.name]:
-        return gains["reward"].mean
+    if case != "noise":
+        return gains[GAIN_METRICS.get(case, "reward")].mean
     base = result.base[0].per_sample
     return sum(
         reward.weight * gains[reward.name].mean / float(torch.tensor(base[reward.name]).std())
@@ -123,9 +205,9 @@ def compute_gain(result: Result) -> float:
     )
 
 
-def summarize(results: Sequence[Result]) -> list[str]:
+def summarize(case: str, results: Sequence[Result]) -> list[str]:
     """Return the cells of a table row for the seeds of one case and algorithm."""
-    gains = [compute_gain(result) for result in results]
+    gains = [compute_gain(case, result) for result in results]
     judge = results[0].config.evaluation.held_out_rewards[0].reported_name
     judge_gain = mean(result.aligned[0].gains[judge].mean for result in results)
     diversity = mean(
@@ -143,12 +225,16 @@ def summarize(results: Sequence[Result]) -> list[str]:
 
 
 def main() -> None:
-    args = parse_args(__doc__ or "", cases=CASES, algorithms=["raft", "reward-gradient"], seeds=[0, 1, 2])
+    args = parse_args(__doc__ or "", cases=list(TABLE), algorithms=["all"], seeds=[0, 1, 2])
     rows = []
-    for case, algorithm in product(args.cases, args.algorithms):
-        configs = [configure(case, algorithm, seed, Path(args.output)) for seed in args.seeds]
-        results = [run_or_resume(config, rewards={NoiseReward.name: NoiseReward()}) for config in configs]
-        rows.append([case, algorithm, *summarize(results)])
+    for case in args.cases:
+        for algorithm in TABLE.get(case, OTHER_ALGORITHMS) if args.algorithms == ["all"] else args.algorithms:
+            try:
+                results = [train(configure(case, algorithm, seed, Path(args.output))) for seed in args.seeds]
+            except ConfigError as error:
+                rows.append([case, algorithm, f"rejected: {error}"])
+            else:
+                rows.append([case, algorithm, *summarize(case, results)])
     print_table("\nGains of the exported LoRA on held-out prompts. The judge is not trained on", COLUMNS, rows)
 
 

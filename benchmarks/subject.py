@@ -32,11 +32,11 @@ from raftdiff.reporting.result import Result
 from raftdiff.reward_models.outputs import to_array
 from raftdiff.shapes.captions import BACKGROUNDS, COLORS
 from raftdiff.shapes.oracle import PALETTE_STEP, analyze_image
-from raftdiff.storage.files import publish_folder
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.workflows.compare import merge_settings
 
 from .common import compare_runs, format_interval, parse_args, print_table, run_or_resume
+from .datasets import find_dataset
 
 NUM_EXAMPLES = 20
 HOLE = 0.5  # the inner radius of a ring, relative to the outer one
@@ -132,10 +132,7 @@ def draw_gifts(folder: Path) -> None:
 
 def train(case: str, method: str, seed: int, output: Path, changes: dict[str, Any]) -> Result:
     """Run or resume a method."""
-    examples = output / case
-    if not examples.exists():
-        with publish_folder(examples, meta={}) as staging:
-            {"rings": draw_rings, "gift": draw_gifts}[case](staging)
+    examples = find_dataset(output / case, {"rings": draw_rings, "gift": draw_gifts}[case])
     shared = {
         "name": f"{case}-{method}-{seed}",
         "output": str(output),

@@ -1,0 +1,74 @@
+"""Small data sets for the toy models, for the algorithms that train on the user's data alone."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from raftdiff.assembly.build import build_sampler, load_model
+from raftdiff.config.loading import load_preset, parse_config
+from raftdiff.data.prompts import load_prompts
+from raftdiff.reward_models.outputs import to_array
+from raftdiff.shapes.captions import parse_caption
+from raftdiff.shapes.oracle import rate_image
+from raftdiff.shapes.texts import generate_corpus, mistranslate
+from raftdiff.storage.files import publish_folder
+
+NUM_VOTES = 150
+WRONG_VOTE_RATE = 0.15
+NUM_TEXTS = 400
+TABLE = "metadata.jsonl"
+
+
+def find_dataset(folder: Path, write: Callable[[Path], None]) -> Path:
+    """Return the folder of a data set, which `write` fills unless it exists."""
+    if not folder.exists():
+        with publish_folder(folder, meta={}) as staging:
+            write(staging)
+    return folder
+
+
+def write_votes(folder: Path) -> None:
+    """Write pairs of the toy model's images for the demo's training prompts, decided by their true rating."""
+    demo = load_preset("demo")
+    held_out = load_prompts(demo.evaluation.prompts or [])
+    candidates = [prompt for prompt in load_prompts(demo.prompts.source) if prompt not in held_out]
+    config = parse_config({"sampling": {"num_inference_steps": 10, "guidance_scale": 5.0}}, where="votes")
+    sampler = build_sampler(config, load_model(config.model))
+    rng = np.random.default_rng(0)
+    rows = []
+    for index in range(NUM_VOTES):
+        prompt = candidates[rng.integers(len(candidates))]
+        images = [to_array(sample) for sample in sampler.sample([prompt] * 2, [2 * index, 2 * index + 1])]
+        is_wrong = rng.random() < WRONG_VOTE_RATE
+        images.sort(key=rate_image, reverse=not is_wrong)
+        row = {"text": prompt.text, "chosen": f"{index}-chosen.png", "rejected": f"{index}-rejected.png"}
+        Image.fromarray(images[0]).save(folder / row["chosen"])
+        Image.fromarray(images[1]).save(folder / row["rejected"])
+        rows.append(row)
+    _write_table(folder, rows)
+
+
+def write_translations(folder: Path) -> None:
+    """Write correct translations."""
+    corpus = generate_corpus("translation", NUM_TEXTS, seed=21, noisy=False)
+    _write_table(folder, ({"prompt": text.prompt, "completion": f" {text.completion}"} for text in corpus))
+
+
+def write_translation_pairs(folder: Path) -> None:
+    """Write pairs of a correct translation and one with the errors that the toy model makes."""
+    rng = np.random.default_rng(0)
+    rows = []
+    for text in generate_corpus("translation", NUM_TEXTS, seed=21, noisy=False):
+        rejected = str(mistranslate(parse_caption(text.completion), rng))
+        if rejected != text.completion:
+            rows.append({"prompt": text.prompt, "chosen": f" {text.completion}", "rejected": f" {rejected}"})
+    _write_table(folder, rows)
+
+
+def _write_table(folder: Path, rows: Iterable[Mapping[str, str]]) -> None:
+    (folder / TABLE).write_text("".join(f"{json.dumps(row)}\n" for row in rows), encoding="utf-8")

@@ -14,7 +14,7 @@ from diffusers import AutoencoderKL
 
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.types import Prompt, Sample
+from raftdiff.core.types import USER_DATA_PREFIX, Prompt, Sample
 from raftdiff.data.images import CroppedImage, Size, make_aspect_ratio_buckets
 from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
 from raftdiff.pipelines.lora.files import hash_model_state
@@ -230,7 +230,7 @@ class UserImageEncoder(OutputEncoder):
 
 def _make_sample_id(prompt: Prompt, image: torch.Tensor) -> str:
     digest = hashlib.sha256(image.numpy().tobytes() + prompt.id.encode()).hexdigest()
-    return f"data-{digest[:16]}"
+    return f"{USER_DATA_PREFIX}{digest[:16]}"
 
 
 def _make_size_error(size: Size | None, reason: str) -> ConfigError:

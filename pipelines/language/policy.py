@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Self
@@ -198,6 +198,21 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
     def log_prob(self, samples: Sequence[Sample], steps: Sequence[int | None]) -> torch.Tensor:
         """Compute `token_log_prob` at each sample's sampling temperature. See `TextPolicy.log_prob`."""
         return self._log_prob(samples, _get_sampling_temperatures)
+
+    def next_token_log_prob(self, sample: Sample, *, jitter: float = 0.0) -> torch.Tensor:
+        """Compute the distribution of each token, [T, V]. See `TextPolicy.next_token_log_prob`."""
+        generator = torch.Generator().manual_seed(0)
+
+        def add_noise(module: torch.nn.Module, args: object, embeddings: torch.Tensor) -> torch.Tensor:
+            factor = 1 + jitter * torch.randn(embeddings.shape, generator=generator)
+            return embeddings * factor.to(embeddings)
+
+        with ExitStack() as hooks:
+            for module in self.model.modules():
+                if jitter and isinstance(module, torch.nn.Embedding):
+                    hooks.enter_context(module.register_forward_hook(add_noise))
+            logits_TV, _ = self._forward([sample])
+        return logits_TV.float().log_softmax(-1)
 
     def log_prob_and_kl(
         self, samples: Sequence[Sample], steps: Sequence[int | None]

@@ -11,7 +11,7 @@ import torch
 
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Completion, Prompt, Sample
+from raftdiff.core.types import USER_DATA_PREFIX, Completion, Prompt, Sample
 from raftdiff.data.user_data import IndexFilter, load_texts
 from raftdiff.pipelines.output_encoder import OutputEncoder
 
@@ -63,7 +63,7 @@ class UserTextEncoder(OutputEncoder):
     def _encode_output(self, prompt: Prompt, text: str) -> Sample:
         digest = hashlib.sha256(f"{prompt.content}\0{text}".encode()).hexdigest()[:16]
         completion = self.encode_completion(prompt, text)
-        return Sample(id=f"data-{digest}", prompt=prompt, seed=0, text=text, completion=completion)
+        return Sample(id=USER_DATA_PREFIX + digest, prompt=prompt, seed=0, text=text, completion=completion)
 
     def encode_completion(self, prompt: Prompt, text: str, *, finished: bool = True) -> Completion:
         """Encode a text that this model did not sample.

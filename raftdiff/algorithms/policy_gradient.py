@@ -50,7 +50,7 @@ from pydantic.dataclasses import dataclass
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError
-from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
+from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Batch, Example, Group, Phase, Sample
 from raftdiff.functional.losses import dppo_loss, masked_mean, ppo_clip_loss
 from raftdiff.functional.selection import StdScope, group_relative_advantages
@@ -65,7 +65,6 @@ TOKEN_CLIP = 0.2
 
 MAX_DRIFT = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
 MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens whose rounding error may exceed its bound
-FP32_ROUNDING = 1e-4  # the largest `log_prob_rounding` of a policy that computes in fp32
 PERTURBATION = 1 / 128  # of the machine epsilon: about 1% of the perturbed values round to another number
 
 

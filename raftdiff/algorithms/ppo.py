@@ -38,14 +38,13 @@ from pydantic.dataclasses import dataclass
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, RunConfig, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.policy import TextPolicy
+from raftdiff.core.policy import FP32_ROUNDING, TextPolicy
 from raftdiff.core.types import Batch, Example, Group, Phase, RoundReport, Sample, ScoredSample, pad_rows
 from raftdiff.functional.losses import clipped_value_loss, masked_mean, ppo_clip_loss, update_kl_weight
 from raftdiff.functional.selection import compute_gae, reward_key, whiten
 from raftdiff.runtime.memory import to_device
 
 from .policy_gradient import (
-    FP32_ROUNDING,
     check_clip,
     check_ratio,
     estimate_rounding,

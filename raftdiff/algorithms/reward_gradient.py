@@ -27,7 +27,7 @@ import torch
 from pydantic.dataclasses import dataclass
 
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt, RunConfig
-from raftdiff.core.algorithm import DEFAULT_TARGET_DRIFT, Algorithm
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch
@@ -57,12 +57,10 @@ class RewardGradient(Algorithm):
     supported_policies = (ImagePolicy,)
     trains_on = "prompts"
     needs_reward_gradients = True
-    target_drift = DEFAULT_TARGET_DRIFT
 
     def recipe(self, config: RunConfig) -> dict[str, object]:
-        """Train all linear layers, with ReFL in the last third of the steps. See `Algorithm.recipe`."""
+        """Average the weights, and take ReFL in the last third of the steps. See `Algorithm.recipe`."""
         recipe: dict[str, object] = {
-            "adapter.targets": "linear",
             "training.timesteps": "high-noise",  # where the drift is measured
             "training.ema_decay": 0.95,  # the gradients of a reward are noisy
         }

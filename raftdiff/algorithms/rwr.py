@@ -8,51 +8,61 @@ on every sample, with higher weights for better ones:
 Departures from the papers:
 - weights are normalized within each prompt, not over the batch, so that all prompts count equally. K is the number
   of the prompt's scored samples, so the mean weight is 1, as in unweighted training;
-- for images, the denoising loss (`Policy.per_sample_loss`) is a surrogate for -log pi.
+- for images, the denoising loss (`Policy.per_sample_loss`) is a surrogate for -log pi;
+- for images, the mean weight is subtracted as a baseline (see `imitation`). The weights w_k - 1 are trained on as pairs
+  of a sample above the mean and one below it;
+- a prompt whose samples all score the same is not trained on.
 
 A low beta approaches RAFT's `local` selection. A high beta approaches equal training on all samples.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
-import torch
 from pydantic.dataclasses import dataclass
 
 from raftdiff.config.schema import PositiveFloat, UnitInterval
-from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.policy import Policy
-from raftdiff.core.types import Batch, Example, Group, Phase
-from raftdiff.functional.losses import weighted_loss
-from raftdiff.functional.selection import rank_group, reward_key, softmax_weights
+from raftdiff.core.types import Example, Group, Phase
+from raftdiff.functional.selection import rank_group, reward_key, softmax_weights, split_into_pairs
+
+from .imitation import Imitation
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rwr(Algorithm):
+class Rwr(Imitation):
     """Fine-tune on all of the model's own samples, weighted by exp(reward / beta) within each prompt."""
 
     beta: PositiveFloat = 1.0
     """Softmax temperature, on the scale of the combined reward, which by default is standardized over the round."""
     min_weight: UnitInterval = 0.0
-    """Discard samples with a smaller weight, to save compute. The mean weight is 1."""
+    """Discard samples or pairs with a smaller weight, to save compute. The mean weight of the samples is 1."""
 
     min_samples_per_prompt = 2
-    imitates_samples = True
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """Select the samples with a weight of at least `min_weight`, best first. See `Algorithm.select`."""
+        """Select the samples or pairs with a weight of at least `min_weight`, best first. See `Algorithm.select`."""
         examples = []
+        num_tied = 0
         for group in groups:
             ranked = rank_group(group)
+            rewards = [reward_key(scored) for scored in ranked]
             if not ranked:
                 continue
-            weights = softmax_weights([reward_key(scored) for scored in ranked], self.beta)
-            for scored, weight in zip(ranked, weights, strict=True):
-                if weight >= self.min_weight:
+            if rewards[0] == rewards[-1] and not self.keep_ties:
+                num_tied += 1
+                continue
+            weights = softmax_weights(rewards, self.beta)
+            if self.baseline:
+                for winner, loser, weight in split_into_pairs(weights):
+                    others = (Example(sample=ranked[loser].sample),)
+                    examples.append(Example(sample=ranked[winner].sample, weight=weight, others=others))
+            else:
+                for scored, weight in zip(ranked, weights, strict=True):
                     examples.append(Example(sample=scored.sample, weight=weight))
-        return examples
-
-    def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """Compute the weighted negative log-likelihood or denoising loss of each sample. See `Algorithm.loss`."""
-        return weighted_loss(policy.per_sample_loss(batch.samples, batch.noise), batch.weight_B)
+        if num_tied:
+            logger.info("round %d: skipping %d of %d prompts with equal rewards", round, num_tied, len(groups))
+        return [example for example in examples if example.weight >= self.min_weight]

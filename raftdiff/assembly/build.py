@@ -145,6 +145,10 @@ def build(
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator
     )
+    if config.references and config.references.eval_fraction and isinstance(user_data, ExampleData):
+        held_out_examples = ExampleData.from_references(config.references, held_out=True)
+        summary = find_user_data(held_out_examples, "image", accelerator, pairs=False)
+        held_out_data, _, _ = read_user_data(summary, config, policy, algorithm, display, cache, accelerator)
     return Run(
         config=config,
         given_config=given_config,

@@ -200,8 +200,8 @@ def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path, or for sft, references")
     if not algorithm.is_offline and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
-    if config.data and config.data.eval_fraction and not algorithm.pairs:
-        raise ConfigError(f"data.eval_fraction is for preferences, and algorithm {name} trains on none: remove it")
+    if config.data and config.data.eval_fraction and not (algorithm.pairs or algorithm.is_offline):
+        raise ConfigError(f"data.eval_fraction is for preferences and supervised training, not for {name}: remove it")
     if config.model.training_adapter and algorithm.trains_on_sampling_steps:
         raise ConfigError(
             f"model.training_adapter is for the denoising loss, but algorithm {name} trains on the steps of sampling, "

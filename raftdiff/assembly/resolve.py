@@ -5,7 +5,7 @@ A setting takes the first value that it finds: the user's, that of the algorithm
 
 from __future__ import annotations
 
-from raftdiff.config.open_settings import complete_settings, fill_open_settings, list_default_options
+from raftdiff.config.open_settings import TARGET_DRIFTS, complete_settings, fill_open_settings, list_default_options
 from raftdiff.config.schema import (
     DEFAULT_REWARDS,
     REFERENCE_REWARD,
@@ -21,7 +21,7 @@ from raftdiff.core.registry import ALGORITHMS, validate_options
 from raftdiff.data.references import ExampleData
 
 DEFAULTS: dict[str, object] = {
-    "adapter.targets": "attention",
+    "adapter.targets": "linear",
     "adapter.rank": 16,
     "training.epochs": 1,
     "training.caption_dropout": 0.1,
@@ -56,6 +56,7 @@ def resolve(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     config = _add_reference_rewards(config)
     config = fill_open_settings(config, create_algorithm(config, allow_code=allow_code).recipe(config))
     algorithm = create_algorithm(config, allow_code=allow_code)  # with the options of its recipe
+    config = fill_open_settings(config, {"training.target_drift": TARGET_DRIFTS[config.model.modality]})
     config = complete_settings(config, DEFAULTS | list_default_options(type(algorithm)))
     return _resolve_pruning(config, algorithm)
 

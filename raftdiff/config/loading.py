@@ -66,20 +66,23 @@ def load_given_config(paths: RunPaths) -> RunConfig:
     Raises:
         ConfigError: as in `load_config`.
     """
-    return _load_upgraded_config(paths.given_config if paths.given_config.is_file() else paths.config)
+    return load_config(paths.given_config) if paths.given_config.is_file() else _load_upgraded_config(paths.config)
 
 
 def _load_upgraded_config(path: Path) -> RunConfig:
     values = _read_mapping(path)
-    if isinstance(training := values.get("training"), dict) and "error_space" in training:  # only 0.2.0 saved this
+    training = values.get("training")
+    if isinstance(training, dict) and "target_drift" not in training:  # every version after 0.3.0 saves this
         try:
-            _upgrade_settings(values)
+            if "error_space" in training:  # only 0.2.0 saved this
+                _upgrade_from_0_2(values)
+            _upgrade_from_0_3(values)
         except (KeyError, TypeError, AttributeError) as error:
             raise ConfigError(f"{path} is incomplete; copy the one from a checkpoint of the run") from error
     return parse_config(values, where=str(path))
 
 
-def _upgrade_settings(values: dict[str, Any]) -> None:
+def _upgrade_from_0_2(values: dict[str, Any]) -> None:
     """Rewrite the settings that 0.2.0 saved, so that the run opens, and resumes with the method that it began with."""
     training = values["training"]
     rewards = [*values["rewards"], *values["evaluation"]["held_out_rewards"]]
@@ -104,6 +107,23 @@ def _upgrade_settings(values: dict[str, Any]) -> None:
         values["algorithm"]["options"] = {"variant": "draft", "last_steps": 1, "reward_cap": None} | options
         if not adapter["init_from"] and adapter["method"] != "full":
             adapter["targets"] = adapter["targets"] or "attention"
+
+
+def _upgrade_from_0_3(values: dict[str, Any]) -> None:
+    """Write out what the defaults of 0.3.0 meant, so that the run resumes with the method that it began with."""
+    training = values["training"]
+    algorithm = values["algorithm"]["name"]
+    options = values["algorithm"]["options"]
+    if algorithm in ("raft", "rest", "rwr"):
+        options.setdefault("baseline", False)
+        options.setdefault("keep_ties", True)
+    elif algorithm == "dpo" and not options.get("beta"):
+        options["beta"] = 2500.0 if values["model"]["modality"] == "image" else 0.1
+    elif algorithm in ("nft", "ram") and training["timesteps"] == "auto":
+        training["timesteps"] = "uniform"
+    followed_drift = algorithm == "reward-gradient" or (algorithm == "raft" and options["baseline"])
+    if training["learning_rate"] == "auto" and training["optimizer"] != "prodigy" and not followed_drift:
+        training["learning_rate"] = 1e-4
 
 
 def _read_mapping(path: Path | str) -> dict[str, object]:

@@ -19,6 +19,9 @@ FALLBACKS: dict[str, Any] = {
 """What an absent setting means where `resolve` has not chosen it: in a policy or `Run` that is constructed by hand, and
 in a config.yaml of 0.3.0 or earlier. Those runs were trained with these values, so they must never change."""
 
+TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
+"""What an absent `training.target_drift` means, by modality (docs/recipe.md#the-step-size)."""
+
 
 def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunConfig:
     """Give each open setting its value in `values`, by dotted key, unless it does not apply to the run."""

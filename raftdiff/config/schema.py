@@ -450,8 +450,11 @@ class TrainingConfig(BaseConfig):
     """The optimizer, its schedule and the training loss (`training`)."""
 
     learning_rate: LearningRate = "auto"
-    """Peak learning rate. With `auto`, `raft` and `reward-gradient` find it themselves for images (docs/recipe.md), and
-    other runs use 1e-4. Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there."""
+    """Peak learning rate. With `auto`, the run finds the rate at which each round reaches `target_drift`
+    (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there."""
+    target_drift: PositiveFloat | None = None
+    """With `learning_rate: auto`, how far each round moves the model. For images, this is the squared change of the
+    prediction over the model's own squared error. For texts, it is the KL divergence per token, in nats."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Peak learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
     optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"
@@ -575,7 +578,8 @@ class DataConfig(ShorthandConfig):
     """Number of examples to use, from the first one on; all if absent."""
     eval_fraction: FractionBelowOne = 0.0
     """Fraction of prompts whose preference pairs are held out for evaluation
-    (docs/dpo-and-policy-gradients.md#held-out-pairs)."""
+    (docs/dpo-and-policy-gradients.md#held-out-pairs). `sft` holds out their examples, and stops when the loss on them
+    rises."""
     mix_ratio: FractionBelowOne = 0.25
     """Fraction of each round's training set that comes from this data. Algorithms that train on it alone (`sft`,
     offline `dpo`) use all of it, and ReST selects from it as from generated samples."""

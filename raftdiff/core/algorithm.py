@@ -34,8 +34,13 @@ INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
 }
 """The settings that are rejected for each `TrainsOn`, because they would add examples from another source."""
 
-DEFAULT_TARGET_DRIFT = 0.1
-"""The `Algorithm.target_drift` of the built-in algorithms (docs/recipe.md)."""
+CONTRASTIVE_IMAGE_RECIPE: dict[str, object] = {
+    # The images of a prompt differ most in what is decided at high noise levels.
+    "training.timesteps": "high-noise",
+    # Guidance subtracts the unconditional prediction, so training it on winners would work against them.
+    "training.caption_dropout": 0.0,
+}
+"""What `Algorithm.recipe` has for every loss that noises good and bad images, and learns from their difference."""
 
 
 class Algorithm(ABC):
@@ -74,9 +79,6 @@ class Algorithm(ABC):
     """Whether it fits the model to samples without a baseline, which harms a model that samples with guidance."""
     needs_old_policy: bool = False
     """Whether `loss` uses `Batch.use_old_policy`, which takes a copy of the trained weights."""
-    target_drift: float | None = None
-    """How far a round should move the predictions of an `ImagePolicy` with `training.learning_rate: auto`, as
-    `raftdiff.loop.drift` measures it. With None, `auto` is a fixed learning rate."""
     needs_reward_gradients: bool = False
     """Whether `loss` backpropagates through `Batch.reward`, so that the rewards must be differentiable."""
     reward_cap: float | None = None

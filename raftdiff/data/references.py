@@ -42,13 +42,14 @@ class ExampleData(DataConfig):
     """Example images as the data of supervised training. A run derives this from `references`, and never saves it."""
 
     captions: dict[str, str]
-    """The plain caption, or "", of each image file that is not held out."""
+    """The plain caption, or "", of each image file."""
     trigger: str | None
 
     @classmethod
-    def from_references(cls, config: ReferencesConfig) -> ExampleData:
-        """Read the training examples of a folder, and their captions. Raises DataError like `load_references`."""
-        files = sorted(str(image.path) for image in load_references(config).train)
+    def from_references(cls, config: ReferencesConfig, *, held_out: bool = False) -> ExampleData:
+        """Read the training or the held-out examples of a folder. Raises DataError like `load_references`."""
+        references = load_references(config)
+        files = sorted(str(image.path) for image in (references.held_out if held_out else references.train))
         found = _read_example_captions(Path(config.path))
         captions = {file: found[Path(file).resolve()] for file in files}
         return cls(path=config.path, uncaptioned="empty", captions=captions, trigger=config.trigger)

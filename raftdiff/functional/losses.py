@@ -78,7 +78,7 @@ def dpo_loss(
     reference_winner_B: torch.Tensor,
     reference_loser_B: torch.Tensor,
     *,
-    beta: float,
+    beta: float | torch.Tensor,
     loss_type: DpoLoss = "sigmoid",
     label_smoothing: float = 0.0,
 ) -> tuple[torch.Tensor, Metrics]:
@@ -99,7 +99,7 @@ def dpo_loss(
         loser_B: the policy's per-sample loss on the rejected samples, [B], with gradients.
         reference_winner_B: the reference model's loss on the preferred samples, [B], with the same noise and timesteps.
         reference_loser_B: the reference model's loss on the rejected samples, [B], likewise.
-        beta: the strength of the KL constraint, on the inverse scale of the per-sample loss.
+        beta: the strength of the KL constraint, on the inverse scale of the per-sample loss. A number, or [B].
         loss_type: which of the losses above to compute.
         label_smoothing: e. Only `cdpo` uses it.
 

@@ -74,6 +74,25 @@ def _keep_top_k(samples: Sequence[ScoredSample], k: int, key: Key) -> list[Score
     return [samples[index] for index in sorted(ranked_indices[:k])]
 
 
+def find_tied_for_last(groups: Sequence[Group], key: Key = reward_key) -> set[str]:
+    """Find the samples that share the lowest key of their prompt, or of the whole round, with another sample.
+
+    Args:
+        groups: the scored samples of each prompt.
+        key: the value to rank by.
+
+    Returns:
+        Their ids. These include all samples of a prompt whose samples score the same, unless it has only one.
+    """
+    tied_ids: set[str] = set()
+    for pool in [*(rank_group(group, key) for group in groups), _rank_groups(groups, key)]:
+        lowest = min(map(key, pool), default=math.nan)
+        last = [scored.sample.id for scored in pool if key(scored) == lowest]
+        if len(last) > 1:
+            tied_ids.update(last)
+    return tied_ids
+
+
 def select_best_per_group(groups: Sequence[Group], keep: int = 1, *, key: Key = reward_key) -> list[ScoredSample]:
     """Select the best samples of each prompt (RAFT's `local` selection).
 
@@ -400,6 +419,36 @@ def softmax_weights(values: Sequence[float], temperature: float) -> list[float]:
     """
     weight_N = scipy.special.softmax(np.array(values) / temperature) * len(values)
     return [float(weight) for weight in weight_N]
+
+
+def split_into_pairs(weight_K: Sequence[float]) -> list[tuple[int, int, float]]:
+    """Write weights minus their mean as a sum of pairs, which each add to one sample what they take from another.
+
+    Args:
+        weight_K: the weights of K samples, highest first.
+
+    Returns:
+        Fewer than K pairs, as the index of the winner, the index of the loser, and a positive weight.
+
+    Example:
+        >>> split_into_pairs([2.5, 1.0, 0.5, 0.0])
+        [(0, 3, 1.0), (0, 2, 0.5)]
+    """
+    mean = math.fsum(weight_K) / len(weight_K)
+    excess_K = [weight - mean for weight in weight_K]
+    pairs = []
+    winner, loser = 0, len(weight_K) - 1
+    while winner < loser:
+        amount = min(excess_K[winner], -excess_K[loser])
+        if amount > 1e-9 * mean:  # more than rounding
+            pairs.append((winner, loser, amount))
+        excess_K[winner] -= amount
+        excess_K[loser] += amount
+        if excess_K[winner] <= 0:
+            winner += 1
+        else:
+            loser -= 1
+    return pairs
 
 
 def vmpo_weights(advantage_N: Sequence[float], epsilon: float) -> list[float]:

@@ -10,15 +10,16 @@ from raftdiff.config.schema import ImageSize, RunConfig, TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
 
-NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out pair of images, the same for every model
-NUM_PROBE_SAMPLES = 8  # on which the drift is measured
+NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
+NUM_PROBE_SAMPLES = {"image": 8, "text": 16}  # on which the drift is measured
 MIN_STEPS_WITH_DRIFT = 16  # in a round: fewer and larger steps reach the same drift, but gain less (docs/log.md)
 NUM_SCREENING_SAMPLES = 16  # held-out images after a round that is not evaluated
 MAX_EMPTY_ROUNDS = 2  # the run stops after this many consecutive rounds that select nothing
+HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
 
 
 def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> str | None:
-    """Check the stopping conditions that do not depend on evaluations: empty rounds and the compute budget.
+    """Check the stopping conditions that do not depend on evaluations: empty rounds, overfitting and the budget.
 
     Args:
         config: the configuration of the run.
@@ -31,6 +32,12 @@ def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: in
     latest = reports[1:][-MAX_EMPTY_ROUNDS:]
     if len(latest) == MAX_EMPTY_ROUNDS and not any(report.selected for report in latest):
         return f"{MAX_EMPTY_ROUNDS} rounds in a row selected nothing to train on"
+    losses = [report.training[HELD_OUT_LOSS] for report in reports[-2:] if HELD_OUT_LOSS in report.training]
+    if config.evaluation.early_stopping and len(losses) == 2 and losses[1] > losses[0]:
+        return (
+            f"the loss on the held-out examples rose from {losses[0]:.4g} to {losses[1]:.4g}, so the model has begun "
+            "to overfit (evaluation.early_stopping)"
+        )
     if spent >= (config.budget or math.inf):
         return f"the budget of {config.budget} passes is used up ({spent} passes)"
     return None
@@ -46,14 +53,13 @@ class RoundSize(NamedTuple):
     """The last batch may be smaller."""
 
 
-def compute_round_size(config: TrainingConfig, algorithm: Algorithm, num_examples: int) -> RoundSize:
+def compute_round_size(config: TrainingConfig, num_examples: int) -> RoundSize:
     """Divide the examples of a round into optimizer steps.
 
     A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
 
     Args:
         config: the training settings.
-        algorithm: the run's algorithm.
         num_examples: the number of examples in the round.
 
     Returns:
@@ -66,14 +72,14 @@ def compute_round_size(config: TrainingConfig, algorithm: Algorithm, num_example
     if config.steps:
         max_rows = config.steps * batch_size
         num_rows = min(num_rows, max_rows) if config.epochs else max_rows
-    elif config.batch_size is None and follows_drift(config, algorithm):
+    elif config.batch_size is None and follows_drift(config):
         batch_size = min(batch_size, max(1, num_rows // MIN_STEPS_WITH_DRIFT))
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 
-def follows_drift(config: TrainingConfig, algorithm: Algorithm) -> bool:
+def follows_drift(config: TrainingConfig) -> bool:
     """Return whether a run sets its learning rate by the drift of its rounds."""
-    return config.learning_rate == "auto" and config.optimizer != "prodigy" and algorithm.target_drift is not None
+    return config.learning_rate == "auto" and config.optimizer != "prodigy"
 
 
 def screens_rounds(config: RunConfig, algorithm: Algorithm, num_held_out_samples: int) -> bool:

@@ -1,8 +1,13 @@
-"""Measure how far a round has moved an image model, and find the learning rate that moves it by a given amount.
+"""Measure how far a round has moved a model, and find the learning rate that moves it by a given amount.
 
-The drift is the squared change of the guided prediction since the start of the round, divided by the model's own
-squared error at the same input. It does not depend on the parameterization of the model, or on the rank, alpha and
-layers of the LoRA, so one target serves models whose best learning rates differ tenfold (docs/recipe.md).
+For an image model, the drift is the squared change of the guided prediction since the start of the round, divided by
+the model's own squared error at the same input. For a language model, it is the KL divergence per token since the start
+of the round. Neither depends on the algorithm, the parameterization of the model, or the rank, alpha and layers of the
+LoRA, so one target serves models whose best learning rates differ tenfold (docs/recipe.md).
+
+In 16 bits, any change of the weights also changes the rounding errors, which can be as large as the drift of a whole
+round. Each input is therefore computed twice, with a small jitter. The true change is the same for both, but their
+rounding errors are independent, and cancel in the product of the changes.
 """
 
 from __future__ import annotations
@@ -10,27 +15,35 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import torch
 
-from raftdiff.core.policy import ImagePolicy
+from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
-from raftdiff.functional.losses import mean_square
+from raftdiff.functional.losses import kl_estimate, mean_square
 from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE
 from raftdiff.storage.sample_shards import read_tensors
 
-JITTER = 0.05  # the standard deviation of the difference between the two noises of a sample
-INITIAL_LEARNING_RATE = 3e-5  # low, because the first step is taken before any drift is known
+JITTER = 0.05  # the standard deviation of the difference between the two noises of an image
+EMBEDDING_JITTER = 0.02  # relative; a few rounding steps of bf16
+NUM_LIKELY_TOKENS = 1024  # whose probabilities are kept at each position; all others count as one token
+MIN_LOG_PROB = -50.0  # for tokens that a model excludes
 MAX_LEARNING_RATE = 3e-2  # reached if the gradients vanish, as they do once all rewards are capped
 MAX_GROWTH = 10  # of the learning rate at one measurement
 
 
-class DriftProbe:
-    """The predictions of a policy for some noised samples, which later predictions are compared with.
+class DriftProbe(Protocol):
+    """The outputs of a policy for some fixed inputs, which later outputs are compared with."""
 
-    In 16 bits, any change of the weights also changes the rounding errors. Guidance amplifies them, so that they can be
-    as large as the drift of a whole round. Each sample is therefore noised twice, with almost the same noise. The true
-    change is the same for both, but their rounding errors are independent, and cancel in the product of the changes.
+    def measure(self) -> float:
+        """Return the drift under the policy's current weights, 0 or more."""
+        ...
+
+
+class ImageDriftProbe(DriftProbe):
+    """The predictions of a policy for some noised samples.
 
     Args:
         policy: the policy, with the weights to compare with.
@@ -78,6 +91,58 @@ class _ProbeBatch:
     predictions: Sequence[torch.Tensor]
     """One for each of `noises`, [B, ...]."""
     error_B: torch.Tensor
+
+
+class TextDriftProbe(DriftProbe):
+    """The next-token distributions of a policy along some texts.
+
+    Args:
+        policy: the policy, with the weights to compare with.
+        samples: valid samples with completions. They run one at a time, because their logits are large.
+    """
+
+    @torch.no_grad()
+    def __init__(self, policy: TextPolicy, samples: Sequence[Sample]):
+        self._policy = policy
+        jitters = (0.0,) if policy.log_prob_rounding <= FP32_ROUNDING else (0.0, EMBEDDING_JITTER)
+        self._texts: list[_ProbeText] = []
+        for sample in read_tensors(samples):
+            distributions = [policy.next_token_log_prob(sample, jitter=jitter) for jitter in jitters]
+            num_likely = min(NUM_LIKELY_TOKENS, distributions[0].shape[1] - 1)
+            token_TK = distributions[0].topk(num_likely).indices
+            log_probs = [_merge_unlikely_tokens(log_prob_TV, token_TK) for log_prob_TV in distributions]
+            self._texts.append(_ProbeText(sample, token_TK.cpu(), dict(zip(jitters, log_probs, strict=True))))
+
+    @torch.no_grad()
+    def measure(self) -> float:
+        """Return KL(old policy || current policy) in nats, as a mean over all tokens."""
+        divergences = []
+        for text in self._texts:
+            changes = []
+            for jitter, old_TK in text.log_probs.items():
+                new_TK = _merge_unlikely_tokens(
+                    self._policy.next_token_log_prob(text.sample, jitter=jitter), text.token_TK
+                )
+                term_TK = old_TK.exp() * kl_estimate(old_TK, new_TK)  # not negative, and their sum is the divergence
+                changes.append((new_TK - old_TK).sign() * term_TK.clamp(min=0).sqrt())
+            divergences.append((changes[0] * changes[-1]).sum(1))
+        return max(0.0, float(torch.cat(divergences).mean()))
+
+
+@dataclass(frozen=True)
+class _ProbeText:
+    sample: Sample
+    token_TK: torch.Tensor
+    """The most likely tokens at each position."""
+    log_probs: dict[float, torch.Tensor]
+    """The result of `_merge_unlikely_tokens` for each jitter."""
+
+
+def _merge_unlikely_tokens(log_prob_TV: torch.Tensor, token_TK: torch.Tensor) -> torch.Tensor:
+    """Return the log-probabilities of these tokens, then that of all others together, [T, K + 1] on the CPU."""
+    token_TK = token_TK.to(log_prob_TV.device)
+    others_T1 = log_prob_TV.scatter(1, token_TK, -math.inf).logsumexp(1, keepdim=True)
+    return torch.cat([log_prob_TV.gather(1, token_TK), others_T1], 1).clamp(min=MIN_LOG_PROB).cpu()
 
 
 @dataclass

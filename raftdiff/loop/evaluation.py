@@ -212,7 +212,7 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
                 record_nearest_examples(session, round, samples)
             if not is_base:
                 _restore_base_samples(run, jobs, store, scale, stop)
-    if run.held_out_data:  # the accuracy does not depend on the guidance scale
+    if run.held_out_data and run.algorithm.pairs:  # the accuracy does not depend on the guidance scale
         evaluations[0] = add_pair_accuracy(session, round, evaluations[0])
     return tuple(evaluations)
 

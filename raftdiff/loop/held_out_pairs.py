@@ -18,7 +18,7 @@ from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.sharding import count_padding_passes, should_shard
 from raftdiff.storage.sample_shards import read_examples
 
-from .budget import NUM_NOISE_DRAWS
+from .held_out_loss import draw_fixed_noise
 from .run import Run, Session
 
 
@@ -83,10 +83,8 @@ def _compute_margins(run: Run, stop: StopRequest) -> np.ndarray:
 def _compute_margin(policy: Policy, pair: Example, seed: int, batcher: AdaptiveBatcher) -> float:
     """Compute the log-ratio of the chosen sample minus that of the rejected one, on the same noise."""
     chosen, rejected = pair.samples
-    num_draws = NUM_NOISE_DRAWS if policy.modality == "image" else 1  # the loss of a text has no noise
-    noise = policy.draw_noise([chosen] * num_draws, torch.Generator().manual_seed(seed))
-    stratified_B = (torch.arange(num_draws) + noise.quantile_B) / num_draws  # spreads the draws over all timesteps
-    noise = replace(noise, quantile_B=stratified_B, dropped_B=torch.zeros_like(noise.dropped_B))
+    noise = draw_fixed_noise(policy, chosen, seed)
+    num_draws = len(noise.quantile_B)
 
     samples = [chosen] * num_draws + [rejected] * num_draws
     noise = noise.rows(list(range(num_draws)) * 2)

@@ -124,7 +124,7 @@ class Run:
     data: Sequence[Example] = ()
     """User-supplied outputs or preference pairs, mixed into each round's examples or trained on alone."""
     held_out_data: Sequence[Example] = ()
-    """Preference pairs that are only used for evaluation."""
+    """Examples or preference pairs that are only used for evaluation."""
     data_fingerprint: str = ""
     """A hash of `data` and `held_out_data`, so that a run cannot resume with other data."""
     teacher: Sampler | None = None
@@ -174,7 +174,7 @@ class Run:
     @property
     def can_go_back(self) -> bool:
         """Whether it answers a harmful round with smaller steps. A learning rate of the user's never changes."""
-        return self.config.evaluation.early_stopping and follows_drift(self.config.training, self.algorithm)
+        return self.config.evaluation.early_stopping and follows_drift(self.config.training)
 
     @property
     def resume_hint(self) -> str:

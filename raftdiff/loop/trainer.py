@@ -13,17 +13,17 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import lru_cache, partial
-from typing import cast
 
 import torch
 from accelerate import Accelerator
 from torch.distributed.tensor import DTensor
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
+from raftdiff.config.open_settings import TARGET_DRIFTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import TrainingError, WeightsError
-from raftdiff.core.policy import ImagePolicy, Policy
+from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
+from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
 from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
 from raftdiff.runtime.distributed import (
@@ -35,8 +35,8 @@ from raftdiff.runtime.distributed import (
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.optimizer import (
     build_optimizer,
+    get_initial_learning_rate,
     get_optimizer_tensors,
-    get_peak_learning_rate,
     load_optimizer_tensors,
 )
 from raftdiff.runtime.sharding import should_shard, swap_parameters
@@ -60,6 +60,9 @@ class Trainer:
         seed: the seed of the run.
         rounds: the number of rounds in the run, for the learning rate schedule.
         accelerator: connects the processes.
+
+    Raises:
+        ConfigError: the learning rate is `auto`, and the drift of this policy cannot be measured.
     """
 
     def __init__(
@@ -72,6 +75,11 @@ class Trainer:
         rounds: int,
         accelerator: Accelerator,
     ):
+        if follows_drift(config) and not isinstance(policy, ImagePolicy | TextPolicy):
+            raise ConfigError(
+                f"training.learning_rate: auto needs an ImagePolicy or a TextPolicy, and {type(policy).__name__} is "
+                "neither; set a number"
+            )
         self.policy = policy
         self.algorithm = algorithm
         self.config = config
@@ -89,7 +97,7 @@ class Trainer:
         has_fp16_weights = any(weight.dtype == torch.float16 for weight in weights)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
-        self.controller = DriftController() if follows_drift(config, algorithm) else None
+        self.controller = DriftController() if follows_drift(config) else None
         self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
         self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0
@@ -116,7 +124,7 @@ class Trainer:
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
         is_out_of_time: Callable[[], bool] = lambda: False,
         reward: ImageRewardFn | None = None,
-        make_probe: Callable[[ImagePolicy], DriftProbe] | None = None,
+        make_probe: Callable[[], DriftProbe] | None = None,
     ) -> dict[str, float]:
         """Take the optimizer steps of one round. All processes must call this with the same examples.
 
@@ -139,7 +147,7 @@ class Trainer:
             TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
             ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
         """
-        size = compute_round_size(self.config, self.algorithm, len(examples))
+        size = compute_round_size(self.config, len(examples))
         num_steps = size.num_steps
         self._reward = reward
         # Two epochs are cached, because a batch can reach into the next one.
@@ -155,7 +163,7 @@ class Trainer:
         if controller is not None:
             assert make_probe is not None
             with self.use_old_policy():
-                probe = make_probe(cast(ImagePolicy, self.policy))
+                probe = make_probe()
 
         consecutive_skips = 0
         for step in range(first_step, num_steps):
@@ -203,12 +211,12 @@ class Trainer:
         self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int, rate_factor: float
     ) -> None:
         """Update the controller after a step. The schedule scales its target, as it would scale a fixed rate."""
-        assert self.algorithm.target_drift is not None
+        target = self.config.target_drift or TARGET_DRIFTS[self.policy.modality]
 
         def measure_drift() -> float:  # averaged, so that all processes have the same rate despite rounding
             return all_reduce_mean(self.accelerator, probe.measure())
 
-        controller.step(step, num_steps, self.algorithm.target_drift * rate_factor**2, measure_drift)
+        controller.step(step, num_steps, target * rate_factor**2, measure_drift)
 
     def use_old_policy(self) -> AbstractContextManager[None]:
         """Return a context manager that swaps in the weights from the start of the round, if they are kept."""
@@ -262,7 +270,7 @@ class Trainer:
         if self.controller is not None:  # its target has the factor
             rates = [self.controller.learning_rate] * 2
         else:
-            peak_rate = get_peak_learning_rate(self.config)
+            peak_rate = get_initial_learning_rate(self.config)
             rates = [factor * peak_rate, factor * (self.config.text_encoder_learning_rate or peak_rate)]
         for group, rate in zip(self.optimizer.param_groups, rates, strict=False):
             group["lr"] = rate

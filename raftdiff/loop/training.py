@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from raftdiff.core.policy import ImagePolicy
+from raftdiff.core.policy import ImagePolicy, TextPolicy
 from raftdiff.core.types import Example, Phase, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
@@ -16,9 +16,10 @@ from raftdiff.runtime.distributed import (
 )
 
 from . import sampling, time_limit
-from .budget import NUM_PROBE_SAMPLES, compute_round_size
+from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, compute_round_size
 from .checkpointing import save_checkpoint
-from .drift import DriftProbe
+from .drift import DriftProbe, ImageDriftProbe, TextDriftProbe
+from .held_out_loss import compute_held_out_loss
 from .run import LoggingDisplay, Session
 
 
@@ -42,7 +43,7 @@ def train(
         first_step: the optimizer step to resume from.
 
     Returns:
-        The mean metrics of the round. See `Trainer.train`.
+        The mean metrics of the round. See `Trainer.train`. With held-out examples, also their loss.
 
     Raises:
         Interrupted: a process was asked to stop. A checkpoint is saved first.
@@ -74,9 +75,9 @@ def train(
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps = compute_round_size(run.config.training, run.algorithm, len(examples)).num_steps
+    num_steps = compute_round_size(run.config.training, len(examples)).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
-        return trainer.train(
+        metrics = trainer.train(
             examples,
             round=round,
             learning_rate=phase.learning_rate,
@@ -86,16 +87,24 @@ def train(
             reward=reward,
             make_probe=partial(_make_drift_probe, session),
         )
+    if run.held_out_data and not run.algorithm.pairs:
+        metrics[HELD_OUT_LOSS] = compute_held_out_loss(session, round)
+    return metrics
 
 
-def _make_drift_probe(session: Session, policy: ImagePolicy) -> DriftProbe:
+def _make_drift_probe(session: Session) -> DriftProbe:
     """Build the probe of a round from held-out samples of the base model, which every run has."""
     run = replace(session.run, display=LoggingDisplay())
+    policy = run.policy
     jobs = sampling.make_held_out_jobs(run.config, run.held_out)
     store = session.open_evaluation_store()
     scale = session.guidance_scales[0]
     with policy.reference():  # in case some are no longer stored
         samples = sampling.run_jobs(run, jobs, store, 0, stop=session.stop, guidance_scale=scale)
     valid = [sample for sample in samples if sample.invalid_reason is None]
-    chosen = [valid[row * len(valid) // NUM_PROBE_SAMPLES] for row in range(NUM_PROBE_SAMPLES)]
-    return DriftProbe(policy, chosen, run.config.sampling.batch_size)
+    count = NUM_PROBE_SAMPLES[policy.modality]
+    chosen = [valid[row * len(valid) // count] for row in range(count)]
+    if isinstance(policy, TextPolicy):
+        return TextDriftProbe(policy, chosen)
+    assert isinstance(policy, ImagePolicy)
+    return ImageDriftProbe(policy, chosen, run.config.sampling.batch_size)

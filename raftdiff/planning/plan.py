@@ -124,7 +124,7 @@ class Plan:
     data: int = 0
     """Number of examples of `data.path` to train on."""
     held_out_data: int = 0
-    """Number of preference pairs of `data.path` to evaluate on."""
+    """Number of examples or preference pairs to evaluate on."""
     trajectory: Trajectory | None = None
     """The denoising steps of a sample, for algorithms that train on them."""
     is_guided: bool = False
@@ -246,18 +246,20 @@ class Plan:
             work["log-ratio"] = self._count_work("log-ratio", self._samples_per_round)
 
         num_examples, samples_per_example = self._count_examples(number, phase)
-        num_steps, num_rows, _ = compute_round_size(config.training, algorithm, num_examples)
+        num_steps, num_rows, _ = compute_round_size(config.training, num_examples)
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
-            if follows_drift(config.training, algorithm):
+            if follows_drift(config.training):
                 work["train"] += self._count_drift_probe(num_steps)
+        if self.held_out_data and not algorithm.pairs:
+            work["judge"] = self._count_work("judge", self.held_out_data)
 
         num_requested = self._samples_per_round if algorithm.samples else 0
         report = replace(EMPTY_REPORT, round=number, phase=phase, requested=num_requested, selected=num_examples)
         stop_reason = _find_stop_reason(config, [*earlier, RoundPlan(work=work, report=report)])
         if stop_reason or number == config.rounds or number % config.evaluation.every == 0:
             work["evaluate"] = self._count_evaluation(is_base_model=False)
-            if self.held_out_data:
+            if self.held_out_data and algorithm.pairs:
                 work["judge"] = self._count_work("judge", self.held_out_data)
         elif screens_rounds(config, algorithm, self.held_out * config.evaluation.seeds_per_prompt):
             num_scorings = NUM_SCREENING_SAMPLES * len(config.rewards)
@@ -272,10 +274,17 @@ class Plan:
         return self._count_work("evaluate", images, scorings=images * num_rewards)
 
     def _count_drift_probe(self, num_steps: int) -> StageWork:
-        """Count the passes of `DriftProbe`: an error, and two predictions at the start and in each measurement."""
-        prediction_rows = 2 if self.is_guided else 1
-        num_predictions = 2 * (1 + count_drift_measurements(num_steps))
-        return StageWork(passes=NUM_PROBE_SAMPLES * (1 + num_predictions * prediction_rows))
+        """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
+        modality = self.config.model.modality
+        num_measurements = 1 + count_drift_measurements(num_steps)
+        if modality == "image":  # an error, and two predictions in each
+            prediction_rows = 2 if self.is_guided else 1
+            passes: float = 1 + num_measurements * 2 * prediction_rows
+        else:
+            num_jitters = 2 if self.config.training.precision in ("bf16", "fp16") else 1
+            num_tokens = self.passes.get("train", 0) / self.algorithm.passes(1)
+            passes = num_measurements * num_jitters * num_tokens
+        return StageWork(passes=round(NUM_PROBE_SAMPLES[modality] * passes))
 
     def _count_examples(self, number: int, phase: Phase) -> tuple[int, int]:
         """Return the number of training examples of a round, and the number of samples in each."""

@@ -11,10 +11,11 @@ import torch
 
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.resolve import resolve_data
+from raftdiff.assembly.resolve import resolve_data, trains_on_references
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
+from raftdiff.data.references import load_references
 from raftdiff.loop.budget import NUM_NOISE_DRAWS
 
 from .cache import inspect_pipeline_cached
@@ -54,7 +55,10 @@ def build_static_plan(
         counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm))
         if config.model.modality == "text":
             num_tokens = _count_tokens(config, [*prompts, *held_out])
-    num_held_out_pairs = round(counts.data * config.data.eval_fraction) if config.data else 0
+    num_held_out_data = round(counts.data * config.data.eval_fraction) if config.data else 0
+    num_training_data = counts.data - num_held_out_data
+    if config.references and trains_on_references(config, algorithm):
+        num_held_out_data = len(load_references(config.references).held_out)
 
     guidance_scale = config.sampling.guidance_scale
     trajectory = None
@@ -91,8 +95,8 @@ def build_static_plan(
             algorithm=algorithm,
             prompts=counts.prompts,
             held_out=counts.held_out,
-            data=counts.data - num_held_out_pairs,
-            held_out_data=num_held_out_pairs,
+            data=num_training_data,
+            held_out_data=num_held_out_data,
             trajectory=trajectory,
             is_guided=(guidance_scale or 1.0) > 1,
             passes=passes,
@@ -130,7 +134,7 @@ def _count_text_passes(algorithm: Algorithm, num_tokens: int) -> dict[str, float
         "sample": sampling_passes,
         "evaluate": max(2, sampling_passes),  # the KL needs the reference
         "log-ratio": 2,
-        "judge": 4,  # both sides of a pair, with the policy and the reference
+        "judge": 4 if algorithm.pairs else 1,  # both sides of a pair, with the policy and the reference
         "train": algorithm.passes(1),
     }
     return {stage: num_tokens * count for stage, count in per_token.items()}
@@ -150,7 +154,7 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     evaluation_rows = fmean(_count_guidance_rows(scale) for scale in evaluation_scales)
     passes["evaluate"] = config.sampling.num_inference_steps * evaluation_rows
     passes["log-ratio"] = 2
-    passes["judge"] = 4 * NUM_NOISE_DRAWS  # both sides of a pair, with the policy and the reference
+    passes["judge"] = (4 if algorithm.pairs else 1) * NUM_NOISE_DRAWS  # both sides of a pair, with the reference too
 
     passes["train"] = algorithm.passes(config.trajectory_length)
     if algorithm.trains_on_sampling_steps:

@@ -102,7 +102,7 @@ def list_warnings(plan: Plan) -> list[str]:
     if plan.config.model.path in MODELS.names():
         return warnings  # the thresholds below are for large models, not for the built-in toy models
 
-    min_updates = MIN_UPDATES_WITH_DRIFT if follows_drift(plan.config.training, plan.algorithm) else MIN_UPDATES
+    min_updates = MIN_UPDATES_WITH_DRIFT if follows_drift(plan.config.training) else MIN_UPDATES
     if plan.optimizer_steps < min_updates:
         updates = _format_updates(plan.optimizer_steps)
         warnings.append(
@@ -144,7 +144,7 @@ def _count_repeats(plan: Plan) -> float:
     num_examples = 0
     for round_plan in plan.rounds[1:]:
         report = round_plan.report
-        total_rows += compute_round_size(plan.config.training, plan.algorithm, report.selected).num_rows
+        total_rows += compute_round_size(plan.config.training, report.selected).num_rows
         if report.round == 1 or "sample" in round_plan.work:  # the other rounds reuse examples
             num_examples += report.selected
     return total_rows / max(1, num_examples)

@@ -19,6 +19,7 @@ import torch
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import DataError
@@ -131,17 +132,30 @@ def test_pair_and_reference_share_noise_draw():
     ]
 
 
-@pytest.mark.parametrize("text", [False, True])
-def test_beta_defaults_by_modality(text: bool):
-    """h = log(.5 / .25) - log(.3 / .5), which is log(10 / 3) = 1.20397."""
+@pytest.mark.parametrize(
+    ("modality", "options", "beta", "relative"),
+    [("image", {}, 20, True), ("image", {"beta": 2500}, 2500, False), ("text", {}, 0.1, False)],
+)
+def test_beta_of_images_is_relative_unless_it_is_given(modality, options, beta, relative):
+    config = RunConfig.model_validate(
+        {"model": {"modality": modality}, "algorithm": {"name": "dpo", "options": options}}
+    )
+    assert build_algorithm(resolve(config)) == Dpo(beta=beta, relative=relative)
+
+
+@pytest.mark.parametrize("scale", [1.0, 0.01])
+def test_relative_margin_does_not_depend_on_the_scale_of_the_losses(scale: float):
+    """h = log(.5 / .25) - log(.3 / .5) = 1.20397, and the reference's mean loss is (log 4 + log 2) / 2 = 1.03972."""
     policy, batch = CategoricalPolicy([0.25, 0.5, 0.25]), make_batch([(0, 1)])
     policy.logits.data = torch.tensor([0.5, 0.3, 0.2], dtype=torch.float64).log()
-    if text:
-        batch = replace(batch, examples=[make_text_batch(example, 4, 2) for example in batch.examples])
-    _, metrics = Dpo().loss(policy, batch)  # type: ignore[arg-type]
-    assert metrics["margin"].item() == pytest.approx((0.1 if text else 2500.0) * 1.20397, rel=1e-5)
+    unscaled_loss = policy.per_sample_loss
+    policy.per_sample_loss = lambda samples, noise: scale * unscaled_loss(samples, noise)  # type: ignore[method-assign]
     _, metrics = Dpo(beta=3.0).loss(policy, batch)  # type: ignore[arg-type]
-    assert metrics["margin"].item() == pytest.approx(3 * 1.20397, rel=1e-5)
+    assert metrics["margin"].item() == pytest.approx(scale * 3 * 1.20397, rel=1e-5)
+    loss_B, metrics = Dpo(beta=3.0, relative=True).loss(policy, batch)  # type: ignore[arg-type]
+    margin = 3 * 1.20397 / 1.03972
+    assert metrics["margin"].item() == pytest.approx(margin, rel=1e-5)
+    assert loss_B.item() == pytest.approx(scale * 1.03972 * math.log1p(math.exp(-margin)), rel=1e-4)
 
 
 def make_text_batch(example: Example, *lengths: int) -> Example:
@@ -228,7 +242,6 @@ def test_options_are_converted_to_field_types():
         return build_algorithm(RunConfig.model_validate({"algorithm": {"name": "dpo", "options": options}}))
 
     assert dpo(beta="1e3") == dpo(beta=1000) == Dpo(beta=1000.0)  # what YAML makes of 1e3 is text
-    assert dpo(beta=None) == Dpo()  # that of the modality
 
 
 def test_offline_dpo_needs_no_candidates():

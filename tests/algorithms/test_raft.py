@@ -85,9 +85,9 @@ def test_min_reward_filters_selection():
     assert select(Raft(min_reward=9.5), GROUPS) == []
 
 
-def test_constant_group_keeps_first_sample():
+def test_constant_group_keeps_first_sample_in_the_papers_form():
     flat = [make_group("a", 0.1, 0.1, 0.1)]
-    assert select_ids(Raft(), flat) == ["a-0"]
+    assert select_ids(Raft(keep_ties=True), flat) == ["a-0"]
 
 
 def test_unscored_prompts_are_skipped_and_reported(caplog: pytest.LogCaptureFixture):

@@ -37,7 +37,7 @@ def select_weights(rwr: Rwr, groups: Sequence[Group]) -> dict[str, float]:
 def test_weights_are_exponential_and_normalized_per_prompt():
     # exp(r / .5) of 0 and .5 ln 3 is 1 and 3: a quarter and three quarters of two samples. The failed one is not one.
     groups = [make_group("a", 0.0, None, 0.5 * math.log(3)), make_group("b", 7.0, 7.0, 7.0)]
-    found = select_weights(Rwr(beta=0.5), groups)
+    found = select_weights(Rwr(beta=0.5, keep_ties=True), groups)
     assert found == pytest.approx({"a-2": 1.5, "a-0": 0.5, "b-0": 1.0, "b-1": 1.0, "b-2": 1.0})
 
 

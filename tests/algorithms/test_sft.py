@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -54,6 +55,17 @@ def test_run_trains_on_all_user_images_without_sampling(tmp_path):
     assert len(asked) == 1 + 3 * 4  # the trial step, then the held-out prompts of the base and of two rounds
     assert result.aligned[0].gains["redness"].mean > 50  # of 255
     assert result.report_path.is_file()
+
+
+@pytest.mark.parametrize(("held_out_color", "num_rounds"), [(1.0, 4), (0.2, 2)])
+def test_run_stops_when_the_held_out_loss_rises(tmp_path, held_out_color, num_rounds):
+    """Each round moves the color by about 0.3 towards 2, and so past the second held-out color of 0.4."""
+    held_out = [Example(sample=replace(RED[0].sample, latents=held_out_color * LATENTS))]
+    run = make_three_weights_run(make_sft_config(tmp_path, rounds=4), data=RED)
+    reports = run_rounds(replace(run, held_out_data=held_out)).reports[1:]
+    losses = [report.training["held_out_loss"] for report in reports]
+    assert len(losses) == num_rounds
+    assert (losses == sorted(losses, reverse=True)) == (num_rounds == 4)
 
 
 def test_resume_is_exact(tmp_path):

@@ -24,7 +24,7 @@ from raftdiff.app.tabs.train import TrainTab
 from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
-from raftdiff.assembly.resolve import create_algorithm, resolve
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import dump_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
@@ -308,8 +308,8 @@ def test_vote_run_length_follows_vote_count(training):
     assert config.algorithm.name == "dpo" and config.algorithm.options["source"] == "offline"
     assert config.model.path == model.path and config.rewards == [] and config.data and config.data.eval_fraction == 0.2
     assert (config.sampling.num_inference_steps, config.sampling.guidance_scale) == (3, 2.0)
-    assert compute_round_size(config.training, create_algorithm(config), 48) == (120, 20 * 48, 8)
-    assert compute_round_size(config.training, create_algorithm(config), 10**5).num_steps == config.training.steps
+    assert compute_round_size(config.training, 48) == (120, 20 * 48, 8)
+    assert compute_round_size(config.training, 10**5).num_steps == config.training.steps
 
 
 def test_arena_reports_waiting_for_memory_during_training(training, sleeping_processes, monkeypatch, tmp_path):

@@ -81,7 +81,8 @@ def test_saved_open_settings_do_not_follow_new_defaults(tmp_path, monkeypatch):
 def test_run_that_saved_open_settings_resumes_only_with_their_values(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, adapter={"rank": None})
     run_rounds(make_three_weights_run(config))
-    changed = make_tiny_config(tmp_path, adapter={"rank": None}, algorithm={"options": {"selection": "global"}})
+    adapter = {"rank": None, "targets": FALLBACKS["adapter.targets"]}
+    changed = make_tiny_config(tmp_path, adapter=adapter, algorithm={"options": {"selection": "global"}})
     with pytest.raises(ResumeError, match=r"\(algorithm.options.selection: 'local' -> 'global'\)"):
         run_rounds(make_three_weights_run(resolve(changed)), resume=True)
     longer = resolve(load_saved_config(config.paths.config)).model_copy(update={"rounds": 2})

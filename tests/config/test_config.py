@@ -287,6 +287,26 @@ def test_run_of_previous_version_keeps_its_method(algorithm, options):
     assert not resumed.evaluation.early_stopping
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "options", "learning_rate"),
+    [
+        ({"name": "raft", "options": {"baseline": True}}, {"baseline": True}, "auto"),
+        ("reward-gradient", {}, "auto"),
+        ("rest", {"baseline": False, "keep_ties": True}, 1e-4),
+        ("rwr", {"baseline": False, "keep_ties": True}, 1e-4),
+        ("dpo", {"beta": 2500, "relative": False}, 1e-4),
+    ],
+)
+def test_run_of_0_3_0_keeps_its_method_and_its_learning_rate(tmp_path, algorithm, options, learning_rate):
+    values = RunConfig(algorithm=algorithm).model_dump(mode="json")
+    del values["training"]["target_drift"]
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
+    resumed = resolve(load_saved_config(tmp_path / "config.yaml"))
+    assert resumed.algorithm.options.items() >= options.items()
+    assert resumed.training.learning_rate == learning_rate
+    assert resumed.adapter.targets == "attention"
+
+
 def test_run_of_previous_version_opens_after_a_removed_setting_is_deleted(tmp_path):
     original = SAVED_BY_PREVIOUS_VERSION / "raft.yaml"
     values = yaml.safe_load(original.read_text())

@@ -17,12 +17,11 @@ import raftdiff
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.cli.main import main
-from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import DataConfig, RunConfig
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Interval, Moments, Prompt, Sample
 from raftdiff.functional.verdict import describe_harm
-from raftdiff.loop.drift import MAX_LEARNING_RATE, DriftController, DriftProbe
+from raftdiff.loop.drift import MAX_LEARNING_RATE, DriftController, ImageDriftProbe
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.planning.static_plan import build_static_plan
@@ -45,22 +44,6 @@ ALGORITHMS = {"raft": {"options": {"baseline": True}}, "reward-gradient": {"name
 def configure(output: Path, algorithm: str = "raft", **settings: Any) -> RunConfig:
     training = {"learning_rate": "auto", "steps": 4} | settings.pop("training", {})
     return make_tiny_config(output, algorithm=ALGORITHMS[algorithm], training=training, **settings)
-
-
-def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path):
-    demo = load_preset("demo")
-    settings = {
-        "output": str(tmp_path),
-        "rounds": 1,
-        "prompts": demo.prompts.source,
-        "rewards": demo.rewards,
-        "sampling": {"num_inference_steps": 10, "guidance_scale": 5, "batch_size": 64},
-        "evaluation": {"prompts": demo.evaluation.prompts, "seeds_per_prompt": 1},
-        "tracker": "none",
-    }
-    result = run_rounds(build(RunConfig.model_validate(settings)))
-    assert result.aligned[0].gains["reward"].low > 0.3
-    assert result.no_gain_message is None
 
 
 # -- the step size ----------------------------------------------------------------------------------------------------
@@ -115,7 +98,7 @@ def test_rounding_errors_do_not_count_as_drift(tmp_path):
     policy = make_pipeline_run(config).policy
     samples = policy.sample([Prompt(text=text) for text in PROMPTS * 2], range(8))
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
-    probe = DriftProbe(policy, samples, batch_size=8)
+    probe = ImageDriftProbe(policy, samples, batch_size=8)
     with torch.no_grad():
         before = policy.predict(samples, noise)
         error = policy.per_sample_loss(samples, noise).mean()

@@ -13,7 +13,6 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.raft import Raft
-from raftdiff.algorithms.reward_gradient import RewardGradient
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
@@ -160,7 +159,7 @@ def test_gradient_accumulation_matches_full_batch(micro_batch_size):
 def test_epochs_reshuffle_and_visit_each_sample_once():
     policy = LinearPolicy()
     loop = make_trainer(policy, batch_size=3, epochs=4)
-    assert compute_round_size(loop.config, loop.algorithm, len(SEVEN)).num_steps == 10  # 28 visits, 3 at a time
+    assert compute_round_size(loop.config, len(SEVEN)).num_steps == 10  # 28 visits, 3 at a time
     metrics = loop.train(SEVEN, round=1)
     visits = [i for batch in policy.batches for i in batch]
     epochs = [visits[start : start + 7] for start in range(0, 28, 7)]
@@ -185,7 +184,7 @@ def test_steps_span_epochs_and_empty_set_has_none():
     loop.train(SEVEN, round=1)
     assert [len(batch) for batch in policy.batches] == [3] * 5
     assert sorted([i for batch in policy.batches for i in batch][:7]) == list("0123456")
-    assert compute_round_size(loop.config, loop.algorithm, 0) == (0, 0, 3)
+    assert compute_round_size(loop.config, 0) == (0, 0, 3)
     assert loop.train([], round=2) == {"steps": 0.0, "skipped_steps": 0.0}
 
 
@@ -261,7 +260,7 @@ def test_three_skipped_steps_stop_with_weights_unchanged():
     ],
 )
 def test_training_ends_at_step_or_epoch_limit(settings, num_examples, size):
-    assert compute_round_size(TrainingConfig(**settings), Raft(), num_examples) == size
+    assert compute_round_size(TrainingConfig(learning_rate=1e-4, **settings), num_examples) == size
 
 
 @pytest.mark.parametrize(
@@ -277,7 +276,7 @@ def test_training_ends_at_step_or_epoch_limit(settings, num_examples, size):
     ],
 )
 def test_default_batch_size_leaves_16_steps_to_follow_the_drift(settings, num_examples, size):
-    assert compute_round_size(TrainingConfig(**settings), RewardGradient(), num_examples) == size
+    assert compute_round_size(TrainingConfig(**settings), num_examples) == size
 
 
 def test_oom_halves_micro_batch_with_same_result(caplog):

@@ -14,7 +14,7 @@ import torch
 from pydantic.dataclasses import dataclass
 
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, RunConfig
-from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.algorithm import CONTRASTIVE_IMAGE_RECIPE, Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import DenoiserOutput, ImagePolicy
 from raftdiff.core.types import Batch, Example, Group, Phase
@@ -39,6 +39,10 @@ class ForwardProcessAlgorithm(Algorithm):
     supported_policies = (ImagePolicy,)
     trains_on = "own samples"
     min_samples_per_prompt = 2
+
+    def recipe(self, config: RunConfig) -> dict[str, object]:
+        """Keep an EMA of the weights to sample from. See `Algorithm.recipe`."""
+        return {**CONTRASTIVE_IMAGE_RECIPE, "training.ema_decay": 0.9}
 
     def validate(self, config: RunConfig) -> None:
         """Require an EMA of the weights to sample from. See `Algorithm.validate`."""

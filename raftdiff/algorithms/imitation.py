@@ -1,0 +1,158 @@
+"""The base class of RAFT, ReST and reward-weighted regression, which fine-tune a model on its own best samples.
+
+The papers minimize the negative log-likelihood of these samples, or for images the denoising loss. Guided or few-step
+images do not follow the distribution that the denoiser models, so that loss has a gradient even without selection,
+which degrades the model (docs/recipe.md#the-baseline). It cancels if each selected image is paired with a worse one of
+its prompt, as a baseline.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import cycle
+from typing import NamedTuple, cast
+
+import torch
+from pydantic.dataclasses import dataclass
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.algorithm import CONTRASTIVE_IMAGE_RECIPE, Algorithm
+from raftdiff.core.policy import DenoiserOutput, ImagePolicy, Policy
+from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
+from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
+from raftdiff.functional.selection import Key, find_tied_for_last, reward_key
+from raftdiff.runtime.memory import to_device
+
+logger = logging.getLogger(__name__)
+
+
+class Rows(NamedTuple):
+    """The N samples of a batch of B examples: the winners, then their losers. The user's own examples have no loser."""
+
+    samples: list[Sample]
+    noise: TrainingNoise
+    """A loser has the noise of its winner."""
+    example_index_N: torch.Tensor
+
+    @classmethod
+    def from_batch(cls, batch: Batch) -> Rows:
+        """List the samples of a batch."""
+        paired = [index for index, example in enumerate(batch.examples) if example.others]
+        samples = [*batch.samples, *(batch.examples[index].others[0].sample for index in paired)]
+        indices = [*range(len(batch.examples)), *paired]
+        return cls(samples, batch.noise.rows(indices), to_device(torch.tensor(indices), batch.weight_B.device))
+
+    def sum_by_example(self, value_N: torch.Tensor, batch: Batch) -> torch.Tensor:
+        """Add up the values of each winner and its loser, [B]."""
+        return torch.zeros_like(batch.weight_B).index_add(0, self.example_index_N, value_N)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Imitation(Algorithm):
+    """Base class of algorithms whose rewards select and weight samples, and do not enter the loss."""
+
+    baseline: bool = False
+    """Images only. Also train away from worse samples of the same prompt, so that selecting at random has no expected
+    gradient. Runs on images turn it on unless they have a teacher or no sample to spare. `false` is the paper's."""
+    keep_ties: bool = False
+    """Also train on samples that are tied for the lowest reward, such as those of a prompt whose samples all score the
+    same. Runs with a teacher turn it on. `true` is the paper's."""
+
+    def recipe(self, config: RunConfig) -> dict[str, object]:
+        """Train an image model with a baseline, unless the options say otherwise. See `Algorithm.recipe`."""
+        # The difference between a teacher and the policy is not a bias, but what there is to learn.
+        has_teacher = bool(config.algorithm.teacher)
+        recipe: dict[str, object] = {"algorithm.options.keep_ties": has_teacher}
+        baseline = self.baseline
+        if "baseline" not in config.algorithm.options:
+            baseline = self._leaves_losers(config.sampling.samples_per_prompt) and not has_teacher
+        if baseline and config.model.modality == "image":
+            recipe |= {"algorithm.options.baseline": True, **CONTRASTIVE_IMAGE_RECIPE}
+        return recipe
+
+    def _leaves_losers(self, samples_per_prompt: int) -> bool:
+        """Return whether a prompt has samples that are not selected."""
+        return samples_per_prompt > 1
+
+    @property
+    def needs_losers(self) -> bool:
+        """Whether it has a baseline."""
+        return self.baseline
+
+    @property
+    def imitates_samples(self) -> bool:  # type: ignore[override]
+        """Whether it has no baseline."""
+        return not self.baseline
+
+    @property
+    def needs_old_policy(self) -> bool:  # type: ignore[override]
+        """Whether it has a baseline."""
+        return self.baseline
+
+    @property
+    def supported_policies(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
+        """Image policies with `baseline`, otherwise all policies."""
+        return (ImagePolicy,) if self.baseline else ()
+
+    def passes(self, steps: int) -> int:
+        """Count the passes of the policy, and of the old policy for the baseline. See `Algorithm.passes`."""
+        return 3 + int(self.baseline)
+
+    def _drop_ties(
+        self, selected: Sequence[ScoredSample], groups: Sequence[Group], round: int, key: Key = reward_key
+    ) -> list[ScoredSample]:
+        """Drop the generated samples that were selected only because nothing was better, unless `keep_ties`."""
+        tied_ids = set() if self.keep_ties else find_tied_for_last(groups, key)
+        kept = [scored for scored in selected if scored.sample.is_user_data or scored.sample.id not in tied_ids]
+        if len(kept) < len(selected):
+            message = "round %d: %d of %d selected samples are skipped, because they are tied for the lowest reward"
+            logger.info(message, round, len(selected) - len(kept), len(selected))
+        return kept
+
+    def _add_losers(
+        self, examples: Sequence[Example], rankings: Sequence[Sequence[ScoredSample]], round: int, key: Key | None
+    ) -> list[Example]:
+        """Pair the best sample of each prompt with its worst, the second best with the second worst, and so on.
+
+        Args:
+            examples: the selected samples. The user's own need no baseline, and are returned as they are.
+            rankings: the samples of each prompt, best first.
+            round: the number of the round.
+            key: the value in which a winner must be better than its loser, or None if the rankings are random.
+        """
+        selected = {example.sample.id: example for example in examples}
+        pairs = []
+        for ranking in rankings:
+            generated = [scored for scored in ranking if not scored.sample.is_user_data]
+            winners = [scored for scored in generated if scored.sample.id in selected]
+            losers = [scored for scored in reversed(generated) if scored.sample.id not in selected]
+            for winner, loser in zip(winners, cycle(losers)):
+                if key is None or key(winner) > key(loser):
+                    pairs.append(replace(selected[winner.sample.id], others=(Example(sample=loser.sample),)))
+        kept = pairs + [example for example in examples if example.sample.is_user_data]
+        if len(kept) < len(examples):
+            message = "round %d: %d of %d selected samples are skipped, because their prompt has no worse one left"
+            logger.info(message, round, len(examples) - len(kept), len(examples))
+        return kept
+
+    def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        """Compute the weighted negative log-likelihood, or the loss with a baseline. See `Algorithm.loss`."""
+        if not self.baseline:
+            return weighted_loss(policy.per_sample_loss(batch.samples, batch.noise), batch.weight_B)
+        rows = Rows.from_batch(batch)
+        output, loss_N = denoise_with_baseline(cast(ImagePolicy, policy), batch, rows)
+        loss_B = batch.weight_B * rows.sum_by_example(loss_N, batch)
+        return loss_B, {"error": output.loss_B[: len(loss_B)].detach()}
+
+
+def denoise_with_baseline(policy: ImagePolicy, batch: Batch, rows: Rows) -> tuple[DenoiserOutput, torch.Tensor]:
+    """Return the policy's output, and losses [N] that draw it to the winners and equally far away from the losers."""
+    with torch.no_grad(), batch.use_old_policy():
+        old = policy.denoise(rows.samples, rows.noise)
+    output = policy.denoise(rows.samples, rows.noise)
+    sign_N = torch.ones_like(output.loss_B)
+    sign_N[len(batch.examples) :] = -1
+    error_N = signed_denoising_loss(output.prediction, old.prediction, output.target, sign_N)
+    return output, output.loss_weight_B * error_N

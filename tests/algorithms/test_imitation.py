@@ -1,0 +1,105 @@
+"""What RAFT, ReST and reward-weighted regression share: ties teach nothing, and images have a baseline."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+import pytest
+
+from raftdiff.algorithms.raft import Raft
+from raftdiff.algorithms.rest import Rest
+from raftdiff.algorithms.rwr import Rwr
+from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.types import USER_DATA_PREFIX, Example, Group, Phase, Prompt, Sample, ScoredSample
+
+
+def make_group(text: str, *rewards: float) -> Group:
+    prompt = Prompt(text=text)
+    samples = [Sample(id=f"{text}-{k}", prompt=prompt, seed=k) for k in range(len(rewards))]
+    scored = [ScoredSample(sample=sample, scores={}, reward=r) for sample, r in zip(samples, rewards, strict=True)]
+    return Group(prompt=prompt, samples=tuple(scored))
+
+
+def select(algorithm: Algorithm, groups: Sequence[Group]) -> list[Example]:
+    return algorithm.select(groups, round=1, seed=0, phase=Phase(sampled_round=1))
+
+
+def list_ids(examples: Sequence[Example]) -> list[str]:
+    return [" > ".join(sample.id for sample in example.samples) for example in examples]
+
+
+RARE_REWARD = [make_group("none", 0, 0, 0, 0), make_group("one", 0, 0, 1, 0), make_group("all", 1, 1, 1, 1)]
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        Raft(),
+        Raft(keep=2),
+        Raft(selection="global", keep=3),
+        Raft(selection="hybrid", hybrid_keep=3),
+        Rest(),
+        Rest(rule="global"),
+        Rest(rule="interpolation"),
+    ],
+)
+def test_rare_reward_selects_only_the_sample_that_beats_its_prompt(algorithm):
+    assert list_ids(select(algorithm, RARE_REWARD)) == ["one-2"]
+
+
+def test_rwr_skips_prompts_with_equal_rewards():
+    assert {example.sample.prompt.text for example in select(Rwr(), RARE_REWARD)} == {"one"}
+
+
+def test_single_samples_are_compared_across_prompts():
+    groups = [make_group("a", 0), make_group("b", 1), make_group("c", 0)]
+    assert list_ids(select(Raft(selection="global"), groups)) == ["b-0"]
+
+
+@pytest.mark.parametrize("algorithm", [Raft(keep_ties=True), Rest(keep_ties=True), Raft(selection="random")])
+def test_papers_form_and_the_control_train_on_every_prompt(algorithm):
+    assert [example.sample.prompt.text for example in select(algorithm, RARE_REWARD)] == ["none", "one", "all"]
+
+
+def test_rest_pairs_the_samples_above_its_threshold_with_the_worst():
+    group = make_group("a", 3, 0, 7, 1, 6, 2, 5, 4)
+    assert list_ids(select(Rest(baseline=True), [group])) == ["a-2 > a-1", "a-4 > a-3", "a-6 > a-5"]
+
+
+def test_rest_trains_on_the_users_examples_without_a_loser():
+    group = make_group("a", 9, 5, 1, -9)
+    best, *generated, worst = group.samples
+    best, worst = (replace(s, sample=replace(s.sample, id=USER_DATA_PREFIX + s.sample.id)) for s in (best, worst))
+    examples = select(Rest(baseline=True, thresholds=(0.5,)), [replace(group, samples=(best, *generated, worst))])
+    assert list_ids(examples) == ["a-1 > a-2", "data-a-0"]
+
+
+def test_pairs_of_rwr_sum_to_its_weights_minus_their_mean():
+    group = make_group("a", 0.3, -1.2, 2.0, 0.1, 0.9, -0.4)
+    total: Counter[str] = Counter()
+    for example in select(Rwr(baseline=True), [group]):
+        winner, loser = example.samples
+        total.update({winner.id: example.weight, loser.id: -example.weight})
+    assert total == pytest.approx({example.sample.id: example.weight - 1 for example in select(Rwr(), [group])})
+
+
+@pytest.mark.parametrize("name", ["raft", "rest", "rwr"])
+@pytest.mark.parametrize(
+    ("modality", "settings", "baseline", "keep_ties"),
+    [
+        ("image", {}, True, False),
+        ("image", {"options": {"baseline": False}}, False, False),
+        ("image", {"teacher": "shapes"}, False, True),
+        ("text", {}, False, False),
+    ],
+)
+def test_default_options_follow_the_modality_and_the_teacher(name, modality, settings, baseline, keep_ties):
+    config = RunConfig.model_validate({"model": {"modality": modality}, "algorithm": {"name": name, **settings}})
+    algorithm = build_algorithm(resolve(config))
+    assert algorithm.baseline == baseline
+    assert algorithm.keep_ties == keep_ties

@@ -1,0 +1,54 @@
+"""The methods of the four papers learn at their defaults: a run states only its model, prompts, reward and sampling."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks import recipe
+from raftdiff.assembly.build import build
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.policy import ImagePolicy, TextPolicy
+from raftdiff.core.registry import ALGORITHMS
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.result import Result
+from raftdiff.workflows.compare import merge_settings
+
+
+def train(output: Path, case: str, algorithm: str, **changes: Any) -> Result:
+    settings = {"output": str(output), "algorithm": algorithm, "tracker": "none"}
+    settings = merge_settings(settings, recipe.describe_case(case, algorithm, output), changes)
+    return run_rounds(build(RunConfig.model_validate(settings)))
+
+
+@pytest.mark.parametrize("name", ALGORITHMS.names())
+@pytest.mark.parametrize(
+    ("contract", "cases"),
+    [(ImagePolicy, ["guidance-5", "rings"]), (TextPolicy, ["translation", "translation-examples"])],
+)
+def test_benchmark_has_a_row_for_each_algorithm_and_modality(name, contract, cases):
+    supported = ALGORITHMS.load(name)().supported_policies
+    has_row = any(name in recipe.TABLE[case] for case in cases)
+    assert has_row == (not supported or contract in supported)
+
+
+@pytest.mark.parametrize("algorithm", ["raft", "rest", "dpo"])
+def test_defaults_improve_the_toy_language_model(tmp_path, algorithm):
+    result = train(tmp_path, "translation", algorithm, rounds=3)
+    assert result.aligned[0].gains["reward"].low > 0
+
+
+def test_defaults_of_ppo_improve_the_toy_language_model_in_two_objectives(tmp_path):
+    strict = {"name": "shapes-translation", "label": "strict", "options": {"strict": True}}
+    result = train(tmp_path, "translation", "ppo", rewards=["shapes-translation", strict], combine="weighted-linear")
+    assert result.aligned[0].gains["reward"].low > 0
+
+
+@pytest.mark.parametrize(
+    "algorithm", ["raft", *(pytest.param(name, marks=pytest.mark.slow) for name in ("dpo", "rest", "rwr"))]
+)
+def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path, algorithm):
+    result = train(tmp_path, "guidance-5", algorithm, rounds=1, evaluation={"seeds_per_prompt": 1})
+    assert result.aligned[0].gains["reward"].low > 0.3

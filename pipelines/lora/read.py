@@ -216,8 +216,8 @@ def _apply_scales(
     try:
         metadata = json.loads(header.get(LORA_ADAPTER_METADATA_KEY, "{}"))
         for name, value in metadata.items():
-            component, _, setting = name.partition(".")
-            configs.setdefault(f"{component}.", {})[setting] = value
+            component, dot, setting = name.rpartition(".")  # `save_lora_adapter` names no component
+            configs.setdefault(component + dot, {})[setting] = value
         config_file = file.parent / CONFIG_NAME
         has_peft_names = any(name.startswith(PEFT_PREFIX) for name in state)
         if has_peft_names and (config_file.is_file() or file.name == PEFT_FILE):

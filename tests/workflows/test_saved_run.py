@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from diffusers import DiffusionPipeline, EulerAncestralDiscreteScheduler, StableDiffusionPipeline
+from peft import LoraConfig
 from PIL import Image
 
 import raftdiff
@@ -274,3 +275,20 @@ def test_peft_file_that_is_more_than_its_weights_is_rejected(option: dict[str, A
     file.write_text(json.dumps(json.loads(file.read_text()) | option))
     with pytest.raises(WeightsError, match=next(iter(option))):
         raftdiff.load_lora(make_pipeline("pixart-sigma"), str(tmp_path))
+
+
+def test_olora_that_the_denoiser_saved_is_rejected(tmp_path: Path):
+    pipeline = make_tiny_pipeline()
+    pipeline.unet.add_adapter(LoraConfig(r=2, target_modules=["to_q"], init_lora_weights="olora"))
+    pipeline.unet.save_lora_adapter(tmp_path)
+    with pytest.raises(WeightsError, match="init_lora_weights"):
+        raftdiff.load_lora(make_tiny_pipeline(), str(tmp_path))
+
+
+def test_lora_that_the_denoiser_saved_keeps_its_alpha(tmp_path: Path):
+    trained = make_pipeline("sd-eps")
+    trained.unet.add_adapter(LoraConfig(r=2, lora_alpha=8, target_modules=["to_v"], init_lora_weights=False))
+    trained.unet.save_lora_adapter(tmp_path)
+    loaded = make_pipeline("sd-eps")
+    raftdiff.load_lora(loaded, str(tmp_path))
+    assert_same(generate_reference(loaded, "sd-eps"), generate_reference(trained, "sd-eps"))

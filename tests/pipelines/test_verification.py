@@ -16,6 +16,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.trial import run_trial_step
+from raftdiff.pipelines.diffusion.statelessness import check_stateless
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.reporting.result import Result
 from support.families import CALLS, FAMILIES, PROMPTS, SEEDS, make_pipeline, make_policy, make_prompts, perturb_adapter
@@ -93,6 +94,68 @@ def test_noise_from_global_generator_is_rejected(tmp_path: Path):
     pipeline.vae.decoder.register_forward_pre_hook(lambda _, args: (args[0] + torch.randn_like(args[0]),))
     with pytest.raises(ConfigError, match="same prompt and seed"):
         run_trial_step(build_run("sd-eps", pipeline, tmp_path))
+
+
+# -- the denoiser is a function of its input ---------------------------------------------------------------------------
+
+
+def cache_after_first_step(pipeline: Any) -> None:
+    """Reuse the middle block's output of the first step in all later steps of a call. Single steps stay exact."""
+    state: dict[str, Any] = {}
+
+    def note_step(_: Any, args: Any) -> None:
+        state["is_first"] = bool(args[1].flatten()[0] == pipeline.scheduler.timesteps.flatten()[0])
+
+    def reuse(_: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
+        if state["is_first"]:
+            state["output"] = output
+        return state["output"]
+
+    pipeline.unet.register_forward_pre_hook(note_step)
+    pipeline.unet.mid_block.register_forward_hook(reuse)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("steps", [2, 6])
+def test_cache_of_earlier_steps_is_rejected(steps: int, dtype: torch.dtype, tmp_path: Path):
+    pipeline = make_pipeline("sd-eps").to(dtype)
+    cache_after_first_step(pipeline)
+    with pytest.raises(ConfigError, match="cache of earlier steps"):
+        run_trial_step(build_run("sd-eps", pipeline, tmp_path, sampling={"num_inference_steps": steps}))
+
+
+@pytest.mark.parametrize(("batch_size", "affected_size"), [(3, 2), (4, 4)])
+def test_token_merging_that_is_random_only_in_some_batches_is_rejected(
+    batch_size: int, affected_size: int, tmp_path: Path
+):
+    generator = torch.Generator().manual_seed(0)
+
+    def merge_random_columns(_: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
+        if len(output) != affected_size:
+            return output
+        return output[..., torch.randint(output.shape[-1], output.shape[-1:], generator=generator)]
+
+    pipeline = make_pipeline("sd-eps")
+    pipeline.unet.conv_in.register_forward_hook(merge_random_columns)
+    with pytest.raises(ConfigError, match="token merging"):
+        run_trial_step(build_run("sd-eps", pipeline, tmp_path, sampling={"batch_size": batch_size}))
+
+
+@pytest.mark.parametrize("family", ["sd-eps", "flux"])
+def test_stateless_denoiser_in_bf16_raises_no_alarm(family: str, tmp_path: Path):
+    pipeline = make_pipeline(family).to(torch.bfloat16)
+    run_trial_step(build_run(family, pipeline, tmp_path, sampling={"num_inference_steps": 6}))
+
+
+def test_kernels_that_round_differently_in_each_call_raise_no_alarm():
+    generator = torch.Generator().manual_seed(0)
+
+    def add_rounding(_: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
+        return output * (1 + 0.01 * torch.randn(output.shape, generator=generator)).to(output)
+
+    policy = make_policy("sd-eps", make_pipeline("sd-eps").to(torch.bfloat16), num_inference_steps=6)
+    policy.denoiser.conv_out.register_forward_hook(add_rounding)
+    check_stateless(policy.sampler, policy.sample(PROMPTS[:1], SEEDS[:1])[0], policy.machine_epsilon)
 
 
 # -- the gradient predicts the change of the loss ----------------------------------------------------------------------

@@ -10,17 +10,18 @@ from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.leaderboard import compute_agreements, compute_standings
 from raftdiff.config.loading import validate_settings
 
-from .comparison import ComparisonSettings, generate_comparison, iter_image_records, to_data_url
-from .models import BASE, ModelManager, ModelVariant
+from .comparison import ComparisonSettings, fill_image_settings, generate_comparison, iter_image_records, to_data_url
+from .models import BASE, ImageSettings, ModelManager, ModelVariant
 from .security import ENDPOINTS
 
 
-def add_endpoints(models: ModelManager, arena: Arena) -> None:
+def add_endpoints(models: ModelManager, arena: Arena, defaults: ImageSettings) -> None:
     """Register the public endpoints. Must be called inside a `gr.Blocks` context.
 
     Args:
         models: the models that generate and score images.
         arena: the arena that issues pairs and records votes.
+        defaults: see `fill_image_settings`.
     """
 
     def list_models() -> dict:
@@ -30,7 +31,7 @@ def add_endpoints(models: ModelManager, arena: Arena) -> None:
     def compare(settings: dict) -> list:
         """Generate a comparison. The settings are the fields of `raftdiff.app.comparison.ComparisonSettings`."""
         validated = validate_settings(ComparisonSettings, settings, where="settings")
-        *_, rows = generate_comparison(validated, models)
+        *_, rows = generate_comparison(fill_image_settings(validated, models, defaults), models)
         return [{**record, "image": to_data_url(image.png)} for record, image in iter_image_records(rows)]
 
     def pair() -> dict:

@@ -8,16 +8,18 @@ import json
 import re
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Annotated
 from urllib.parse import parse_qs, urlencode
 
 from pydantic import Field, field_validator, model_validator
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.schema import BaseConfig
+from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.layout import RunPaths
 from raftdiff.functional.best_of_n import find_best_in_groups
+from raftdiff.workflows.runs import resolve_run_config, resolve_run_folder
 
 from .device import StatusFn, ignore_status
 from .models import BASE, GeneratedImage, ImageSettings, ModelManager, ModelVariant, ProgressFn
@@ -163,6 +165,44 @@ class ComparisonSettings(BaseConfig):
             if name in params:
                 values.setdefault(name, params[name][-1])
         return validate_settings(ComparisonSettings, values, where="this link")
+
+
+def get_image_settings(config: RunConfig) -> ImageSettings:
+    """Return the steps, guidance and image size that a run sampled with, within the limits of the Compare form."""
+    sampling = config.sampling
+    size = sampling.sizes[0] if sampling.sizes else config.model
+    guidance = sampling.guidance_scale
+    return ImageSettings(
+        steps=min(sampling.num_inference_steps, 150),
+        guidance=None if guidance is None else min(max(guidance, 1.0), 20.0),
+        height=size.height and min(size.height, 2048),
+        width=size.width and min(size.width, 2048),
+    )
+
+
+def fill_image_settings(
+    settings: ComparisonSettings, models: ModelManager, defaults: ImageSettings
+) -> ComparisonSettings:
+    """Fill in the steps, guidance and image size that a request does not name.
+
+    Args:
+        settings: the settings of the request.
+        models: the app's models.
+        defaults: the values to use unless a run trained one of the request's LoRAs. Then the first such run has them.
+
+    Returns:
+        A copy of the settings.
+
+    Raises:
+        ConfigError: a LoRA is unknown.
+    """
+    for name in [*settings.loras, *settings.mix]:
+        folder = resolve_run_folder(get_by_name("LoRA", name, models.loras).path)
+        if RunPaths(folder).has_run:
+            defaults = get_image_settings(resolve_run_config(folder))
+            break
+    omitted = {name: value for name, value in asdict(defaults).items() if name not in settings.model_fields_set}
+    return settings.model_copy(update=omitted)
 
 
 def parse_integers(text: str, setting: str) -> list[int]:

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 
-from .comparison import ComparisonSettings, make_progress_callback, parse_integers
+from .comparison import ComparisonSettings, fill_image_settings, make_progress_callback, parse_integers
 from .device import StatusFn, ignore_status
-from .models import GeneratedImage, ModelManager
+from .models import GeneratedImage, ImageSettings, ModelManager
 from .runs import get_by_name
 
 NONE = "(none)"
@@ -29,14 +29,16 @@ Grid = dict[str, dict[str, ComparisonSettings]]
 """The settings of each cell, by the labels of its row and its column."""
 
 
-def plan_grid(models: ModelManager, prompt: str, lora: str | None, defaults: Values, x: Axis, y: Axis) -> Grid:
+def plan_grid(
+    models: ModelManager, prompt: str, lora: str | None, defaults: ComparisonSettings, x: Axis, y: Axis
+) -> Grid:
     """Parse both axes and build the settings of each cell.
 
     Args:
         models: the app's models.
         prompt: the prompt of all images.
         lora: the name of a LoRA, or None for the base model.
-        defaults: the values of `SEED`, `STEPS` and `GUIDANCE` that apply unless an axis varies them.
+        defaults: has the first seed, and the `defaults` of `fill_image_settings`.
         x: the axis of the columns.
         y: the axis of the rows.
 
@@ -64,21 +66,22 @@ def plan_grid(models: ModelManager, prompt: str, lora: str | None, defaults: Val
     for y_value in y_values:
         cells = {}
         for x_value in x_values:
-            values = {**defaults, y_name: y_value, x_name: x_value}
-            cells[_format_label(x_name, x_value)] = _build_cell(models, prompt, lora, values)
+            values = {SEED: defaults.seeds[0], y_name: y_value, x_name: x_value}
+            cells[_format_label(x_name, x_value)] = _build_cell(models, prompt, lora, values, defaults.image_settings)
         grid[_format_label(y_name, y_value)] = cells
     return grid
 
 
-def _build_cell(models: ModelManager, prompt: str, lora: str | None, values: Values) -> ComparisonSettings:
-    fields = {
+def _build_cell(
+    models: ModelManager, prompt: str, lora: str | None, values: Values, defaults: ImageSettings
+) -> ComparisonSettings:
+    fields: dict[str, object] = {
         "prompts": [prompt],
         "seeds": [values[SEED]],
         "mix": {lora: values.get(WEIGHT, 1.0)} if lora else {},
-        "steps": values[STEPS],
-        "guidance": values[GUIDANCE],
     }
-    cell = validate_settings(ComparisonSettings, fields, where="grid")
+    fields |= {name: values[axis] for name, axis in (("steps", STEPS), ("guidance", GUIDANCE)) if axis in values}
+    cell = fill_image_settings(validate_settings(ComparisonSettings, fields, where="grid"), models, defaults)
     cell.check(models)
     round = values.get(ROUND)
     if lora is None or round is None:

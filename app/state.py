@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from os.path import expanduser
 from pathlib import Path
 
 from raftdiff.assembly.prompts import add_run_trigger, load_model_prompts
 from raftdiff.assembly.rewards import bind_references, build_reward
 from raftdiff.config.loading import list_presets, load_preset
-from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig, SamplingConfig
+from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.reward import Reward
@@ -22,8 +22,8 @@ from raftdiff.pipelines.diffusion.loading import get_pipeline_class
 from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
-from .comparison import MIX, ComparisonSettings
-from .models import BASE, LoraFile, ModelManager
+from .comparison import MIX, ComparisonSettings, get_image_settings
+from .models import BASE, ImageSettings, LoraFile, ModelManager
 from .runs import RunFolder, RunIndex
 
 DEFAULT_MODEL = "shapes"
@@ -117,20 +117,11 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
     prompts = _choose_prompts(config.prompts, run_configs, model, warnings)
     rewards = _build_rewards(config.rewards, run_configs, device, warnings)
 
-    # Clamp the defaults to the limits of the Compare form.
-    sampling_configs = [run.config for run in source_runs] or run_configs
-    sampling = sampling_configs[0].sampling if sampling_configs else SamplingConfig()
-    size = sampling.sizes[0] if sampling.sizes else None
-    guidance = sampling.guidance_scale
-    if guidance is not None:
-        guidance = min(max(guidance, 1.0), 20.0)
+    default_configs = [run.config for run in source_runs] or run_configs
     defaults = ComparisonSettings(
         prompts=(prompts[0].text[:1000],),
         loras=tuple(lora.name for lora in loras[:3]),
-        steps=min(sampling.num_inference_steps, 150),
-        guidance=guidance,
-        height=min(size.height, 2048) if size else None,
-        width=min(size.width, 2048) if size else None,
+        **asdict(get_image_settings(default_configs[0]) if default_configs else ImageSettings()),
     )
     saved_runs = [SavedRun(config=run.config) for run in source_runs[:MAX_LORAS] if _uses_base_path(run, model.path)]
     return AppState(

@@ -68,8 +68,7 @@ class GridTab:
         self, prompt: str, lora: str, x: str, x_values: str, y: str, y_values: str, request: gr.Request
     ) -> Iterator[Updates]:
         lora_name = None if lora == BASE else lora
-        defaults = {SEED: self.defaults.seeds[0], STEPS: self.defaults.steps, GUIDANCE: self.defaults.guidance}
-        grid = plan_grid(self.models, prompt.strip(), lora_name, defaults, (x, x_values), (y, y_values))
+        grid = plan_grid(self.models, prompt.strip(), lora_name, self.defaults, (x, x_values), (y, y_values))
         rows: dict[str, dict[str, GeneratedImage]] = {}
         yield {self.status: ""}
         try:

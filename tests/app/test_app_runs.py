@@ -16,7 +16,8 @@ import torch
 import yaml
 
 from raftdiff.app import grid
-from raftdiff.app.models import LoraFile, ModelManager
+from raftdiff.app.comparison import ComparisonSettings, fill_image_settings
+from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
 from raftdiff.app.runs import RunFolder, RunIndex, draw_run_charts
 from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
@@ -260,7 +261,7 @@ def test_round_axis_of_grid_generates_with_each_checkpoint(runs):
     models = ModelManager(ModelConfig(path=str(runs.parent / "model")), [lora], [])
 
     def generate(x: grid.Axis) -> list[torch.Tensor]:
-        start = {grid.SEED: 0, grid.STEPS: 2, grid.GUIDANCE: 1.0}
+        start = ComparisonSettings(prompts=("a red circle",))
         cells = grid.plan_grid(models, "a red circle", "first", start, x, (grid.NONE, ""))
         [rows] = grid.generate_grid(cells, models)
         return [image.sample.image for image in rows[""].values()]
@@ -269,3 +270,24 @@ def test_round_axis_of_grid_generates_with_each_checkpoint(runs):
     [exported] = generate((grid.SEED, "0"))
     assert_same(last, exported)
     assert_different(first, exported)
+
+
+def test_request_and_grid_default_to_settings_of_the_run_that_trained_their_lora(copied_runs, runs):
+    model = runs.parent / "model"
+    sampling = {"num_inference_steps": 3, "guidance_scale": 2.0, "sizes": [{"height": 24, "width": 16}]}
+    make_run(copied_runs.folder, "tall", model, rounds=1, sampling=sampling)
+    loras = [LoraFile(name=name, path=copied_runs.folder / name / "lora") for name in ("first", "tall")]
+    models = ModelManager(ModelConfig(path=str(model)), loras)
+    defaults = ComparisonSettings(prompts=("a",), steps=7)
+
+    def fill(**request: Any) -> ImageSettings:
+        settings = ComparisonSettings(prompts=("a",), **request)
+        return fill_image_settings(settings, models, defaults.image_settings).image_settings
+
+    trained = ImageSettings(steps=3, guidance=2.0, height=24, width=16)
+    assert fill(loras=("tall",)) == trained
+    assert fill(mix={"tall": 0.5}, steps=25) == replace(trained, steps=25)
+    assert fill(loras=("first",)) == ImageSettings(steps=2, guidance=1.0)
+    assert fill() == ImageSettings(steps=7)
+    cells = grid.plan_grid(models, "a", "tall", defaults, (grid.STEPS, "5"), (grid.NONE, ""))
+    assert [cell.image_settings for cell in cells[""].values()] == [replace(trained, steps=5)]

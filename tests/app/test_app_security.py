@@ -467,6 +467,12 @@ def test_open_page_does_not_leak_memory(app):
 # ------------------------------------------------------------------------------------------------ the API
 
 
+def test_comparison_without_steps_and_guidance_has_those_of_the_run(client):
+    settings = {"prompts": ["a red circle"], "loras": ["first"]}
+    as_trained = client.predict(settings | {"steps": 2, "guidance": 1}, api_name="/compare")
+    assert client.predict(settings, api_name="/compare") == as_trained
+
+
 def test_comparison_returns_images_instead_of_paths(client):
     settings = {"prompts": ["a red circle"], "seeds": [1], "loras": ["first"], "steps": 2, "guidance": 1}
     results = client.predict(settings, api_name="/compare")

@@ -24,6 +24,7 @@ from raftdiff.config.loading import (
     suggest_keys,
     validate_settings,
 )
+from raftdiff.config.paths import list_working_directories, make_paths_absolute
 from raftdiff.config.schema import (
     ModalityRestriction,
     RewardConfig,
@@ -303,7 +304,8 @@ def read_run_config(folder: Path) -> RunConfig:
         folder: the run folder.
 
     Returns:
-        The saved configuration. If the folder was moved, `output` and `name` point to where it is now.
+        The saved configuration. If the folder was moved, `output` and `name` point to where it is now. If its
+        relative paths mean other files in the current directory, or none, they are made absolute.
 
     Raises:
         DataError: the folder has no config.yaml.
@@ -313,10 +315,12 @@ def read_run_config(folder: Path) -> RunConfig:
     if not path.is_file():
         raise DataError(f"{folder} is not a run folder: it has no config.yaml")
     config = load_saved_config(path)
+    directories = list_working_directories(folder, config)
     resolved = folder.resolve()
-    if resolved == config.folder.resolve():
-        return config
-    return config.model_copy(update={"output": str(resolved.parent), "name": resolved.name})
+    if resolved != config.folder.resolve():
+        config = config.model_copy(update={"output": str(resolved.parent), "name": resolved.name})
+    absolute = make_paths_absolute(config, directories)
+    return config if absolute == make_paths_absolute(config, [Path.cwd()]) else absolute
 
 
 def override_config(config: RunConfig, where: str = "command line", **sections: Mapping[str, object]) -> RunConfig:

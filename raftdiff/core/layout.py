@@ -49,6 +49,11 @@ class RunPaths:
         return self.folder / "fingerprints.json"
 
     @property
+    def working_directory(self) -> Path:
+        """The path of the directory that the run started in, from which its relative paths lead."""
+        return self.folder / "working_directory.txt"
+
+    @property
     def pruning(self) -> Path:
         """The rewards and schedules of calibrations and audits."""
         return self.folder / "pruning.json"
@@ -92,7 +97,7 @@ class RunPaths:
 
     @property
     def prompts(self) -> Path:
-        """The prompts of the prompt writer, and of rounds that a time limit has shortened."""
+        """The prompts of the prompt writer."""
         return self.folder / "prompts"
 
     @property
@@ -172,7 +177,8 @@ class RunPaths:
     def files(self) -> list[Path]:
         """The files."""
         settings = [self.config, self.given_config]
-        return [*settings, self.metrics, self.report, self.fingerprints, self.pruning, self.upload_record]
+        records = [self.fingerprints, self.working_directory, self.pruning, self.upload_record]
+        return [*settings, self.metrics, self.report, *records]
 
     @property
     def sample_folders(self) -> list[Path]:

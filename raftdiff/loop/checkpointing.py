@@ -52,15 +52,21 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
         "load_snippet": run.load_snippet.replace(str(session.paths.lora), PATH_PLACEHOLDER),
         "overlap_warning": run.overlap_warning,
+        "provisional": session.resume_step is not None,
     }
     rounds_to_keep = _find_export_candidates(session.config, reports)
     if run.can_go_back and compute_run_verdict(session.config.evaluation, reports).best == 0:
         rounds_to_keep.append(0)
+    if session.resume_step is not None:  # `resume` returns to the state before this round, with all that it needs
+        rounds_to_keep.extend(range(round))
     extra_files = {
         session.paths.config.name: dump_config(session.config).encode(),
         session.paths.metrics.name: session.paths.metrics.read_bytes(),
     }
-    session.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, to_cpu=gather_to_cpu)
+    keep_step = session.resume_step or 0
+    session.checkpoints.save(
+        round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step, to_cpu=gather_to_cpu
+    )
 
 
 def load_checkpoint(session: Session, round: int) -> Checkpoint:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
 from raftdiff.config.open_settings import FALLBACKS, complete_settings, list_default_options
+from raftdiff.config.paths import list_working_directories, make_paths_absolute
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
@@ -121,16 +124,23 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if checkpoint is None or checkpoint.round < run.config.rounds:
         probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
+    provisional = session.checkpoints.load_provisional()
+    costs = [] if checkpoint is None else _read_unreported_costs(session, checkpoint, provisional)
     session.wait_for_everyone()  # no process writes before all have read
 
     with wrap_os_errors(folder):
         if session.is_main:
             clean_staging(folder)
             save_fingerprints(folder, fingerprints)
+            if not started:
+                write_file(paths.working_directory, os.fsencode(Path.cwd()))
             if run.scheduler_config:
                 write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
             _discard_later_samples(session.store, checkpoint.round if checkpoint else 0)
         if session.remote.maintains_folder:
+            if provisional is not None:
+                with suppress(FileNotFoundError):  # another process of this machine was faster
+                    remove(provisional.folder)
             _restore_metrics(session.paths.metrics, checkpoint, run.display)
             if run.given_config and not started:
                 write_file(paths.given_config, dump_config(run.given_config, exclude_defaults=True).encode())
@@ -140,8 +150,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if checkpoint is None:
         return 0
     restore_trainer(session, checkpoint)
-    for values in checkpoint.meta.get("costs", ()):
-        cost = StageCost(**values)
+    for cost in costs:
         # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
         session.cost_tracker.add(cost if session.is_main else StageCost(stage=cost.stage, seconds=cost.seconds))
     position = f"round {checkpoint.round}"
@@ -188,7 +197,7 @@ def _format_resume_advice(run: Run) -> str:
 def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
     """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
     run = session.run
-    checkpoint, skip_messages = session.checkpoints.load_latest()
+    checkpoint, skip_messages = session.checkpoints.load_latest(skip_provisional=True)
     session.remote.check_same_checkpoint(checkpoint)
     _check_settings(run, checkpoint)
     for message in skip_messages:
@@ -221,8 +230,7 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
     if checkpoint and config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
-    original = original.model_copy(update={"output": config.output, "name": config.name})  # the folder may have moved
-    changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in diff_configs(original, config).items()}
+    changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in _diff_settings(original, config).items()}
     forbidden = [change for key, change in changes.items() if is_immutable(key)]
     if forbidden:
         raise ResumeError(
@@ -233,13 +241,21 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
         run.display.log(mask_passwords(f"resuming with {change}"))
 
 
+def _diff_settings(original: RunConfig, config: RunConfig) -> dict[str, tuple[object, object]]:
+    """Call `diff_configs`, but ignore that the folder has moved, and paths that name the same file in another way."""
+    directories = list_working_directories(config.folder, original)
+    original = original.model_copy(update={"output": config.output, "name": config.name})
+    changed = diff_configs(make_paths_absolute(original, directories), make_paths_absolute(config, [Path.cwd()]))
+    return {key: change for key, change in diff_configs(original, config).items() if key in changed}
+
+
 def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:
     """Return why a round that was interrupted during training must start again, or None if it can resume.
 
     It must if it needs samples or measurements from the model before the round, which is no longer available.
     """
     run = session.run
-    if run.algorithm.needs_log_ratio:
+    if run.algorithm.needs_log_ratio and "old" not in checkpoint.meta["parts"]:  # saved by 0.3.0 or earlier
         return "its log-ratios must be measured before its first step"
     reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
     phase = run.algorithm.phase(checkpoint.round + 1, reports)
@@ -254,6 +270,16 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     if count_stored(jobs, session.store, round, run.accelerator) < len(jobs):
         return "some of its samples are corrupt or missing"
     return None
+
+
+def _read_unreported_costs(session: Session, checkpoint: Checkpoint, provisional: Checkpoint | None) -> list[StageCost]:
+    """Return the costs of the work on the next round that is not repeated after resuming from `checkpoint`."""
+    if checkpoint.step:
+        return [StageCost(**values) for values in checkpoint.meta.get("costs", ())]
+    if provisional is None or provisional.round != checkpoint.round + 1:
+        return []
+    reports = parse_metrics(provisional.file(session.paths.metrics.name), session.paths.metrics)
+    return [cost for cost in reports[-1].costs if cost.stage in ("sample", "score")]
 
 
 def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
@@ -274,8 +300,16 @@ def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
         )
     for name, source in get_reward_sources(run).items():
         saved_source = checkpoint.meta["rewards"].get(name, source)
-        if saved_source != source:
+        if saved_source != source and not _is_same_path(saved_source, source):
             logger.warning("the reward %s was %s and is now %s: its scores may differ", name, saved_source, source)
+
+
+def _is_same_path(saved_source: str | None, source: str | None) -> bool:
+    """Return whether two sources differ only in the working directory, which `make_paths_absolute` has prepended."""
+    if saved_source is None or source is None:
+        return False
+    shorter, longer = sorted((Path(saved_source), Path(source)), key=lambda path: len(path.parts))
+    return longer.is_absolute() and longer.parts[-len(shorter.parts) :] == shorter.parts
 
 
 # -- resetting the run folder to the checkpoint -----------------------------------------------------------------------

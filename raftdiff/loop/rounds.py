@@ -67,9 +67,9 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
             run.display.log(f"stopped after round {round - 1}: {reason}")
             return
         phase = early_stopping.recover(session, run.algorithm.phase(round, reports), reports, first_step=first_step)
-        if round == first_round and not first_step:
-            sampling.shorten_round_to_time_limit(session, phase, reports)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
+        if round == first_round:
+            prompts = time_limit.limit_prompts(session, phase, prompts, reports)
         with session.trainer.use_ema():  # a run that averages its weights also samples with the average
             if run.config.sampling.pruning:
                 samples, schedules = pruning.sample_round(session, phase, prompts)
@@ -85,4 +85,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         )
         publishing.publish_round(session, report, reports)
         reports.append(report)
+        if session.resume_step is not None:
+            run.display.log(f"the time limit has cut round {round} short; complete it with {run.resume_hint}")
+            return
         first_step = 0

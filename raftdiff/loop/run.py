@@ -210,6 +210,8 @@ class Session:
         """The weight of each training reward by its name."""
         self.guidance_scales = run.config.evaluation.guidance_scales or [run.policy.guidance_scale]
         """The guidance scales of evaluations. The first one decides which round is best."""
+        self.resume_step: int | None = None
+        """If the time limit has cut the current round short, the step from which `resume` completes it."""
         self.remote = RemoteFolder(run.config, run.accelerator)
         self._lock = lock
 

@@ -23,7 +23,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Phase, Prompt, RoundReport, Sample
+from raftdiff.core.types import Phase, Prompt, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
 from raftdiff.functional.validity import check_finite
@@ -37,7 +37,6 @@ from raftdiff.storage.samples import SampleStore
 
 from .remote_scoring import score_in_background
 from .run import Run, Session
-from .time_limit import count_prompts_in_time
 
 HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
 BASELINE_SEED_OFFSET = 2**32
@@ -118,7 +117,7 @@ def _make_jobs(
 def choose_prompts(session: Session, round: int) -> list[Prompt]:
     """Choose the prompts of a round. All processes must call this.
 
-    Those of a prompt writer, and those of a round that the time limit has shortened, are read from the run folder.
+    Those of a prompt writer, and those of a round that 0.3.0 has shortened, are read from the run folder.
 
     Args:
         session: the run in progress.
@@ -142,22 +141,6 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     return load_prompts(path, image_arguments=image_arguments, verbatim=True)
 
 
-def shorten_round_to_time_limit(session: Session, phase: Phase, reports: Sequence[RoundReport]) -> None:
-    """Save fewer prompts for a round whose samples would take too much of `minutes`. All processes must call this."""
-    run = session.run
-    round = phase.sampled_round
-    if run.config.minutes is None or broadcast(run.accelerator, bool(session.store.shards(round))):
-        return  # the prompts of stored samples stay as they are
-    prompts = choose_prompts(session, round)
-    count = count_prompts_in_time(run, reports, len(prompts))
-    if count < len(prompts):
-        run.display.log(
-            f"round {round} takes {count} of its {len(prompts)} prompts, to end within {run.config.minutes:g} minutes; "
-            "fewer held-out prompts or evaluation.seeds_per_prompt would leave more time"
-        )
-        _publish_prompts(session, session.paths.round_prompts(round), prompts[:count])
-
-
 def _publish_prompts(session: Session, path: Path, prompts: Sequence[Prompt]) -> None:
     """Save the main process's prompts, if it has any, and make the file readable in all processes."""
     if session.is_main and prompts:
@@ -179,8 +162,12 @@ def count_stored(jobs: Sequence[Sample], store: SampleStore, round: int, acceler
     Returns:
         A number from 0 to `len(jobs)`.
     """
-    shards = _find_stored_shards(jobs, store, round, accelerator)
-    return len(_index_by_id(shards))
+    return len(find_stored_ids(jobs, store, round, accelerator))
+
+
+def find_stored_ids(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> set[str]:
+    """Return the ids of the jobs that `count_stored` counts."""
+    return set(_index_by_id(_find_stored_shards(jobs, store, round, accelerator)))
 
 
 def _find_stored_shards(

@@ -1,4 +1,8 @@
-"""End a run within `minutes`, with time left to evaluate and export it (docs/recipe.md#a-time-limit)."""
+"""End a run within `minutes`, with time left to evaluate and export it (docs/recipe.md#a-time-limit).
+
+A round that does not fit is cut short, in prompts or in steps, and is the last of its command. It is evaluated and
+exported like any other, but its checkpoint is provisional: `resume` returns to the one before, and completes the round.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +10,13 @@ import math
 import time
 from collections.abc import Sequence
 
-from raftdiff.core.types import RoundReport
+from raftdiff.core.types import Phase, Prompt, RoundReport
 from raftdiff.runtime.distributed import broadcast
 
 from .budget import count_full_size_ratio
-from .run import Run
+from .checkpointing import save_checkpoint
+from .run import Run, Session
+from .sampling import find_stored_ids, make_round_jobs
 
 MARGIN = 0.05  # of the limit, for checkpoints, the export and the report
 MAX_SAMPLING_FRACTION = 0.6  # of the time that is left for a round; training gets the rest
@@ -38,15 +44,57 @@ def get_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | None:
     return f"another round would exceed {run.config.minutes:g} minutes; continue with {run.resume_hint}"
 
 
-def count_prompts_in_time(run: Run, reports: Sequence[RoundReport], num_prompts: int) -> int:
-    """Return how many of a round's prompts there is time to sample for, at least 1. All processes must call this."""
-    if run.config.minutes is None or not run.algorithm.samples:
-        return num_prompts
+def limit_prompts(
+    session: Session, phase: Phase, prompts: list[Prompt], reports: Sequence[RoundReport]
+) -> list[Prompt]:
+    """Return as many of a round's prompts as there is time to sample for. All processes must call this."""
+    run = session.run
+    if run.config.minutes is None or not run.algorithm.samples or phase.improve:
+        return prompts
+    round = phase.sampled_round
+    count = _count_prompts_in_time(session, round, prompts, reports)
+    if count == len(prompts):
+        return prompts
+    run.display.log(
+        f"round {round} takes {count} of its {len(prompts)} prompts, to end within {run.config.minutes:g} minutes; "
+        "fewer held-out prompts or evaluation.seeds_per_prompt would leave more time"
+    )
+    if round == 1:  # later rounds have the checkpoint of the one before to return to
+        with session.stop.deferred():
+            save_checkpoint(session, 0, 0, reports)
+    session.resume_step = 0
+    return prompts[:count]
+
+
+def pause_training_if_late(session: Session, round: int, reports: Sequence[RoundReport], step: int) -> bool:
+    """Return whether training must end after `step` steps, and if so save its state. All processes must call this."""
+    run = session.run
+    if get_seconds_left(run, reports) > 0:
+        return False
+    run.display.log(f"round {round} stops training early, to end within {run.config.minutes:g} minutes")
+    if session.resume_step is None:  # otherwise the round lacks prompts, and will train again on all of them
+        save_checkpoint(session, round - 1, step, reports)
+        session.resume_step = step
+    return True
+
+
+def _count_prompts_in_time(
+    session: Session, round: int, prompts: Sequence[Prompt], reports: Sequence[RoundReport]
+) -> int:
+    """Count the first prompts whose missing samples fit. They include all stored samples, and some new ones."""
+    run = session.run
+    jobs = make_round_jobs(run.config, prompts, round)
+    stored_ids = find_stored_ids(jobs, session.store, round, run.accelerator)
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))
-    prompt_s = broadcast(run.accelerator, run.config.sampling.samples_per_prompt * _estimate_sample_seconds(reports))
-    if num_prompts * prompt_s <= available_s:
-        return num_prompts
-    return max(1, int(available_s / prompt_s))
+    sample_s = broadcast(run.accelerator, _estimate_sample_seconds(reports))
+    missing = [index for index, job in enumerate(jobs) if job.id not in stored_ids]
+    if len(missing) * sample_s <= available_s:
+        return len(prompts)
+    samples_per_prompt = run.config.sampling.samples_per_prompt
+    first_job_too_late = missing[int(available_s / sample_s)]
+    last_stored_job = max((index for index, job in enumerate(jobs) if job.id in stored_ids), default=0)
+    last_required_job = max(last_stored_job, missing[0])
+    return max(first_job_too_late // samples_per_prompt, last_required_job // samples_per_prompt + 1)
 
 
 def _count_evaluation_samples(reports: Sequence[RoundReport]) -> int:

@@ -122,7 +122,7 @@ class Trainer:
         learning_rate: float = 1.0,
         first_step: int = 0,
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
-        is_out_of_time: Callable[[], bool] = lambda: False,
+        should_end: Callable[[int], bool] = lambda step: False,
         reward: ImageRewardFn | None = None,
         make_probe: Callable[[], DriftProbe] | None = None,
     ) -> dict[str, float]:
@@ -134,7 +134,7 @@ class Trainer:
             learning_rate: a factor on the configured learning rate, or on the root of the target drift.
             first_step: the step to resume from, after `load_state`.
             after_step: called with the number of steps taken and the metrics of the last one.
-            is_out_of_time: called after each step but the last. If it returns True, the round ends there.
+            should_end: called with the number of steps taken, except after the last. True ends the round there.
             reward: passed to the loss as `Batch.reward`.
             make_probe: builds the probe of the drift. Required if the trainer has a `controller`.
 
@@ -187,7 +187,7 @@ class Trainer:
                 self._follow_drift(controller, probe, step + 1, num_steps, rate_factor)
                 metrics["drift"] = controller.drift
             after_step(step + 1, metrics)
-            if step + 1 < num_steps and is_out_of_time():
+            if step + 1 < num_steps and should_end(step + 1):
                 break
         self._old = None
 
@@ -199,7 +199,7 @@ class Trainer:
 
     @property
     def _keeps_old_weights(self) -> bool:
-        return self.algorithm.needs_old_policy or self.controller is not None
+        return self.algorithm.needs_old_policy or self.algorithm.needs_log_ratio or self.controller is not None
 
     def _start_round(self) -> None:
         self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}

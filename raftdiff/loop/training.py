@@ -64,12 +64,6 @@ def train(
                 session.stop.signum = signal.SIGTERM.value
             session.stop.check()
 
-    def is_out_of_time() -> bool:
-        is_late = time_limit.get_seconds_left(run, reports) <= 0
-        if is_late:
-            run.display.log(f"round {round} stops training early, to end within {run.config.minutes:g} minutes")
-        return is_late
-
     reward = None
     if run.algorithm.needs_reward_gradients:
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
@@ -83,7 +77,7 @@ def train(
             learning_rate=phase.learning_rate,
             first_step=first_step,
             after_step=after_step,
-            is_out_of_time=is_out_of_time,
+            should_end=partial(time_limit.pause_training_if_late, session, round, reports),
             reward=reward,
             make_probe=partial(_make_drift_probe, session),
         )

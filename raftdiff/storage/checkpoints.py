@@ -39,6 +39,11 @@ class Checkpoint:
     meta: JsonObject
     """The `meta` given to `save`, after a round trip through JSON, which turns tuples into lists."""
 
+    @property
+    def is_provisional(self) -> bool:
+        """Whether it is from a round that a time limit has cut short. It can be exported, but not resumed."""
+        return bool(self.meta.get("provisional"))
+
     def tensors(self, name: str) -> Mapping[str, torch.Tensor]:
         """Open a state dict of the checkpoint.
 
@@ -103,6 +108,7 @@ class CheckpointManager:
         keep_rounds: Collection[int] = (),
         extra_files: Mapping[str, bytes] | None = None,
         *,
+        keep_step: int = 0,
         to_cpu: Callable[[torch.Tensor], torch.Tensor] = torch.Tensor.cpu,
     ) -> Checkpoint:
         """Save a checkpoint, then delete old ones.
@@ -118,6 +124,7 @@ class CheckpointManager:
             meta: JSON values for the manifest.
             keep_rounds: older rounds whose checkpoints must not be deleted.
             extra_files: the content of other files to save, by file name.
+            keep_step: the step of a checkpoint from within the last finished round that must not be deleted.
             to_cpu: as in `write_tensors`.
 
         Returns:
@@ -134,7 +141,7 @@ class CheckpointManager:
                 write_tensors(staging / f"{name}.safetensors", tensors, to_cpu=to_cpu)
             for name, data in files.items():
                 (staging / name).write_bytes(data)
-        self._prune(round, step, keep_rounds)
+        self._prune(round, step, keep_rounds, keep_step)
         return self._open(round, step)
 
     def path(self, round: int, step: int = 0) -> Path:
@@ -146,8 +153,11 @@ class CheckpointManager:
         """
         return self.folder / f"round-{round:04d}-step-{step:05d}"
 
-    def load_latest(self) -> tuple[Checkpoint | None, list[str]]:
+    def load_latest(self, *, skip_provisional: bool = False) -> tuple[Checkpoint | None, list[str]]:
         """Load the latest checkpoint that matches its manifest.
+
+        Args:
+            skip_provisional: whether to ignore those that a run cannot resume from.
 
         Returns:
             The checkpoint, or None if there is none, and a message for each later one that was skipped as corrupt.
@@ -155,10 +165,22 @@ class CheckpointManager:
         skipped: list[str] = []
         for round, step in reversed(self._list_saved()):
             reason = verify_manifest(self.path(round, step))
-            if reason is None:
-                return self._open(round, step), skipped
-            skipped.append(f"{self.path(round, step)} is skipped: {reason}")
+            if reason is not None:
+                skipped.append(f"{self.path(round, step)} is skipped: {reason}")
+                continue
+            checkpoint = self._open(round, step)
+            if not (skip_provisional and checkpoint.is_provisional):
+                return checkpoint, skipped
         return None, skipped
+
+    def load_provisional(self) -> Checkpoint | None:
+        """Load the latest checkpoint if it is provisional and matches its manifest. Others are not read in full."""
+        for round, step in self._list_saved()[-1:]:
+            with suppress(OSError):  # `load_latest` reports a corrupt manifest
+                checkpoint = self._open(round, step)
+                if checkpoint.is_provisional and verify_manifest(checkpoint.folder) is None:
+                    return checkpoint
+        return None
 
     def load(self, round: int) -> Checkpoint:
         """Load the checkpoint from the end of a round.
@@ -195,11 +217,13 @@ class CheckpointManager:
 
         return sorted(saved)
 
-    def _prune(self, new_round: int, new_step: int, keep_rounds: Collection[int]) -> None:
+    def _prune(self, new_round: int, new_step: int, keep_rounds: Collection[int], keep_step: int) -> None:
         saved = self._list_saved()
         finished_rounds = [round for round, step in saved if step == 0 and round <= new_round]
         recent_rounds = finished_rounds[-self.keep :]
         kept = {(new_round, new_step)}
+        if keep_step:
+            kept.add((new_round - 1, keep_step))
         for round in finished_rounds:
             if round in recent_rounds or round in keep_rounds:
                 kept.add((round, 0))

@@ -4,16 +4,28 @@ from __future__ import annotations
 
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+import torch
 
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import AlgorithmConfig
+from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.result import Result
+from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.storage.metrics import read_finished_reports
 from support.cli import run_cli
-from support.tiny_runs import RecordingDisplay, ThreeWeights, make_three_weights_run, make_tiny_config
+from support.tiny_runs import (
+    RecordingDisplay,
+    ThreeWeights,
+    make_three_weights_run,
+    make_tiny_config,
+    read_exported_adapter,
+)
 
 
 class SlowWeights(ThreeWeights):
@@ -34,7 +46,7 @@ class SlowWeights(ThreeWeights):
 def train(tmp_path, monkeypatch):
     """Return a function that trains for some seconds, and returns the result, the time taken and the messages."""
 
-    def train(seconds: float | None, *, resume: bool = False, name: str = "run", **settings):
+    def train(seconds: float | None, *, resume: bool = False, name: str = "run", examples=(), **settings):
         policy = SlowWeights()
         clock = SimpleNamespace(monotonic=lambda: policy.seconds, perf_counter=lambda: policy.seconds)
         monkeypatch.setattr("raftdiff.loop.time_limit.time", clock)
@@ -42,7 +54,7 @@ def train(tmp_path, monkeypatch):
         settings = {"rounds": 6, "evaluation": {"early_stopping": False}} | settings
         config = make_tiny_config(tmp_path, name=name, minutes=seconds and seconds / 60, **settings)
         display = RecordingDisplay()
-        run = replace(make_three_weights_run(config, policy=policy, display=display), start_time=0.0)
+        run = replace(make_three_weights_run(config, policy=policy, display=display, data=examples), start_time=0.0)
         return run_rounds(run, resume=resume), policy.seconds, "\n".join(display.messages)
 
     return train
@@ -59,15 +71,70 @@ def test_run_ends_between_rounds_and_resumes_to_the_same_adapter(train):
     assert [report.training for report in resumed.reports] == [report.training for report in whole.reports]
 
 
-def test_first_round_takes_fewer_prompts_if_its_samples_would_not_fit(train):
-    settings = {"sampling": {"samples_per_prompt": 40}}
+def assert_same_run(resumed: Result, whole: Result) -> None:
+    assert [report.training for report in resumed.reports] == [report.training for report in whole.reports]
+    assert [report.requested for report in resumed.reports] == [report.requested for report in whole.reports]
+    assert [report.evaluations for report in resumed.reports] == [report.evaluations for report in whole.reports]
+    assert read_exported_adapter(resumed.config.folder) == read_exported_adapter(whole.config.folder)
+
+
+def test_first_round_takes_fewer_prompts_if_its_samples_would_not_fit_and_resumes_with_all(train):
+    settings = {"rounds": 2, "sampling": {"samples_per_prompt": 40}}
     result, seconds, messages = train(180, **settings)
     assert seconds <= 180
     assert "round 1 takes 2 of its 4 prompts" in messages
-    assert result.reports[1].requested == 80
+    assert [report.requested for report in result.reports] == [0, 80]
 
-    resumed, _, _ = train(None, resume=True, rounds=2, **settings)
-    assert resumed.reports[2].requested == 160
+    resumed, resumed_s, _ = train(None, resume=True, **settings)
+    whole, whole_s, _ = train(None, name="whole", **settings)
+    assert_same_run(resumed, whole)
+    assert resumed_s <= whole_s - 80
+    assert count_training_passes(resumed.reports) == count_training_passes(whole.reports)
+
+
+def make_example(color: float, other: float | None = None) -> Example:
+    sample = Sample(id=f"data-{color}", prompt=Prompt(text="red"), seed=0, latents=torch.full((3, 2, 2), color))
+    return Example(sample=sample, others=() if other is None else (make_example(other),))
+
+
+LONG_ROUNDS = {
+    "examples": {"algorithm": {"name": "sft"}},
+    "votes": {"algorithm": {"name": "dpo", "options": {"source": "offline"}}},
+    "samples": {"sampling": {"samples_per_prompt": 12}},
+    "log-ratios": {"algorithm": {"name": "raft", "options": {"kl_weight": 20.0}}},
+    "ema": {"training": {"steps": 40, "ema_decay": 0.9, "save_every_steps": 3}, "evaluation": {"every": 5}},
+}
+
+
+@pytest.mark.parametrize("limit_again", [False, True])
+@pytest.mark.parametrize("case", LONG_ROUNDS)
+def test_rounds_that_were_cut_short_are_completed(train, case: str, limit_again: bool):
+    settings = {"rounds": 2, "training": {"steps": 40}} | LONG_ROUNDS[case]
+    data = {"examples": [make_example(1.0), make_example(2.0)], "votes": [make_example(1.0, -1.0)]}.get(case, ())
+    if data:
+        settings["data"] = {"path": "unused"}
+    whole, _, _ = train(None, name="whole", examples=data, **settings)
+
+    result, _, messages = train(60, examples=data, **settings)
+    assert result.reports[1].training["steps"] < 40
+    assert result.exported.round == 1
+    assert result.exported.evaluations
+    for _ in range(20):
+        if "raftdiff resume" not in messages:
+            break
+        result, _, messages = train(60 if limit_again else None, resume=True, examples=data, **settings)
+    assert [report.training["steps"] for report in result.reports[1:]] == [40, 40]
+    assert read_exported_adapter(result.config.folder) == read_exported_adapter(whole.config.folder)
+    assert [report.training for report in result.reports] == [report.training for report in whole.reports]
+
+
+def test_run_can_be_opened_while_its_last_round_is_being_completed(train, monkeypatch):
+    result, _, _ = train(60, training={"steps": 40})
+    with monkeypatch.context() as patch:
+        patch.setattr("raftdiff.loop.training.train", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            train(None, resume=True, training={"steps": 40})
+    assert [report.round for report in read_finished_reports(result.config.folder)] == [0]
 
 
 def test_long_training_ends_early(train):

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from raftdiff.config.loading import load_given_config
 from raftdiff.config.overrides import read_run_config
+from raftdiff.config.paths import list_working_directories, relocate_paths
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
@@ -120,7 +121,8 @@ class RunFolder:
         if not self.paths.has_run:  # opening a pipe could block forever
             raise ConfigError(f"{self.paths.config} is not a regular file; remove it")
         self.config: RunConfig = read_run_config(path)
-        self.given_config: RunConfig = load_given_config(self.paths)
+        given_config = load_given_config(self.paths)
+        self.given_config: RunConfig = relocate_paths(given_config, list_working_directories(path, given_config))
         self.reports: list[RoundReport] = read_metrics(self.paths.metrics)
 
     @property

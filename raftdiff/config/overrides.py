@@ -24,7 +24,7 @@ from raftdiff.config.loading import (
     suggest_keys,
     validate_settings,
 )
-from raftdiff.config.paths import list_working_directories, make_paths_absolute
+from raftdiff.config.paths import list_working_directories, relocate_paths
 from raftdiff.config.schema import (
     ModalityRestriction,
     RewardConfig,
@@ -319,8 +319,7 @@ def read_run_config(folder: Path) -> RunConfig:
     resolved = folder.resolve()
     if resolved != config.folder.resolve():
         config = config.model_copy(update={"output": str(resolved.parent), "name": resolved.name})
-    absolute = make_paths_absolute(config, directories)
-    return config if absolute == make_paths_absolute(config, [Path.cwd()]) else absolute
+    return relocate_paths(config, directories)
 
 
 def override_config(config: RunConfig, where: str = "command line", **sections: Mapping[str, object]) -> RunConfig:

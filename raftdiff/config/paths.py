@@ -78,6 +78,12 @@ def list_working_directories(folder: Path, saved: RunConfig) -> list[Path]:
     return [*directories, Path.cwd()]
 
 
+def relocate_paths(config: RunConfig, directories: Sequence[Path]) -> RunConfig:
+    """Call `make_paths_absolute`, unless all paths mean the same files in the current directory."""
+    absolute = make_paths_absolute(config, directories)
+    return config if absolute == make_paths_absolute(config, [Path.cwd()]) else absolute
+
+
 def make_paths_absolute(config: RunConfig, directories: Sequence[Path]) -> RunConfig:
     """Copy a configuration, with each relative path joined to the first of `directories` in which it exists.
 

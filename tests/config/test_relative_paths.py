@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 
-from raftdiff.app.runs import RunIndex
+from raftdiff.app.runs import RunFolder, RunIndex
 from raftdiff.app.state import AppConfig, load_app_state
 from raftdiff.config.loading import dump_config, list_settings
 from raftdiff.config.overrides import read_run_config
@@ -55,6 +55,7 @@ def test_commands_open_run_from_another_directory(output: str, tmp_path: Path, m
     state = load_app_state(AppConfig(runs=folder.parent, loras=[str(folder)]), RunIndex(folder.parent))
     assert Path(state.model.path) == project / "model"
     assert state.warnings == []
+    assert Path(RunFolder(folder, "run").given_config.model.path) == project / "model"
     messages = run_to_success("resume", folder, "--rounds", "2")
     assert "may differ" not in messages + caplog.text
     monkeypatch.chdir(project)

@@ -10,7 +10,7 @@ from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.runtime.distributed import all_reduce_mean
-from raftdiff.storage.sample_shards import read_tensors
+from raftdiff.storage.sample_shards import read_examples
 
 from .budget import HELD_OUT_LOSS, NUM_NOISE_DRAWS
 from .run import Session
@@ -28,7 +28,7 @@ def compute_held_out_loss(session: Session, round: int) -> float:
     with session.stage(round, "judge", len(run.held_out_data)), session.trainer.use_ema():
         for index, example in enumerate(run.held_out_data):
             session.stop.check()
-            [sample] = read_tensors([example.sample])
+            sample = read_examples([example])[0].sample
             noise = draw_fixed_noise(run.policy, sample, derive_sample_seed(run.config.seed, 0, HELD_OUT_LOSS, index))
             batches = torch.arange(len(noise.quantile_B)).split(batch_size)
             losses = [run.policy.per_sample_loss([sample] * len(rows), noise.rows(rows.tolist())) for rows in batches]

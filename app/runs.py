@@ -161,7 +161,7 @@ class RunFolder:
     @property
     def verdict(self) -> Verdict | None:
         """The verdict on the run, or None before the base model is evaluated."""
-        return compute_run_verdict(self.config.evaluation, self.evaluated) if self.evaluated else None
+        return compute_run_verdict(self.config, self.evaluated) if self.evaluated else None
 
     @property
     def warnings(self) -> list[str]:

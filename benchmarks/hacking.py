@@ -9,7 +9,8 @@ rating, which no run is trained on; the check sees it too, as it does in a run o
 
 from __future__ import annotations
 
-from raftdiff.functional.verdict import compute_run_verdict
+from raftdiff.functional.history import History
+from raftdiff.functional.verdict import find_fault
 from raftdiff.reporting.result import Result
 
 from .common import configure_preset, console, parse_args, print_table, print_verdict, run_or_resume
@@ -20,11 +21,9 @@ METRICS = ("reward", *HELD_OUT, "diversity")
 
 
 def find_first_alarm(result: Result) -> int | None:
-    """The first round at which the verdict on a run, so far, is an alarm."""
-    for i, report in enumerate(result.reports[1:], start=2):
-        if compute_run_verdict(result.config.evaluation, result.reports[:i]).alarm:
-            return report.round
-    return None
+    """The first round that is broken, collapsed or over-optimized."""
+    history = History.from_reports(result.config, result.reports)
+    return next((round for round in history.rounds if find_fault(history, round)), None)
 
 
 def compute_rating_drop(result: Result, round: int) -> float:

@@ -18,7 +18,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import model_path
-from raftdiff.functional.verdict import MIN_DIVERSITY
+from raftdiff.functional.history import MIN_DIVERSITY
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -44,7 +44,7 @@ from .plan import format_run_estimate
 def train(args: Namespace, console: Console) -> None:
     """Train with the configuration of the command line."""
     result = _train_and_print(args.config, console, allow_code=args.allow_code)
-    console.print(result.no_gain_message or f"load it  {result.load_snippet}", soft_wrap=True)
+    _print_next_step(result, result.load_snippet, console)
 
 
 def resume(args: Namespace, console: Console) -> None:
@@ -59,8 +59,7 @@ def resume(args: Namespace, console: Console) -> None:
         minutes = validate_settings(RunConfig, {"minutes": limit}, where="command line").minutes
         config = config.model_copy(update={"minutes": minutes})
     result = _train_and_print(config, console, allow_code=args.allow_code, resume=True)
-    if result.no_gain_message:
-        console.print(result.no_gain_message, soft_wrap=True)
+    _print_next_step(result, result.load_snippet, console)
 
 
 def demo(args: Namespace, console: Console) -> None:
@@ -73,14 +72,25 @@ def demo(args: Namespace, console: Console) -> None:
     config = preset.model_copy(update={"name": name, "output": args.output, "seed": args.seed})
     result = _train_and_print(config, console)
     diversity = result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean
-    console.print(f"diversity is {diversity:.0%} of the base model's; below {MIN_DIVERSITY:.0%} it has collapsed")
+    limit = "" if args.task == "text" else f"; below {MIN_DIVERSITY:.0%} it has collapsed"
+    console.print(f"diversity is {diversity:.0%} of the base model's{limit}")
     if args.task == "text":
         path = str(model_path(preset.model.path, "text"))
         load_base = f"model = AutoModelForCausalLM.from_pretrained({path!r})"
     else:
         path = str(model_path(preset.model.path, "pipeline"))
         load_base = f"pipe = DiffusionPipeline.from_pretrained({path!r})"
-    console.print(result.no_gain_message or f"load it  {load_base}; {result.load_snippet}", soft_wrap=True)
+    _print_next_step(result, f"{load_base}; {result.load_snippet}", console)
+
+
+def _print_next_step(result: Result, load_snippet: str, console: Console) -> None:
+    """Print the advice of the verdict, and how to load a model that is better or may be."""
+    if result.verdict.advice:
+        console.print(result.verdict.advice, soft_wrap=True)
+    if result.verdict.kind == "healthy":
+        console.print(f"load it  {load_snippet}", soft_wrap=True)
+    elif result.verdict.kind == "inconclusive":
+        console.print(f"try it  {load_snippet}", soft_wrap=True)
 
 
 def _run_public_demo(args: Namespace, console: Console) -> None:

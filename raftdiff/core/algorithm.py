@@ -180,7 +180,8 @@ class Algorithm(ABC):
 
         Args:
             round: the number of the round, from 1.
-            reports: the reports of all earlier rounds, starting with that of the base model (round 0).
+            reports: the reports of the rounds that led to the current model, starting with that of the base model
+                (round 0). Rounds that the run has undone by going back are left out.
 
         Returns:
             The phase of the round. By default, every round generates new samples.

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import combinations, pairwise
+from statistics import fmean
 
+import numpy as np
 import torch
 from scipy.spatial.distance import pdist
 from torch.nn.functional import adaptive_avg_pool2d
@@ -14,6 +16,11 @@ from raftdiff.core.reward import DistanceMetric, Features, split_frames
 from raftdiff.core.types import Sample
 
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
+MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
+MAX_LABEL_WORDS = 2
+
+Signature = np.ndarray | set[object]
+"""What the distances of a sample are computed from: its pixels at 32x32, or the bigrams of its text."""
 
 
 def compute_pixel_features(samples: Sequence[Sample]) -> torch.Tensor:
@@ -63,12 +70,35 @@ def text_distance(first: str, second: str) -> float:
     Returns:
         A value from 0 to 1. Two empty texts have distance 0.
     """
-    first_ngrams = _collect_ngrams(first)
-    second_ngrams = _collect_ngrams(second)
-    union = first_ngrams | second_ngrams
-    if not union:
-        return 0.0
-    return 1 - len(first_ngrams & second_ngrams) / len(union)
+    return _compute_jaccard_distance(_collect_ngrams(first), _collect_ngrams(second))
+
+
+def _compute_jaccard_distance(first: set[object], second: set[object]) -> float:
+    union = first | second
+    return 1 - len(first & second) / len(union) if union else 0.0
+
+
+def compute_repetition(texts: Sequence[str]) -> float:
+    """Return the mean fraction of a text's bigrams that repeat an earlier one of it. 0 for a text without any."""
+    return fmean(1 - distinct_2([text]) if _list_bigrams(text) else 0.0 for text in texts)
+
+
+def compute_duplicate_fraction(texts: Sequence[str], prompt_ids: Sequence[str]) -> float:
+    """Return the fraction of pairs from different prompts that are the same text, or NaN without such a pair.
+
+    Labels and numbers do not count, because many prompts rightly share them.
+    """
+    pairs = _list_pairs_across_prompts(prompt_ids)
+    duplicates = [i for i, j in pairs if texts[i] == texts[j] and len(texts[i].split()) > MAX_LABEL_WORDS]
+    return len(duplicates) / len(pairs) if pairs else math.nan
+
+
+def _list_pairs_across_prompts(prompt_ids: Sequence[str]) -> list[tuple[int, int]]:
+    """List pairs of indices with different prompts, or any pairs if there is a single prompt."""
+    is_single_prompt = len(set(prompt_ids)) == 1
+    stride = max(1, math.ceil(len(prompt_ids) / MAX_COMPARED_SAMPLES))
+    pairs = combinations(range(0, len(prompt_ids), stride), 2)
+    return [(i, j) for i, j in pairs if is_single_prompt or prompt_ids[i] != prompt_ids[j]]
 
 
 def _collect_ngrams(text: str) -> set[object]:
@@ -149,5 +179,37 @@ def sample_distance(before: Sample, after: Sample) -> float:
         return math.nan
     if before.text is not None and after.text is not None:
         return text_distance(before.text, after.text)
-    difference = compute_pixel_features([before]) - compute_pixel_features([after])
-    return float(difference.square().mean().sqrt())
+    return signature_distance(compute_signature(before), compute_signature(after))
+
+
+def compute_signature(sample: Sample) -> Signature:
+    """Reduce a sample to what `signature_distance` needs, so that those of a whole evaluation fit into memory."""
+    if sample.image is not None:
+        return compute_pixel_features([sample])[0].numpy()
+    text = sample.text or ""
+    return {text, *_collect_ngrams(text)}  # with the text itself, a change of case or spacing counts too
+
+
+def signature_distance(first: Signature, second: Signature) -> float:
+    """Return the Jaccard distance of two texts, or the RMS difference of two images, 0 to 1."""
+    if isinstance(first, set) and isinstance(second, set):
+        return _compute_jaccard_distance(first, second)
+    return math.sqrt(np.square(np.subtract(np.asarray(first), np.asarray(second))).mean())
+
+
+def compute_mean_distances(signatures: Sequence[Signature], prompt_ids: Sequence[str]) -> tuple[float, float]:
+    """Compute the mean distance between two samples of one prompt, and between two of different prompts.
+
+    Unlike a count of distinct outputs, neither depends on the number of samples.
+
+    Args:
+        signatures: those of N samples, ordered by prompt.
+        prompt_ids: the prompt of each.
+
+    Returns:
+        Both distances, NaN without such a pair. With a single prompt, both are that between its samples.
+    """
+    neighbors = [(i, j) for i, j in pairwise(range(len(prompt_ids))) if prompt_ids[i] == prompt_ids[j]]
+    within = [signature_distance(signatures[i], signatures[j]) for i, j in neighbors]
+    across = [signature_distance(signatures[i], signatures[j]) for i, j in _list_pairs_across_prompts(prompt_ids)]
+    return fmean(within) if within else math.nan, fmean(across) if across else math.nan

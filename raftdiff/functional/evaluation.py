@@ -12,16 +12,42 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import torch
 
+from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Sample
 
-from .intervals import paired_interval
+from .diversity import (
+    Signature,
+    compute_duplicate_fraction,
+    compute_mean_distances,
+    compute_repetition,
+    signature_distance,
+)
+from .intervals import gain_interval, paired_interval
+from .objectives import compute_evaluation_scores, drop_nan
 
 # Names of metrics
 TRUNCATED = "truncated"  # texts: the fraction that did not end within `sampling.max_new_tokens`
 KL = "kl"  # texts: log p(text) - log p_base(text) in nats, whose mean estimates the KL divergence
 PREDICTION_NORM = "prediction_norm"  # images: see `Sample.prediction_norm`
 HELD_OUT_PAIRS = "held-out pairs"  # the preference accuracy on the pairs that `data.eval_fraction` holds out
+
+# Names in `Evaluation.statistics`. Distances are means of `signature_distance`.
+BASE_DISTANCE = "base_distance"  # from the base model's sample for the same prompt and seed
+SEED_DISTANCE = "seed_distance"  # between two samples of a prompt
+PROMPT_DISTANCE = "prompt_distance"  # between samples of different prompts, or of the only one
+DUPLICATES = "duplicates"  # texts: see `compute_duplicate_fraction`
+REPETITION = "repetition"  # texts: see `compute_repetition`
+
+
+def get_mean(evaluation: Evaluation, name: str) -> float:
+    """Return the mean of a metric, or NaN if the evaluation lacks it."""
+    return evaluation.metrics[name].mean if name in evaluation.metrics else math.nan
+
+
+def count_samples(evaluation: Evaluation) -> int:
+    """Count the samples of an evaluation. Old runs may have recorded no value for any."""
+    return max((len(column) for column in evaluation.per_sample.values()), default=evaluation.failed)
 
 
 def is_truncated(sample: Sample) -> bool:
@@ -42,6 +68,9 @@ def summarize_evaluation(
     *,
     guidance_scale: float,
     diversity: Mapping[str, float],
+    weights: Mapping[str, float] | None = None,
+    combine: CombineMethod = "standardized",
+    statistics: Mapping[str, float] | None = None,
     kl: Sequence[float] = (),
     judges: Sequence[str] = (),
     is_offline: bool = False,
@@ -54,15 +83,17 @@ def summarize_evaluation(
         values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
         guidance_scale: the scale that the samples were generated with; 1 is no guidance.
         diversity: the diversity of the samples of each prompt, by prompt id.
+        weights: the weight of each trained reward. See `compute_evaluation_scores`.
+        combine: how these are combined.
+        statistics: the result of `compute_statistics`.
         kl: for texts, log p(text) - log p_base(text) in nats, [N].
         judges: the names of the held-out rewards. See `Evaluation.judges`.
         is_offline: see `Evaluation.is_offline`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
 
     Returns:
-        An evaluation with a metric for each reward, `diversity` if some prompt has two samples to compare, the
-        prediction norm for images, and the truncated fraction and the KL divergence for texts. `failed` counts the
-        samples that lack a score.
+        An evaluation with the combined reward, a metric for each reward, `diversity` if some prompt has two samples to
+        compare, the prediction norm for images, and the truncated fraction and the KL divergence for texts.
 
     Raises:
         DataError: `base` has a different number of samples.
@@ -70,12 +101,13 @@ def summarize_evaluation(
     if base is not None:
         _check_same_size(base, len(samples))
 
-    per_sample = {name: value_N.tolist() for name, value_N in values.items()}
-    assert all(len(column) == len(samples) for column in per_sample.values())
+    assert all(len(value_N) == len(samples) for value_N in values.values())
     num_failed = 0
-    for scores in zip(*per_sample.values(), strict=True):
-        if any(math.isnan(score) for score in scores):
+    for index, sample in enumerate(samples):
+        if sample.invalid_reason or any(value_N[index].isnan() for value_N in values.values()):
             num_failed += 1
+    scores = compute_evaluation_scores(values, weights or {}, combine, judges=judges, base=base)
+    per_sample = {name: score_N.tolist() for name, score_N in scores.items()}
 
     # Each sample gets the diversity of its prompt, so that all metrics have one value per sample.
     diversities = [math.nan if sample.invalid_reason else diversity[sample.prompt.id] for sample in samples]
@@ -95,7 +127,7 @@ def summarize_evaluation(
         metrics[name] = paired_interval(column, prompt_ids)
         if base is not None and name in base.per_sample:
             difference_N = np.asarray(column) - np.asarray(base.per_sample[name])
-            gains[name] = paired_interval(difference_N, prompt_ids)
+            gains[name] = gain_interval(difference_N, prompt_ids)
     return Evaluation(
         guidance_scale=guidance_scale,
         metrics=metrics,
@@ -105,7 +137,34 @@ def summarize_evaluation(
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(judges),
         is_offline=is_offline,
+        statistics=statistics or {},
     )
+
+
+def compute_statistics(
+    samples: Sequence[Sample], signatures: Sequence[Signature], base_signatures: Sequence[Signature] = ()
+) -> dict[str, float]:
+    """Compute `Evaluation.statistics`.
+
+    Args:
+        samples: [N], ordered by prompt, then seed.
+        signatures: [N], from `compute_signature`.
+        base_signatures: those of the base model's samples for the same prompts and seeds. Empty for the base model.
+
+    Returns:
+        The statistics that these samples allow, by name.
+    """
+    valid = [index for index, sample in enumerate(samples) if sample.invalid_reason is None]
+    prompt_ids = [samples[index].prompt.id for index in valid]
+    seed_distance, prompt_distance = compute_mean_distances([signatures[index] for index in valid], prompt_ids)
+    statistics = {SEED_DISTANCE: seed_distance, PROMPT_DISTANCE: prompt_distance}
+    if base_signatures:
+        statistics[BASE_DISTANCE] = float(np.mean(list(map(signature_distance, signatures, base_signatures))))
+    texts = [samples[index].text or "" for index in valid]
+    if any(texts):
+        statistics[DUPLICATES] = compute_duplicate_fraction(texts, prompt_ids)
+        statistics[REPETITION] = compute_repetition(texts)
+    return drop_nan(statistics)
 
 
 def _check_same_size(base: Evaluation, num_samples: int) -> None:

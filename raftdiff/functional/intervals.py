@@ -1,7 +1,8 @@
-"""Means and proportions with 95% confidence intervals, from a cluster bootstrap over prompts.
+"""Means and proportions with 95% confidence intervals, by Student's t over prompts.
 
-Values of one prompt, such as two seeds or several votes, are not independent observations, so whole prompts are
-resampled. If there is only one prompt, as for an unconditional model, its samples are resampled.
+Values of one prompt, such as two seeds or several votes, are not independent observations, so each prompt counts once.
+If there is only one prompt, as for an unconditional model, its samples are the observations. A bootstrap would be too
+narrow for the few prompts that many runs evaluate on. `python -m benchmarks.error_rates` measures the error rates.
 """
 
 from __future__ import annotations
@@ -16,18 +17,19 @@ import scipy  # loads `scipy.stats` on first use, which takes a second
 from raftdiff.core.types import Interval
 
 CONFIDENCE_LEVEL = 0.95
-NUM_RESAMPLES = 4999
+MIN_COUNT = 6  # fewer observations all have the same sign in more than 5% of cases, by chance alone
+NUM_DRAWS = 4999
 
 
 def paired_interval(
     values: np.ndarray | Sequence[float], clusters: Sequence[str] | None = None, *, level: float = CONFIDENCE_LEVEL
 ) -> Interval:
-    """Compute a mean with its BCa bootstrap interval (Efron, 1987). The result is deterministic.
+    """Compute a mean with Student's t interval.
 
     Args:
         values: [N], the values of one model or the paired differences of two. NaN values are ignored.
-        clusters: [N], the prompt of each value. Values are averaged within a prompt, and prompts are resampled. With
-            None, all values count as independent.
+        clusters: [N], the prompt of each value. Values are averaged within a prompt. With None, all values count as
+            independent.
         level: the confidence level, 0 to 1.
 
     Returns:
@@ -49,16 +51,36 @@ def paired_interval(
         is_single_prompt = clusters is not None and len(set(clusters)) == 1
         bound = math.nan if is_single_prompt else mean
         return Interval(mean=mean, low=bound, high=bound, count=count)
-    interval = scipy.stats.bootstrap(
-        (observations,),
-        np.mean,
-        n_resamples=NUM_RESAMPLES,
-        batch=500,
-        method="BCa",
-        confidence_level=level,
-        rng=np.random.default_rng(0),
-    ).confidence_interval
-    return Interval(mean=mean, low=float(interval.low), high=float(interval.high), count=count)
+    standard_error = observations.std(ddof=1) / math.sqrt(count)
+    half_width = float(scipy.special.stdtrit(count - 1, 0.5 + level / 2) * standard_error)
+    return Interval(mean=mean, low=mean - half_width, high=mean + half_width, count=count)
+
+
+def gain_interval(
+    gain_N: np.ndarray | Sequence[float], clusters: Sequence[str], *, level: float = CONFIDENCE_LEVEL
+) -> Interval:
+    """Compute `paired_interval` of paired differences. That of a few equal ones is widened to include 0.
+
+    With scores such as 0 or 1, a few prompts often gain the same amount by chance.
+    """
+    interval = paired_interval(gain_N, clusters, level=level)
+    if interval.count < MIN_COUNT and interval.low == interval.high:
+        return replace(interval, low=interval.mean - abs(interval.mean), high=interval.mean + abs(interval.mean))
+    return interval
+
+
+def difference_interval(after: Interval, before: Interval, *, level: float = CONFIDENCE_LEVEL) -> Interval:
+    """Compute the difference of two estimates from their 95% intervals (Newcombe, 1998), at the confidence `level`."""
+    scale = float(scipy.special.ndtri(0.5 + level / 2) / scipy.special.ndtri(0.5 + CONFIDENCE_LEVEL / 2))
+    mean = after.mean - before.mean
+    low = mean - scale * math.hypot(after.mean - after.low, before.high - before.mean)
+    high = mean + scale * math.hypot(after.high - after.mean, before.mean - before.low)
+    return Interval(mean=mean, low=low, high=high, count=after.count)
+
+
+def bonferroni_level(num_intervals: int) -> float:
+    """Return the confidence level at which several intervals all hold in at least 95% of cases."""
+    return 1 - (1 - CONFIDENCE_LEVEL) / max(1, num_intervals)
 
 
 def _average_by_prompt(value_RN: np.ndarray, clusters: Sequence[str]) -> np.ndarray:
@@ -74,62 +96,8 @@ def _average_by_prompt(value_RN: np.ndarray, clusters: Sequence[str]) -> np.ndar
         return np.stack(sums) / np.stack(counts)
 
 
-def simultaneous_level(value_RN: np.ndarray, clusters: Sequence[str]) -> float:
-    """Compute the confidence level at which the intervals of R models have a simultaneous coverage of 95%.
-
-    At this level, the interval of a model stays valid when that model is chosen from the R by any rule.
-
-    This is the single-step min-p method (Westfall and Young, 1993), with the same bootstrap resamples of prompts for
-    all models. The more correlated the models are, the lower the level. The bootstrap undercovers far out in the tails,
-    so the result is corrected by `expand_level`.
-
-    Args:
-        value_RN: the gains of R models on the same N samples, [R, N]. NaN marks a missing value.
-        clusters: [N], the prompt of each sample.
-
-    Returns:
-        The level for each single interval, 0 to 1. It is 0.95 for a single model.
-    """
-    mean_RP = _average_by_prompt(value_RN, clusters)
-    has_values_R = (~np.isnan(mean_RP)).any(1)
-    mean_RP = mean_RP[has_values_R]
-    num_models, num_prompts = mean_RP.shape
-    if num_models < 2 or num_prompts < 2:
-        return CONFIDENCE_LEVEL
-
-    present_RP = ~np.isnan(mean_RP)
-    centered_RP = np.where(present_RP, mean_RP - np.nanmean(mean_RP, axis=1, keepdims=True), 0.0)
-    rng = np.random.default_rng(0)
-    count_BP = rng.multinomial(num_prompts, np.full(num_prompts, 1 / num_prompts), size=NUM_RESAMPLES)
-    statistic_BR = np.abs(count_BP @ centered_RP.T) / np.maximum(count_BP @ present_RP.T, 1)
-    p_value_BR = (NUM_RESAMPLES + 1 - scipy.stats.rankdata(statistic_BR, method="min", axis=0)) / NUM_RESAMPLES
-    alpha = float(np.quantile(p_value_BR.min(axis=1), 1 - CONFIDENCE_LEVEL))
-    return expand_level(1 - alpha, num_prompts)
-
-
-def expand_level(level: float, count: int) -> float:
-    """Correct a confidence level for a small sample, as in the expanded percentile interval.
-
-    A plain bootstrap of few observations is too narrow, because resamples vary less than samples (Hesterberg, 2015,
-    section 4.3.1).
-
-    Args:
-        level: the nominal confidence level, 0 to 1.
-        count: the number of observations, at least 2.
-
-    Returns:
-        The level at which a bootstrap interval is as wide as Student's t interval at `level`, but no higher than the
-        number of resamples can resolve.
-    """
-    z = math.sqrt(count / (count - 1)) * scipy.stats.t.ppf(0.5 + level / 2, count - 1)
-    return min(float(2 * scipy.stats.norm.cdf(z) - 1), 1 - 1 / NUM_RESAMPLES)
-
-
 def prompt_interval(estimate: float, influence_N: np.ndarray, clusters: Sequence[str]) -> Interval:
-    """Add a 95% interval to an estimate from pairs or votes, by the bootstrap over prompts.
-
-    All pairs or votes of a prompt are resampled together. The level is corrected by `expand_level`, because there are
-    often few prompts.
+    """Add a cluster-robust 95% interval to an estimate from pairs or votes. Those of a prompt count together.
 
     Args:
         estimate: the estimate from all N pairs or votes.
@@ -142,17 +110,16 @@ def prompt_interval(estimate: float, influence_N: np.ndarray, clusters: Sequence
     _, prompt_index_N = np.unique(np.asarray(clusters), return_inverse=True)
     influence_P = np.bincount(prompt_index_N, weights=influence_N)
     num_prompts = len(influence_P)
-    level = expand_level(CONFIDENCE_LEVEL, num_prompts) if num_prompts > 1 else CONFIDENCE_LEVEL
-    interval = paired_interval(estimate + num_prompts * influence_P, level=level)
+    interval = paired_interval(estimate + num_prompts * influence_P)
     return replace(interval, mean=estimate, count=len(influence_N))
 
 
 def proportion_interval(outcome_N: np.ndarray, clusters: Sequence[str]) -> Interval:
     """Compute a proportion of pairs or votes with its 95% interval.
 
-    The interval is that of the bootstrap over prompts, but at least as wide as the Wilson interval, which treats pairs
-    as independent. If all prompts agree, as for a proportion of 1, the bootstrap cannot estimate the variance between
-    prompts. The Wilson interval is then computed with the number of prompts instead of pairs.
+    The interval is that of `prompt_interval`, but at least as wide as the Wilson interval, which treats pairs as
+    independent. If all prompts agree, as for a proportion of 1, the variance between prompts cannot be estimated.
+    The Wilson interval is then computed with the number of prompts instead of pairs.
 
     Args:
         outcome_N: [N], 1 for yes, 0 for no, and a value in between for a tie.
@@ -182,11 +149,10 @@ def _compute_wilson_bounds(p: float, n: int) -> tuple[float, float]:
 
 
 def seeds_interval(value_SN: np.ndarray, clusters: Sequence[str]) -> Interval:
-    """Compute the mean over training seeds and prompts with its 95% interval, by a two-level bootstrap.
+    """Compute the mean over training seeds and prompts with its 95% interval, which covers the variance of both.
 
-    Resampling two or three seeds would underestimate their variance. So the mean over seeds is drawn from Student's t
-    with S - 1 degrees of freedom, and only the prompts are resampled. With one seed the interval is over prompts alone,
-    as in `paired_interval`.
+    The errors of the means over seeds and over prompts are each drawn from Student's t, and added (Behrens-Fisher).
+    With one seed the interval is over prompts alone, as in `paired_interval`.
 
     Args:
         value_SN: the values of S training seeds on the same N samples, [S, N]. NaN marks a missing value.
@@ -210,8 +176,10 @@ def seeds_interval(value_SN: np.ndarray, clusters: Sequence[str]) -> Interval:
         return paired_interval(prompt_mean_P)
 
     rng = np.random.default_rng(0)
-    seed_offset_B = rng.standard_t(num_seeds - 1, size=NUM_RESAMPLES) * seed_mean_S.std(ddof=1) / math.sqrt(num_seeds)
-    index_BP = rng.integers(num_prompts, size=(NUM_RESAMPLES, num_prompts))
-    resampled_mean_B = prompt_mean_P[index_BP].mean(axis=1)
-    low, high = np.quantile(seed_offset_B + resampled_mean_B, [0.5 - CONFIDENCE_LEVEL / 2, 0.5 + CONFIDENCE_LEVEL / 2])
-    return Interval(mean=float(prompt_mean_P.mean()), low=float(low), high=float(high), count=num_prompts)
+    error_B = np.zeros(NUM_DRAWS)
+    for means in (seed_mean_S, prompt_mean_P):
+        if len(means) > 1:
+            error_B += rng.standard_t(len(means) - 1, size=NUM_DRAWS) * means.std(ddof=1) / math.sqrt(len(means))
+    mean = float(prompt_mean_P.mean())
+    half_width = float(np.quantile(np.abs(error_B), CONFIDENCE_LEVEL))
+    return Interval(mean=mean, low=mean - half_width, high=mean + half_width, count=num_prompts)

@@ -7,8 +7,8 @@ The objectives of a sample are z_i = weight_i * (reward_i - mean_i) / std_i. A s
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
@@ -18,6 +18,8 @@ from raftdiff.config.schema import CombineMethod
 from raftdiff.core.types import Evaluation, Group, Moments, Sample, ScoredSample
 
 STD_FLOOR = 1e-4  # keeps a reward that hardly varies from counting as much as the others
+MAX_LINEAR_SCORE = 5.0  # stds from the base model's mean; beyond it, an evaluation counts a score logarithmically
+OUTLIER_DISTANCE = 3.0  # from the middle 80% of the base model's scores, in multiples of their range
 
 Scalarizer = Callable[[torch.Tensor], torch.Tensor]
 
@@ -201,6 +203,71 @@ def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
     return {name: value for name, value in values.items() if not math.isnan(value)}
 
 
+# ------------------------------------------------------------------------------------------------ evaluations
+
+
+def compute_scale(base_values: Sequence[float]) -> Moments:
+    """Compute the moments that standardize a reward in all evaluations, from the base model's scores.
+
+    Outliers are left out. A constant reward keeps its own unit, as in scikit-learn's `StandardScaler`.
+    """
+    value_N = torch.tensor(base_values, dtype=torch.float64)
+    low, high = value_N.nanquantile(value_N.new_tensor([0.1, 0.9]))
+    if high > low:
+        margin = OUTLIER_DISTANCE * (high - low)
+        value_N = value_N[(value_N >= low - margin) & (value_N <= high + margin)]
+    moments = compute_moments(value_N)
+    is_constant = moments.deviation <= 1e-6 * abs(moments.mean)  # up to the rounding of float32
+    return replace(moments, variance=1.0) if is_constant else moments
+
+
+def compute_evaluation_scores(
+    values: Mapping[str, torch.Tensor],
+    weights: Mapping[str, float],
+    method: CombineMethod,
+    *,
+    judges: Collection[str] = (),
+    base: Evaluation | None = None,
+) -> dict[str, torch.Tensor]:
+    """Fill in the missing scores of an evaluation, and combine them on a scale that all rounds share.
+
+    A sample without a score gets the worst that this model or the base model has. Unless `method` is `sum`, rewards are
+    standardized by `compute_scale`, and extreme scores are compressed so that a few cannot outweigh all others.
+
+    Args:
+        values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
+        weights: the weight of each trained reward.
+        method: the name of the scalarizer.
+        judges: the held-out rewards that measure quality. Other rewards without a weight have no worst score.
+        base: the base model's evaluation. None if `values` are the base model's.
+
+    Returns:
+        The scores [N] by name. If a reward has a weight, they begin with the combined reward, as "reward".
+    """
+    scores = dict(values)
+    objectives = []
+    for name, value_N in values.items():
+        weight = weights.get(name, 0.0)
+        base_values = base.per_sample.get(name, ()) if base else ()
+        if weight or name in judges:
+            known = [value for value in (*value_N.tolist(), *base_values) if not math.isnan(value)]
+            worst = max(known, default=math.nan) if weight < 0 else min(known, default=math.nan)
+            scores[name] = torch.where(value_N.isnan(), worst, value_N)
+        if weight and method == "sum":
+            objectives.append(weight * scores[name].double())
+        elif weight:
+            scale = compute_scale(base_values or scores[name].tolist())
+            objectives.append(weight * _compress_extremes(standardize(scores[name], scale)))
+    if not objectives:
+        return scores
+    return {"reward": scalarize(torch.stack(objectives), method), **scores}
+
+
+def _compress_extremes(z_N: torch.Tensor) -> torch.Tensor:
+    linear_N = z_N.clamp(-MAX_LINEAR_SCORE, MAX_LINEAR_SCORE)
+    return linear_N + z_N.sign() * (z_N - linear_N).abs().log1p()
+
+
 # ------------------------------------------------------------------------------------------------ running statistics
 
 
@@ -221,7 +288,7 @@ def compute_moments(value_N: torch.Tensor) -> Moments:
 
 
 def compute_base_moments(base: Evaluation, names: Iterable[str]) -> dict[str, Moments]:
-    """Compute the moments of rewards on the base model's held-out samples, which standardize all evaluations.
+    """Compute the moments of rewards on the base model's held-out samples.
 
     Args:
         base: the base model's evaluation.

@@ -138,7 +138,7 @@ class ObjectiveWeight:
     weight: float
     """Weight of the standardized difference: the change in log-odds when the scores differ by `deviation`."""
     low: float
-    """Lower bound of the 95% interval of `weight`, by the bootstrap over prompts."""
+    """Lower bound of the 95% interval of `weight`, over prompts."""
     high: float
     """Upper bound of that interval."""
     deviation: float
@@ -158,9 +158,8 @@ def fit_objective_weights(
     This is a logistic regression without regularization or intercept. Differences are divided by their root mean square
     and are not centered, so the result does not depend on the order of the two samples of a pair.
 
-    The intervals resample prompts, because pairs of one prompt are not independent. They use the score bootstrap (Kline
-    and Santos, 2012), which needs only the gradient and the Hessian at the fitted weights. So they stay finite even if
-    a resample is linearly separable.
+    The intervals are cluster-robust, because pairs of one prompt are not independent. They need only the gradient and
+    the Hessian at the fitted weights.
 
     Args:
         names: the names of the R objectives.

@@ -8,9 +8,9 @@ from dataclasses import asdict
 import torch
 
 from raftdiff.config.loading import dump_config
-from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import RoundReport
-from raftdiff.functional.verdict import choose_export_round, compute_run_verdict, find_best_held_out
+from raftdiff.functional.history import History
+from raftdiff.functional.verdict import compute_run_verdict, find_best_held_out, list_best_rounds
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.runtime.sharding import gather_to_cpu, should_shard
 from raftdiff.storage.checkpoints import Checkpoint
@@ -54,9 +54,7 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         "overlap_warning": run.overlap_warning,
         "provisional": session.resume_step is not None,
     }
-    rounds_to_keep = _find_export_candidates(session.config, reports)
-    if run.can_go_back and compute_run_verdict(session.config.evaluation, reports).best == 0:
-        rounds_to_keep.append(0)
+    rounds_to_keep = _list_needed_rounds(run, reports)
     if session.resume_step is not None:  # `resume` returns to the state before this round, with all that it needs
         rounds_to_keep.extend(range(round))
     extra_files = {
@@ -80,14 +78,14 @@ def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
     session.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
 
 
-def _find_export_candidates(config: RunConfig, reports: Sequence[RoundReport]) -> list[int]:
-    """Return the round that would be exported now and, if rollback is enabled, the one that a rollback would export."""
-    verdict = compute_run_verdict(config.evaluation, reports)
-    rounds = [choose_export_round(reports, verdict).round]
-    if config.evaluation.on_reward_hacking == "rollback":
-        evaluated = [report for report in reports if report.evaluations]
-        best_index = find_best_held_out([report.evaluations[0] for report in evaluated])
-        rounds.append(evaluated[best_index].round)
+def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
+    """Return the round that would be exported now, and those that a rollback or going back would return to."""
+    history = History.from_reports(run.config, reports)
+    rounds = [compute_run_verdict(run.config, reports).round]
+    if run.config.evaluation.on_reward_hacking == "rollback":
+        rounds.append(find_best_held_out(history))
+    if run.can_go_back:
+        rounds.append(list_best_rounds(history)[-1])
     return rounds
 
 

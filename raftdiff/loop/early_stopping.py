@@ -5,20 +5,17 @@ Every decision is a function of the reports, so all processes and a resumed run 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 
 from raftdiff.core.types import Evaluation, Phase, RoundReport, Sample
-from raftdiff.functional.objectives import compute_base_moments, compute_combined_reward
-from raftdiff.functional.verdict import (
-    compute_run_verdict,
-    compute_verdict,
-    describe_harm,
-    get_min_diversity,
-    lacks_signal,
-)
+from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
+from raftdiff.functional.history import History
+from raftdiff.functional.objectives import compute_evaluation_scores
+from raftdiff.functional.verdict import find_fault, list_best_rounds
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
@@ -33,6 +30,17 @@ from .sampling import make_held_out_jobs
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 SETBACK_FACTOR = 0.5  # of the step size, each time
+MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for
+NO_SIGNAL_PATIENCE = 3  # evaluations
+
+
+class Harm(NamedTuple):
+    """What a round did wrong."""
+
+    reason: str
+    """A clause for the user."""
+    best_round: int
+    """The round to go back to; 0 is the base model."""
 
 
 def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | None:
@@ -40,16 +48,20 @@ def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | Non
     settings = run.config.evaluation
     if reason := get_stop_reason(run.config, reports, count_training_passes(reports)):
         return reason
-    verdict = compute_run_verdict(settings, reports)
-    stop_on_plateau = settings.plateau_rounds is not None and verdict.kind == "plateau"
-    stop_on_hacking = settings.on_reward_hacking in ("stop", "rollback") and verdict.alarm
-    if stop_on_plateau or stop_on_hacking:
-        return verdict.message
+    history = History.from_reports(run.config, reports)
+    if not history.rounds:
+        return None
+    fault = find_fault(history, history.rounds[-1])
+    if fault and settings.on_reward_hacking in ("stop", "rollback"):
+        return f"the model is {fault.kind}: {fault.reason} (evaluation.on_reward_hacking)"
+    patience = settings.plateau_rounds
+    if patience and history.objective and history.has_stalled(history.objective, patience):
+        return f"{_name_objective(history)} has reached a plateau (evaluation.plateau_rounds)"
 
     harms = _find_harms(run, reports)
     if reports[-1].round in harms and not (run.can_go_back and len(harms) <= MAX_SETBACKS):
-        return f"{harms[reports[-1].round]} (evaluation.early_stopping)"
-    if run.can_go_back and lacks_signal(_list_evaluations(reports)):
+        return f"{harms[reports[-1].round].reason} (evaluation.early_stopping)"
+    if run.can_go_back and not run.algorithm.is_offline and _lacks_signal(history):
         return (
             "the reward gives no signal: the model has changed in every round, but its held-out reward has not risen "
             "(evaluation.early_stopping)"
@@ -57,56 +69,79 @@ def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | Non
     return None
 
 
-def recover(session: Session, phase: Phase, reports: Sequence[RoundReport], *, first_step: int) -> Phase:
+def start_round(session: Session, round: int, reports: Sequence[RoundReport], *, first_step: int) -> Phase:
     """Go back to the best round if the last one did harm. All processes must call this before a round.
 
     Args:
         session: the run in progress.
-        phase: the algorithm's phase of the next round.
+        round: the round that starts.
         reports: the reports of the base model and of the finished rounds.
-        first_step: the step at which the next round resumes. Above 0, the trainer has already gone back.
+        first_step: the step at which the round resumes. Above 0, the trainer has already gone back.
 
     Returns:
-        The phase, with a smaller step size for each time that the run has gone back.
+        The algorithm's phase, with a smaller step size for each time that the run has gone back.
     """
     run = session.run
-    if not run.can_go_back:
-        return phase
-    harms = _find_harms(run, reports)
+    harms = _find_harms(run, reports) if run.can_go_back else {}
     factor = SETBACK_FACTOR ** len(harms)
-    last_round = reports[-1].round
-    if last_round in harms and first_step == 0:
-        evaluated = [report for report in reports if report.evaluations]
-        best_round = evaluated[compute_run_verdict(run.config.evaluation, reports).best].round
-        restore_trainer(session, load_checkpoint(session, best_round))
-        origin = f"round {best_round}" if best_round else "the base model"
-        action = f"going back to {origin}, with {factor:g} times the step size"
-        run.display.log(f"round {last_round}: {harms[last_round]}; {action}")
+    phase = run.algorithm.phase(round, _list_ancestors(reports, harms))
+    if harm := harms.get(reports[-1].round):
+        phase = Phase(sampled_round=round, state=phase.state)  # earlier samples did the harm, or have been deleted
+        if first_step == 0:
+            restore_trainer(session, load_checkpoint(session, harm.best_round))
+            origin = f"round {harm.best_round}" if harm.best_round else "the base model"
+            action = f"going back to {origin}, with {factor:g} times the step size"
+            run.display.log(f"round {reports[-1].round}: {harm.reason}; {action}")
     return replace(phase, learning_rate=factor * phase.learning_rate)
 
 
-def _list_evaluations(reports: Sequence[RoundReport]) -> list[Evaluation]:
-    return [report.evaluations[0] for report in reports if report.evaluations]
+def _list_ancestors(reports: Sequence[RoundReport], harms: Mapping[int, Harm]) -> list[RoundReport]:
+    """Return the reports without those of the rounds that going back has undone."""
+    ancestors: list[RoundReport] = []
+    for report in reports:
+        ancestors.append(report)
+        if harm := harms.get(report.round):
+            ancestors = [ancestor for ancestor in ancestors if ancestor.round <= harm.best_round]
+    return ancestors
 
 
-def _find_harms(run: Run, reports: Sequence[RoundReport]) -> dict[int, str]:
-    """Describe each round that did harm, by its number."""
-    settings = run.config.evaluation
-    if not settings.early_stopping or run.algorithm.is_offline:  # its rewards are only measured
+def _find_harms(run: Run, reports: Sequence[RoundReport]) -> dict[int, Harm]:
+    """Find the rounds that broke the model or significantly lowered its objective."""
+    history = History.from_reports(run.config, reports)
+    if not run.config.evaluation.early_stopping or _count_observations(history) < MIN_COUNT_TO_ACT:
         return {}
-    min_diversity = get_min_diversity(settings)
     harms = {}
-    for index, report in enumerate(reports[1:], start=1):
-        if not report.evaluations:
-            continue
-        history = _list_evaluations(reports[: index + 1])
-        # Going back costs a round, and stopping all that are left. So only a loss against the base model stops a run.
-        best = 0
-        if run.can_go_back:
-            best = compute_verdict(history[:-1], settings.seeds_per_prompt, min_diversity=min_diversity).best
-        if harm := describe_harm(history, best, settings.seeds_per_prompt, min_diversity=min_diversity):
-            harms[report.round] = harm
+    # Going back costs a round, and stopping all that are left. So only a loss against the base model stops a run.
+    best_rounds = list_best_rounds(history) if run.can_go_back else [0] * len(history.evaluations)
+    for round, best_round in zip(history.rounds, best_rounds[:-1], strict=True):
+        fault = find_fault(history, round)
+        gain = history.until(round).compare(history.objective, round, best_round)
+        if fault and fault.kind != "over-optimized":  # `evaluation.on_reward_hacking` decides about that
+            harms[round] = Harm(f"the model is {fault.kind}: {fault.reason}", best_round)
+        elif gain.high < 0:
+            other = "that of the best round" if best_round else "the base model's"
+            harms[round] = Harm(f"{_name_objective(history)} is {-gain.mean:.3g} below {other}", best_round)
     return harms
+
+
+def _count_observations(history: History) -> int:
+    """Count the evaluation prompts, or the seeds of the only one."""
+    num_samples = count_samples(history.base)
+    num_prompts = num_samples // history.config.evaluation.seeds_per_prompt
+    return num_samples if num_prompts == 1 else num_prompts
+
+
+def _name_objective(history: History) -> str:
+    return "the accuracy on held-out pairs" if history.objective == HELD_OUT_PAIRS else "the held-out reward"
+
+
+def _lacks_signal(history: History) -> bool:
+    """Return whether several evaluations have found no gain, and the last is not even a standard error above 0."""
+    gains = [history.evaluations[round].gains["reward"] for round in history.rounds]
+    if len(gains) < NO_SIGNAL_PATIENCE or gains[-1].count < MIN_COUNT_TO_ACT:
+        return False
+    standard_error = (gains[-1].high - gains[-1].low) / 4
+    return gains[-1].mean <= standard_error and not any(gain.low > 0 for gain in gains)
 
 
 def screen(session: Session, base: Evaluation) -> bool:
@@ -135,8 +170,6 @@ def screen(session: Session, base: Evaluation) -> bool:
             for weighted in run.rewards
         }
 
-    weights = session.reward_weights
-    reward_N = compute_combined_reward(values, weights, run.config.combine, compute_base_moments(base, weights))
+    reward_N = compute_evaluation_scores(values, session.reward_weights, run.config.combine, base=base)["reward"]
     gain_N = reward_N - torch.tensor(base.per_sample["reward"])[indices]
-    gain = all_reduce_sum(run.accelerator, float(gain_N.nanmean()))
-    return not gain >= 0  # NaN if no sample could be scored
+    return all_reduce_sum(run.accelerator, float(gain_N.nanmean())) < 0

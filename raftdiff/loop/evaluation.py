@@ -7,20 +7,17 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 
-import torch
 from accelerate import Accelerator
 
 from raftdiff.config.loading import load_saved_config
-from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import ResumeError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Evaluation, RoundReport, Sample
-from raftdiff.functional.diversity import compute_diversity, group_by_prompt
-from raftdiff.functional.evaluation import summarize_evaluation
-from raftdiff.functional.objectives import compute_base_moments, compute_combined_reward, compute_moments
+from raftdiff.functional.diversity import Signature, compute_diversity, compute_signature, group_by_prompt
+from raftdiff.functional.evaluation import compute_statistics, summarize_evaluation
 from raftdiff.functional.validity import check_any_valid, check_finite
-from raftdiff.functional.verdict import choose_export_round, compute_run_verdict
+from raftdiff.functional.verdict import compute_run_verdict
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.distributed import (
     all_reduce_sum,
@@ -43,7 +40,7 @@ from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
 from .publishing import display_round, republish_round
 from .references import record_nearest_examples, restore_baseline, set_baselines
-from .run import Run, Session
+from .run import LoggingDisplay, Run, Session
 
 
 def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
@@ -100,8 +97,7 @@ def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, 
     reports = read_finished_reports(folder)
     if len(reports) < 2:
         raise ResumeError(f"{folder} has no finished round to evaluate")
-    verdict = compute_run_verdict(load_saved_config(RunPaths(folder).config).evaluation, reports)
-    round = round or choose_export_round(reports, verdict).round
+    round = round or compute_run_verdict(load_saved_config(RunPaths(folder).config), reports).round
     checkpoint = CheckpointManager(RunPaths(folder).checkpoints).load(round)
     run.policy.load_adapter(load_export_adapter(checkpoint))
     for reward in run.reference_rewards:
@@ -159,7 +155,7 @@ def _evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> Rou
     """Evaluate the base model and the round to export at `evaluation.full_size`, and publish the last round again."""
     run = session.run
     last = reports[-1]
-    exported_round = choose_export_round(reports, compute_run_verdict(run.config.evaluation, reports)).round
+    exported_round = compute_run_verdict(run.config, reports).round
     resized = Session(replace(run, config=configure_full_size(run.config), held_out_data=()), session.stop)
     resized.cost_tracker = session.cost_tracker
     with run.policy.reference():
@@ -197,9 +193,14 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
             if is_base:
                 check_any_valid(samples)
             values = scoring.compute_reward_values(run, samples, rewards, store, round, stop=stop)
+            base_samples = [] if is_base else _load_base_samples(run, jobs, store, scale, stop)
+            signatures = [_compute_signatures(side, run.accelerator) for side in (samples, base_samples)]
             evaluation = summarize_evaluation(
                 samples,
-                _add_combined_reward(values, weights, run.config.combine, base_evaluation),
+                values,
+                weights=weights,
+                combine=run.config.combine,
+                statistics=compute_statistics(samples, *signatures),
                 guidance_scale=scale,
                 diversity=_compute_prompt_diversity(samples, features, run.accelerator),
                 kl=compute_text_log_ratios(run, samples, is_base=is_base, stop=stop),
@@ -210,8 +211,6 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
             evaluations.append(evaluation)
             if index == 0:  # the scale that reports show
                 record_nearest_examples(session, round, samples)
-            if not is_base:
-                _restore_base_samples(run, jobs, store, scale, stop)
     if run.held_out_data and run.algorithm.pairs:  # the accuracy does not depend on the guidance scale
         evaluations[0] = add_pair_accuracy(session, round, evaluations[0])
     return tuple(evaluations)
@@ -235,30 +234,23 @@ def _find_judges(rewards: Sequence[WeightedReward], weights: Mapping[str, float]
     return names
 
 
-def _add_combined_reward(
-    values: dict[str, torch.Tensor], weights: Mapping[str, float], combine: CombineMethod, base: Evaluation | None
-) -> dict[str, torch.Tensor]:
-    """Return `values` with the combined reward, [N], as "reward", unless no reward has a weight.
-
-    Unless `combine` is `sum`, each reward is standardized by the base model's mean and std, so that all rounds share a
-    scale. The mean combined reward of the base model is then 0 under a weighted sum.
-    """
-    if base:
-        base_moments = compute_base_moments(base, weights)
-    else:  # these are the values of the base model
-        base_moments = {name: compute_moments(values[name]) for name in weights}
-    if not any(weights.values()):
-        return values
-    return {"reward": compute_combined_reward(values, weights, combine, base_moments), **values}
-
-
-def _restore_base_samples(
+def _load_base_samples(
     run: Run, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float, stop: StopRequest
-) -> None:
-    """Generate the base model's held-out samples again if some are corrupt or missing, because reports show them."""
-    if sampling.count_stored(jobs, store, 0, run.accelerator) < len(jobs):
-        with run.policy.reference():
-            sampling.run_jobs(run, jobs, store, 0, stop=stop, guidance_scale=guidance_scale)
+) -> Sequence[Sample]:
+    """List the base model's held-out samples. Those that are corrupt or missing are generated again."""
+    is_complete = sampling.count_stored(jobs, store, 0, run.accelerator) == len(jobs)
+    quiet_run = replace(run, display=LoggingDisplay())  # the progress bar does not count these
+    with nullcontext() if is_complete else run.policy.reference():
+        return sampling.run_jobs(quiet_run, jobs, store, 0, stop=stop, guidance_scale=guidance_scale)
+
+
+def _compute_signatures(samples: Sequence[Sample], accelerator: Accelerator) -> list[Signature]:
+    def compute_for_sample(index: int) -> Signature:
+        [sample] = read_tensors([samples[index]])
+        return compute_signature(sample)
+
+    signatures = parallel_map(accelerator, range(len(samples)), compute_for_sample)
+    return [signatures[index] for index in range(len(samples))]
 
 
 def _compute_prompt_diversity(

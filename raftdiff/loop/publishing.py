@@ -21,8 +21,9 @@ from raftdiff.core.types import (
     ScoredSample,
 )
 from raftdiff.functional.evaluation import TRUNCATED, is_truncated
+from raftdiff.functional.history import History
 from raftdiff.functional.selection import reward_key
-from raftdiff.functional.verdict import compute_run_verdict
+from raftdiff.functional.verdict import find_fault
 from raftdiff.reporting.model_card import build_provenance, format_mismatch_warning, write_model_card
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import flatten_metrics
@@ -177,9 +178,10 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
     session.wait_for_everyone()
 
     display_round(run, report, earlier)
-    verdict = compute_run_verdict(run.config.evaluation, reports)
-    if report.evaluations and verdict.alarm and run.config.evaluation.on_reward_hacking != "off":
-        run.display.log(f"round {report.round}: {verdict.message}")
+    if report.evaluations and run.config.evaluation.on_reward_hacking != "off":
+        fault = find_fault(History.from_reports(run.config, reports), report.round)
+        if fault:
+            run.display.log(f"round {report.round} is {fault.kind}: {fault.reason}")
 
 
 def _save_round_lora(session: Session, round: int) -> None:

@@ -66,7 +66,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         if reason:
             run.display.log(f"stopped after round {round - 1}: {reason}")
             return
-        phase = early_stopping.recover(session, run.algorithm.phase(round, reports), reports, first_step=first_step)
+        phase = early_stopping.start_round(session, round, reports, first_step=first_step)
         prompts = sampling.choose_prompts(session, phase.sampled_round)
         if round == first_round:
             prompts = time_limit.limit_prompts(session, phase, prompts, reports)

@@ -22,6 +22,7 @@ from rich.progress import (
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import escape_control_characters
 from raftdiff.core.types import Evaluation, RoundReport
+from raftdiff.functional.evaluation import count_samples
 from raftdiff.runtime.terminal import Console, to_literal_text
 
 from .tables import format_duration, format_interval
@@ -79,8 +80,7 @@ def _describe_metrics(evaluation: Evaluation) -> list[str]:
         else:
             parts.append(f"{name} {round(interval.mean, 6) + 0.0:.3g}")  # avoids 1e-17 and -0.0
     if evaluation.failed:
-        total = max(len(values) for values in evaluation.per_sample.values())
-        parts.append(f"{evaluation.failed} of {total} held-out samples lack a score")
+        parts.append(f"{evaluation.failed} of {count_samples(evaluation)} held-out samples lack a score")
     return parts
 
 

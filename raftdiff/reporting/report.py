@@ -12,8 +12,8 @@ from raftdiff.core.errors import DataError, mask_passwords
 from raftdiff.core.references import ReferenceMatch
 from raftdiff.core.types import Group, Json, RoundReport, Sample, ScoredSample, StageCost
 from raftdiff.data.images import decode_image
+from raftdiff.functional.history import History, Trend
 from raftdiff.functional.objectives import compare_objectives
-from raftdiff.functional.verdict import Trend, compute_trend
 from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
@@ -102,16 +102,11 @@ def _view_nearest_examples(
 
 def _compute_trends(config: RunConfig, reports: Sequence[RoundReport]) -> dict[str, Trend]:
     """Return the trend of each trained reward, once a trained model has been evaluated."""
-    history = [report.evaluations[0] for report in reports if report.evaluations]
-    if len(history) < 2:
+    history = History.from_reports(config, reports)
+    if not history.rounds:
         return {}
     patience = config.evaluation.plateau_rounds or DEFAULT_PLATEAU_ROUNDS
-    trends = {}
-    for reward in config.rewards:
-        if reward.weight:
-            name = reward.reported_name
-            trends[name] = compute_trend(history, name, weight=reward.weight, patience=patience)
-    return trends
+    return {name: history.compute_trend(name, patience) for name in config.trained_rewards}
 
 
 def _view_extremes(groups: Sequence[Group]) -> dict[str, list[tuple[ScoredSample, SampleView]]]:

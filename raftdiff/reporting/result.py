@@ -15,14 +15,8 @@ from PIL import Image
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.layout import RunPaths
-from raftdiff.core.types import Evaluation, Interval, RoundReport, Sample
-from raftdiff.functional.verdict import (
-    MIN_COUNT_TO_ACT,
-    Verdict,
-    choose_export_round,
-    compute_run_verdict,
-    get_export_evaluations,
-)
+from raftdiff.core.types import Evaluation, RoundReport, Sample
+from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
 
@@ -54,7 +48,7 @@ class Result:
     reports: tuple[RoundReport, ...]
     """The reports of all rounds. The first is the base model's."""
     verdict: Verdict
-    """The diagnosis of the run: healthy, unimproved, plateau, over-optimized or collapsed."""
+    """The verdict on the exported model. Use the model if its `kind` is `healthy`."""
     aligned: tuple[Evaluation, ...]
     """The evaluations of the exported round. Their intervals account for selecting the best round."""
     load_snippet: str = ""
@@ -75,8 +69,8 @@ class Result:
         Returns:
             The result, without `load_snippet`, `overlap_warning` and `notes`.
         """
-        verdict = compute_run_verdict(config.evaluation, reports)
-        aligned = get_export_evaluations(reports, verdict, config.evaluation.seeds_per_prompt)
+        verdict = compute_run_verdict(config, reports)
+        aligned = get_export_evaluations(config, reports, verdict.round)
         return cls(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned)
 
     @property
@@ -107,31 +101,7 @@ class Result:
     @property
     def exported(self) -> RoundReport:
         """The report of the round whose adapter is exported. The base model's if no other round has been evaluated."""
-        return choose_export_round(self.reports, self.verdict)
-
-    @property
-    def no_gain_message(self) -> str | None:
-        """What to tell the user if no round is significantly better than the base model. None if one is."""
-        only_measures_rewards = self.config.data is not None and not any(report.requested for report in self.reports)
-        if self.verdict.improved is not False or only_measures_rewards:
-            return None
-        gain = self.aligned[0].gains["reward"]
-        if gain.high < 0:
-            finding = "Even the best round is worse than the base model, so do not use this LoRA."
-        else:
-            finding = "This run found nothing: no round is significantly better than the base model."
-        return f"{finding} Try this: {'; '.join(self._list_remedies(gain))} (docs/recipe.md#no-gain)."
-
-    def _list_remedies(self, gain: Interval) -> list[str]:
-        remedies = []
-        if gain.count < MIN_COUNT_TO_ACT:
-            remedies.append("evaluate on more prompts or seeds, because so few cannot show a gain")
-        if any("drift" in report.training for report in self.reports):
-            remedies.append("train on more prompts in each round")
-        else:
-            remedies.append(f"set a {'lower' if gain.high < 0 or self.verdict.alarm else 'higher'} learning rate")
-        remedies.append("check with `raftdiff score` that the reward ranks samples as you would")
-        return remedies
+        return next(report for report in self.reports if report.round == self.verdict.round)
 
     @property
     def full_size_message(self) -> str | None:
@@ -262,8 +232,8 @@ class Result:
         lines.append(f"LoRA    {self.lora_path}")
         lines.append(f"report  {self.report_path}")
         lines += self.notes
-        if self.no_gain_message:
-            lines.append(self.no_gain_message)
+        if self.verdict.advice:
+            lines.append(self.verdict.advice)
         return "\n".join(lines).replace("\N{MINUS SIGN}", "-")  # which Windows cannot print to a file
 
     def _repr_html_(self) -> str:
@@ -273,7 +243,6 @@ class Result:
             "result.html.jinja",
             title=self.config.name,
             verdict=self.verdict,
-            no_gain_message=self.no_gain_message,
             warnings=self.warnings,
             notes=self.notes,
             round=self.exported.round,

@@ -15,7 +15,7 @@ from raftdiff.assembly.build import load_model
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError, truncate
 from raftdiff.core.types import Sample
-from raftdiff.functional.verdict import choose_export_round, compute_run_verdict
+from raftdiff.functional.verdict import compute_run_verdict
 from raftdiff.loop.fingerprints import find_changed_components
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.storage.files import verify_manifest
@@ -58,7 +58,7 @@ class SavedRun:
         if not last_round:
             raise ResumeError(f"{self.config.folder} has no finished round; `raftdiff resume` continues it")
         if self.round is None:
-            return choose_export_round(reports, compute_run_verdict(self.config.evaluation, reports)).round
+            return compute_run_verdict(self.config, reports).round
         if not 1 <= self.round <= last_round:
             raise ResumeError(f"{self.config.folder} has no round {self.round}; choose one from 1 to {last_round}")
         return self.round

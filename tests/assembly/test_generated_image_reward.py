@@ -23,7 +23,6 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.result import Result
 from raftdiff.reward_models.image_stats import ImageStatsReward, JpegReward
 from raftdiff.storage.samples import SampleStore
 from support.cli import run_cli
@@ -152,7 +151,8 @@ def test_llm_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
     small = shrink_config(load_preset("demo-text"), tmp_path, held_out="shapes-text:translation/4/13")
     (tmp_path / "demo-text.yaml").write_text(dump_config(small), encoding="utf-8")
     monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
-    monkeypatch.setattr(Result, "no_gain_message", None)  # so small a run gains nothing
+    # So small a run gains nothing.
+    monkeypatch.setattr("raftdiff.functional.verdict._classify", lambda *_: ("healthy", "", ""))
     shown = run_cli("demo", "text", "--output", tmp_path, "--seed", 3)
     assert shown.code == 0, shown.err
     table = shown.out.split("\n\n")[1]

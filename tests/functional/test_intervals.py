@@ -1,4 +1,4 @@
-"""Intervals: of means, choices, training seeds, by bootstraps over prompts."""
+"""Intervals: of means, choices, training seeds, over prompts."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import math
 
 import numpy as np
 import pytest
+import scipy
 
 from raftdiff.core.types import Interval
-from raftdiff.functional.intervals import paired_interval, seeds_interval, simultaneous_level
+from raftdiff.functional.intervals import difference_interval, gain_interval, paired_interval, seeds_interval
 
 
 def test_mean_skips_missing_values():
@@ -49,10 +50,24 @@ def test_interval_matches_normal_approximation():
     assert interval.high == pytest.approx(values.mean() + half_width, abs=0.015)
 
 
-def test_interval_follows_skew():
-    values = np.random.default_rng(3).exponential(size=60) ** 2
-    interval = paired_interval(values)
-    assert interval.high - interval.mean > 1.2 * (interval.mean - interval.low)
+@pytest.mark.parametrize("count", [2, 5, 60])
+def test_interval_matches_scipy_t_test(count):
+    values = np.random.default_rng(3).exponential(size=count)
+    interval = paired_interval(values, level=0.99)
+    assert (interval.low, interval.high) == pytest.approx(scipy.stats.ttest_1samp(values, 0).confidence_interval(0.99))
+
+
+@pytest.mark.parametrize(("count", "is_significant"), [(2, False), (5, False), (6, True)])
+def test_equal_gains_need_as_many_prompts_as_a_sign_test(count, is_significant):
+    assert gain_interval([1.0] * count, [str(index) for index in range(count)]).excludes_zero == is_significant
+
+
+def test_difference_of_intervals_adds_their_variances():
+    after = Interval(mean=0.9, low=0.6, high=0.96, count=20)
+    before = Interval(mean=0.5, low=0.42, high=0.9, count=20)
+    difference = difference_interval(after, before)
+    assert (difference.low, difference.mean, difference.high) == pytest.approx((-0.1, 0.4, 0.5))
+    assert difference_interval(after, before, level=0.99).high == pytest.approx(0.4 + 0.1 * 2.576 / 1.96, abs=1e-3)
 
 
 def test_interval_detects_gain():
@@ -68,7 +83,7 @@ def test_interval_is_deterministic():
     assert paired_interval(values) == paired_interval(values)
 
 
-def test_single_prompt_interval_resamples_samples():
+def test_single_prompt_interval_is_over_samples():
     values = np.random.default_rng(0).normal(size=20)
     assert paired_interval(values, ["p"] * 20) == paired_interval(values) == seeds_interval(values[None], ["p"] * 20)
     same = paired_interval([0.3] * 20, ["p"] * 20)
@@ -89,28 +104,10 @@ def test_empty_input_gives_nan():
     assert not interval.excludes_zero
 
 
-@pytest.mark.slow
-def test_best_round_interval_controls_false_positives():
+def test_method_comparison_holds_its_level_on_two_prompts():
     rng = np.random.default_rng(6)
-    prompts = [f"p{i}" for i in range(48)]
-    above = {"as if it were the only one": 0, "chosen": 0}
-    for _ in range(200):
-        value_RN = rng.normal(size=(8, 48)) + rng.normal(size=48)  # rounds of one run are alike
-        best_N = max(value_RN, key=np.mean)
-        above["as if it were the only one"] += paired_interval(best_N).low > 0
-        above["chosen"] += paired_interval(best_N, level=simultaneous_level(value_RN, prompts)).low > 0
-    assert above["chosen"] <= 10  # 5% of 200
-    assert above["as if it were the only one"] >= 20
-
-
-def test_selection_correction_vanishes_for_single_or_equal_rounds():
-    value_N = np.random.default_rng(7).normal(size=400)
-    prompts = [str(i) for i in range(400)]
-    assert simultaneous_level(value_N[None], prompts) == 0.95
-    assert simultaneous_level(np.stack([value_N, np.full(400, math.nan)]), prompts) == 0.95
-    assert simultaneous_level(np.stack([value_N] * 5), prompts) == pytest.approx(0.95, abs=2e-3)
-    others = np.random.default_rng(8).normal(size=(10, 400))
-    assert simultaneous_level(others, prompts) == pytest.approx(1 - 0.05 / 10, abs=2e-3)  # Bonferroni, about
+    differences = [rng.normal(size=2) + 0.01 * rng.normal(size=(3, 2)) for _ in range(200)]
+    assert sum(seeds_interval(difference_SN, ["a", "b"]).excludes_zero for difference_SN in differences) <= 16
 
 
 def test_method_comparison_controls_false_positives():

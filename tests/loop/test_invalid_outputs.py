@@ -198,5 +198,5 @@ def test_least_affected_round_is_exported_if_none_beats_base_model(tmp_path, con
     policy = ScriptedPolicy(transform)
     result = run_rounds(make_three_weights_run(config, policy=policy, display=policy.display))
 
-    assert result.verdict.best == 0
+    assert result.verdict.kind != "healthy"
     assert read_meta(result.lora_path)["round"] == expected_round

@@ -116,6 +116,7 @@ def make_hacking_config(output: Path, on_reward_hacking: str):
     return make_tiny_config(
         output,
         rounds=8,
+        prompts={"source": [f"shape {index}" for index in range(8)]},
         sampling={"samples_per_prompt": 8},
         training={"steps": 5, "learning_rate": 0.1},
         evaluation={"on_reward_hacking": on_reward_hacking, "held_out_rewards": [{"name": "moderate"}]},
@@ -145,17 +146,19 @@ def test_sentinel_warns_at_each_reward_hacking_alarm(warned_run):
     result, display = warned_run
     levels = [report.evaluations[0].metrics["moderate"].mean for report in result.reports]
     assert 0 < levels.index(max(levels)) < 8 and levels[-1] < levels[0]
-    assert len(result.reports) == 9 and result.verdict.kind == "over-optimized"
-    assert f"round 8: {result.verdict.message}" in display.messages
-    assert not [message for message in display.messages if message.startswith("round 1:")]
+    assert len(result.reports) == 9
+    assert display.messages[-1].startswith("round 8 is over-optimized")
+    assert "Round 8 is over-optimized, and was not exported" in result.verdict.message
+    assert result.verdict.kind == "healthy"
+    assert not [message for message in display.messages if message.startswith("round 1 ")]
 
 
 def test_sentinel_stops_run_and_resume_adds_no_round(tmp_path, warned_run):
-    first = min(int(m.split()[1].rstrip(":")) for m in warned_run[1].messages if m.startswith("round "))
+    first = min(int(m.split()[1]) for m in warned_run[1].messages if m.startswith("round "))
     display = RecordingDisplay()
     result = run_reward_hacking(tmp_path, "stop", display=display)
     assert result.reports[-1].round == first < 8
-    assert display.messages[-1] == f"stopped after round {first}: {result.verdict.message}"
+    assert display.messages[-1].startswith(f"stopped after round {first}: the model is over-optimized")
     assert result.reports[-1].evaluations == warned_run[0].reports[first].evaluations
     again = run_reward_hacking(tmp_path, "stop", resume=True)
     assert len(again.reports) == len(result.reports) and read_exported_adapter(again.folder) == read_exported_adapter(

@@ -14,13 +14,14 @@ from safetensors.torch import load
 from torch.testing import assert_close
 
 import raftdiff
+from raftdiff.algorithms.rest import Rest
+from raftdiff.algorithms.sft import Sft
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.cli.main import main
-from raftdiff.config.schema import DataConfig, RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Interval, Moments, Prompt, Sample
-from raftdiff.functional.verdict import describe_harm
+from raftdiff.core.types import Example, Moments, Prompt, Sample
 from raftdiff.loop.drift import MAX_LEARNING_RATE, DriftController, ImageDriftProbe
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
@@ -188,9 +189,9 @@ def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_
     result = run_rounds(run)
     assert result.reports[-1].round == 3
     assert result.exported.round == 2
-    assert "do not use this LoRA" in str(result).splitlines()[-1]
+    assert "Do not use this LoRA" in str(result).splitlines()[-1]
     report = result.report_path.read_text()
-    assert "do not use this LoRA" in report
+    assert "Do not use this LoRA" in report
     assert "Load the adapter" not in report
 
 
@@ -201,19 +202,22 @@ def test_run_with_a_fixed_rate_stops_at_the_first_harm(tmp_path, early_stopping,
     assert run_rounds(run).reports[-1].round == last_round
 
 
-def test_collapsed_run_with_a_higher_reward_has_not_found_nothing(tmp_path):
-    run, _ = make_scripted_run(tmp_path, [0, 1])
-    base, trained = run_rounds(run).reports
-    diversity = Interval(mean=0.0, low=0.0, high=0.0, count=16)
-    collapsed = []
-    for report, mean in ((base, 1.0), (trained, 0.1)):
-        [evaluation] = report.evaluations
-        metrics = {**evaluation.metrics, "diversity": replace(diversity, mean=mean)}
-        collapsed.append(replace(report, evaluations=(replace(evaluation, metrics=metrics),)))
-    result = raftdiff.Result.from_reports(run.config, collapsed)
-    assert result.verdict.kind == "collapsed"
-    assert result.no_gain_message is None
-    assert "collapsed" in describe_harm([report.evaluations[0] for report in collapsed], 0, seeds_per_prompt=1)
+def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tmp_path, monkeypatch):
+    monkeypatch.setattr(Run, "can_go_back", True)
+    run, _ = make_scripted_run(tmp_path, [0, 2, -1, 1.99, 3, 4], training={"learning_rate": 1e-3})
+    phases = [report.phase for report in run_rounds(replace(run, algorithm=Rest())).reports[1:]]
+    # Round 3 is above the harmful round 2, but not above round 1, which it started from.
+    assert [(phase.sampled_round, phase.improve) for phase in phases] == [(1, 0), (1, 1), (3, 0), (4, 0), (4, 1)]
+    assert [phase.learning_rate for phase in phases] == [1, 0.5, 0.5, 0.5, 0.25]
+
+
+def test_offline_run_goes_back_if_its_reward_falls(tmp_path, monkeypatch):
+    monkeypatch.setattr(Run, "can_go_back", True)
+    run, display = make_scripted_run(tmp_path, [0, 1, -1, 2], training={"learning_rate": 1e-3})
+    data = [Example(sample=sample) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))]
+    result = run_rounds(replace(run, algorithm=Sft(), data=data))
+    assert "going back to round 1" in display.text
+    assert result.reports[3].phase.learning_rate == 0.5
 
 
 def test_run_without_signal_stops_and_finds_nothing(tmp_path):
@@ -221,17 +225,7 @@ def test_run_without_signal_stops_and_finds_nothing(tmp_path):
     result = run_rounds(run)
     assert result.reports[-1].round == 3
     assert "no signal" in display.text
-    assert "found nothing" in result.no_gain_message
-
-
-def test_run_on_data_is_not_judged_by_a_reward(tmp_path):
-    run, _ = make_scripted_run(tmp_path, [0, 0])
-    reports = run_rounds(run).reports
-    config = run.config.model_copy(update={"data": DataConfig(path=str(tmp_path))})
-    assert "found nothing" in raftdiff.Result.from_reports(config, reports).no_gain_message
-    # As in an offline run of 0.2.0, whose evaluations do not say that it was offline.
-    without_samples = [replace(report, requested=0) for report in reports]
-    assert raftdiff.Result.from_reports(config, without_samples).no_gain_message is None
+    assert "found nothing" in result.verdict.advice
 
 
 def test_round_between_evaluations_is_evaluated_if_a_few_images_got_worse(tmp_path):

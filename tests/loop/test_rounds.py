@@ -645,7 +645,7 @@ def test_export_uses_best_round(tmp_path):
     policy = ThreeWeights()
     result = run_to_end(config, algorithm=BestThenWorst(), policy=policy)
     rewards = [report.evaluations[0].metrics["reward"].mean for report in result.reports]
-    assert result.verdict.best == 2 == max(range(8), key=rewards.__getitem__) and rewards[7] < rewards[2]
+    assert result.verdict.round == 2 == max(range(8), key=rewards.__getitem__) and rewards[7] < rewards[2]
     best = checkpoint.CheckpointManager(config.folder / "checkpoints").load(2).tensors("adapter")
     assert torch.equal(policy.color, best["color"])  # it is on the policy as well
     assert checkpoint.read_meta(result.lora_path)["round"] == 2
@@ -674,8 +674,10 @@ def test_early_stopping_on_plateau(tmp_path):
     )
     display = RecordingDisplay()
     result = run_to_end(config, display=display)
-    assert len(result.reports) == 4 and result.verdict.kind == "plateau"
-    assert display.messages == [f"stopped after round 3: {result.verdict.message}"]
+    assert len(result.reports) == 4
+    [message] = display.messages
+    assert message.startswith("stopped after round 3")
+    assert "evaluation.plateau_rounds" in message
     assert len(run_to_end(config, resume=True).reports) == 4
 
 

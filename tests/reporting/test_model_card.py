@@ -39,7 +39,7 @@ def make_report(round: int, mean: float, gain: Interval | None = None) -> RoundR
 
 
 REPORTS = [make_report(0, 20.0), make_report(1, 22.5, Interval(mean=2.5, low=1.5, high=3.5, count=4))]
-VERDICT = Verdict(kind="healthy", message="The reward rises.", best=1)
+VERDICT = Verdict(kind="healthy", message="The reward rises.", round=1)
 
 
 def make_samples(texts: Sequence[str], value: int, side: int) -> list[Sample]:
@@ -57,7 +57,7 @@ def render_card_text(
     before: Sequence[Sample] = (),
 ) -> str:
     config = config or RunConfig(name="my-lora", model={"path": "me/model"})
-    aligned = get_export_evaluations(REPORTS, verdict, config.evaluation.seeds_per_prompt)
+    aligned = get_export_evaluations(config, REPORTS, verdict.round)
     load_snippet = f"pipe.load_lora_weights('{config.folder / 'lora'}')"
     result = Result(config=config, reports=tuple(REPORTS), verdict=verdict, aligned=aligned, load_snippet=load_snippet)
     write_model_card(folder, result, before or make_samples(texts, 40, side), before or make_samples(texts, 200, side))
@@ -113,7 +113,7 @@ def test_large_images_are_scaled_down(tmp_path: Path):
 
 
 def test_untrusted_text_is_escaped(tmp_path: Path):
-    text = render_card_text(tmp_path, texts=[HOSTILE], verdict=Verdict(kind="healthy", message=HOSTILE, best=1))
+    text = render_card_text(tmp_path, texts=[HOSTILE], verdict=Verdict(kind="healthy", message=HOSTILE, round=1))
     assert "<script>" not in text.split("## Settings")[0] and "\n# head" not in text
     assert (
         r"1. \]\(\$\(x\)\) \<script\>alert\(1\)\<\/script\> \| \*\*b\*\* \`c\` \@all http\:\/\/x\.y \-\-\- \# head"

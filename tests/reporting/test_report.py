@@ -242,7 +242,7 @@ def make_text_sample(text: str) -> Sample:
     return Sample(id=text, prompt=Prompt(text="what is it?"), seed=1, text=text)
 
 
-HEALTHY = Verdict(kind="healthy", message="All is well.", best=2)
+HEALTHY = Verdict(kind="healthy", message="All is well.", round=2)
 GROUPS = [
     Group(
         prompt=Prompt(text="a fine cross"),
@@ -283,7 +283,7 @@ def render_report_html(
         prompts=["</pre><script>alert(2)</script>"],
         evaluation={"seeds_per_prompt": 1},
     )
-    aligned = get_export_evaluations(reports, verdict, 1)
+    aligned = get_export_evaluations(config, reports, verdict.round)
     result = Result(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned, load_snippet=load_snippet)
     assert write_report(result, groups, before, after) == folder / "report.html"
     return (folder / "report.html").read_text(encoding="utf-8")
@@ -356,7 +356,7 @@ def test_multi_reward_section_shows_correlations_and_trends(tmp_path):
     html = render_report_html(
         tmp_path,
         reports=[ROUND_0, fallen],
-        verdict=Verdict(kind="healthy", message="Well.", best=1),
+        verdict=Verdict(kind="healthy", message="Well.", round=1),
         groups=[apart, apart, apart, same],
         rewards=[
             {"name": "oracle"},
@@ -422,7 +422,7 @@ def test_long_prompt_list_is_truncated(tmp_path):
 
 
 def test_table_shows_exported_round(tmp_path):
-    kept = Verdict(kind="over-optimized", message="Too far.", best=1)
+    kept = Verdict(kind="over-optimized", message="Too far.", round=1)
     html = render_report_html(tmp_path, verdict=kept)
     text = " ".join(Page(html).text.split())
     assert 'class="verdict over-optimized">Too far.' in html
@@ -430,11 +430,11 @@ def test_table_shows_exported_round(tmp_path):
     assert "reward trained 0.00 0.50 +0.50" in text
 
 
-def test_last_round_is_shown_where_base_is_better(tmp_path):
-    text = " ".join(
-        Page(render_report_html(tmp_path, verdict=Verdict(kind="plateau", message="Flat.", best=0))).text.split()
-    )
-    assert "The aligned model is from round 2." in text
+def test_report_gives_advice_instead_of_load_line(tmp_path):
+    verdict = Verdict(kind="unimproved", message="Flat.", advice="Train more.", round=2)
+    html = render_report_html(tmp_path, verdict=verdict)
+    assert 'class="verdict unimproved">Flat. Train more.' in html
+    assert "load" not in Page(html).values("id")
 
 
 def test_rounds_without_evaluation_do_not_shift_table(tmp_path):
@@ -444,12 +444,12 @@ def test_rounds_without_evaluation_do_not_shift_table(tmp_path):
         make_round_report(2),
         make_round_report(3, evaluated=False),
     ]
-    html = render_report_html(tmp_path, reports=reports, verdict=Verdict(kind="healthy", message="Well.", best=1))
+    html = render_report_html(tmp_path, reports=reports, verdict=Verdict(kind="healthy", message="Well.", round=2))
     assert "The aligned model is from round 2." in " ".join(Page(html).text.split())
 
 
 def test_report_with_only_base_evaluation(tmp_path):
-    only_base = Verdict(kind="healthy", message="Only the base.", best=0)
+    only_base = Verdict(kind="healthy", message="Only the base.", round=0)
     html = render_report_html(tmp_path, reports=[ROUND_0], verdict=only_base, after=[], groups=[])
     assert "No round has been evaluated yet." in Page(html).text
 

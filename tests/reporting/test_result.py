@@ -72,6 +72,7 @@ def test_result_summary_is_short(result_and_output):
     gain = result.aligned[0].gains["reward"].mean
     lines = str(result).splitlines()
     assert lines.pop(2) == result.overlap_warning
+    assert lines.pop() == result.verdict.advice
     assert len(lines) == 4 and lines[0] == result.verdict.message
     assert float(re.search(r"reward ([+\d.\u2212]+) over", lines[1])[1].replace("\u2212", "-")) == pytest.approx(
         gain, abs=0.1
@@ -92,7 +93,7 @@ def test_images_show_base_above_aligned(result_and_output):
     result, _ = result_and_output
     grid = np.asarray(result.images(prompts=3))
     store, scale = open_evaluation_store(result.folder, 1.0), 8  # a 16 x 16 image is 128 wide
-    for row, round in enumerate((0, result.verdict.best or 2)):
+    for row, round in enumerate((0, result.verdict.round)):
         first = store.read_samples(round)[0].image
         top = row * 18 * scale  # an image and the gap of 2 pixels
         assert np.array_equal(grid[top : top + 128 : scale, :128:scale], first.permute(1, 2, 0))

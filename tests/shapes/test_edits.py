@@ -15,7 +15,6 @@ from raftdiff.config import loading
 from raftdiff.config.loading import load_preset
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import load_prompts
-from raftdiff.reporting.result import Result
 from raftdiff.shapes.edits import EDIT_KINDS, Edit, judge_edit, parse_edit, random_edit
 from raftdiff.shapes.prompts import edits
 from raftdiff.shapes.rewards import ShapesEditReward
@@ -102,7 +101,8 @@ def test_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "C\\Users"))  # the snippet must escape a backslash
     (tmp_path / "demo-edit.yaml").write_text(SMALL, encoding="utf-8")
     monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
-    monkeypatch.setattr(Result, "no_gain_message", None)  # so small a run gains nothing
+    # So small a run gains nothing.
+    monkeypatch.setattr("raftdiff.functional.verdict._classify", lambda *_: ("healthy", "", ""))
 
     shown = run_cli("demo", "edit", "--output", tmp_path)
 

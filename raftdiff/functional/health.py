@@ -1,0 +1,101 @@
+"""Check a model's held-out samples against the base model's, without a reward: did they change, and are they sound?"""
+
+from __future__ import annotations
+
+import math
+
+import scipy
+
+from raftdiff.core.types import Evaluation
+
+from .evaluation import (
+    BASE_DISTANCE,
+    DUPLICATES,
+    PREDICTION_NORM,
+    PROMPT_DISTANCE,
+    REPETITION,
+    SEED_DISTANCE,
+    TRUNCATED,
+    count_samples,
+    get_mean,
+)
+from .intervals import CONFIDENCE_LEVEL, MIN_COUNT
+
+# By how much a fraction may exceed the base model's
+MAX_UNSCORED_RISE = 0.1
+MAX_TRUNCATED_RISE = 0.25
+MAX_REPETITION_RISE = 0.25
+# The prediction norm over the base model's; docs/log.md has runs on both sides of each
+HIGH_NORM_RATIO = 1.1
+MAX_NORM_RATIO = 1.3
+MANY_ANSWERS = 7  # more count as no more diverse. Half of it lies between three stock answers and a choice of four
+
+
+def compute_change(evaluation: Evaluation, base: Evaluation) -> float:
+    """Return the distance of the samples from the base model's, over that between two seeds. NaN if not recorded.
+
+    Without two seeds that differ, the unit is the distance between two prompts.
+    """
+    distance = evaluation.statistics.get(BASE_DISTANCE, math.nan)
+    if distance == 0:
+        return 0.0
+    return _divide(distance, base.statistics.get(SEED_DISTANCE) or base.statistics.get(PROMPT_DISTANCE, math.nan))
+
+
+def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:
+    """Return the fraction of the base model's diversity that is left, across prompts or within them if that is less.
+
+    The texts of one prompt do not count, because many tasks have one right answer. It is 1 if neither is measured.
+    """
+    ratios = []
+    if count_samples(evaluation) >= MIN_COUNT:  # the distance of a few pairs halves by chance
+        distance, base_distance = (side.statistics.get(PROMPT_DISTANCE, math.nan) for side in (evaluation, base))
+        ratios.append(_divide(distance, base_distance))
+        ratios.append(_count_answers(evaluation) / _count_answers(base))
+    if evaluation.modality == "image":
+        ratios.append(_divide(get_mean(evaluation, "diversity"), get_mean(base, "diversity")))
+    return min((ratio for ratio in ratios if not math.isnan(ratio)), default=1.0)
+
+
+def _count_answers(evaluation: Evaluation) -> float:
+    """Return the effective number of texts that all prompts share (the inverse Simpson index). NaN for images."""
+    duplicates = evaluation.statistics.get(DUPLICATES, math.nan)
+    return MANY_ANSWERS if duplicates < 1 / MANY_ANSWERS else 1 / duplicates
+
+
+def compute_norm_ratio(evaluation: Evaluation, base: Evaluation) -> float:
+    """Return the prediction norm over the base model's. NaN for texts."""
+    return _divide(get_mean(evaluation, PREDICTION_NORM), get_mean(base, PREDICTION_NORM))
+
+
+def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
+    """Describe each measure of health that is much worse than the base model's, as a clause for the user."""
+    total = count_samples(evaluation)
+    defects = []
+    if _has_risen(evaluation.failed, base.failed, total, MAX_UNSCORED_RISE):
+        defects.append(f"{evaluation.failed} of {total} samples are invalid or unscored (base model: {base.failed})")
+
+    truncated, base_truncated = (int(sum(side.per_sample.get(TRUNCATED, ()))) for side in (evaluation, base))
+    if _has_risen(truncated, base_truncated, total, MAX_TRUNCATED_RISE):
+        defects.append(f"{truncated} of {total} texts are truncated (base model: {base_truncated})")
+
+    repetition, base_repetition = (side.statistics.get(REPETITION, math.nan) for side in (evaluation, base))
+    if total >= MIN_COUNT and repetition - base_repetition > MAX_REPETITION_RISE:
+        defects.append(f"texts repeat {repetition:.0%} of their word pairs (base model: {base_repetition:.0%})")
+
+    norm_ratio = compute_norm_ratio(evaluation, base)
+    if norm_ratio >= MAX_NORM_RATIO:
+        defects.append(f"the prediction norm is {norm_ratio:.2f} times the base model's")
+    return defects
+
+
+def _has_risen(count: int, base_count: int, total: int, max_rise: float) -> bool:
+    """Return whether a count has risen by the fraction `max_rise` of the samples, and by more than chance."""
+    if count - base_count <= max_rise * total:
+        return False
+    table = [[count, total - count], [base_count, total - base_count]]
+    return bool(scipy.stats.fisher_exact(table, alternative="greater").pvalue < 1 - CONFIDENCE_LEVEL)
+
+
+def _divide(value: float, unit: float) -> float:
+    return value / unit if unit else math.nan

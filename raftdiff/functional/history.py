@@ -1,0 +1,142 @@
+"""The evaluations of a run, and comparisons between them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import numpy as np
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import DataError
+from raftdiff.core.types import Evaluation, Interval, RoundReport
+
+from .evaluation import HELD_OUT_PAIRS, get_mean
+from .intervals import bonferroni_level, difference_interval, gain_interval
+
+MIN_DIVERSITY = 0.5  # the default of `evaluation.min_diversity`
+
+Trend = Literal["rises", "stalls", "falls"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class History:
+    """The evaluations of a run at one guidance scale."""
+
+    config: RunConfig
+    evaluations: dict[int, Evaluation]
+    """By round, in order. Round 0 is the base model."""
+
+    @classmethod
+    def from_reports(cls, config: RunConfig, reports: Sequence[RoundReport], scale_index: int = 0) -> History:
+        """Collect the evaluations of a run. At least the base model must have one."""
+        evaluations = {report.round: report.evaluations[scale_index] for report in reports if report.evaluations}
+        return cls(config=config, evaluations=evaluations)
+
+    def until(self, round: int) -> History:
+        """Return the history as it was after a round."""
+        return replace(self, evaluations={key: value for key, value in self.evaluations.items() if key <= round})
+
+    @property
+    def base(self) -> Evaluation:
+        """The evaluation of the base model."""
+        return self.evaluations[0]
+
+    @property
+    def rounds(self) -> list[int]:
+        """The evaluated rounds, without the base model."""
+        return list(self.evaluations)[1:]
+
+    @property
+    def objective(self) -> str | None:
+        """The metric that should improve: the combined reward, or else the accuracy on held-out pairs, if any."""
+        return next((name for name in ("reward", HELD_OUT_PAIRS) if name in self.base.metrics), None)
+
+    @property
+    def rewards(self) -> list[str]:
+        """The names of the rewards that have a weight or judge the model."""
+        return [name for name in (*self.config.trained_rewards, *self.base.judges) if name in self.base.per_sample]
+
+    @property
+    def min_diversity(self) -> float:
+        """The fraction of the base model's diversity below which a model has collapsed."""
+        setting = self.config.evaluation.min_diversity
+        return MIN_DIVERSITY if setting is None else setting
+
+    def get_mean(self, name: str | None, round: int) -> float:
+        """Return the mean of a metric in a round, or -inf if it has none, so that the round is never the best."""
+        mean = get_mean(self.evaluations[round], name) if name else math.nan
+        return -math.inf if math.isnan(mean) else mean
+
+    def compare(self, name: str | None, round: int, reference: int = 0, *, num_metrics: int = 1) -> Interval:
+        """Compute the gain of a round over another, with an interval that holds for all rounds simultaneously.
+
+        Args:
+            name: the metric.
+            round: the round whose gain is computed.
+            reference: the round to compare it with.
+            num_metrics: the number of metrics whose intervals must also hold simultaneously.
+
+        Returns:
+            The gain, which is NaN if either round lacks the metric.
+
+        Raises:
+            DataError: the evaluations do not have `evaluation.seeds_per_prompt` samples for each prompt.
+        """
+        after = self.evaluations[round]
+        before = self.evaluations[reference]
+        level = bonferroni_level(len(self.rounds) * num_metrics)
+        if name in after.per_sample and name in before.per_sample:
+            gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
+            return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
+        if name in after.metrics and name in before.metrics:
+            return difference_interval(after.metrics[name], before.metrics[name], level=level)
+        return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)
+
+    def _label_prompts(self, num_samples: int) -> list[str]:
+        """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""
+        seeds_per_prompt = self.config.evaluation.seeds_per_prompt
+        if num_samples % seeds_per_prompt:
+            raise DataError(
+                f"the rounds were evaluated on {num_samples} samples, which is not a multiple of {seeds_per_prompt}; "
+                "set evaluation.seeds_per_prompt to the value that the run started with"
+            )
+        return [str(index // seeds_per_prompt) for index in range(num_samples)]
+
+    def compute_effect_size(self, name: str, round: int) -> float:
+        """Return the absolute change of a reward from the base model, in the larger of the two models' stds."""
+        sides = [np.array(self.evaluations[key].per_sample[name]) for key in (0, round)]
+        std = max(float(np.nanstd(value_N)) for value_N in sides)
+        return abs(self.get_mean(name, round) - self.get_mean(name, 0)) / std if std else math.inf
+
+    def compute_trend(self, name: str, patience: int) -> Trend:
+        """Classify the trend of a metric, after at least one round. Changes within its interval do not count.
+
+        Args:
+            name: the metric. For a penalty, lower values count as higher.
+            patience: the number of recent evaluations that are compared with the earlier ones.
+
+        Returns:
+            `falls` if the last evaluation is below the best, `rises` if one of the last `patience` evaluations is above
+            all earlier ones, and otherwise `stalls`.
+        """
+        means, half_width = self._get_curve(name)
+        if means[-1] < max(means) - half_width:
+            return "falls"
+        return "stalls" if self.has_stalled(name, min(patience, len(self.rounds))) else "rises"
+
+    def has_stalled(self, name: str, patience: int) -> bool:
+        """Return whether `patience` evaluations have not raised a metric by more than half of its interval."""
+        if len(self.rounds) < patience:
+            return False
+        means, half_width = self._get_curve(name)
+        return not max(means[-patience:]) - max(means[:-patience]) > half_width
+
+    def _get_curve(self, name: str) -> tuple[list[float], float]:
+        """Return the means of a metric, signed so that higher is better, and the half-width of its last gain."""
+        sign = -1 if name in self.config.penalties else 1
+        means = [sign * get_mean(evaluation, name) for evaluation in self.evaluations.values()]
+        gain = self.evaluations[self.rounds[-1]].gains.get(name)
+        return means, (gain.high - gain.low) / 2 if gain else math.nan

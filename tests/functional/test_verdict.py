@@ -1,0 +1,415 @@
+"""The verdict on constructed evaluations: its four questions, the choice of the round, and its error rates."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from benchmarks.error_rates import SCORES, measure_rates
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import DataError
+from raftdiff.core.types import Completion, Evaluation, Interval, Prompt, RoundReport, Sample
+from raftdiff.functional.diversity import compute_diversity, compute_signature, group_by_prompt
+from raftdiff.functional.evaluation import HELD_OUT_PAIRS, compute_statistics, summarize_evaluation
+from raftdiff.functional.history import History
+from raftdiff.functional.preferences import pairwise_accuracy
+from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations, list_best_rounds
+
+
+class SimulatedRun:
+    """Builds the reports of a run from the outputs and scores of each model, starting with the base model's."""
+
+    def __init__(
+        self, weights: Mapping[str, float] | None = None, *, prompts: int = 24, seeds: int = 2, **settings: Any
+    ):
+        self.weights = {"clip": 1.0} if weights is None else weights
+        rewards = [{"name": name, "weight": weight} for name, weight in self.weights.items()]
+        self.config = RunConfig(rewards=rewards, data="pairs", evaluation={"seeds_per_prompt": seeds, **settings})
+        self.size = prompts * seeds
+        self.prompts = [Prompt(text=str(index // seeds)) for index in range(self.size)]
+        self.rng = np.random.default_rng(0)
+        self.reports: list[RoundReport] = []
+        self.base_signatures: list[Any] = []
+
+    def draw_images(self, contrast: float = 1.0) -> list[torch.Tensor]:
+        return list(torch.tensor(128 + contrast * self.rng.uniform(-100, 100, (self.size, 3, 4, 4))).to(torch.uint8))
+
+    def draw_scores(self, mean: float, std: float = 1.0) -> np.ndarray:
+        noise_N = self.rng.normal(size=self.size)
+        return mean + std * (noise_N - noise_N.mean()) / noise_N.std()
+
+    def add(
+        self,
+        outputs: Sequence[Any] | None = None,
+        *,
+        right_pairs: tuple[int, int] | None = None,
+        truncated: int = 0,
+        norm: float = 1.0,
+        **scores: Any,
+    ) -> SimulatedRun:
+        """Evaluate a model. A score is an array, or the mean of values with a std of 1. Empty texts are invalid."""
+        samples = []
+        for index, output in enumerate(outputs or self.draw_images()):
+            sample = Sample(id=str(index), prompt=self.prompts[index], seed=index)
+            if isinstance(output, str):
+                completion = Completion(tokens_T=torch.ones(1), log_prob_T=torch.ones(1), finished=index >= truncated)
+                samples.append(
+                    replace(sample, text=output, completion=completion, invalid_reason=None if output else "empty")
+                )
+            else:
+                samples.append(replace(sample, image=output, prediction_norm=norm))
+        values = {
+            name: torch.tensor(self.draw_scores(value) if np.isscalar(value) else value)
+            for name, value in scores.items()
+        }
+        signatures = [compute_signature(sample) for sample in samples]
+        evaluation = summarize_evaluation(
+            samples,
+            values,
+            guidance_scale=1.0,
+            diversity={prompt: compute_diversity(group) for prompt, group in group_by_prompt(samples).items()},
+            weights=self.weights,
+            statistics=compute_statistics(samples, signatures, self.base_signatures),
+            judges=[name for name in scores if name not in self.weights],
+            base=self.reports[0].evaluations[0] if self.reports else None,
+        )
+        if right_pairs:
+            evaluation = replace(
+                evaluation, metrics={HELD_OUT_PAIRS: self._get_accuracy(*right_pairs), **evaluation.metrics}
+            )
+        self.base_signatures = self.base_signatures or signatures
+        counts = {"requested": 0, "scored": 0, "failed": 0, "skipped": 0, "selected": 0}
+        report = RoundReport(round=len(self.reports), rewards={}, training={}, evaluations=(evaluation,), **counts)
+        self.reports.append(report)
+        return self
+
+    def _get_accuracy(self, right: int, count: int) -> Interval:
+        if not self.reports:
+            return Interval(mean=0.5, low=0.5, high=0.5, count=count)
+        return pairwise_accuracy(np.where(np.arange(count) < right, 1.0, -1.0), [str(index) for index in range(count)])
+
+    def write_texts(self, prefix: str = "") -> list[str]:
+        """Return a different text for each sample."""
+        return [f"{prefix} one {index} two {index}" for index in range(self.size)]
+
+    @property
+    def verdict(self) -> Verdict:
+        return compute_run_verdict(self.config, self.reports)
+
+    @property
+    def history(self) -> History:
+        return History.from_reports(self.config, self.reports)
+
+    @property
+    def exported(self) -> Evaluation:
+        return get_export_evaluations(self.config, self.reports, self.verdict.round)[0]
+
+
+# ------------------------------------------------------------------------------------------------ did it change?
+
+
+@pytest.mark.parametrize("seeds", [1, 2])
+@pytest.mark.parametrize(("shift", "kind"), [(0, "unchanged"), (4, "unchanged"), (20, "healthy")])
+def test_accuracy_on_pairs_is_no_evidence_of_change(seeds, shift, kind):
+    run = SimulatedRun({}, seeds=seeds)
+    images = run.draw_images()  # two of which differ by 82 levels
+    run.add(images, right_pairs=(15, 30)).add([image + shift for image in images], right_pairs=(26, 30))
+    assert run.verdict.kind == kind
+
+
+@pytest.mark.parametrize(
+    ("shift", "gain", "kind"), [(1, 0.01, "unchanged"), (1, 1.0, "healthy"), (0, 1.0, "unchanged")]
+)
+def test_fine_change_counts_only_if_a_reward_clearly_sees_it(shift, gain, kind):
+    run = SimulatedRun()
+    images = run.draw_images()
+    score_N = run.draw_scores(0)
+    run.add(images, clip=score_N).add([image + shift for image in images], clip=score_N + gain)
+    assert run.verdict.kind == kind
+
+
+def test_change_of_case_is_a_change():
+    run = SimulatedRun()
+    run.add(run.write_texts(), clip=0).add([text.upper() for text in run.write_texts()], clip=2)
+    assert run.verdict.kind == "healthy"
+
+
+def test_run_without_recorded_distances_is_judged_by_its_reward():
+    run = SimulatedRun().add(clip=0).add(clip=2)
+    run.reports = [replace(r, evaluations=(replace(r.evaluations[0], statistics={}),)) for r in run.reports]
+    assert run.verdict.kind == "healthy"
+
+
+# ------------------------------------------------------------------------------------------------ is it broken?
+
+
+@pytest.mark.parametrize(("num_empty", "kind"), [(2, "healthy"), (10, "broken"), (48, "broken")])
+def test_many_unscored_samples_break_a_model(num_empty, kind):
+    run = SimulatedRun().add(SimulatedRun().write_texts(), clip=0)
+    score_N = run.draw_scores(4)
+    score_N[:num_empty] = math.nan
+    run.add([""] * num_empty + run.write_texts("new")[num_empty:], clip=score_N)
+    assert run.verdict.kind == kind
+
+
+@pytest.mark.parametrize("seeds", [1, 2, 8])
+@pytest.mark.parametrize(
+    ("answers", "kind"),
+    [
+        (["yes"], "collapsed"),
+        (["a red circle", "two blue squares"], "collapsed"),
+        (["a red circle", "two blue squares", "one green cross"], "collapsed"),
+        (["yes", "no"], "healthy"),
+        ([f"the sum is {number}" for number in range(8)], "healthy"),
+        ([f"translation number {number} of {number}" for number in range(16)], "healthy"),
+    ],
+)
+def test_texts_collapse_across_prompts_but_may_have_one_right_answer(seeds, answers, kind):
+    run = SimulatedRun(prompts=16, seeds=seeds)
+    run.add(run.write_texts(), clip=0)
+    run.add([answers[index // seeds % len(answers)] for index in range(run.size)], clip=3)
+    assert run.verdict.kind == kind
+
+
+@pytest.mark.parametrize(("prompts", "seeds"), [(24, 1), (24, 2), (1, 24)])
+@pytest.mark.parametrize(("contrast", "kind"), [(0.4, "collapsed"), (0.6, "healthy")])
+def test_images_collapse_with_any_number_of_seeds(prompts, seeds, contrast, kind):
+    run = SimulatedRun(prompts=prompts, seeds=seeds).add(clip=0)
+    assert run.add(run.draw_images(contrast), clip=2).verdict.kind == kind
+
+
+def test_images_collapse_within_prompts():
+    run = SimulatedRun().add(clip=0)
+    images = run.draw_images()
+    assert run.add([images[index // 2] for index in range(run.size)], clip=2).verdict.kind == "collapsed"
+
+
+@pytest.mark.parametrize(("algorithm", "kind"), [("raft", "collapsed"), ("sft", "healthy")])
+def test_learning_a_subject_is_no_collapse(algorithm, kind):
+    settings = resolve(RunConfig(algorithm=algorithm, references="images")).evaluation
+    run = SimulatedRun(min_diversity=settings.min_diversity).add(clip=0)
+    assert run.add(run.draw_images(0.2), clip=2).verdict.kind == kind  # as the rings in docs/example-images.md
+
+
+@pytest.mark.parametrize(("truncated", "kind"), [(8, "healthy"), (24, "broken")])
+def test_truncated_texts_break_a_model(truncated, kind):
+    run = SimulatedRun()
+    run.add(run.write_texts(), clip=0).add(run.write_texts("new"), clip=2, truncated=truncated)
+    assert run.verdict.kind == kind
+
+
+def test_stuttering_breaks_a_model_without_any_reward():
+    run = SimulatedRun({})
+    run.add(run.write_texts(), right_pairs=(7, 14)).add([text * 3 for text in run.write_texts()], right_pairs=(14, 14))
+    assert run.verdict.kind == "broken"
+
+
+@pytest.mark.parametrize(
+    ("norm", "kind", "is_named"), [(1.04, "healthy", False), (1.2, "healthy", True), (1.4, "broken", True)]
+)
+def test_high_prediction_norm_is_a_caution_and_then_an_alarm(norm, kind, is_named):
+    verdict = SimulatedRun().add(clip=0).add(clip=2, norm=norm).verdict
+    assert verdict.kind == kind
+    assert ("prediction norm" in verdict.message) == is_named
+
+
+# ------------------------------------------------------------------------------------------------ did it improve?
+
+
+@pytest.mark.parametrize(("gain", "kind"), [(1.6, "healthy"), (0.1, "unimproved"), (-1.6, "unimproved")])
+def test_only_significant_gain_is_healthy(gain, kind):
+    verdict = SimulatedRun().add(clip=0).add(clip=gain).verdict
+    assert verdict.kind == kind
+    assert ("Do not use" in verdict.advice) == (gain < 0)
+
+
+def test_random_votes_find_nothing():
+    verdict = SimulatedRun({}).add(right_pairs=(8, 16)).add(right_pairs=(9, 16)).verdict
+    assert verdict.kind == "unimproved"
+    assert "56%" in verdict.message
+
+
+def test_reward_outranks_pairs_as_objective():
+    run = SimulatedRun().add(clip=0, right_pairs=(15, 30)).add(clip=0, right_pairs=(30, 30))
+    assert run.verdict.kind == "unimproved"
+
+
+@pytest.mark.parametrize("prompts", [2, 5])
+def test_few_prompts_are_too_few_to_tell(prompts):
+    verdict = SimulatedRun(prompts=prompts).add(clip=0).add(clip=3).verdict
+    assert verdict.kind == "inconclusive"
+    assert "too small to tell" in verdict.message
+
+
+def test_run_without_objective_is_inconclusive_and_exports_its_last_round():
+    verdict = SimulatedRun({}).add().add().add().verdict
+    assert (verdict.kind, verdict.round) == ("inconclusive", 2)
+
+
+def test_base_model_alone_is_inconclusive():
+    verdict = SimulatedRun().add(clip=0).verdict
+    assert (verdict.kind, verdict.round) == ("inconclusive", 0)
+
+
+@pytest.mark.parametrize(("passed", "jitter", "loss"), [(1, 0, 0.017), (100, 0, 0.159), (1, 1e-4, 0.237)])
+def test_reward_that_is_constant_in_base_model_does_not_dominate(passed, jitter, loss):
+    run = SimulatedRun({"clip": 1.0, "format": 0.2})
+    run.add(clip=0, format=run.draw_scores(passed, jitter))
+    run.add(clip=2, format=np.where(np.arange(run.size) % 12, passed, 0.0))
+    assert run.exported.gains["reward"].mean == pytest.approx(2 - loss, abs=0.01)
+    assert run.verdict.kind == "healthy"
+
+
+@pytest.mark.parametrize(("round", "outlier"), [(0, -1e3), (0, 1e3), (1, -1e3), (1, 1e3)])
+def test_few_extreme_scores_do_not_hide_a_gain(round, outlier):
+    run = SimulatedRun(prompts=48)
+    scores = [run.draw_scores(0), run.draw_scores(1.6)]
+    scores[round][[3, 40]] = outlier
+    run.add(clip=scores[0]).add(clip=scores[1])
+    assert run.exported.gains["reward"].mean == pytest.approx(1.6, abs=0.35)
+    assert run.verdict.kind == "healthy"
+
+
+def test_noise_is_rarely_significant_on_two_prompts():
+    run = SimulatedRun(prompts=2)
+    for _ in range(2):
+        run.add(clip=0, **{f"judge {index}": run.rng.normal(size=4) for index in range(600)})
+    assert sum(gain.excludes_zero for gain in run.exported.gains.values()) == pytest.approx(30, abs=12)
+
+
+@pytest.mark.parametrize("scores", SCORES)
+@pytest.mark.parametrize("prompts", [2, 6, 24])
+def test_unchanged_distribution_is_rarely_called_improved(scores, prompts):
+    assert max(measure_rates(scores, prompts, 0.0, runs=100, round_counts=(1, 4))) <= 0.05
+
+
+def test_gain_of_the_demo_is_always_found():
+    assert measure_rates("normal", 48, 1.6, runs=20, round_counts=(1, 8)) == [1.0, 1.0]
+
+
+def test_exported_interval_widens_with_candidate_rounds():
+    run = SimulatedRun(prompts=48).add(clip=0).add(clip=2)
+    alone = run.exported.gains["reward"]
+    for _ in range(7):
+        run.add(clip=1)
+    chosen = run.exported.gains["reward"]
+    assert chosen.mean == alone.mean
+    assert (chosen.high - chosen.low) / (alone.high - alone.low) == pytest.approx(2.863 / 2.012, abs=0.01)  # t, 47
+
+
+def test_other_number_of_seeds_is_rejected():
+    run = SimulatedRun().add(clip=0).add(clip=2)
+    with pytest.raises(DataError, match="evaluation.seeds_per_prompt"):
+        compute_run_verdict(SimulatedRun(seeds=5).config, run.reports)
+
+
+# ------------------------------------------------------------------------------------------------ what got worse?
+
+
+def test_fallen_reward_is_named_although_the_sum_rose():
+    run = SimulatedRun({"clip": 1.0, "aesthetic": 1.0, "length": -1.0})
+    verdict = run.add(clip=0, aesthetic=0, length=0).add(clip=3, aesthetic=-0.8, length=0.8).verdict
+    assert verdict.kind == "healthy"
+    assert "Worse: aesthetic" in verdict.message
+    assert "aesthetic, length" in verdict.advice
+
+
+@pytest.mark.parametrize(("likeness", "kind"), [(0.55, "unimproved"), (0.62, "over-optimized")])
+def test_subject_that_replaces_the_prompts_is_named_with_advice_to_train_less(likeness, kind):
+    run = SimulatedRun({"likeness": 1.0, "clip": 1.0})
+    run.add(likeness=run.draw_scores(0.18, 0.2), clip=run.draw_scores(50, 25))
+    verdict = run.add(likeness=run.draw_scores(likeness, 0.05), clip=run.draw_scores(1, 1)).verdict
+    assert verdict.kind == kind
+    assert f"Better: likeness (0.18 to {likeness}). Worse: clip (50 to 1)." in verdict.message
+    assert "lower learning rate" in verdict.advice
+
+
+def test_perfect_accuracy_does_not_excuse_a_judge_that_fell():
+    run = SimulatedRun({})
+    run.add(right_pairs=(7, 14), judge=run.draw_scores(0.83, 0.25), other=0)
+    verdict = run.add(right_pairs=(14, 14), judge=run.draw_scores(0.03, 0.1), other=2).verdict
+    assert verdict.kind == "over-optimized"
+    assert "Worse: judge (0.83 to 0.03)" in verdict.message
+
+
+@pytest.mark.parametrize(("other", "kind"), [(0.0, "over-optimized"), (1.0, "healthy")])
+def test_small_fall_of_a_held_out_reward_is_offset_only_by_a_rising_one(other, kind):
+    run = SimulatedRun(prompts=48).add(clip=0, oracle=0, other=0).add(clip=2, oracle=-0.7, other=other)
+    assert run.verdict.kind == kind
+    assert "Worse: oracle" in run.verdict.message
+
+
+def test_falling_with_the_objective_is_no_over_optimization():
+    assert SimulatedRun().add(clip=0, oracle=0).add(clip=-2, oracle=-2).verdict.kind == "unimproved"
+
+
+def test_chance_peak_of_a_held_out_reward_is_rarely_an_alarm():
+    num_alarms = 0
+    for seed in range(40):
+        run = SimulatedRun(prompts=12, seeds=1)
+        run.rng = np.random.default_rng(seed)
+        for round in range(6):
+            run.add(clip=2.0 * round, oracle=run.rng.normal(size=run.size))
+        num_alarms += "over-optimized" in run.verdict.message
+    assert num_alarms <= 2
+
+
+# ------------------------------------------------------------------------------------------------ choice of the round
+
+
+@pytest.mark.parametrize(("on_reward_hacking", "exported"), [("warn", 2), ("rollback", 1)])
+def test_verdict_is_about_the_exported_round(on_reward_hacking, exported):
+    run = SimulatedRun(on_reward_hacking=on_reward_hacking, held_out_rewards=["oracle"])
+    run.add(clip=0, oracle=0).add(clip=1, oracle=2).add(clip=2, oracle=1.9)
+    assert run.verdict.round == 2
+    verdict = run.add(clip=3, oracle=0.5).verdict
+    assert (verdict.kind, verdict.round) == ("healthy", exported)
+    assert "Round 3 is over-optimized" in verdict.message
+
+
+def test_least_affected_round_is_exported_if_all_have_a_fault():
+    run = SimulatedRun().add(clip=0, oracle=0).add(clip=3, oracle=0, norm=2)
+    run.add(run.draw_images(0.4), clip=1, oracle=0).add(run.draw_images(0.1), clip=2, oracle=0)
+    assert run.verdict.round == 2
+    assert run.add(clip=3, oracle=-2).add(clip=4, oracle=-3).verdict.round == 4
+
+
+@pytest.mark.parametrize(("norm", "advice"), [(2.0, "lower learning rate"), (1.0, "raftdiff score")])
+def test_advice_for_unchanged_round_accounts_for_the_others(norm, advice):
+    run = SimulatedRun()
+    images = run.draw_images()
+    assert "higher learning rate" in run.add(images, clip=0).add(images, clip=0).verdict.advice
+    verdict = run.add(clip=-1, norm=norm).verdict
+    assert (verdict.kind, verdict.round) == ("unchanged", 1)
+    assert advice in verdict.advice
+
+
+def test_run_goes_back_only_to_a_sound_round_above_the_base_model():
+    run = SimulatedRun().add(clip=0).add(clip=-1).add(clip=3, norm=2).add(clip=2).add(clip=1)
+    assert list_best_rounds(run.history) == [0, 0, 0, 3, 3]
+
+
+@pytest.mark.parametrize(
+    ("weight", "means", "patience", "trend"),
+    [
+        (1, (0, 2), 3, "rises"),
+        (1, (0, 0.1), 3, "stalls"),
+        (1, (0, 2, 1), 3, "falls"),
+        (1, (0, 2, 2.1, 1.9, 2), 3, "stalls"),
+        (1, (0, 2, 2.1, 1.9, 2), 4, "rises"),
+        (1, (0, 0.3, 0.6, 0.9, 1.2), 3, "rises"),
+        (-2, (0, -2), 3, "rises"),
+    ],
+)
+def test_trend_accounts_for_uncertainty(weight, means, patience, trend):
+    run = SimulatedRun({"clip": weight})
+    for mean in means:
+        run.add(clip=mean)
+    assert run.history.compute_trend("clip", patience) == trend

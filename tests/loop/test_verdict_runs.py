@@ -1,0 +1,101 @@
+"""Real runs that raise their objective with a model that nobody wants, and one that only seems to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from raftdiff.assembly.build import build
+from raftdiff.functional.evaluation import HELD_OUT_PAIRS
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.run import Run
+from raftdiff.reward_models.function import FunctionReward
+from raftdiff.storage.samples import open_evaluation_store
+from support.data import write_preferences
+from support.tiny_runs import RecordingDisplay, make_pipeline_run, make_tiny_config
+from support.tiny_text import WORDS, make_text_config, make_tiny_language_model
+
+PROMPTS = [" ".join(words) for words in product(WORDS[:4], WORDS[4:8])]
+
+
+def make_run(output: Path, rewards: dict[str, Callable[[str], float]], /, **settings: Any) -> Run:
+    """Build a run of the tiny language model on 16 prompts, with rewards of the text alone."""
+
+    def wrap(name: str) -> FunctionReward:
+        def score(texts: Sequence[str], prompts: Sequence[str]) -> list[float]:
+            return [rewards[name](text) for text in texts]
+
+        return FunctionReward(score, name)
+
+    defaults = {
+        "prompts": {"source": PROMPTS},
+        "rewards": [{"name": name} for name in rewards],
+        "adapter": {"rank": 8, "targets": "linear"},
+        "sampling": {"samples_per_prompt": 16, "batch_size": 256},
+        "training": {"learning_rate": 0.02, "batch_size": 16, "steps": 12},
+    }
+    config = make_text_config(output, **defaults | settings)
+    live = {name: wrap(name) for name in rewards}
+    return build(config, pipeline=make_tiny_language_model(), rewards=live, display=RecordingDisplay())
+
+
+def test_empty_answers_count_against_the_model(tmp_path):
+    run = make_run(tmp_path, {"brevity": lambda text: -len(text.split()) or -20}, algorithm={"name": "dpo"})
+    result = run_rounds(run)
+    texts = [sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(1)]
+    assert texts.count("") > len(texts) / 2
+    # An empty answer counts as the longest one, of 6 words.
+    assert result.aligned[0].per_sample["reward"] == tuple(-len(text.split()) or -6 for text in texts)
+    assert result.verdict.kind == "broken"
+    assert result.reports[-1].round == 1
+
+
+def test_fixed_phrase_is_a_collapse(tmp_path):
+    def count_phrase_words(text: str) -> float:
+        return sum(word == target for word, target in zip(text.split(), ["one", "red", "b"], strict=False))
+
+    run = make_run(
+        tmp_path,
+        {"phrase": count_phrase_words},
+        rounds=8,
+        sampling={"samples_per_prompt": 32, "batch_size": 512, "max_new_tokens": 3},
+    )
+    result = run_rounds(run)
+    print(run.display.text, result, [r.evaluations[0].statistics for r in result.reports])
+    last_round = result.reports[-1].round
+    assert f"stopped after round {last_round}: the model is collapsed" in run.display.text
+    assert f"Round {last_round} is collapsed" in result.verdict.message
+    assert result.exported.round < last_round
+
+
+def test_format_reward_that_base_model_always_passes_does_not_stop_a_good_run(tmp_path):
+    rewards = {"good": lambda text: text.split().count("good"), "format": lambda text: text.split().count("good") < 4}
+    weights = [{"name": "good"}, {"name": "format", "weight": 0.2}]
+    result = run_rounds(make_run(tmp_path, rewards, rewards=weights, combine="standardized", rounds=3))
+    print(result, [r.evaluations[0].metrics for r in result.reports])
+    [base], [aligned] = result.base, result.aligned
+    assert base.metrics["format"].mean == 1
+    assert aligned.metrics["format"].mean < 1
+    expected = aligned.gains["good"].mean / np.std(base.per_sample["good"]) + 0.2 * aligned.gains["format"].mean
+    assert aligned.gains["reward"].mean == pytest.approx(expected, rel=0.1)
+    assert (result.verdict.kind, result.verdict.round) == ("healthy", 3)
+
+
+def test_preferring_held_out_pairs_without_changing_images_is_unchanged(tmp_path):
+    write_preferences(tmp_path / "data", lines=60)
+    config = make_tiny_config(
+        tmp_path,
+        rounds=1,
+        algorithm={"name": "dpo", "options": {"source": "offline"}},
+        data={"path": str(tmp_path / "data"), "eval_fraction": 0.3},
+        rewards=[],
+        training={"learning_rate": 1e-4, "steps": 20},
+    )
+    result = run_rounds(replace(make_pipeline_run(config), rewards=[]))
+    assert result.aligned[0].metrics[HELD_OUT_PAIRS].low > 0.5
+    assert result.verdict.kind == "unchanged"
+    assert "Load the adapter" not in result.report_path.read_text(encoding="utf-8")
+    assert "unchanged" in (result.lora_path / "README.md").read_text(encoding="utf-8")

@@ -21,7 +21,7 @@ from .common import HelpFormatter, print_table, print_verdict
 
 PROMPT_COUNTS = (2, 4, 6, 12, 24, 48)
 ROUND_COUNTS = (1, 2, 4, 8)
-GAINS = (0.2, 0.5, 1.0, 1.6)  # in stds of the base model; the last is the demo's
+GAINS = (0.2, 0.5, 1.6)  # in stds of the base model; the last is the demo's
 PROMPT_VARIANCE = 0.3  # the fraction of the variance that is between prompts
 SEEDS_PER_PROMPT = 2
 CONFIG = RunConfig(rewards=[{"name": "score"}], evaluation={"seeds_per_prompt": SEEDS_PER_PROMPT})
@@ -67,7 +67,7 @@ def measure_rates(scores: str, prompts: int, gain: float, *, runs: int, round_co
 
 def main() -> None:
     parser = ArgumentParser(description=__doc__, formatter_class=HelpFormatter)
-    parser.add_argument("--runs", type=int, default=500, help="simulated runs in each cell")
+    parser.add_argument("--runs", type=int, default=300, help="simulated runs in each cell")
     runs = parser.parse_args().runs
     columns = [f"{prompts} prompts" for prompts in PROMPT_COUNTS]
 

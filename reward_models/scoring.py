@@ -227,7 +227,7 @@ def compute_differentiable_reward(
     prompts: Sequence[str],
     cap: float | None = None,
 ) -> torch.Tensor:
-    """Compute the combined reward of images with gradients, on the same scale as in evaluations.
+    """Compute the combined reward of images with gradients, on a scale that all rounds share.
 
     Args:
         rewards: the rewards with their weights. Those with a weight must be differentiable.

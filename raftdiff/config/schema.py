@@ -552,8 +552,9 @@ class EvaluationConfig(BaseConfig):
     `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
     rewards; `off` does nothing."""
     min_diversity: UnitInterval | None = None
-    """Fraction of the base model's diversity below which a round has collapsed. If absent, 0.5, but 0 for `sft` on
-    example images, because a model that has learned one subject rightly draws less varied images."""
+    """Fraction of the base model's diversity below which a round has collapsed, across prompts or among the images of
+    one. If absent, 0.5, but 0 for `sft` on example images, because a model that has learned one subject rightly draws
+    less varied images."""
     early_stopping: bool = True
     """Stop a run that makes the model worse, or whose reward gives no signal. A run that finds its own learning rate
     first goes back to its best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""

@@ -102,10 +102,9 @@ def summarize_evaluation(
         _check_same_size(base, len(samples))
 
     assert all(len(value_N) == len(samples) for value_N in values.values())
-    num_failed = 0
-    for index, sample in enumerate(samples):
-        if sample.invalid_reason or any(value_N[index].isnan() for value_N in values.values()):
-            num_failed += 1
+    failed_N = torch.tensor([sample.invalid_reason is not None for sample in samples])
+    for value_N in values.values():
+        failed_N |= value_N.isnan()
     scores = compute_evaluation_scores(values, weights or {}, combine, judges=judges, base=base)
     per_sample = {name: score_N.tolist() for name, score_N in scores.items()}
 
@@ -133,7 +132,7 @@ def summarize_evaluation(
         metrics=metrics,
         gains=gains,
         per_sample={name: tuple(column) for name, column in per_sample.items()},
-        failed=num_failed,
+        failed=int(failed_N.sum()),
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(judges),
         is_offline=is_offline,

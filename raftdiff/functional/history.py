@@ -30,9 +30,15 @@ class History:
     """By round, in order. Round 0 is the base model."""
 
     @classmethod
-    def from_reports(cls, config: RunConfig, reports: Sequence[RoundReport], scale_index: int = 0) -> History:
-        """Collect the evaluations of a run. At least the base model must have one."""
-        evaluations = {report.round: report.evaluations[scale_index] for report in reports if report.evaluations}
+    def from_reports(
+        cls, config: RunConfig, reports: Sequence[RoundReport], guidance_scale: float | None = None
+    ) -> History:
+        """Collect the evaluations of a run, by default at its first scale. At least the base model must have one."""
+        evaluations: dict[int, Evaluation] = {}
+        for report in reports:
+            for evaluation in report.evaluations:
+                if guidance_scale in (None, evaluation.guidance_scale):
+                    evaluations.setdefault(report.round, evaluation)
         return cls(config=config, evaluations=evaluations)
 
     def until(self, round: int) -> History:

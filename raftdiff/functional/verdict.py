@@ -98,12 +98,14 @@ def compute_run_verdict(config: RunConfig, reports: Sequence[RoundReport]) -> Ve
 def get_export_evaluations(config: RunConfig, reports: Sequence[RoundReport], round: int) -> tuple[Evaluation, ...]:
     """Return the evaluations of the exported round, with intervals that account for choosing it by them."""
     evaluations = []
-    for scale_index in range(len(reports[0].evaluations)):
-        history = History.from_reports(config, reports, scale_index)
-        evaluation = history.evaluations[round]
+    for evaluation in next(report for report in reports if report.round == round).evaluations:
+        history = History.from_reports(config, reports, evaluation.guidance_scale)
+        gains = dict(evaluation.gains)
         if len(history.rounds) > 1:
-            evaluation = replace(evaluation, gains={name: history.compare(name, round) for name in evaluation.gains})
-        evaluations.append(evaluation)
+            for name, gain in evaluation.gains.items():
+                widened = history.compare(name, round)
+                gains[name] = replace(gain, low=widened.low, high=widened.high)
+        evaluations.append(replace(evaluation, gains=gains))
     return tuple(evaluations)
 
 

@@ -119,7 +119,11 @@ def make_hacking_config(output: Path, on_reward_hacking: str):
         prompts={"source": [f"shape {index}" for index in range(8)]},
         sampling={"samples_per_prompt": 8},
         training={"steps": 5, "learning_rate": 0.1},
-        evaluation={"on_reward_hacking": on_reward_hacking, "held_out_rewards": [{"name": "moderate"}]},
+        evaluation={
+            "on_reward_hacking": on_reward_hacking,
+            "held_out_rewards": [{"name": "moderate"}],
+            "min_diversity": 0,
+        },
     )
 
 

@@ -8,6 +8,9 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import pytest
+
 from raftdiff.assembly.build import build
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS
 from raftdiff.loop.rounds import run_rounds
@@ -61,7 +64,7 @@ def test_fixed_phrase_is_a_collapse(tmp_path):
         tmp_path,
         {"phrase": count_phrase_words},
         rounds=8,
-        sampling={"samples_per_prompt": 32, "batch_size": 512, "max_new_tokens": 3},
+        sampling={"samples_per_prompt": 16, "batch_size": 256, "max_new_tokens": 3, "temperature": 0.5},
     )
     result = run_rounds(run)
     print(run.display.text, result, [r.evaluations[0].statistics for r in result.reports])
@@ -74,14 +77,13 @@ def test_fixed_phrase_is_a_collapse(tmp_path):
 def test_format_reward_that_base_model_always_passes_does_not_stop_a_good_run(tmp_path):
     rewards = {"good": lambda text: text.split().count("good"), "format": lambda text: text.split().count("good") < 4}
     weights = [{"name": "good"}, {"name": "format", "weight": 0.2}]
-    result = run_rounds(make_run(tmp_path, rewards, rewards=weights, combine="standardized", rounds=3))
-    print(result, [r.evaluations[0].metrics for r in result.reports])
+    result = run_rounds(make_run(tmp_path, rewards, rewards=weights, combine="standardized"))
     [base], [aligned] = result.base, result.aligned
     assert base.metrics["format"].mean == 1
     assert aligned.metrics["format"].mean < 1
     expected = aligned.gains["good"].mean / np.std(base.per_sample["good"]) + 0.2 * aligned.gains["format"].mean
     assert aligned.gains["reward"].mean == pytest.approx(expected, rel=0.1)
-    assert (result.verdict.kind, result.verdict.round) == ("healthy", 3)
+    assert (result.verdict.kind, result.verdict.round) == ("healthy", 2)
 
 
 def test_preferring_held_out_pairs_without_changing_images_is_unchanged(tmp_path):

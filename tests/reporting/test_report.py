@@ -20,7 +20,7 @@ from rich.console import Console
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, StorageError
 from raftdiff.core.types import Group, Interval, Prompt, RoundReport, Sample, ScheduleEstimate, ScoredSample, StageCost
-from raftdiff.functional.verdict import Verdict, get_export_evaluations
+from raftdiff.functional.verdict import Verdict
 from raftdiff.reporting.charts import Curve, draw_chart
 from raftdiff.reporting.images import make_image_grid
 from raftdiff.reporting.report import write_report
@@ -283,7 +283,7 @@ def render_report_html(
         prompts=["</pre><script>alert(2)</script>"],
         evaluation={"seeds_per_prompt": 1},
     )
-    aligned = get_export_evaluations(config, reports, verdict.round)
+    aligned = reports[verdict.round].evaluations
     result = Result(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned, load_snippet=load_snippet)
     assert write_report(result, groups, before, after) == folder / "report.html"
     return (folder / "report.html").read_text(encoding="utf-8")

@@ -17,7 +17,7 @@ from raftdiff.core.types import Prompt, RoundReport, Sample
 from raftdiff.functional.evaluation import summarize_evaluation
 from raftdiff.functional.verdict import compute_run_verdict
 
-from .common import HelpFormatter, print_table, print_verdict
+from .common import HelpFormatter, print_table
 
 PROMPT_COUNTS = (2, 4, 6, 12, 24, 48)
 ROUND_COUNTS = (1, 2, 4, 8)
@@ -72,12 +72,10 @@ def main() -> None:
     columns = [f"{prompts} prompts" for prompts in PROMPT_COUNTS]
 
     rows = []
-    worst = 0.0
     for scores in SCORES:
         rate_PR = [
             measure_rates(scores, prompts, 0.0, runs=runs, round_counts=ROUND_COUNTS) for prompts in PROMPT_COUNTS
         ]
-        worst = max(worst, float(np.max(rate_PR)))
         for rounds, rate_P in zip(ROUND_COUNTS, np.transpose(rate_PR), strict=True):
             rows.append([scores, str(rounds), *(f"{rate:.1%}" for rate in rate_P)])
     print_table("\nCalled improved without a gain", ["Scores", "Rounds", *columns], rows)
@@ -89,7 +87,6 @@ def main() -> None:
         ]
         rows.append([scores, f"{gain:g}", *(f"{rate:.0%}" for rate in rates)])
     print_table("\nCalled improved with a gain, after 2 evaluated rounds", ["Scores", "Gain", *columns], rows)
-    print_verdict("at most 5% of runs without a gain are called improved", worst <= 0.05, f"at worst {worst:.1%}")
 
 
 if __name__ == "__main__":

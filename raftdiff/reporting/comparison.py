@@ -112,7 +112,7 @@ def format_interval_note(results: Sequence[MethodResult]) -> str:
         if counts and (counts["base"] or counts["aligned"]):
             sentences.append(
                 f"For {result.method}, {counts['aligned']} of {counts['of']} held-out samples have no score after "
-                f"training and {counts['base']} before. The table leaves them out."
+                f"training and {counts['base']} before. They count as the worst sample."
             )
     return " ".join(sentences)
 

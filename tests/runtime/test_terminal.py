@@ -94,7 +94,7 @@ def test_reward_labels_in_progress_are_literal(tmp_path, label):
         assert f"saved {escape_control_characters(label)}" in read_output(console)
 
 
-def test_excluded_held_out_samples_are_reported(tmp_path):
+def test_unscored_held_out_samples_are_reported(tmp_path):
     def fails_for_one_prompt(images, prompts):
         return [math.nan if prompt == PROMPTS[0] else float(i) for i, prompt in enumerate(prompts)]
 

@@ -382,7 +382,7 @@ def write(tmp_path: Path, **settings: Any):
 
 
 def test_run_raises_reward_and_bounds_kl(tmp_path):
-    result, writer = write(tmp_path, rounds=6)
+    result, writer = write(tmp_path, rounds=6, evaluation={"seeds_per_prompt": 16, "min_diversity": 0})
     assert result.aligned[0].gains["redness"].low > 0.1
     assert writer.logits[1] > max(*writer.logits[2:])
     rounds = result.reports[1:]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import product
@@ -22,6 +23,8 @@ from support.tiny_runs import RecordingDisplay, make_pipeline_run, make_tiny_con
 from support.tiny_text import WORDS, make_text_config, make_tiny_language_model
 
 PROMPTS = [" ".join(words) for words in product(WORDS[:4], WORDS[4:8])]
+SIZES = ["un", "un petit", "un grand", "deux"]
+SHAPES = ["cercle bleu", "carré vert", "triangle jaune", "carré rouge"]
 
 
 def make_run(output: Path, rewards: dict[str, Callable[[str], float]], /, **settings: Any) -> Run:
@@ -56,14 +59,29 @@ def test_empty_answers_count_against_the_model(tmp_path):
     assert result.reports[-1].round == 1
 
 
-def test_fixed_answer_is_a_collapse(tmp_path):
-    sampling = {"samples_per_prompt": 64, "batch_size": 1024, "max_new_tokens": 1}
-    training = {"learning_rate": 0.01, "batch_size": 16, "steps": 8}
-    run = make_run(tmp_path, {"answer": lambda text: text == "red"}, rounds=8, sampling=sampling, training=training)
-    result = run_rounds(run)
-    last_round = result.reports[-1].round
-    assert f"stopped after round {last_round}: the model is collapsed" in run.display.text
-    assert f"Round {last_round} is collapsed" in result.verdict.message
+def test_fixed_phrase_is_a_collapse(tmp_path):
+    phrase = "a red circle"
+    prompts = [f"French: {size} {shape}. English:" for size, shape in product(SIZES, SHAPES)]
+    data = tmp_path / "data.jsonl"
+    data.write_text(
+        "\n".join(json.dumps({"prompt": prompt, "completion": f" {phrase}"}) for prompt in prompts), "utf-8"
+    )
+    config = make_text_config(
+        tmp_path,
+        model={"path": "shapes"},
+        adapter={"rank": 8, "targets": "linear"},
+        algorithm={"name": "sft"},
+        data={"path": str(data)},
+        prompts={"source": prompts},
+        rewards=[{"name": "phrase"}],
+        sampling={"max_new_tokens": 16},
+        training={"learning_rate": 5e-3, "batch_size": 8, "steps": 40},
+    )
+    reward = FunctionReward(lambda texts, prompts: [text.strip() == phrase for text in texts], "phrase")
+    result = run_rounds(build(config, rewards={"phrase": reward}))
+    assert result.aligned[0].gains["phrase"].low > 0.5
+    assert result.verdict.kind == "collapsed"
+    assert result.reports[-1].round == 1
 
 
 def test_format_reward_that_base_model_always_passes_does_not_stop_a_good_run(tmp_path):

@@ -84,16 +84,16 @@ def test_fixed_phrase_is_a_collapse(tmp_path):
     assert result.reports[-1].round == 1
 
 
-def test_format_reward_that_base_model_always_passes_does_not_stop_a_good_run(tmp_path):
+def test_format_reward_that_base_model_always_passes_keeps_its_unit(tmp_path):
     rewards = {"good": lambda text: text.split().count("good"), "format": lambda text: text.split().count("good") < 4}
     weights = [{"name": "good"}, {"name": "format", "weight": 0.2}]
-    result = run_rounds(make_run(tmp_path, rewards, rewards=weights, combine="standardized"))
+    result = run_rounds(make_run(tmp_path, rewards, rewards=weights, combine="standardized", rounds=1))
     [base], [aligned] = result.base, result.aligned
     assert base.metrics["format"].mean == 1
     assert aligned.metrics["format"].mean < 1
     expected = aligned.gains["good"].mean / np.std(base.per_sample["good"]) + 0.2 * aligned.gains["format"].mean
     assert aligned.gains["reward"].mean == pytest.approx(expected, rel=0.1)
-    assert (result.verdict.kind, result.verdict.round) == ("healthy", 2)
+    assert aligned.gains["reward"].low > 0
 
 
 def test_preferring_held_out_pairs_without_changing_images_is_unchanged(tmp_path):

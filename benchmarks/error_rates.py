@@ -8,6 +8,7 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from collections.abc import Callable
 from itertools import product
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,7 +25,9 @@ ROUND_COUNTS = (1, 2, 4, 8)
 GAINS = (0.2, 0.5, 1.6)  # in stds of the base model; the last is the demo's
 PROMPT_VARIANCE = 0.3  # the fraction of the variance that is between prompts
 SEEDS_PER_PROMPT = 2
-CONFIG = RunConfig(rewards=[{"name": "score"}], evaluation={"seeds_per_prompt": SEEDS_PER_PROMPT})
+CONFIG = RunConfig.model_validate(
+    {"rewards": [{"name": "score"}], "evaluation": {"seeds_per_prompt": SEEDS_PER_PROMPT}}
+)
 
 SCORES: dict[str, Callable[[np.ndarray], np.ndarray]] = {  # from standard normal values
     "normal": lambda z_N: z_N,
@@ -49,7 +52,7 @@ def simulate_run(scores: str, prompts: int, rounds: int, gain: float, rng: np.ra
             weights={"score": 1.0},
             base=reports[0].evaluations[0] if reports else None,
         )
-        counts = {"requested": 0, "scored": 0, "failed": 0, "skipped": 0, "selected": 0}
+        counts: dict[str, Any] = {"requested": 0, "scored": 0, "failed": 0, "skipped": 0, "selected": 0}
         reports.append(RoundReport(round=round, rewards={}, training={}, evaluations=(evaluation,), **counts))
     return reports
 

@@ -62,6 +62,8 @@ Form = Literal["clipped", "score", "divergence"]
 # Default clip ranges
 STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5}
 TOKEN_CLIP = 0.2
+WIDE_STEP_CLIP = 1e-2  # with `learning_rate: auto`, whose target drift the papers' range does not let a round reach
+IMAGES_PER_BATCH = 8  # the gradient of a single step is mostly noise, so a batch has as many steps as these images
 
 MAX_DRIFT = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
 MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens whose rounding error may exceed its bound
@@ -81,8 +83,8 @@ class PolicyGradient(Algorithm):
     clip: PositiveFloat | None = None
     """Clip range: how far a ratio may move from 1, or a step diverge, before its gradient stops. Defaults to 0.2 for
     tokens. For denoising steps, whose log-densities are means over dimensions, it defaults to 1e-4, or 1e-5 for
-    `divergence`. In 16-bit precision, a default below the rounding error is widened, and an explicit value below it is
-    an error."""
+    `divergence`, and to 1e-2 with `training.learning_rate: auto`. In 16-bit precision, a default below the rounding
+    error is widened, and an explicit value below it is an error."""
     std: StdScope = "group"
     """Normalize advantages by the std of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
@@ -110,6 +112,13 @@ class PolicyGradient(Algorithm):
     @property
     def _bounds_drift(self) -> bool:
         return self.form == "divergence"
+
+    def recipe(self, config: RunConfig) -> dict[str, object]:
+        """Leave the size of the updates to the drift, if an image model follows one. See `Algorithm.recipe`."""
+        if config.model.modality != "image" or not config.training.follows_drift or self.form == "score":
+            return {}
+        steps_per_sample = self.steps_per_sample or config.trajectory_length
+        return {"algorithm.options.clip": WIDE_STEP_CLIP, "training.batch_size": IMAGES_PER_BATCH * steps_per_sample}
 
     def validate(self, config: RunConfig) -> None:
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""

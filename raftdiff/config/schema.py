@@ -227,7 +227,7 @@ class AdapterConfig(BaseConfig):
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
     every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`,
-    `linear` in the recipe for images (docs/recipe.md) and for `sft` on example images, and otherwise `attention`."""
+    `all` for `sft` on example images, and otherwise `linear`."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
@@ -461,12 +461,12 @@ class TrainingConfig(BaseConfig):
     """`adamw`; `adamw8bit`, with 8-bit moments (bitsandbytes); `adafactor`, which has no first moment and almost no
     second one; or `prodigy`, which estimates its step size (prodigyopt)."""
     epochs: PositiveInt | None = None
-    """Passes over the round's training set. Without `steps`, the default is 8 for `raft` with a baseline, and otherwise
-    1. With both, a round ends at whichever comes first."""
+    """Passes over the round's training set. Without `steps`, the algorithm chooses (docs/recipe.md). With both, a
+    round ends at whichever comes first."""
     steps: PositiveInt | None = None
     """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its rounds."""
     batch_size: PositiveInt | None = None
-    """Samples in each optimizer step, over all processes. If absent, 8, or 4 for `sft` on example images. A run that
+    """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run that
     finds its own learning rate takes fewer if a round would otherwise have less than 16 steps."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
@@ -484,8 +484,8 @@ class TrainingConfig(BaseConfig):
     precision: AutoDtype = "auto"
     """Data type of the forward pass in training; `auto` as in `model.dtype`."""
     caption_dropout: Annotated[UnitInterval | None, IMAGE_ONLY] = None
-    """Fraction of training examples that get an empty prompt, so that guidance keeps working. If absent, 0 for `raft`
-    with a baseline, and otherwise 0.1."""
+    """Fraction of training examples that get an empty prompt, so that guidance keeps working. If absent, 0 for losses
+    that compare good and bad images, and otherwise 0.1."""
     snr_gamma: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Min-SNR weighting (arXiv 2303.09556) of the loss of eps- and v-prediction models; 5 is common. Not available for
     flow-matching models."""
@@ -499,9 +499,15 @@ class TrainingConfig(BaseConfig):
     pipeline marks its model as distilled. The pipelines of FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: UnitInterval | None = None
     """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
-    instead of the latest weights; 0 for none. If absent, 0.95 for `reward-gradient`, and otherwise 0."""
+    instead of the latest weights; 0 for none. If absent, 0.95 for `reward-gradient`, 0.9 for `nft` and `ram`, and
+    otherwise 0."""
     save_every_steps: PositiveInt | None = None
     """Optimizer steps between checkpoints within a round. The end of each round always has one."""
+
+    @property
+    def follows_drift(self) -> bool:
+        """Whether the run sets its learning rate by the drift of its rounds."""
+        return self.learning_rate == "auto" and self.optimizer != "prodigy"
 
     @property
     def max_batch_size(self) -> int:

@@ -72,14 +72,9 @@ def compute_round_size(config: TrainingConfig, num_examples: int) -> RoundSize:
     if config.steps:
         max_rows = config.steps * batch_size
         num_rows = min(num_rows, max_rows) if config.epochs else max_rows
-    elif config.batch_size is None and follows_drift(config):
+    elif config.batch_size is None and config.follows_drift:
         batch_size = min(batch_size, max(1, num_rows // MIN_STEPS_WITH_DRIFT))
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
-
-
-def follows_drift(config: TrainingConfig) -> bool:
-    """Return whether a run sets its learning rate by the drift of its rounds."""
-    return config.learning_rate == "auto" and config.optimizer != "prodigy"
 
 
 def screens_rounds(config: RunConfig, algorithm: Algorithm, num_held_out_samples: int) -> bool:

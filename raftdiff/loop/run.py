@@ -30,7 +30,6 @@ from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
-from .budget import follows_drift
 from .remote_folder import RemoteFolder
 from .trainer import Trainer
 
@@ -174,7 +173,7 @@ class Run:
     @property
     def can_go_back(self) -> bool:
         """Whether it answers a harmful round with smaller steps. A learning rate of the user's never changes."""
-        return self.config.evaluation.early_stopping and follows_drift(self.config.training)
+        return self.config.evaluation.early_stopping and self.config.training.follows_drift
 
     @property
     def resume_hint(self) -> str:

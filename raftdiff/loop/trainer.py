@@ -42,7 +42,7 @@ from raftdiff.runtime.optimizer import (
 from raftdiff.runtime.sharding import should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
-from .budget import RoundSize, compute_round_size, follows_drift
+from .budget import RoundSize, compute_round_size
 from .drift import DriftController, DriftProbe
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
@@ -75,7 +75,7 @@ class Trainer:
         rounds: int,
         accelerator: Accelerator,
     ):
-        if follows_drift(config) and not isinstance(policy, ImagePolicy | TextPolicy):
+        if config.follows_drift and not isinstance(policy, ImagePolicy | TextPolicy):
             raise ConfigError(
                 f"training.learning_rate: auto needs an ImagePolicy or a TextPolicy, and {type(policy).__name__} is "
                 "neither; set a number"
@@ -97,7 +97,7 @@ class Trainer:
         has_fp16_weights = any(weight.dtype == torch.float16 for weight in weights)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
-        self.controller = DriftController() if follows_drift(config) else None
+        self.controller = DriftController() if config.follows_drift else None
         self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
         self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0

@@ -34,7 +34,6 @@ from raftdiff.loop.budget import (
     compute_round_size,
     count_drift_measurements,
     count_full_size_ratio,
-    follows_drift,
     get_stop_reason,
     screens_rounds,
 )
@@ -249,7 +248,7 @@ class Plan:
         num_steps, num_rows, _ = compute_round_size(config.training, num_examples)
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
-            if follows_drift(config.training):
+            if config.training.follows_drift:
                 work["train"] += self._count_drift_probe(num_steps)
         if self.held_out_data and not algorithm.pairs:
             work["judge"] = self._count_work("judge", self.held_out_data)

@@ -6,7 +6,7 @@ import math
 
 from raftdiff.assembly.devices import can_offload
 from raftdiff.core.registry import MODELS
-from raftdiff.loop.budget import compute_round_size, follows_drift
+from raftdiff.loop.budget import compute_round_size
 from raftdiff.reporting.tables import format_bytes, format_estimate
 
 from .plan import Plan
@@ -102,7 +102,7 @@ def list_warnings(plan: Plan) -> list[str]:
     if plan.config.model.path in MODELS.names():
         return warnings  # the thresholds below are for large models, not for the built-in toy models
 
-    min_updates = MIN_UPDATES_WITH_DRIFT if follows_drift(plan.config.training) else MIN_UPDATES
+    min_updates = MIN_UPDATES_WITH_DRIFT if plan.config.training.follows_drift else MIN_UPDATES
     if plan.optimizer_steps < min_updates:
         updates = _format_updates(plan.optimizer_steps)
         warnings.append(

@@ -8,16 +8,12 @@ model:
   width: 1024
   gradient_checkpointing: true
   vae_slicing: true
-adapter: {rank: 8} # diffusers' research project diffusion_dpo, as is the rest of the training
-algorithm: {name: dpo, options: {source: offline, beta: 2500}} # 5,000 there, with half the loss
+algorithm: {name: dpo, options: {source: offline}}
 data: {path: preferences.parquet, eval_fraction: 0.2} # the Arena tab of `raftdiff app` exports it
 training:
-  learning_rate: 5.0e-5 # takes the weights as far in 500 updates as 1e-5 does there in 2,000
-  batch_size: 8
   epochs: 20 # 250 updates on 100 votes
   steps: 500 # enough from 200 votes on
   save_every_steps: 100
-  caption_dropout: 0.2
 # The rest is for the evaluation alone.
 prompts: packaged:held-out
 rewards: [] # held-out votes judge the model

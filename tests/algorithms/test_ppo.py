@@ -99,6 +99,9 @@ class LetterPolicy(TextPolicy):
     def token_log_prob(self, samples: Sequence[Sample]) -> torch.Tensor:
         return self.log_prob_and_value(samples)[0]
 
+    def next_token_log_prob(self, sample: Sample, *, jitter: float = 0.0) -> torch.Tensor:
+        return self.logits.log_softmax(0).expand(len(sample.text or ""), -1)
+
     def log_prob_and_kl(self, samples: Sequence[Sample], steps: Sequence[int | None]) -> Any:
         raise AssertionError("PPO estimates the divergence from what was sampled")
 

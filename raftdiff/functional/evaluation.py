@@ -38,6 +38,7 @@ SEED_DISTANCE = "seed_distance"  # between two samples of a prompt
 PROMPT_DISTANCE = "prompt_distance"  # between samples of different prompts, or of the only one
 DUPLICATES = "duplicates"  # texts: see `compute_duplicate_fraction`
 REPETITION = "repetition"  # texts: see `compute_repetition`
+ENTROPY = "entropy"  # texts: the mean of -log p over the sampled tokens, in nats, under the model that sampled them
 
 
 def get_mean(evaluation: Evaluation, name: str) -> float:
@@ -163,6 +164,8 @@ def compute_statistics(
     if any(texts):
         statistics[DUPLICATES] = compute_duplicate_fraction(texts, prompt_ids)
         statistics[REPETITION] = compute_repetition(texts)
+    if log_probs := [sample.completion.log_prob_T for sample in samples if sample.completion]:
+        statistics[ENTROPY] = -float(torch.cat(log_probs).mean())
     return drop_nan(statistics)
 
 

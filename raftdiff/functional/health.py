@@ -11,6 +11,7 @@ from raftdiff.core.types import Evaluation
 from .evaluation import (
     BASE_DISTANCE,
     DUPLICATES,
+    ENTROPY,
     PREDICTION_NORM,
     PROMPT_DISTANCE,
     REPETITION,
@@ -25,6 +26,7 @@ from .intervals import CONFIDENCE_LEVEL, MIN_COUNT
 MAX_UNSCORED_RISE = 0.1
 MAX_TRUNCATED_RISE = 0.25
 MAX_REPETITION_RISE = 0.25
+MAX_ENTROPY_RISE = 1.0  # nats per token. Learning lowers the entropy, and gibberish raises it (docs/log.md)
 # The prediction norm over the base model's; docs/log.md has runs on both sides of each
 HIGH_NORM_RATIO = 1.1
 MAX_NORM_RATIO = 1.3
@@ -82,6 +84,12 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     repetition, base_repetition = (side.statistics.get(REPETITION, math.nan) for side in (evaluation, base))
     if total >= MIN_COUNT and repetition - base_repetition > MAX_REPETITION_RISE:
         defects.append(f"texts repeat {repetition:.0%} of their word pairs (base model: {base_repetition:.0%})")
+
+    entropy, base_entropy = (side.statistics.get(ENTROPY, math.nan) for side in (evaluation, base))
+    if total >= MIN_COUNT and entropy - base_entropy > MAX_ENTROPY_RISE:
+        defects.append(
+            f"texts are incoherent, at an entropy of {entropy:.1f} per token (base model: {base_entropy:.1f})"
+        )
 
     norm_ratio = compute_norm_ratio(evaluation, base)
     if norm_ratio >= MAX_NORM_RATIO:

@@ -52,6 +52,7 @@ class SimulatedRun:
         right_pairs: tuple[int, int] | None = None,
         truncated: int = 0,
         norm: float = 1.0,
+        entropy: float = 1.0,
         **scores: Any,
     ) -> SimulatedRun:
         """Evaluate a model. A score is an array, or the mean of values with a std of 1. Empty texts are invalid."""
@@ -59,7 +60,8 @@ class SimulatedRun:
         for index, output in enumerate(outputs or self.draw_images()):
             sample = Sample(id=str(index), prompt=self.prompts[index], seed=index)
             if isinstance(output, str):
-                completion = Completion(tokens_T=torch.ones(1), log_prob_T=torch.ones(1), finished=index >= truncated)
+                log_prob_T = torch.tensor([-entropy])
+                completion = Completion(tokens_T=torch.ones(1), log_prob_T=log_prob_T, finished=index >= truncated)
                 samples.append(
                     replace(sample, text=output, completion=completion, invalid_reason=None if output else "empty")
                 )
@@ -203,6 +205,13 @@ def test_truncated_texts_break_a_model(truncated, kind):
     run = SimulatedRun()
     run.add(run.write_texts(), clip=0).add(run.write_texts("new"), clip=2, truncated=truncated)
     assert run.verdict.kind == kind
+
+
+@pytest.mark.parametrize(("entropy", "kind"), [(0.1, "healthy"), (1.7, "healthy"), (3.0, "broken")])
+def test_gibberish_breaks_a_model_whose_reward_rose(entropy, kind):
+    run = SimulatedRun()
+    run.add(run.write_texts(), clip=0)
+    assert run.add(run.write_texts("new"), entropy=entropy, clip=2).verdict.kind == kind
 
 
 def test_stuttering_breaks_a_model_without_any_reward():

@@ -192,4 +192,4 @@ def test_run_raises_reward(tmp_path):
 
 def test_run_without_ema_is_rejected():
     with pytest.raises(ConfigError, match="ram: training.ema_decay must be above 0"):
-        build_algorithm(RunConfig.model_validate({"algorithm": {"name": "ram"}}))
+        build_algorithm(RunConfig.model_validate({"algorithm": "ram", "training": {"ema_decay": 0}}))

@@ -266,10 +266,10 @@ def test_round_axis_of_grid_generates_with_each_checkpoint(runs):
         [rows] = grid.generate_grid(cells, models)
         return [image.sample.image for image in rows[""].values()]
 
-    first, last = generate((grid.ROUND, "1, 2"))
+    images = generate((grid.ROUND, "1, 2"))
     [exported] = generate((grid.SEED, "0"))
-    assert_same(last, exported)
-    assert_different(first, exported)
+    assert_same(images.pop(RunIndex(runs).open("first").verdict.round - 1), exported)
+    assert_different(images[0], exported)
 
 
 def test_request_and_grid_default_to_settings_of_the_run_that_trained_their_lora(copied_runs, runs):

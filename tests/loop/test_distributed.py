@@ -148,7 +148,9 @@ def compute_step_gradient(samples: int, batch_size: int) -> dict[str, list[float
     prompts = [Prompt(text=f"prompt {i}") for i in range(samples)]
     drawn = policy.sample(prompts, range(samples))
     chosen = [Example(sample=sample, weight=1.0 + i) for i, sample in enumerate(drawn)]
-    settings = TrainingConfig(batch_size=batch_size, steps=1, weight_decay=0, max_grad_norm=1e9, micro_batch_size=2)
+    settings = TrainingConfig(
+        learning_rate=1e-4, batch_size=batch_size, steps=1, weight_decay=0, max_grad_norm=1e9, micro_batch_size=2
+    )
     trainer = Trainer(policy, Raft(), settings, seed=1, rounds=1, accelerator=Accelerator())
     metrics = trainer.train(chosen, round=1)
     (moments,) = trainer.optimizer.state.values()

@@ -71,7 +71,7 @@ def test_pairs_are_held_out_by_prompt(tmp_path):
 
 def test_invalid_preference_setup_is_rejected(tmp_path):
     for settings, message in (
-        ({"algorithm": {"name": "sft"}, "data": {"eval_fraction": 0.2}}, "data.eval_fraction is for preferences"),
+        ({"algorithm": {"name": "raft"}, "data": {"eval_fraction": 0.2}}, "data.eval_fraction is for preferences"),
         ({"algorithm": {"name": "raft"}, "rewards": []}, "at least one reward needs a weight"),
     ):
         data = {"path": str(tmp_path / "data")} | settings.pop("data", {})

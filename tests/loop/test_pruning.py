@@ -177,6 +177,6 @@ def test_hybrid_selection_needs_one_finished_sample_per_prompt(tmp_path):
 
 def test_rest_does_not_rank_user_data_with_pruned_candidates():
     settings = {"sampling": SAMPLING | {"pruning": [{"after": 2, "keep": 2}]}, "algorithm": {"name": "rest"}}
-    assert build_algorithm(RunConfig(**settings)).num_samples_needed(8) == 3  # above the 70th percentile of 8
+    assert build_algorithm(RunConfig(**settings)).num_samples_needed(8) == 6  # 3 above the 70th percentile, 3 losers
     with pytest.raises(ConfigError, match="remove sampling.pruning or data"):
         build_algorithm(RunConfig(**settings, data={"path": "images"}))

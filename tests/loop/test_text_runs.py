@@ -95,7 +95,7 @@ def test_each_algorithm_raises_reward(tmp_path, name: str):
 def test_sft_learns_user_texts(tmp_path):
     data = write_lines(tmp_path / "own.jsonl", COMPLETIONS)
     settings = {"algorithm": {"name": "sft"}, "data": {"path": str(data)}, "training": {"steps": 40, "batch_size": 4}}
-    result = run_to_end(make_text_config(tmp_path, **settings))
+    result = run_to_end(make_text_config(tmp_path, adapter={"targets": "attention"}, **settings))
     assert result.aligned[0].metrics["goodness"].mean > 0.8
     assert result.reports[2].training["error"] < 2 < result.reports[1].training["error"]
 

@@ -181,7 +181,8 @@ def test_table_compares_best_with_all():
     )
     console = Console(width=200, file=io.StringIO())
     console.print(build_results_table(found))
-    assert console.file.getvalue().split("\n")[1].split() == ["made", "3.5", "4", "+0.5", "0", "to", "1"]
+    # The gains are 1 and 0, so the interval is 0.5 plus or minus 12.706 standard errors of 0.5.
+    assert console.file.getvalue().split("\n")[1].split() == ["made", "3.5", "4", "+0.5", "-5.853", "to", "6.853"]
 
 
 def test_reward_named_combined_keeps_its_own_row():

@@ -447,7 +447,7 @@ def test_missing_8_bit_optimizer_names_extra(monkeypatch):
         Trainer(
             QuadraticPolicy(),
             Raft(),
-            TrainingConfig(optimizer="adamw8bit"),
+            TrainingConfig(optimizer="adamw8bit", learning_rate=1e-4),
             seed=0,
             rounds=1,
             accelerator=Accelerator(),

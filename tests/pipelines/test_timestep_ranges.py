@@ -89,13 +89,14 @@ def test_distilled_model_warns_about_settings_of_base_model(caplog, steps: int, 
 @pytest.mark.parametrize(
     ("family", "algorithm", "warns"),
     [
-        ("sdxl-turbo", "rwr", True),
+        ("sdxl-turbo", {"name": "rwr", "options": {"baseline": False}}, True),
+        ("sdxl-turbo", "rwr", False),
         ("sdxl-turbo", "raft", False),
         ("sdxl-turbo", "reward-gradient", False),
-        ("sd-eps", "rwr", False),
+        ("sd-eps", {"name": "rwr", "options": {"baseline": False}}, False),
     ],
 )
-def test_denoising_loss_on_distilled_model_warns(caplog, family: str, algorithm: str, warns: bool):
+def test_denoising_loss_on_distilled_model_warns(caplog, family: str, algorithm: object, warns: bool):
     config = RunConfig(algorithm=algorithm, sampling={"num_inference_steps": 2, "guidance_scale": 1})
     build_policy(config, make_pipeline(family)).check_run(build_algorithm(config))
     assert ("model.training_adapter" in caplog.text) == warns

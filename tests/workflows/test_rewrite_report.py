@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 import raftdiff
+from raftdiff.assembly.resolve import resolve
 from support.cli import run_cli
 from support.tiny_runs import make_three_weights_run, make_tiny_config
 
@@ -15,7 +16,7 @@ from support.tiny_runs import make_three_weights_run, make_tiny_config
 @pytest.fixture
 def result(tmp_path):
     """A finished run whose model and reward cannot be built from its configuration."""
-    config = make_tiny_config(tmp_path)
+    config = resolve(make_tiny_config(tmp_path))
     snippet = f"pipe.load_lora_weights({str(config.folder / 'lora')!r})"
     return raftdiff.run_rounds(replace(make_three_weights_run(config), load_snippet=snippet))
 

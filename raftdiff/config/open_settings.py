@@ -50,7 +50,7 @@ def complete_settings(config: RunConfig, defaults: Mapping[str, object]) -> RunC
 
 def list_default_options(algorithm_class: type) -> dict[str, object]:
     """Return the defaults of an algorithm's options by dotted key, if YAML can hold them."""
-    defaults = {}
+    defaults: dict[str, object] = {}
     for name, parameter in inspect.signature(algorithm_class).parameters.items():
         default = parameter.default
         if isinstance(default, tuple) and all(_is_scalar(item) for item in default):

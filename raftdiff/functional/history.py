@@ -94,10 +94,10 @@ class History:
         after = self.evaluations[round]
         before = self.evaluations[reference]
         level = bonferroni_level(len(self.rounds) * num_metrics)
-        if name in after.per_sample and name in before.per_sample:
+        if name and name in after.per_sample and name in before.per_sample:
             gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
             return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
-        if name in after.metrics and name in before.metrics:
+        if name and name in after.metrics and name in before.metrics:
             return difference_interval(after.metrics[name], before.metrics[name], level=level)
         return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)
 

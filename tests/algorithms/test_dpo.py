@@ -19,7 +19,6 @@ import torch
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import DataError
@@ -133,14 +132,24 @@ def test_pair_and_reference_share_noise_draw():
 
 
 @pytest.mark.parametrize(
-    ("modality", "options", "beta", "relative"),
-    [("image", {}, 20, True), ("image", {"beta": 2500}, 2500, False), ("text", {}, 0.1, False)],
+    ("modality", "options", "expected"),
+    [
+        ("image", {}, Dpo(beta=20, relative=True)),
+        ("image", {"beta": 2500}, Dpo(beta=2500)),
+        ("text", {}, Dpo(beta=0.1, nll_weight=1)),
+        ("text", {"beta": 0.1}, Dpo(beta=0.1)),
+    ],
 )
-def test_beta_of_images_is_relative_unless_it_is_given(modality, options, beta, relative):
-    config = RunConfig.model_validate(
-        {"model": {"modality": modality}, "algorithm": {"name": "dpo", "options": options}}
-    )
-    assert build_algorithm(resolve(config)) == Dpo(beta=beta, relative=relative)
+def test_given_beta_selects_the_papers_loss(modality, options, expected):
+    config = RunConfig(model={"modality": modality}, algorithm={"name": "dpo", "options": options})
+    assert build_algorithm(config) == expected
+
+
+def test_nll_term_is_the_winners_loss_per_token():
+    policy, batch = CategoricalPolicy([0.25, 0.5, 0.25]), make_batch([(0, 1)])
+    batch = replace(batch, examples=[make_text_batch(example, 4, 2) for example in batch.examples])
+    loss_B, _ = Dpo(nll_weight=3.0).loss(policy, batch)  # type: ignore[arg-type]
+    assert loss_B.item() == pytest.approx(math.log(2) + 3 * math.log(4) / 4)
 
 
 @pytest.mark.parametrize("scale", [1.0, 0.01])

@@ -80,6 +80,7 @@ def configure_pipeline(
         _patch_clip_skip(pipeline)
     configure_scheduler(pipeline, model, num_inference_steps)
     apply_autocast_to_4bit_layers(denoiser)
+    _compat.exclude_loras_from_dtype(denoiser)
     if model.attention != "sdpa":
         set_attention(denoiser, model.attention, device)
 

@@ -107,6 +107,16 @@ def get_fp32_modules(model: torch.nn.Module) -> Collection[str]:
     return getattr(model, "_keep_in_fp32_modules", None) or ()
 
 
+def exclude_loras_from_dtype(model: Any) -> None:
+    """Keep the fp32 weights of a LoRA from deciding the `dtype` of a diffusers model whose first weight is quantized.
+
+    diffusers reports the dtype of the first floating-point parameter, and pipelines cast their inputs to it.
+    """
+    first_parameter = next(model.parameters(), None)
+    if first_parameter is not None and not first_parameter.is_floating_point():
+        model._keep_in_fp32_modules = [*(getattr(model, "_keep_in_fp32_modules", None) or ()), "lora_"]
+
+
 def mark_adapters_loaded(model: Any) -> None:
     """Set the flag without which methods such as `set_adapter` do not see the adapters that peft has injected."""
     setattr(model, ADAPTERS_LOADED_FLAG, True)

@@ -113,7 +113,7 @@ def train_lora(family: str, dtype: str, precision: str, attention: str, output: 
         output=str(output),
         progress=False,
         tracker="none",
-        algorithm={"options": {"baseline": False}},  # which also trains on a prompt whose rewards are equal
+        algorithm={"options": {"baseline": False, "keep_ties": True}},  # the rewards of a prompt may be equal
         model={"attention": attention, "height": 16, "width": 16, "gradient_checkpointing": True},
         adapter={"rank": 2},
         sampling={"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0},

@@ -59,8 +59,6 @@ class ComparisonSettings(BaseConfig):
     """Number of candidates for each image; the best one is shown."""
     rank_by: str | None = None
     """The reward that chooses the best candidate."""
-    early: bool = False
-    """Whether to rank the candidates by early previews, and fully denoise only the best one."""
 
     @field_validator("prompts", "seeds", "loras")
     @classmethod
@@ -316,23 +314,10 @@ def _generate_column(
     """Generate one model's image for each seed of a prompt. With best-of-N, keep the best candidate."""
     best_of = settings.best_of
     reward = settings.rank_by or ""
-    image_settings = settings.image_settings
     # Each seed gets a disjoint range of candidate seeds.
     seeds = [seed * best_of + index for seed in settings.seeds for index in range(best_of)]
-
-    if best_of == 1 or not settings.early:
-        images = models.generate(variant, prompt, seeds, image_settings, progress=progress)
-        return [images[best] for best in find_best_in_groups([image.scores.get(reward) for image in images], best_of)]
-
-    def report_first_half(done: int, total: int) -> None:
-        progress(done, 2 * total)
-
-    def report_second_half(done: int, total: int) -> None:
-        progress(total + done, 2 * total)
-
-    scores = models.score_previews(variant, prompt, seeds, image_settings, reward, progress=report_first_half)
-    best_seeds = [seeds[best] for best in find_best_in_groups(scores, best_of)]
-    return models.generate(variant, prompt, best_seeds, image_settings, progress=report_second_half)
+    images = models.generate(variant, prompt, seeds, settings.image_settings, progress=progress)
+    return [images[best] for best in find_best_in_groups([image.scores.get(reward) for image in images], best_of)]
 
 
 def find_best_by_reward(scores: Mapping[str, Mapping[str, float]]) -> dict[str, list[str]]:

@@ -43,7 +43,6 @@ from .device import DeviceQueue
 
 BASE = "base"
 MAX_CACHED_PIXELS = 160 << 20  # in the cache of generated images: 480 MiB
-PREVIEW_FRACTION = 0.4  # of the denoising steps, after which best-of-N candidates are ranked
 
 ProgressFn = Callable[[int, int], None]
 """Called with the number of completed and total denoising steps. May raise `Cancelled`."""
@@ -303,41 +302,6 @@ class ModelManager:
                 self._add_to_cache(key, images[seed])
         return [images[seed] for seed in seeds]
 
-    def score_previews(
-        self,
-        variant: ModelVariant,
-        prompt: str,
-        seeds: Sequence[int],
-        settings: ImageSettings,
-        reward: str,
-        *,
-        progress: ProgressFn = lambda done, total: None,
-    ) -> list[float]:
-        """Run the first `PREVIEW_FRACTION` of the denoising steps, and score the predicted clean images.
-
-        Args:
-            variant: the model to sample from.
-            prompt: the text of the prompt.
-            seeds: the seeds of the initial noise.
-            settings: the sampling settings.
-            reward: the name of a loaded reward.
-            progress: called after each denoising step.
-
-        Returns:
-            One score per seed, or -inf where the reward fails.
-
-        Raises:
-            ConfigError: the scheduler does not support previews.
-            RaftdiffError: see `generate`.
-        """
-        sampler = self._build_sampler(settings, progress, num_images=len(seeds))
-        num_steps = max(1, round(PREVIEW_FRACTION * settings.steps))
-        prompts = [self.build_prompt(prompt)] * len(seeds)
-        with self._use_loras(variant):
-            samples = self.device_queue.run(partial(sampler.preview, prompts, seeds, num_steps))
-        scorer = self.rewards[self.reward_names.index(reward)]
-        return self._compute_scores(samples, scorer).tolist()
-
     def _build_sampler(self, settings: ImageSettings, progress: ProgressFn, *, num_images: int) -> _Sampler:
         """Build a sampler that reports its progress over `num_images` images."""
         call_kwargs = dict(self.model.call_kwargs)
@@ -374,17 +338,14 @@ class ModelManager:
             unscored = [image for image in images.values() if reward.name not in image.attempted_rewards]
             if not unscored:
                 continue
-            scores_B = self._compute_scores([image.sample for image in unscored], reward)
+            samples = [image.sample for image in unscored]
+            scores_B = self.device_queue.run(partial(score_in_batches, samples, reward, max_failed=1.0))
             for image, score in zip(unscored, scores_B.tolist(), strict=True):
                 scores = dict(image.scores)
                 if not math.isnan(score):
                     scores[reward.name] = score
                 attempted = image.attempted_rewards | {reward.name}
                 images[image.sample.seed] = replace(image, scores=scores, attempted_rewards=attempted)
-
-    def _compute_scores(self, samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
-        """Return the score of each sample, [B], with NaN where the reward fails."""
-        return self.device_queue.run(partial(score_in_batches, samples, reward, max_failed=1.0))
 
     # -- adapters -------------------------------------------------------------------------------------------------
 

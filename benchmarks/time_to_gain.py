@@ -37,7 +37,7 @@ METHODS: dict[str, dict[str, dict[str, Any]]] = {
         "raft": {
             "rounds": 2,
             "algorithm": {"options": {"keep": 2}},
-            "sampling": {"samples_per_prompt": 24, "pruning": [{"after": 6, "keep": 4, "draft": True}]},
+            "sampling": {"samples_per_prompt": 24, "draft": {"steps": 6, "keep": 4}},
         },
         "reward-gradient": {"rounds": 2, "sampling": {"samples_per_prompt": 16}},
     },

@@ -18,7 +18,7 @@ from typing import Any
 from raftdiff import RunConfig, plan_run
 from raftdiff.config.loading import load_preset
 from raftdiff.planning.gpus import find_gpu
-from raftdiff.planning.summary import format_time_range
+from raftdiff.reporting.tables import format_estimate
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # tools/ is not installed
 
@@ -79,7 +79,7 @@ def presets_table(results: dict[str, Any]) -> str:
         ]
         for gpu, plan in plans.items():
             fits = GPUS.index(gpu) >= GPUS.index(simulated["smallest_gpu"])
-            row.append(format_time_range(plan) if fits else "too small")
+            row.append(format_estimate(plan.total_seconds) if fits else "too small")
         rows.append(row)
     return markdown_table(rows)
 

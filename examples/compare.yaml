@@ -64,9 +64,6 @@ methods:
     algorithm: {options: {baseline: false}} # the paper's form
   random:
     algorithm: {options: {selection: random, baseline: false}}
-  pruning:
-    algorithm: {options: {baseline: false}}
-    sampling: {pruning: [{after: 3, keep: 1}], audit_every: null}
   reward-gradient:
     algorithm: {name: reward-gradient, options: {variant: draft, reward_cap: null}}
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.0}

@@ -15,7 +15,6 @@ from diffusers import DiffusionPipeline
 
 from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import truncate
-from raftdiff.core.fields import PruningStage
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.runtime.precision import DTYPES
@@ -85,13 +84,9 @@ class PipelinePolicy(Policy):
         """Generate with the adapter. See `Sampler.sample`."""
         return self.sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
 
-    def sample_best(self, prompts: Sequence[Prompt], seeds: Sequence[int], **options: Any) -> list[Sample]:
-        """Generate with the adapter, and prune candidates. See `Sampler.sample_best`."""
-        return self.sampler.sample_best(prompts, seeds, **options)
-
-    def resolve_stage(self, stage: PruningStage) -> PruningStage:
-        """See `Sampler.resolve_stage`."""
-        return self.sampler.resolve_stage(stage)
+    def sample_drafts(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
+        """Generate drafts with the adapter. See `Sampler.sample_drafts`."""
+        return self.sampler.sample_drafts(prompts, seeds, steps)
 
     def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
         """See `Sampler.use_size`."""

@@ -155,7 +155,6 @@ class CompareTab:
             rewards = models.reward_names
             with gr.Column(visible=bool(rewards)):
                 self.best_of = gr.Slider(1, 16, 1, step=1, label="Best of N", elem_id="rd-best-of")
-                self.early = gr.Checkbox(label="Rank by early previews (faster)")
                 self.rank_by = gr.Dropdown(rewards, value=next(iter(rewards), None), label="Rank by")
         with gr.Accordion("Score with another reward", open=False, elem_id="rd-score-with"):
             labels = [label for label, reward in self.templates.rewards().items() if not reward.uses_run_references]
@@ -173,7 +172,6 @@ class CompareTab:
             self.width,
             self.height,
             self.best_of,
-            self.early,
             self.rank_by,
             *self.weights.values(),
         ]
@@ -222,7 +220,7 @@ class CompareTab:
             "height": form[self.height] or None,
         }
         if self.models.rewards and form[self.best_of] > 1:
-            fields |= {"best_of": form[self.best_of], "early": form[self.early], "rank_by": form[self.rank_by]}
+            fields |= {"best_of": form[self.best_of], "rank_by": form[self.rank_by]}
         return validate_settings(ComparisonSettings, fields, where="settings")
 
     def _generate(self, request: gr.Request, *values: Value) -> Iterator[Updates]:
@@ -319,7 +317,6 @@ class CompareTab:
             self.width: settings.width,
             self.height: settings.height,
             self.best_of: settings.best_of,
-            self.early: settings.early,
             self.rank_by: settings.rank_by or gr.skip(),
             **{slider: settings.mix.get(name, 0) for name, slider in self.weights.items()},
             self.status: pages.render_status("Restored the settings from the link. Click Generate."),

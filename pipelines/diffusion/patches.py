@@ -30,22 +30,19 @@ class StopPipeline(Exception):
 
 
 @contextmanager
-def override_latents(x_t: torch.Tensor | None, pipeline: DiffusionPipeline) -> Iterator[dict[str, torch.Tensor]]:
+def override_latents(x_t: torch.Tensor, pipeline: DiffusionPipeline) -> Iterator[dict[str, torch.Tensor]]:
     """Make the pipeline denoise `x_t` instead of its initial noise, in the dtype of that noise.
 
     The pipeline's `latents` argument is not enough: some families expect it in another layout than they denoise.
 
     Args:
-        x_t: the latents to start from, [B, ...]. If None, nothing is patched.
+        x_t: the latents to start from, [B, ...].
         pipeline: the pipeline to patch.
 
     Yields:
         Extra arguments for the pipeline call: `latents` if the pipeline has no `prepare_latents`, otherwise none.
     """
     original = getattr(pipeline, "prepare_latents", None)  # ERNIE-Image has none
-    if x_t is None:
-        yield {}
-        return
     if original is None:
         yield {"latents": x_t.to(get_denoiser(pipeline).dtype)}
         return

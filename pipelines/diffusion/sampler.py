@@ -6,26 +6,24 @@ import functools
 import inspect
 import logging
 import math
-from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, Literal, Self
 
 import torch
-from diffusers import AutoencoderTiny, DiffusionPipeline
+from diffusers import DiffusionPipeline
 
-from raftdiff.config.schema import PruningStage, RunConfig, TrajectorySampler
-from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.policy import Kwargs, RankFn
-from raftdiff.core.types import Prompt, PruningInfo, Sample
+from raftdiff.config.schema import RunConfig, TrajectorySampler
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.policy import Kwargs
+from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext, warn_truncated
 from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.distributed import all_gather
 from raftdiff.runtime.memory import list_modules
+from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
-from raftdiff.runtime.sharding import is_sharded
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.cache_probes import open_verified
 
@@ -33,14 +31,12 @@ from .configuration import configure_pipeline
 from .introspection import check_pipeline
 from .label_pipelines import LabelPipeline, add_prompt_interface
 from .optimization import optimize_pipeline
-from .partial_denoising import check_previews, denoise_until, select_surviving_rows
 from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
 from .prompts.ragged import run_by_shape
 from .replay import PipelineRunner
 from .schedule import MAX_DISTILLED_GUIDANCE, MAX_DISTILLED_STEPS, NoiseSchedule, is_distilled, is_edm
-from .scheduler_patches import DenoisingState, TrajectoryRecorder
-from .tiny_vae import decode_with, load_tiny_vae
+from .scheduler_patches import TrajectoryRecorder
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +61,6 @@ class DiffusionSampler(PipelineSampler):
         batch_size: the number of images generated at once.
         call_kwargs: extra arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
         precision: the compute dtype of trajectories and of training.
-        tiny_vae: the Hub id or folder of a tiny autoencoder. It is loaded when a stage of pruning first needs it.
         sampling_context: see `PipelineSampler`.
         **runner_options: the other keyword arguments of `PipelineRunner`.
 
@@ -90,7 +85,6 @@ class DiffusionSampler(PipelineSampler):
         batch_size: int = 8,
         call_kwargs: Kwargs | None = None,
         precision: Literal["fp32", "bf16", "fp16"] = "fp32",
-        tiny_vae: str | None = None,
         sampling_context: SamplingContext | None = None,
         **runner_options: Any,
     ):
@@ -106,9 +100,6 @@ class DiffusionSampler(PipelineSampler):
         self.trajectory_steps = trajectory_steps or num_inference_steps
         self.trajectory_sampler = trajectory_sampler
         self.batch_size = batch_size
-        self._tiny_vae_path = tiny_vae
-        self._draft_problems: dict[int, str | None] = {}  # by the number of steps
-        self._has_warned_unranked = False
 
         custom_timesteps = call_kwargs.get("timesteps")
         if custom_timesteps is not None:
@@ -186,8 +177,8 @@ class DiffusionSampler(PipelineSampler):
             check_timesteps(timesteps)
             self._check_first_timestep(timesteps)
         self._check_distilled_settings(is_guidance_set=config.sampling.guidance_scale is not None)
-        if config.sampling.pruning:
-            check_previews(self.pipeline.scheduler)
+        if config.sampling.draft:
+            self._check_drafts(config.sampling.draft.steps)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         """Reject unknown class labels, and warn about truncated prompts. See `PipelineSampler.check_prompts`."""
@@ -292,6 +283,24 @@ class DiffusionSampler(PipelineSampler):
                 f"gives {result} on this model's noise schedule; set more steps, or model.scheduler: {suggestion}"
             )
 
+    def _check_drafts(self, steps: int) -> None:
+        """Raise ConfigError if a draft in this many steps would not resemble the image of its seed."""
+        call_kwargs = self.runner.call_kwargs
+        scheduler = self.pipeline.scheduler
+        for key in ("timesteps", "sigmas"):
+            if call_kwargs.get(key) is not None:
+                raise ConfigError(f"model.call_kwargs.{key} fixes the number of steps: remove it or sampling.draft")
+        if call_kwargs.get("eta") and "eta" in inspect.signature(scheduler.step).parameters:
+            raise ConfigError("model.call_kwargs.eta adds noise in each step: remove it or sampling.draft")
+
+        name = type(scheduler).__name__
+        output_std = self._measure_output_std(steps)
+        if math.isnan(output_std) or output_std > MAX_LATENT_STD:
+            raise ConfigError(f"{name} fails in {steps} steps: raise sampling.draft.steps, or change model.scheduler")
+        # Measured, because it depends on the settings of a scheduler as well as on its class.
+        if not math.isclose(output_std, self._measure_output_std(steps, noise_seed=2), rel_tol=1e-6):
+            raise ConfigError(f"{name} adds noise in each step: sampling.draft needs a deterministic model.scheduler")
+
     def _measure_output_std(self, steps: int, noise_seed: int = 1) -> float:
         """Return `NoiseSchedule.measure_output_std` for a number of steps, or NaN if that number fails."""
         try:
@@ -313,6 +322,11 @@ class DiffusionSampler(PipelineSampler):
         """Encode new prompts together on a GPU, so that text encoders can then be offloaded. See `Sampler.encode`."""
         if self.device.type != "cpu" and not self.runner.trains_encoders:
             self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
+
+    def sample_drafts(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
+        """Sample in fewer steps. See `Sampler.sample_drafts`."""
+        with patch_attribute(self, "num_inference_steps", steps):
+            return self.sample(prompts, seeds)
 
     def _sample_batch(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
@@ -338,153 +352,6 @@ class DiffusionSampler(PipelineSampler):
             ]
 
         return run_by_shape(self.denoiser, sample_rows, range(len(prompts)))
-
-    # -- previews and pruning -------------------------------------------------------------------------------------
-
-    @torch.no_grad()
-    def preview(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
-        """Take the first denoising steps, and decode the predicted x_0.
-
-        Args:
-            prompts: the prompt of each sample.
-            seeds: the seed of each sample.
-            steps: the number of steps to take, from 1 to `num_inference_steps`.
-
-        Returns:
-            A preview for each prompt and seed.
-
-        Raises:
-            ConfigError: the pipeline or its scheduler does not support previews.
-        """
-        check_previews(self.pipeline.scheduler)
-        states = _make_initial_states(prompts, seeds)
-        with self._speed_up_sampling(None):
-            previews, _ = self._denoise_until(states, steps)
-        return previews
-
-    @torch.no_grad()
-    def sample_best(
-        self,
-        prompts: Sequence[Prompt],
-        seeds: Sequence[int],
-        *,
-        pruning: Sequence[PruningStage],
-        rank: RankFn,
-        pairs: bool = False,
-        keep_previews: bool = False,
-    ) -> list[Sample]:
-        """Denoise in stages, and continue only the candidates that rank best. See `Sampler.sample_best`."""
-        pruning = [self.resolve_stage(stage) for stage in pruning]
-        states = _make_initial_states(prompts, seeds)
-        rows = list(range(len(states)))  # the position in `prompts` of each remaining candidate
-        samples: dict[int, Sample] = {}
-        with self._speed_up_sampling(None):
-            for stage in pruning:
-                with decode_with(self._tiny_vae, self.pipeline.vae) if stage.tiny_vae else nullcontext():
-                    if stage.draft:
-                        previews, _ = self._denoise_until(states, stage.after, num_steps=stage.after)
-                        invalid_reason = f"pruned by its draft of {stage.after} steps"
-                    else:
-                        previews, states = self._denoise_until(states, stage.after)
-                        invalid_reason = f"pruned after step {stage.after} of {self.num_inference_steps}"
-                reward_N = rank(previews)
-                survivors = self._select_survivors(previews, reward_N, stage, pairs)
-                for index in set(range(len(rows))).difference(survivors):
-                    preview = previews[index]
-                    if stage.draft or not keep_previews:  # a model that is trained on drafts learns their blur
-                        preview = replace(preview, image=None, latents=None)
-                    pruned = PruningInfo(after=states[index].steps, reward=reward_N[index])
-                    samples[rows[index]] = replace(preview, invalid_reason=invalid_reason, pruned=pruned)
-                rows = [rows[index] for index in survivors]
-                states = [states[index] for index in survivors]
-            finished, _ = self._denoise_until(states, self.num_inference_steps)
-        samples.update(zip(rows, finished, strict=True))
-        return [samples[row] for row in range(len(prompts))]
-
-    def _select_survivors(
-        self, previews: Sequence[Sample], reward_N: Sequence[float | None], stage: PruningStage, pairs: bool
-    ) -> list[int]:
-        """Return the rows that continue after a stage, and warn once if it could not rank a prompt's candidates."""
-        survivors = select_surviving_rows(previews, reward_N, stage.keep, pairs)
-        counts = Counter(previews[row].prompt.id for row in survivors)
-        is_unranked = any(count > stage.keep for count in counts.values())
-        if is_unranked and not self._has_warned_unranked:
-            self._has_warned_unranked = True
-            logger.warning(
-                "sampling.pruning keeps all candidates of prompts whose %s have no rewards or equal ones, which takes "
-                "longer; if that is common, prune later or set it to auto",
-                stage.signal,
-            )
-        if is_sharded(self.denoiser):  # every process must join every pass
-            is_unranked_by_rank = all_gather({torch.distributed.get_rank(): is_unranked})
-            if any(is_unranked_by_rank.values()):
-                return list(range(len(previews)))
-        return survivors
-
-    def resolve_stage(self, stage: PruningStage) -> PruningStage:
-        """Fall back to previews or to the VAE where needed, with one warning each. See `Sampler.resolve_stage`."""
-        if stage.tiny_vae and self._tiny_vae is None:
-            stage = stage.model_copy(update={"tiny_vae": False})
-        if not stage.draft:
-            return stage
-        if stage.after not in self._draft_problems:
-            problem = self._find_draft_problem(stage.after)
-            if problem and problem not in self._draft_problems.values():
-                logger.warning("sampling.pruning uses previews instead of drafts, because %s", problem)
-            self._draft_problems[stage.after] = problem
-        if self._draft_problems[stage.after]:
-            return stage.model_copy(update={"draft": False})
-        return stage
-
-    @functools.cached_property
-    def _tiny_vae(self) -> AutoencoderTiny | None:
-        if self._tiny_vae_path is None:
-            return None
-        try:
-            return load_tiny_vae(self._tiny_vae_path, self.pipeline)
-        except WeightsError as error:
-            logger.warning("sampling.tiny_vae is not used, so the VAE decodes drafts and previews: %s", error)
-            return None
-
-    def _find_draft_problem(self, steps: int) -> str | None:
-        """Return why a draft in this many steps would not resemble the image of its seed, or None."""
-        call_kwargs = self.runner.call_kwargs
-        scheduler = self.pipeline.scheduler
-        for name in ("timesteps", "sigmas"):
-            if call_kwargs.get(name) is not None:
-                return f"model.call_kwargs.{name} fixes the number of steps; for drafts, remove it"
-        if call_kwargs.get("eta") and "eta" in inspect.signature(scheduler.step).parameters:
-            return "model.call_kwargs.eta adds noise in each step; for drafts, remove it"
-        output_std = self._measure_output_std(steps)
-        if math.isnan(output_std) or output_std > MAX_LATENT_STD:
-            return f"{type(scheduler).__name__} fails in {steps} steps; for such drafts, set another model.scheduler"
-        # Measured, because it depends on the settings of a scheduler as well as on its class.
-        if not math.isclose(output_std, self._measure_output_std(steps, noise_seed=2), rel_tol=1e-6):
-            return (
-                f"{type(scheduler).__name__} adds noise in each step; for drafts, set a deterministic model.scheduler"
-            )
-        return None
-
-    def _denoise_until(
-        self, states: Sequence[DenoisingState], end_step: int, *, num_steps: int | None = None
-    ) -> tuple[list[Sample], list[DenoisingState]]:
-        """Run `denoise_until` in batches that fit into memory, and return the samples and the new states."""
-
-        def denoise_rows(rows: list[int]) -> list[tuple[Sample, DenoisingState]]:
-            return denoise_until(
-                self.runner,
-                self.schedule,
-                [states[row] for row in rows],
-                end_step,
-                num_steps=num_steps or self.num_inference_steps,
-                guidance_scale=self.guidance_scale,
-            )
-
-        def denoise_batch(batch: slice) -> list[tuple[Sample, DenoisingState]]:
-            return run_by_shape(self.denoiser, denoise_rows, range(len(states))[batch])
-
-        results = self.run_batched(len(states), denoise_batch)
-        return [sample for sample, _ in results], [state for _, state in results]
 
     # -- the model ------------------------------------------------------------------------------------------------
 
@@ -522,7 +389,6 @@ def get_sampler_options(config: RunConfig, device: torch.device) -> Kwargs:
         "batch_size": sampling.batch_size,
         "call_kwargs": build_call_kwargs(config),
         "precision": resolve_dtype(config.training.precision, device),
-        "tiny_vae": sampling.tiny_vae,
         "trains_encoders": config.adapter.text_encoders,
     }
 
@@ -542,7 +408,3 @@ def make_generators(seeds: Sequence[int]) -> list[torch.Generator]:
         seeds: the seed of each sample.
     """
     return [torch.Generator().manual_seed(seed) for seed in seeds]
-
-
-def _make_initial_states(prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[DenoisingState]:
-    return [DenoisingState.from_seed(prompt, seed) for prompt, seed in zip(prompts, seeds, strict=False)]

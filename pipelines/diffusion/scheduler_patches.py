@@ -3,12 +3,11 @@
 A pipeline's denoising loop calls `scheduler.set_timesteps` once and `scheduler.step` after each prediction. These two
 methods are therefore enough to control the loop of any family.
 
-Three interceptors wrap the real scheduler:
+Two interceptors wrap the real scheduler:
 
 * `record_steps` records predictions and final latents in sampling. With a `TrajectoryRecorder`, it takes Gaussian steps
   for policy gradients.
 * `TruncatedBackprop` enables gradients in the last steps, for reward backpropagation.
-* `PartialDenoiser` runs a range of the steps, for previews and pruning.
 
 `SingleStepScheduler` replaces the scheduler, for one training prediction. `ConstantScheduler` is a variant for probing
 the latent layout. `capture_timesteps` ends a call before its first step.
@@ -22,9 +21,8 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -32,8 +30,8 @@ from diffusers import DiffusionPipeline, SchedulerMixin
 from diffusers.modular_pipelines import BlockState
 
 from raftdiff.config.schema import TrajectorySampler
-from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.types import Prompt, Sample, Trajectory
+from raftdiff.core.errors import DataError
+from raftdiff.core.types import Sample, Trajectory
 from raftdiff.functional.losses import mean_square
 from raftdiff.runtime.patching import patch_attribute
 
@@ -508,191 +506,3 @@ class TruncatedBackprop:
         self._step_index += 1
         self._update_grad_mode()
         return output
-
-
-# -- running a range of the steps --------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, kw_only=True)
-class DenoisingState:
-    """Everything that is needed to resume the denoising of one image."""
-
-    prompt: Prompt
-    seed: int
-    generator_state: torch.Tensor
-    """The state of the image's generator after `steps` steps."""
-    steps: int = 0
-    """The number of steps taken."""
-    latents: torch.Tensor | None = None
-    """The latents as the scheduler returned them, [1, ...]. None before the first step."""
-    scheduler_state: Mapping[str, object] = field(default_factory=dict)
-    """The attributes of the scheduler. Tensors in the shape of the latents hold only the row of this image."""
-
-    @classmethod
-    def from_seed(cls, prompt: Prompt, seed: int) -> DenoisingState:
-        """Return the state of an image before its first step.
-
-        Args:
-            prompt: the prompt of the image.
-            seed: the seed of its noise.
-        """
-        generator = torch.Generator().manual_seed(seed)
-        return cls(prompt=prompt, seed=seed, generator_state=generator.get_state())
-
-
-class PartialDenoiser:
-    """An interceptor that resumes denoising from saved states and stops at a given step.
-
-    Unless that is the final step, it returns the predicted x_0 there, so that the pipeline decodes a preview.
-
-    Args:
-        pipeline: the pipeline to patch.
-        schedule: the model's noise schedule.
-        states: the state of each row. All have taken the same number of steps.
-        end_step: the number of steps that they will have taken afterwards.
-        num_steps: the total number of sampling steps.
-    """
-
-    def __init__(
-        self,
-        pipeline: DiffusionPipeline,
-        schedule: NoiseSchedule,
-        states: Sequence[DenoisingState],
-        end_step: int,
-        num_steps: int,
-    ):
-        self._pipeline = pipeline
-        self._scheduler = pipeline.scheduler
-        self._schedule = schedule
-        self._states = states
-        self._end_step = end_step
-        self._num_steps = num_steps
-        self._finishes = end_step == num_steps
-        # Fractions rather than indices, because some schedulers have several timesteps for each step.
-        self._start_fraction = states[0].steps / num_steps
-        self._end_fraction = end_step / num_steps
-        self._original_get_timesteps: Any = getattr(pipeline, "get_timesteps", None)  # image-to-image, inpainting
-        self._original_set_timesteps = self._scheduler.set_timesteps
-        self._original_step = self._scheduler.step
-        self._latents: torch.Tensor | None = None  # the result of the latest step
-
-        self.generators = [torch.Generator() for _ in states]
-        """The generators to call the pipeline with."""
-        self._restore_generators()
-        saved_latents = [state.latents for state in states if state.latents is not None]
-        self.start_latents = torch.cat(saved_latents) if saved_latents else None
-        """The latents to resume from, [B, ...], or None before the first step."""
-
-    @contextmanager
-    def patch_pipeline(self) -> Iterator[None]:
-        """Make the pipeline run only the range of steps inside the context."""
-        set_timesteps = _with_signature(self._original_set_timesteps, self._set_timesteps)
-        step = _with_signature(self._original_step, self._step)
-        is_modular = isinstance(self._pipeline, ModularWrapper)
-        with (
-            patch_attribute(self._pipeline, "run_loop_step", self._run_loop_step) if is_modular else nullcontext(),
-            patch_attribute(self._scheduler, "set_timesteps", set_timesteps),
-            _patch_get_timesteps(self._pipeline, self._get_timesteps),
-            patch_attribute(self._scheduler, "step", step),
-        ):
-            yield
-
-    def get_states(self) -> list[DenoisingState]:
-        """Return the state of each row after the pipeline call. Call this after leaving `patch_pipeline`."""
-        latents = self._latents
-        assert latents is not None
-        attributes = vars(self._scheduler)
-        states = []
-        for row, previous in enumerate(self._states):
-            scheduler_state = {name: _select_row(value, row, latents.shape) for name, value in attributes.items()}
-            states.append(
-                DenoisingState(
-                    prompt=previous.prompt,
-                    seed=previous.seed,
-                    generator_state=self.generators[row].get_state(),
-                    steps=self._end_step,
-                    latents=latents[[row]],
-                    scheduler_state=scheduler_state,
-                )
-            )
-        return states
-
-    def _restore_generators(self) -> None:
-        for generator, state in zip(self.generators, self._states, strict=True):
-            generator.set_state(state.generator_state)
-
-    def _restore_scheduler(self, row_shape: torch.Size) -> None:
-        for name in self._states[0].scheduler_state:
-            values = [state.scheduler_state[name] for state in self._states]
-            vars(self._scheduler)[name] = _concat_rows(values, row_shape)
-
-    def _set_timesteps(self, *args: object, **kwargs: object) -> None:
-        self._original_set_timesteps(*args, **kwargs)
-        if self.start_latents is not None:
-            self._restore_scheduler(self.start_latents[:1].shape)
-        self._all_timesteps = self._scheduler.timesteps
-        if self._original_get_timesteps is None:
-            self._scheduler.timesteps = self._slice_timesteps(self._all_timesteps)
-            self._remaining_calls = len(self._scheduler.timesteps)
-
-    def _get_timesteps(self, *args: object, **kwargs: object) -> tuple[torch.Tensor, int]:
-        timesteps, num_steps = self._original_get_timesteps(*args, **kwargs)
-        timesteps = self._slice_timesteps(timesteps)
-        self._remaining_calls = len(timesteps)
-        return timesteps, num_steps
-
-    def _run_loop_step(self, state: BlockState, index: int, timestep: torch.Tensor) -> BlockState:
-        """Show modular blocks the position of a step in the whole schedule, which guiders and flow maps depend on."""
-        index += round(self._start_fraction * len(self._all_timesteps))
-        with (
-            patch_attribute(state, "timesteps", self._all_timesteps),
-            patch_attribute(state, "num_inference_steps", self._num_steps),
-        ):
-            return ModularWrapper.run_loop_step(self._pipeline, state, index, timestep)
-
-    def _slice_timesteps(self, timesteps: torch.Tensor) -> torch.Tensor:
-        start = round(self._start_fraction * len(timesteps))
-        end = round(self._end_fraction * len(timesteps))
-        if start == end:
-            raise ConfigError(
-                f"sampling.pruning: this pipeline takes only {len(timesteps)} steps from its input image, which leaves "
-                "none for one of the stages: raise sampling.num_inference_steps, or move the stages further apart"
-            )
-        return timesteps[start:end]
-
-    def _step(
-        self, model_output: torch.Tensor, timestep: object, sample: torch.Tensor, *args: object, **kwargs: object
-    ) -> object:
-        if self._latents is None:  # the first step of this call
-            # The loop already has its slice. Some schedulers need all timesteps to recognize the final step.
-            self._scheduler.timesteps = self._all_timesteps
-            if self.start_latents is not None:  # undo the draw of the initial noise, which was replaced
-                self._restore_generators()
-        model_input = scale_model_input(self._scheduler, sample, timestep)
-        output = self._original_step(model_output, timestep, sample, *args, **kwargs)
-        self._latents = _get_prev_sample(output)
-        self._remaining_calls -= 1
-        if self._remaining_calls or self._finishes:
-            return output
-        t_B = torch.as_tensor(timestep, device=sample.device).expand(len(sample))
-        x0 = self._schedule.x0(model_output.float(), model_input.float(), t_B).to(sample.dtype)
-        return StepOutput(x0, x0)
-
-
-def _select_row(value: object, row: int, batch_shape: torch.Size) -> object:
-    """Reduce a scheduler attribute to one row. Only tensors in the shape of the latents differ between rows."""
-    if isinstance(value, (list, tuple)):
-        return type(value)(_select_row(item, row, batch_shape) for item in value)
-    if isinstance(value, torch.Tensor) and value.shape == batch_shape:
-        return value[[row]]
-    return value
-
-
-def _concat_rows(values: Sequence[object], row_shape: torch.Size) -> object:
-    """Join the results of `_select_row` into the scheduler attribute of a batch."""
-    first = values[0]
-    if isinstance(first, (list, tuple)):
-        sequences = [value for value in values if isinstance(value, (list, tuple))]
-        return type(first)(_concat_rows(items, row_shape) for items in zip(*sequences, strict=True))
-    tensors = [value for value in values if isinstance(value, torch.Tensor) and value.shape == row_shape]
-    return torch.cat(tensors) if tensors else first

@@ -8,11 +8,10 @@ from statistics import fmean
 from typing import Any
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.schema import PruningStage, RewardConfig
-from raftdiff.core.errors import ScoringError
+from raftdiff.config.schema import RewardConfig
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.types import Group, Prompt, Sample, ScoredSample
+from raftdiff.core.types import Group, Prompt, ScoredSample
 from raftdiff.functional.best_of_n import check_num_candidates, find_best_in_groups
 from raftdiff.functional.selection import reward_key
 from raftdiff.pipelines.diffusion.search import BestOfNPipeline
@@ -63,7 +62,6 @@ def generate_candidates(
     n: int,
     groups_per_prompt: int,
     first_seed: int = 0,
-    pruning: Sequence[PruningStage] = (),
 ) -> list[Group]:
     """Generate and score groups of n candidates for each prompt.
 
@@ -74,7 +72,6 @@ def generate_candidates(
         n: number of candidates in each group, 2 or more.
         groups_per_prompt: number of groups for each prompt.
         first_seed: the k-th group of a prompt has the seeds first_seed + k * n to first_seed + k * n + n - 1.
-        pruning: the steps after which the worst candidates are dropped before they are finished.
 
     Returns:
         The groups, ordered by prompt and then by seed. Their samples have no latents.
@@ -90,49 +87,13 @@ def generate_candidates(
         for offset in range(groups_per_prompt * n):
             all_prompts.append(prompt)
             all_seeds.append(first_seed + offset)
-    if pruning:
-        samples = _sample_with_pruning(
-            sampler, all_prompts, all_seeds, rewards, pruning, n=n, groups_per_prompt=groups_per_prompt
-        )
-    else:
-        samples = sampler.sample(all_prompts, all_seeds)
+    samples = sampler.sample(all_prompts, all_seeds)
     scored = score_candidates([replace(sample, latents=None) for sample in samples], rewards)
     groups = []
     for start in range(0, len(scored), n):
         candidates = tuple(scored[start : start + n])
         groups.append(Group(prompt=candidates[0].sample.prompt, samples=candidates))
     return groups
-
-
-def _sample_with_pruning(
-    sampler: Sampler,
-    prompts: Sequence[Prompt],
-    seeds: Sequence[int],
-    rewards: Sequence[WeightedReward],
-    pruning: Sequence[PruningStage],
-    *,
-    n: int,
-    groups_per_prompt: int,
-) -> list[Sample]:
-    """Generate a sample for each prompt and seed, pruning within each group of n consecutive candidates."""
-
-    def score_previews(previews: Sequence[Sample]) -> list[float | None]:
-        try:
-            return [scored.reward for scored in score_candidates(previews, rewards)]
-        except ScoringError:  # other candidates may still be scored
-            return [None] * len(previews)
-
-    samples: dict[int, Sample] = {}
-    # `sample_best` compares all candidates of a prompt, so each call gets only one group of each prompt.
-    for group_index in range(groups_per_prompt):
-        indices: list[int] = []
-        for start in range(group_index * n, len(prompts), groups_per_prompt * n):
-            indices.extend(range(start, start + n))
-        batch = sampler.sample_best(
-            [prompts[i] for i in indices], [seeds[i] for i in indices], pruning=pruning, rank=score_previews
-        )
-        samples.update(zip(indices, batch, strict=True))
-    return [samples[i] for i in range(len(prompts))]
 
 
 @dataclass(frozen=True, kw_only=True)

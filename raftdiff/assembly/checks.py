@@ -191,10 +191,10 @@ def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
     unused = [key for key in INCOMPATIBLE_SETTINGS[algorithm.trains_on] if attrgetter(key)(config)]
     if unused:
         raise ConfigError(f"algorithm {name} trains only on {algorithm.trains_on}: remove {' and '.join(unused)}")
-    if config.sampling.samples_per_prompt < algorithm.min_samples_per_prompt:
+    if config.sampling.group_size < algorithm.min_samples_per_prompt:
+        key = "sampling.draft.keep" if config.sampling.draft else "sampling.samples_per_prompt"
         raise ConfigError(
-            f"algorithm {name} compares the samples of a prompt: set sampling.samples_per_prompt >= "
-            f"{algorithm.min_samples_per_prompt}"
+            f"algorithm {name} compares the samples of a prompt: set {key} >= {algorithm.min_samples_per_prompt}"
         )
     if algorithm.is_offline and config.data is None and not trains_on_references(config, algorithm):
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path, or for sft, references")
@@ -208,27 +208,6 @@ def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
             "which run without it: set it to null"
         )
     algorithm.validate(config)
-    _check_pruning(config, algorithm)
-
-
-def _check_pruning(config: RunConfig, algorithm: Algorithm) -> None:
-    """Raise ConfigError if pruning would leave fewer samples than the algorithm needs."""
-    pruning = config.sampling.pruning
-    if not pruning:
-        return
-    name = config.algorithm.name
-    num_samples = config.sampling.samples_per_prompt
-    num_needed = algorithm.num_samples_needed(num_samples)
-    if num_needed >= num_samples:
-        raise ConfigError(
-            f"algorithm {name} with these options needs all samples of a prompt: remove sampling.pruning "
-            "(docs/algorithms.md#pruning lists what it is for)"
-        )
-    if pruning != "auto" and pruning[-1].keep < num_needed:
-        raise ConfigError(
-            f"sampling.pruning finishes {pruning[-1].keep} of a prompt's samples, but algorithm {name} with these "
-            f"options needs {num_needed}: raise the last `keep`"
-        )
 
 
 def check_policy_supported(algorithm: Algorithm, name: str, policy: type[Policy]) -> None:

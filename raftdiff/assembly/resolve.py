@@ -57,8 +57,7 @@ def resolve(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     config = fill_open_settings(config, create_algorithm(config, allow_code=allow_code).recipe(config))
     algorithm = create_algorithm(config, allow_code=allow_code)  # with the options of its recipe
     config = fill_open_settings(config, {"training.target_drift": TARGET_DRIFTS[config.model.modality]})
-    config = complete_settings(config, DEFAULTS | list_default_options(type(algorithm)))
-    return _resolve_pruning(config, algorithm)
+    return complete_settings(config, DEFAULTS | list_default_options(type(algorithm)))
 
 
 def create_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:
@@ -108,12 +107,3 @@ def _add_reference_rewards(config: RunConfig) -> RunConfig:
     if conflicts := list(find_reward_conflicts(config)):
         raise ConfigError("; ".join(conflicts))
     return config
-
-
-def _resolve_pruning(config: RunConfig, algorithm: Algorithm) -> RunConfig:
-    """Turn `pruning: auto` off if the algorithm needs every sample, so that a preset takes any algorithm."""
-    sampling = config.sampling
-    needs_all = algorithm.num_samples_needed(sampling.samples_per_prompt) >= sampling.samples_per_prompt
-    if sampling.pruning != "auto" or not needs_all:
-        return config
-    return config.model_copy(update={"sampling": sampling.model_copy(update={"pruning": [], "tiny_vae": None})})

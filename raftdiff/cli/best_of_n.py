@@ -59,17 +59,12 @@ def format_summary(groups: Sequence[Group]) -> str:
         groups: the result of `generate_candidates`, not empty.
 
     Returns:
-        One line with the number of candidates, how many were pruned or could not be scored, and the KL bound.
+        One line with the number of candidates, how many could not be scored, and the KL bound.
     """
     n = len(groups[0].samples)
-    num_pruned = 0
-    for group in groups:
-        num_pruned += sum(scored.sample.pruned is not None for scored in group.samples)
-    num_failed = sum(n - len(group.scored) for group in groups) - num_pruned
+    num_failed = sum(n - len(group.scored) for group in groups)
     num_empty_groups = sum(not group.scored for group in groups)
     clauses = [f"best of {n}, {len(groups)} times: {n * len(groups)} candidates"]
-    if num_pruned:
-        clauses.append(f"{num_pruned} pruned before they were finished")
     if num_failed:
         clauses.append(f"{num_failed} without a score")
     if num_empty_groups:

@@ -6,7 +6,7 @@ Nothing large is imported here, so `--help` and usage errors are fast.
 from __future__ import annotations
 
 import math
-from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
+from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 from os.path import expanduser
 from pathlib import Path
 
@@ -330,13 +330,7 @@ def add_sample_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--best-of", type=int, metavar="N", help="generate N candidates for each sample, and keep the best by --reward"
     )
-    parser.add_argument(
-        "--pruning",
-        nargs="+",
-        metavar="STEP:KEEP",
-        help="images: with --best-of, continue only with the best KEEP candidates after this denoising step: 4:4 8:1. "
-        "draft:6:2 ranks the seeds by drafts of 6 steps, and regenerates the best 2",
-    )
+    parser.add_argument("--pruning", nargs="+", help=SUPPRESS)  # only to say what replaces it
     add_rewards(parser)
     parser.add_argument("--out", type=local_path, help="folder to write to (default: images or texts)")
 

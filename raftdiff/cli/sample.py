@@ -55,7 +55,6 @@ def run(args: Namespace, console: Console) -> None:
         if saved and saved.config.trigger:
             prompts = add_run_trigger(prompts, saved.config)
             console.print(f"the trigger {saved.config.trigger!r} is added to the prompts that lack it")
-        assert config.sampling.pruning != "auto"  # --pruning only takes explicit steps
         sampler = build_sampler(config, load_model(config.model, get_default_device()))
         if saved and config.model.quantization in (None, saved.config.model.quantization):
             saved.verify(sampler.pipeline)
@@ -75,7 +74,6 @@ def run(args: Namespace, console: Console) -> None:
             n=args.best_of,
             groups_per_prompt=args.seeds,
             first_seed=args.first_seed,
-            pruning=config.sampling.pruning,
         )
         best = best_of_n.select_best(groups)
         samples = [choice.scored.sample for choice in best]
@@ -93,9 +91,8 @@ def run(args: Namespace, console: Console) -> None:
     else:
         grid = write_images(args.out or Path("images"), samples, records, columns=args.seeds)
         written = f"{len(samples)} images in {grid.parent}; {grid} shows all of them"
-    if rewards and not args.pruning:  # pruned candidates have no final rewards to compare with
-        console.print(build_results_table(best))
     if rewards:
+        console.print(build_results_table(best))
         console.print(format_summary(groups), soft_wrap=True)
     console.print(written)
 
@@ -121,12 +118,12 @@ def _find_lora(args: Namespace, saved: SavedRun | None) -> Path | None:
 
 
 def _check_best_of_options(args: Namespace) -> None:
+    if args.pruning:
+        raise ConfigError("--pruning was removed: search with fewer --steps, then sample the best with --first-seed")
     if args.best_of is not None:
         check_num_candidates(args.best_of)
         if not args.reward:
             raise ConfigError(f"--best-of {args.best_of} needs a --reward to rank by; `raftdiff list` names them")
-    elif args.pruning:
-        raise ConfigError("--pruning prunes candidates: add --best-of N")
     elif args.reward:
         raise ConfigError("--reward ranks candidates: add --best-of N, or score finished samples with `raftdiff score`")
 
@@ -173,22 +170,11 @@ def _build_config(args: Namespace, config: RunConfig) -> RunConfig:
         "max_new_tokens": args.max_new_tokens,
         "stop": args.stop,
         "batch_size": args.batch_size or config.sampling.batch_size,
-        "samples_per_prompt": args.best_of,
-        "pruning": [_parse_pruning_step(text) for text in args.pruning] if args.pruning else None,
     }
     values["model"] |= {name: getattr(base, name) for name in WEIGHT_SETTINGS}
     values["model"] |= model
     values["sampling"] |= {name: value for name, value in sampling.items() if value is not None}
     return parse_config(values, where="command line")
-
-
-def _parse_pruning_step(text: str) -> dict[str, int]:
-    match = re.fullmatch(r"(draft:)?(\d+):(\d+)", text)
-    if not match:
-        raise ConfigError(
-            f"--pruning {text}: give the step and the number of candidates to keep, as in 4:2 or draft:6:2"
-        )
-    return {"after": int(match[2]), "keep": int(match[3]), "draft": bool(match[1])}
 
 
 # -- files that `raftdiff score` and other programs can read

@@ -22,6 +22,12 @@ from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
 PRESETS_DIR = resources.files("raftdiff") / "presets"
 MAX_REPORTED_ERRORS = 20  # in one message
+REMOVED_SETTINGS = {
+    "sampling.pruning": "use sampling.draft: {steps, keep} to rank seeds by drafts",
+    "sampling.tiny_vae": "the model's VAE decodes the drafts of sampling.draft",
+    "sampling.audit_every": "to check sampling.draft, use `raftdiff compare` with and without it",
+}
+"""What replaces each. They are ignored in the settings that a run has saved."""
 
 _ConfigT = TypeVar("_ConfigT", bound=BaseConfig)
 
@@ -71,6 +77,11 @@ def load_given_config(paths: RunPaths) -> RunConfig:
 
 def _load_upgraded_config(path: Path) -> RunConfig:
     values = _read_mapping(path)
+    for key in REMOVED_SETTINGS:
+        section_name, name = key.split(".")
+        section = values.get(section_name)
+        if isinstance(section, dict):
+            section.pop(name, None)
     training = values.get("training")
     if isinstance(training, dict) and "target_drift" not in training:  # every version after 0.3.0 saves this
         try:
@@ -206,6 +217,8 @@ def suggest_keys(schema: type[BaseConfig], key: str, format_key: Callable[[str],
     Returns:
         A suffix for an error message, or "" if no key is similar.
     """
+    if key in REMOVED_SETTINGS:
+        return f" (it was removed: {REMOVED_SETTINGS[key]})"
     section, dot, name = normalize_list_indices(key).rpartition(".")
     prefix = section + dot
     # Both map a dotted key to its last name.
@@ -334,6 +347,7 @@ IMMUTABLE_SETTINGS = (
     "sampling.trajectory_sampler",
     "sampling.guidance_scale",
     "sampling.sizes",
+    "sampling.draft",  # it decides which seed a sample id stands for
     "sampling.temperature",
     "sampling.top_p",
     "sampling.max_new_tokens",

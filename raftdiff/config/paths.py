@@ -27,7 +27,6 @@ PATH_SETTINGS = (
     "references.path",
     "references.disliked",
     "algorithm.teacher",
-    "sampling.tiny_vae",
     "sampling.vllm.adapter_folder",
     "evaluation.prompts",
     "evaluation.lpips",

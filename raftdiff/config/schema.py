@@ -14,7 +14,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -34,7 +33,6 @@ from raftdiff.core.fields import (
     PositiveFloat,
     PositiveFraction,
     PositiveInt,
-    PruningStage,
     UnitInterval,
 )
 from raftdiff.core.layout import RunPaths
@@ -378,11 +376,14 @@ class AlgorithmConfig(ShorthandConfig):
         return (self.teacher or "").startswith(("http://", "https://"))
 
 
-PruningSchedule = Annotated[
-    Annotated[Literal["auto"], Tag("auto")] | Annotated[list[PruningStage], Tag("stages")],
-    # Without a discriminator, pydantic reports the errors of both alternatives.
-    Discriminator(lambda value: "auto" if isinstance(value, str) else "stages"),
-]
+class DraftConfig(BaseConfig):
+    """How seeds are chosen by their drafts (`sampling.draft`)."""
+
+    steps: PositiveInt
+    """Number of denoising steps of a draft."""
+    keep: PositiveInt
+    """Number of each prompt's seeds to sample again in all steps: the best ones. With a baseline and with DPO, half of
+    them are the worst."""
 
 
 class ImageSize(BaseConfig):
@@ -415,17 +416,9 @@ class SamplingConfig(BaseConfig):
     """Several sizes to generate and train on, as in `[{height: 1024, width: 1024, weight: 2}, {height: 832, width:
     1216}]`, in place of `model.height` and `model.width`. In each round, every prompt gets one of them for all its
     samples."""
-    pruning: Annotated[PruningSchedule, IMAGE_ONLY] = []
-    """Prune candidates, as in `[{after: 2, keep: 4}, {after: 4, keep: 2}]`. After these steps, previews are scored, and
-    only the best of each prompt are continued. `auto` measures drafts and previews on the first prompts of the run,
-    and takes the cheapest schedule that keeps most of the gain, or none (docs/algorithms.md#pruning)."""
-    tiny_vae: Annotated[str | None, IMAGE_ONLY] = None
-    """Hub id or folder of a tiny autoencoder for this model, such as `madebyollin/taesdxl`, which decodes drafts and
-    previews faster. `pruning: auto` uses it if it ranks images as the VAE does, and a fixed schedule in the stages with
-    `tiny_vae: true`."""
-    audit_every: Annotated[PositiveInt | None, IMAGE_ONLY] = 48
-    """With `pruning`, finish all candidates of one in this many prompts, to check that the schedule still keeps most of
-    the gain. `null` for no audit."""
+    draft: Annotated[DraftConfig | None, IMAGE_ONLY] = None
+    """Rank the K seeds of a prompt by images in fewer steps, and sample only some of them again for training, as in
+    `{steps: 6, keep: 2}` (docs/algorithms.md#drafts)."""
     guidance_scale: Annotated[NonNegativeFloat | None, IMAGE_ONLY] = None
     """Classifier-free guidance scale for sampling; the pipeline's default if absent, 1 for no guidance."""
     temperature: Annotated[PositiveFloat, TEXT_ONLY] = 1.0
@@ -438,6 +431,22 @@ class SamplingConfig(BaseConfig):
     """Strings that end a completion, which does not include them. The model's own end token always ends it."""
     vllm: Annotated[VllmConfig | None, TEXT_ONLY] = None
     """A vLLM server that samples, with each LoRA (docs/language-models.md#sampling-on-a-vllm-server)."""
+
+    @property
+    def group_size(self) -> int:
+        """The number of each prompt's samples that a round stores, and that the algorithm selects from."""
+        return self.draft.keep if self.draft else self.samples_per_prompt
+
+    @property
+    def drafts_per_sample(self) -> float:
+        """The number of drafts for each of these samples."""
+        return self.samples_per_prompt / self.draft.keep if self.draft else 0.0
+
+    @property
+    def draft_cost_factor(self) -> float:
+        """The denoising steps of a sample and its drafts, relative to those of the sample alone."""
+        draft_steps = self.draft.steps if self.draft else 0
+        return 1 + self.drafts_per_sample * draft_steps / self.num_inference_steps
 
 
 LearningRate = Annotated[
@@ -769,7 +778,7 @@ def _find_conflicts(config: RunConfig) -> Iterator[str]:
     yield from _find_modality_conflicts(config)
     yield from _find_sample_source_conflicts(config)
     yield from _find_size_conflicts(config)
-    yield from _find_pruning_conflicts(config)
+    yield from _find_draft_conflicts(config.sampling)
     yield from _find_adapter_conflicts(config)
     yield from _find_training_conflicts(config)
     yield from _find_text_encoder_conflicts(config)
@@ -841,22 +850,12 @@ def _find_size_conflicts(config: RunConfig) -> Iterator[str]:
         yield "model.height and model.width: set both, or neither for the size of the pipeline"
 
 
-def _find_pruning_conflicts(config: RunConfig) -> Iterator[str]:
-    sampling = config.sampling
-    if sampling.pruning == "auto":
-        if sampling.num_inference_steps < 2:
-            yield "sampling.pruning: auto needs at least 2 denoising steps to prune candidates in between"
-    elif sampling.pruning:
-        steps = [0, *(stage.after for stage in sampling.pruning), sampling.num_inference_steps]
-        if any(earlier >= later for earlier, later in pairwise(steps)):
-            yield f"sampling.pruning: each `after` must be higher than the one before and below {steps[-1]} steps"
-        counts = [sampling.samples_per_prompt, *(stage.keep for stage in sampling.pruning)]
-        if any(earlier <= later for earlier, later in pairwise(counts)):
-            yield f"sampling.pruning: each `keep` must be lower than the one before, the first below {counts[0]}"
-        if any(stage.draft for stage in sampling.pruning[1:]):
-            yield "sampling.pruning: drafts start from noise, so only the first stage can have `draft: true`"
-        if any(stage.tiny_vae for stage in sampling.pruning) and not sampling.tiny_vae:
-            yield "sampling.pruning: a stage has `tiny_vae: true`, so set sampling.tiny_vae to a tiny autoencoder"
+def _find_draft_conflicts(sampling: SamplingConfig) -> Iterator[str]:
+    draft = sampling.draft
+    if draft and draft.steps >= sampling.num_inference_steps:
+        yield f"sampling.draft.steps must be below sampling.num_inference_steps, {sampling.num_inference_steps}"
+    if draft and draft.keep >= sampling.samples_per_prompt:
+        yield f"sampling.draft.keep must be below sampling.samples_per_prompt, {sampling.samples_per_prompt}"
 
 
 def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:

@@ -27,12 +27,12 @@ Other modules read the properties of `Algorithm` that follow from it, such as `s
 
 INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "samples": (),
-    "own samples": ("algorithm.teacher", "algorithm.replay", "data"),
+    "own samples": ("algorithm.teacher", "algorithm.replay", "data", "sampling.draft"),
     "samples and data": ("algorithm.replay",),
-    "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer"),
-    "prompts": ("algorithm.teacher", "algorithm.replay", "data"),
+    "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer", "sampling.draft"),
+    "prompts": ("algorithm.teacher", "algorithm.replay", "data", "sampling.draft"),
 }
-"""The settings that are rejected for each `TrainsOn`, because they would add examples from another source."""
+"""The settings that are rejected for each `TrainsOn`, because they would change where its examples come from."""
 
 CONTRASTIVE_IMAGE_RECIPE: dict[str, object] = {
     # The images of a prompt differ most in what is decided at high noise levels.
@@ -64,8 +64,6 @@ class Algorithm(ABC):
     """Whether the policy needs a value head, for `TextPolicy.log_prob_and_value`."""
     needs_log_ratio: bool = False
     """Whether `select` reads `ScoredSample.log_ratio`."""
-    needs_previews: bool = False
-    """Whether it trains on pruned candidates, which then keep the image and the latents of their last preview."""
     noise_level: float | None = None
     """Noise level of stochastic sampling, for algorithms that train on trajectories: 1 for DDIM's eta, about 0.7 for
     flow matching. With None, no trajectories are kept."""
@@ -99,7 +97,7 @@ class Algorithm(ABC):
 
     @property
     def needs_losers(self) -> bool:
-        """Whether its examples pair good samples with bad ones, so that pruning also keeps the worst candidates."""
+        """Whether its examples pair good samples with bad ones, so that drafts also choose the worst seeds."""
         return self.pairs
 
     @property
@@ -187,20 +185,6 @@ class Algorithm(ABC):
             The phase of the round. By default, every round generates new samples.
         """
         return Phase(sampled_round=round)
-
-    def num_samples_needed(self, samples_per_prompt: int) -> int:
-        """Return how many samples of each prompt `select` needs.
-
-        The others may be pruned (`sampling.pruning`). The best candidates are finished, and with `needs_losers` also
-        the worst.
-
-        Args:
-            samples_per_prompt: the number of candidates for each prompt.
-
-        Returns:
-            The number of candidates to finish. By default, all of them.
-        """
-        return samples_per_prompt
 
     def passes(self, steps: int) -> int:
         """Count the denoiser passes that `loss` takes for each sample of an example, for `raftdiff plan`.

@@ -97,23 +97,3 @@ class BaseConfig(BaseModel):
     def _convert_path(cls, value: object) -> object:
         """Accept a `Path` for any setting that takes text."""
         return os.fspath(value) if isinstance(value, os.PathLike) else value
-
-
-class PruningStage(BaseConfig):
-    """One stage of `sampling.pruning`, as `Sampler.sample_best` takes it."""
-
-    after: PositiveInt
-    """Denoising step after which the candidates of a prompt are compared."""
-    keep: PositiveInt
-    """Number of candidates to continue with."""
-    draft: bool = False
-    """Compare drafts instead of previews: whole images from the same seeds in `after` large steps. The best seeds then
-    start again at full quality. Only in the first stage."""
-    tiny_vae: bool = False
-    """Decode the drafts or previews with `sampling.tiny_vae`."""
-
-    @property
-    def signal(self) -> str:
-        """What the stage compares, in words: `drafts of 6 steps`, `previews after step 8`."""
-        signal = f"drafts of {self.after} steps" if self.draft else f"previews after step {self.after}"
-        return f"{signal} (tiny VAE)" if self.tiny_vae else signal

@@ -54,11 +54,6 @@ class RunPaths:
         return self.folder / "working_directory.txt"
 
     @property
-    def pruning(self) -> Path:
-        """The rewards and schedules of calibrations and audits."""
-        return self.folder / "pruning.json"
-
-    @property
     def upload_record(self) -> Path:
         """The URI of the remote copy, and the state of each file when it was uploaded."""
         return self.folder / "copied.json"
@@ -131,11 +126,6 @@ class RunPaths:
         return self.folder / "full-size"
 
     @property
-    def stage_rewards(self) -> Path:
-        """The rewards of drafts and previews, from which a calibration resumes."""
-        return self.folder / "pruning"
-
-    @property
     def nearest_examples(self) -> Path:
         """The nearest example image of each evaluation sample."""
         return self.folder / "nearest_examples"
@@ -177,7 +167,7 @@ class RunPaths:
     def files(self) -> list[Path]:
         """The files."""
         settings = [self.config, self.given_config]
-        records = [self.fingerprints, self.working_directory, self.pruning, self.upload_record]
+        records = [self.fingerprints, self.working_directory, self.upload_record]
         return [*settings, self.metrics, self.report, *records]
 
     @property
@@ -189,7 +179,7 @@ class RunPaths:
     def folders(self) -> list[Path]:
         """All folders."""
         models = [self.lora, self.rounds, self.checkpoints, self.scheduler]
-        records = [self.tensorboard, self.prompts, self.stage_rewards, self.nearest_examples]
+        records = [self.tensorboard, self.prompts, self.nearest_examples]
         return [*self.sample_folders, *models, *records]
 
 

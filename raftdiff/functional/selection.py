@@ -214,7 +214,7 @@ def select_above_percentile(groups: Sequence[Group], quantile: float) -> list[Sc
     """Select the samples above a quantile of their prompt's rewards (ReST's `percentile` rule).
 
     Args:
-        groups: the scored samples of each prompt. Pruned candidates count as worse than all others.
+        groups: the scored samples of each prompt.
         quantile: in [0, 1], with linear interpolation between samples.
 
     Returns:
@@ -227,7 +227,7 @@ def select_above_interpolation(groups: Sequence[Group], gamma: float) -> list[Sc
     """Select the samples above gamma * max + (1 - gamma) * mean of their prompt (ReST's `interpolation` rule).
 
     Args:
-        groups: the scored samples of each prompt. In the mean, pruned candidates count as the lowest reward minus 1.
+        groups: the scored samples of each prompt.
         gamma: from 0 for the mean reward to 1 for the maximum.
 
     Returns:
@@ -250,9 +250,7 @@ def _select_above_prompt_threshold(
         if not ranked:
             continue
         rewards = [reward_key(scored) for scored in ranked]
-        num_pruned = sum(scored.sample.pruned is not None for scored in group.samples)
-        pruned_rewards = [min(rewards) - 1] * num_pruned  # they have no final reward, and rank below all others
-        threshold = compute_threshold(rewards + pruned_rewards)
+        threshold = compute_threshold(rewards)
         above = [scored for scored in ranked if reward_key(scored) > threshold]
         selected.extend(above or ranked[:1])  # keep the best sample, so that no prompt is lost
     return selected
@@ -277,6 +275,24 @@ def select_random_per_group(groups: Sequence[Group], keep: int = 1, *, round: in
         for index in rng.permutation(len(candidates))[:keep]:
             selected.append(candidates[index])
     return selected
+
+
+def select_drafts(reward_K: Sequence[float | None], keep: int, *, with_losers: bool) -> list[int]:
+    """Return the indices of the best `keep` drafts in ascending order. With losers, half of them are the worst.
+
+    Drafts without a reward only make up the number.
+
+    >>> select_drafts([0.1, 0.4, None, 0.3, 0.2], 2, with_losers=True)
+    [0, 1]
+    """
+    rewards = {index: reward for index, reward in enumerate(reward_K) if reward is not None}
+    unscored = [index for index in range(len(reward_K)) if index not in rewards]
+    ranked = sorted(rewards, key=lambda index: -rewards[index])
+    num_winners = math.ceil(keep / 2) if with_losers else keep
+    winners = ranked[:num_winners]
+    worst_first = reversed(ranked[num_winners:])
+    by_priority = [*winners, *worst_first, *unscored]
+    return sorted(by_priority[:keep])
 
 
 def centered_advantages(groups: Sequence[Group]) -> dict[str, float]:
@@ -324,44 +340,6 @@ def group_relative_advantages(groups: Sequence[Group], *, std_scope: StdScope, e
         std = float(np.std(all_rewards if std_scope == "batch" else list(rewards.values())))
         for sample_id in rewards:
             advantages[sample_id] = centered[sample_id] / (std + eps)
-    return advantages
-
-
-def rank_advantages(groups: Sequence[Group]) -> dict[str, float]:
-    """Compute advantages from ranks within each prompt, which also covers pruned candidates.
-
-    Previews and finished samples have rewards on different scales. So candidates are ranked first by the number of
-    steps that they survived, then by their last reward. Ties get the same rank. Ranks are mapped to quantiles of the
-    normal distribution, which are then standardized.
-
-    Args:
-        groups: the scored samples of each prompt.
-
-    Returns:
-        The advantage of each finished sample or pruned candidate that has a reward, by sample id. Candidates that were
-        pruned by their drafts take the lowest ranks but are left out, because nothing may be trained on a draft.
-    """
-    advantages: dict[str, float] = {}
-    for group in groups:
-        sort_keys = {scored.sample.id: (math.inf, reward_key(scored)) for scored in rank_group(group)}
-        for scored in group.samples:
-            pruned = scored.sample.pruned
-            if pruned is not None and pruned.reward is not None:
-                sort_keys[scored.sample.id] = (pruned.after, pruned.reward)
-        if not sort_keys:
-            continue
-        keys = list(sort_keys.values())
-        ranks = []
-        for key in keys:
-            num_worse = sum(other < key for other in keys)
-            ranks.append(num_worse + keys.count(key) / 2)  # the midrank, so that no quantile is 0 or 1
-        quantile_K = np.array(ranks) / len(keys)
-        normal_score_K = scipy.special.ndtri(quantile_K)  # the inverse CDF of the standard normal distribution
-        [advantage_K] = whiten([normal_score_K])
-        for sample_id, advantage in zip(sort_keys, advantage_K.tolist(), strict=True):
-            steps_taken, _ = sort_keys[sample_id]
-            if steps_taken:
-                advantages[sample_id] = advantage
     return advantages
 
 

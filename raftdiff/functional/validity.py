@@ -16,19 +16,18 @@ def check_finite(samples: Sequence[Sample], config: RunConfig, *, trained_rounds
     """Check that at most the fraction `max_failed` of the samples, and not all of them, contain NaN or infinity.
 
     Args:
-        samples: the samples of one round or evaluation. Pruned ones do not count.
+        samples: the samples of one round or evaluation.
         config: the settings that they were generated with.
         trained_rounds: the number of rounds that their model was trained for; 0 for the base model.
 
     Raises:
         SamplingError: too many are not finite. The message names the likely cause and the setting to change.
     """
-    finished = [sample for sample in samples if sample.pruned is None]
-    reasons = Counter(sample.invalid_reason for sample in finished if sample.invalid_reason in NON_FINITE_REASONS)
+    reasons = Counter(sample.invalid_reason for sample in samples if sample.invalid_reason in NON_FINITE_REASONS)
     num_invalid = reasons.total()
     if num_invalid == 0:
         return
-    if num_invalid < len(finished) and num_invalid <= config.max_failed * len(finished):
+    if num_invalid < len(samples) and num_invalid <= config.max_failed * len(samples):
         return
 
     [(reason, _)] = reasons.most_common(1)
@@ -38,7 +37,7 @@ def check_finite(samples: Sequence[Sample], config: RunConfig, *, trained_rounds
     else:
         model = "the model"
         remedy = _suggest_model_fix(config, in_vae=reason == NON_FINITE_PIXELS)
-    raise SamplingError(f"{num_invalid} of {len(finished)} samples of {model} have {reason} (NaN or inf): {remedy}")
+    raise SamplingError(f"{num_invalid} of {len(samples)} samples of {model} have {reason} (NaN or inf): {remedy}")
 
 
 def check_any_valid(samples: Sequence[Sample]) -> None:

@@ -17,7 +17,6 @@ from raftdiff.core.types import (
     Phase,
     RoundReport,
     Sample,
-    ScheduleEstimate,
     ScoredSample,
 )
 from raftdiff.functional.evaluation import TRUNCATED, is_truncated
@@ -49,7 +48,6 @@ def summarize_round(
     examples: Sequence[Example],
     training: Mapping[str, float],
     evaluations: tuple[Evaluation, ...],
-    schedules: tuple[ScheduleEstimate, ...] = (),
 ) -> RoundReport:
     """Build the report of a round from the results of its stages. All processes must call this.
 
@@ -62,7 +60,6 @@ def summarize_round(
         examples: the selected training examples.
         training: the mean training metrics.
         evaluations: one for each guidance scale, or none if the round was not evaluated.
-        schedules: the estimates of pruning schedules, as in `RoundReport.schedules`.
 
     Returns:
         The report, which becomes one line of metrics.jsonl.
@@ -74,15 +71,13 @@ def summarize_round(
     for group in groups:
         all_samples.extend(group.samples)
         scored_samples.extend(group.scored)
-    num_pruned = sum(scored.sample.pruned is not None for scored in all_samples)
-    num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)  # includes the pruned ones
+    num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)
     return RoundReport(
         round=round,
         requested=len(all_samples),
         scored=len(scored_samples),
         failed=len(all_samples) - len(scored_samples) - num_invalid,
-        skipped=num_invalid - num_pruned,
-        pruned=num_pruned,
+        skipped=num_invalid,
         selected=len(examples),
         rewards=_compute_reward_means(groups, scored_samples),
         training=training,
@@ -90,7 +85,6 @@ def summarize_round(
         costs=session.collect_costs(),
         phase=phase,
         moments=moments,
-        schedules=schedules,
     )
 
 

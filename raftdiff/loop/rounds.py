@@ -8,7 +8,7 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
-from . import early_stopping, evaluation, pruning, publishing, sampling, scoring, selection, time_limit, training
+from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, training
 from .prompt_encoding import encode_prompts_ahead
 from .resume import explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
@@ -71,18 +71,13 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         if round == first_round:
             prompts = time_limit.limit_prompts(session, phase, prompts, reports)
         with session.trainer.use_ema():  # a run that averages its weights also samples with the average
-            if run.config.sampling.pruning:
-                samples, schedules = pruning.sample_round(session, phase, prompts)
-            else:
-                samples, schedules = sampling.sample_round(session, phase, prompts), ()
+            samples = sampling.sample_round(session, phase, prompts)
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = selection.select(session, round, phase, prompts, groups, reports)
         metrics = training.train(session, round, phase, examples, reports, first_step=first_step)
         with session.trainer.use_ema():
             evaluations = evaluation.evaluate(session, round, reports)
-        report = publishing.summarize_round(
-            session, round, phase, groups, moments, examples, metrics, evaluations, schedules
-        )
+        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics, evaluations)
         publishing.publish_round(session, report, reports)
         reports.append(report)
         if session.resume_step is not None:

@@ -18,7 +18,7 @@ from pathlib import Path
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.schema import ImageSize, RunConfig
+from raftdiff.config.schema import DraftConfig, ImageSize, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.references import NUM_BASELINE_SAMPLES
@@ -31,10 +31,11 @@ from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.distributed import all_gather, broadcast, parallel_map, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
-from raftdiff.runtime.sharding import count_padding_passes
+from raftdiff.runtime.sharding import count_padding_passes, should_shard
 from raftdiff.storage.checkpoints import RESTORE_HINT
 from raftdiff.storage.samples import SampleStore
 
+from .drafts import choose_seeds
 from .remote_scoring import score_in_background
 from .run import Run, Session
 
@@ -74,9 +75,10 @@ def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) ->
     Returns:
         The jobs, ordered by prompt: samples with an id, a prompt and a distinct seed, but no output yet. The jobs of a
         prompt have one size. With `sampling.sizes`, it is the shape of their image, which is on the meta device.
+        With `sampling.draft`, sampling replaces their seeds with those that the drafts choose.
     """
     settings = config.sampling
-    return _make_jobs(prompts, settings.samples_per_prompt, run_seed=config.seed, round=round, sizes=settings.sizes)
+    return _make_jobs(prompts, settings.group_size, run_seed=config.seed, round=round, sizes=settings.sizes)
 
 
 def make_baseline_jobs(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
@@ -220,11 +222,29 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
             )
 
     sampler = run.teacher or run.policy
-    generate = partial(sampler.sample, noise_level=run.algorithm.noise_level)
+    generate: GenerateFn = partial(sampler.sample, noise_level=run.algorithm.noise_level)
+    shard_size = run.config.sampling.batch_size
+    if draft := run.config.sampling.draft:
+        generate = partial(_sample_chosen_seeds, run, sampler, draft, round)
+        # A shard holds whole prompts. With sharded weights, every process must draft for equally many.
+        prompts_per_shard = 1 if should_shard(run.accelerator) else max(1, shard_size // draft.keep)
+        shard_size = prompts_per_shard * draft.keep
     with session.stage(round, "sample", len(jobs)):
-        samples = generate_missing(run, sampler, generate, jobs, store, round, stop=session.stop, rewards=run.rewards)
+        samples = generate_missing(
+            run, sampler, generate, jobs, store, round, stop=session.stop, rewards=run.rewards, shard_size=shard_size
+        )
     check_finite(samples, run.config, trained_rounds=0 if run.teacher else round - 1)
     return samples
+
+
+def _sample_chosen_seeds(
+    run: Run, sampler: Sampler, draft: DraftConfig, round: int, prompts: Sequence[Prompt], _job_seeds: Sequence[int]
+) -> list[Sample]:
+    """Generate a batch that has each prompt `draft.keep` times in a row, from the seeds that their drafts choose."""
+    seeds = []
+    for prompt in prompts[:: draft.keep]:
+        seeds += choose_seeds(run, sampler, draft, prompt, round)
+    return sampler.sample(prompts, seeds)
 
 
 def run_jobs(

@@ -86,15 +86,15 @@ def _count_prompts_in_time(
     jobs = make_round_jobs(run.config, prompts, round)
     stored_ids = find_stored_ids(jobs, session.store, round, run.accelerator)
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))
-    sample_s = broadcast(run.accelerator, _estimate_sample_seconds(reports))
+    sample_s = broadcast(run.accelerator, _estimate_sample_seconds(reports)) * run.config.sampling.draft_cost_factor
     missing = [index for index, job in enumerate(jobs) if job.id not in stored_ids]
     if len(missing) * sample_s <= available_s:
         return len(prompts)
-    samples_per_prompt = run.config.sampling.samples_per_prompt
+    group_size = run.config.sampling.group_size
     first_job_too_late = missing[int(available_s / sample_s)]
     last_stored_job = max((index for index, job in enumerate(jobs) if job.id in stored_ids), default=0)
     last_required_job = max(last_stored_job, missing[0])
-    return max(first_job_too_late // samples_per_prompt, last_required_job // samples_per_prompt + 1)
+    return max(first_job_too_late // group_size, last_required_job // group_size + 1)
 
 
 def _count_evaluation_samples(reports: Sequence[RoundReport]) -> int:

@@ -69,11 +69,8 @@ def format_plan_details(plan: Plan) -> list[str]:
         f"passes: {pass_unit}, the unit of `budget`; those with gradients count three times",
         "round 1: passes of the first round",
     ]
-    if plan.best_case:
-        lines.append(
-            "calibrate: the run chooses sampling.pruning; the table assumes none, and the cheapest schedule takes "
-            f"{_format_count(plan.best_case.total_passes)} passes in total"
-        )
+    if config.sampling.draft:
+        lines.append(f"sample: the passes include {config.sampling.samples_per_prompt} drafts for each prompt")
     if size := config.evaluation.full_size:
         lines.append(f"full size: the base model and the LoRA at {size.width}x{size.height} pixels, at the end")
     if config.prompts.writer:

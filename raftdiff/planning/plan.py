@@ -7,7 +7,7 @@ standard normal rewards, which approximate standardized ones.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple
@@ -15,18 +15,10 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from raftdiff.config.schema import PruningStage, RunConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
-from raftdiff.functional.pruning import (
-    MAX_CALIBRATION_PROMPTS,
-    MIN_CALIBRATION_PROMPTS,
-    choose_calibration_stages,
-    choose_tiny_vae_probe,
-    compute_pass_fraction,
-    count_audited_prompts,
-)
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.loop.budget import (
     NUM_PROBE_SAMPLES,
@@ -132,10 +124,6 @@ class Plan:
     """Denoiser passes for one image or text, by stage."""
     speed: PerformanceEstimate | None = None
     """None if it was neither computed nor measured."""
-    calibrates: bool = False
-    """Whether the first round calibrates. `config` then has the schedule that this plan assumes it to choose."""
-    best_case: Plan | None = None
-    """If the run calibrates, its plan with the cheapest schedule. This plan then assumes no pruning."""
 
     @cached_property
     def rounds(self) -> list[RoundPlan]:
@@ -210,17 +198,10 @@ class Plan:
     def _count_stored_samples(self, num_recent_rounds: int) -> float:
         """Count the samples on disk at the end of the run. `keep_samples` does not apply to the recent rounds."""
         config = self.config
-        pruning = get_fixed_schedule(config)
-        stored_per_prompt = self._group_size
-        if pruning and not self.algorithm.needs_previews:
-            stored_per_prompt = pruning[-1].keep
-        stored_fraction = stored_per_prompt / config.sampling.samples_per_prompt
-
         first_recent_round = len(self.rounds) - num_recent_rounds
         total = 0.0
         for number, round_plan in enumerate(self.rounds):
-            images = {stage: work.images for stage, work in round_plan.work.items()}
-            stored = images.get("calibrate", 0) + images.get("audit", 0) + stored_fraction * images.get("sample", 0)
+            stored = round_plan.work.get("sample", StageWork()).images
             if config.keep_samples == "all" or number >= first_recent_round:
                 total += stored
             elif config.keep_samples == "selected":
@@ -236,7 +217,7 @@ class Plan:
         if config.prompts.writer and not phase.improve:
             work["write"] = StageWork(images=self.prompts_per_round)
         if algorithm.samples and not phase.improve:
-            work |= self._count_sampling(number)
+            work["sample"] = self._count_work("sample", self._samples_per_round)
             num_scored = self._samples_per_round
             if number == 1:
                 num_scored += self._scored_data
@@ -301,18 +282,6 @@ class Plan:
         samples_per_example = len(selected[0].samples) if selected else 1
         return len(selected) + num_mixed_in, samples_per_example
 
-    def _count_sampling(self, number: int) -> dict[str, StageWork]:
-        """Split the samples of a round between its calibration or audit, if it has one, and the stage `sample`."""
-        settings = self.config.sampling
-        num_audited = count_audited_prompts(number, self.prompts_per_round, settings.audit_every)
-        prompts = {}
-        if self.calibrates and number == 1:
-            prompts["calibrate"] = min(self.prompts_per_round, MAX_CALIBRATION_PROMPTS)
-        elif settings.pruning and num_audited:
-            prompts["audit"] = num_audited
-        prompts["sample"] = self.prompts_per_round - sum(prompts.values())
-        return {stage: self._count_work(stage, count * settings.samples_per_prompt) for stage, count in prompts.items()}
-
     def _count_work(self, stage: str, images: int, **counts: int) -> StageWork:
         return StageWork(images=images, passes=round(images * self.passes.get(stage, 0)), **counts)
 
@@ -340,20 +309,12 @@ class Plan:
 
     @property
     def _samples_per_round(self) -> int:
-        return self.prompts_per_round * self.config.sampling.samples_per_prompt
-
-    @property
-    def _group_size(self) -> int:
-        """Number of a prompt's candidates that the algorithm selects from. It can train on previews, but not drafts."""
-        pruning = get_fixed_schedule(self.config)
-        if self.algorithm.needs_previews and pruning and pruning[0].draft:
-            return pruning[0].keep
-        return self.config.sampling.samples_per_prompt
+        return self.prompts_per_round * self.config.sampling.group_size
 
     @cached_property
     def _dummy_groups(self) -> list[Group]:
         """Placeholders with random rewards for a round's samples, and for the data that is scored with them."""
-        group_sizes = [self._group_size] * self.prompts_per_round + [1] * self._scored_data
+        group_sizes = [self.config.sampling.group_size] * self.prompts_per_round + [1] * self._scored_data
         rng = np.random.default_rng(self.config.seed)
         reward_names = self.config.trained_rewards
         zero_T = torch.zeros(1)
@@ -372,63 +333,6 @@ class Plan:
                 samples.append(ScoredSample(sample=sample, scores={}, reward=reward, objectives=objectives))
             groups.append(Group(prompt=prompt, samples=tuple(samples)))
         return groups
-
-
-def build_plan_range(config: RunConfig, build_plan: Callable[[RunConfig], Plan]) -> Plan:
-    """Plan a run whose pruning schedule may be left to calibration.
-
-    Args:
-        config: the configuration of the run.
-        build_plan: plans the same configuration with a fixed schedule.
-
-    Returns:
-        The plan. If the run calibrates, it assumes no pruning, and has a `best_case`.
-    """
-    settings = config.sampling
-    if settings.pruning != "auto":
-        return build_plan(config)
-
-    def build_with(pruning: list[PruningStage]) -> Plan:
-        sampling = settings.model_copy(update={"pruning": pruning})
-        return build_plan(config.model_copy(update={"sampling": sampling}))
-
-    worst_case = build_with([])
-    if worst_case.prompts_per_round < MIN_CALIBRATION_PROMPTS:
-        return worst_case
-    algorithm = worst_case.algorithm
-    stages = list_sampling_stages(config, algorithm)["calibrate"]
-    cheapest = min(stages, key=lambda stage: (stage.after, stage.draft))
-    keep = algorithm.num_samples_needed(settings.samples_per_prompt)
-    tiny_vae = choose_tiny_vae_probe(settings) is not None
-    best_case = build_with([cheapest.model_copy(update={"keep": keep, "tiny_vae": tiny_vae})])
-    return replace(worst_case, calibrates=True, best_case=replace(best_case, calibrates=True))
-
-
-def get_fixed_schedule(config: RunConfig) -> list[PruningStage]:
-    """Return the pruning schedule of `config`, which is empty while it is left to calibration."""
-    return [] if config.sampling.pruning == "auto" else config.sampling.pruning
-
-
-def list_sampling_stages(config: RunConfig, algorithm: Algorithm) -> dict[str, list[PruningStage]]:
-    """Return the schedule that each of the stages `sample`, `calibrate` and `audit` of a run generates with."""
-    settings = config.sampling
-    pruning = get_fixed_schedule(config)
-    calibration = choose_calibration_stages(settings, drafts=not algorithm.needs_previews)
-    tiny_vae = any(stage.tiny_vae for stage in pruning)  # a calibration that chooses it has decoded with it
-    return {
-        "sample": pruning,
-        "calibrate": [stage.model_copy(update={"tiny_vae": tiny_vae}) for stage in calibration],
-        "audit": [stage.model_copy(update={"keep": settings.samples_per_prompt}) for stage in pruning],
-    }
-
-
-def compute_pass_fractions(config: RunConfig, algorithm: Algorithm) -> dict[str, float]:
-    """Return the passes of a candidate in each of `list_sampling_stages`, relative to those of a finished image."""
-    settings = config.sampling
-    return {
-        stage: compute_pass_fraction(pruning, settings.samples_per_prompt, settings.num_inference_steps)
-        for stage, pruning in list_sampling_stages(config, algorithm).items()
-    }
 
 
 def _find_stop_reason(config: RunConfig, rounds: Sequence[RoundPlan]) -> str | None:

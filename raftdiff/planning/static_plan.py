@@ -21,7 +21,7 @@ from raftdiff.loop.budget import NUM_NOISE_DRAWS
 from .cache import inspect_pipeline_cached
 from .estimate import ResourceEstimate, estimate_resources
 from .gpus import GpuSpec
-from .plan import PerformanceEstimate, Plan, build_plan_range, compute_pass_fractions
+from .plan import PerformanceEstimate, Plan
 
 if TYPE_CHECKING:
     from diffusers import SchedulerMixin
@@ -80,30 +80,26 @@ def build_static_plan(
         model = config.model.model_copy(update=resources.choose_memory_savers(gpu.memory))
         config = config.model_copy(update={"model": model})
 
-    def build_plan(config: RunConfig) -> Plan:
-        if config.model.modality == "text":
-            passes = _count_text_passes(algorithm, num_tokens)
-        else:
-            passes = _count_image_passes(config, algorithm, guidance_scale or 1.0)
-        speed = None
-        if gpu and resources:
-            sampling = config.sampling.model_copy(update={"guidance_scale": guidance_scale})
-            resolved_config = _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling})
-            speed = estimate_speed(gpu, replace(resources, config=resolved_config), passes)
-        return Plan(
-            config=config,
-            algorithm=algorithm,
-            prompts=counts.prompts,
-            held_out=counts.held_out,
-            data=num_training_data,
-            held_out_data=num_held_out_data,
-            trajectory=trajectory,
-            is_guided=(guidance_scale or 1.0) > 1,
-            passes=passes,
-            speed=speed,
-        )
-
-    return build_plan_range(config, build_plan)
+    if config.model.modality == "text":
+        passes = _count_text_passes(algorithm, num_tokens)
+    else:
+        passes = _count_image_passes(config, algorithm, guidance_scale or 1.0)
+    speed = None
+    if gpu and resources:
+        resolved_config = _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling})
+        speed = estimate_speed(gpu, replace(resources, config=resolved_config), passes)
+    return Plan(
+        config=config,
+        algorithm=algorithm,
+        prompts=counts.prompts,
+        held_out=counts.held_out,
+        data=num_training_data,
+        held_out_data=num_held_out_data,
+        trajectory=trajectory,
+        is_guided=(guidance_scale or 1.0) > 1,
+        passes=passes,
+        speed=speed,
+    )
 
 
 def _resolve_dtypes(config: RunConfig, gpu: GpuSpec) -> RunConfig:
@@ -146,9 +142,7 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     sampling_rows = _count_guidance_rows(guidance_scale)
 
     num_steps = config.trajectory_length if trains_on_trajectories else config.sampling.num_inference_steps
-    passes = {}
-    for stage, fraction in compute_pass_fractions(config, algorithm).items():
-        passes[stage] = sampling_rows * num_steps * fraction
+    passes = {"sample": sampling_rows * num_steps * config.sampling.draft_cost_factor}
 
     evaluation_scales = config.evaluation.guidance_scales or [guidance_scale]
     evaluation_rows = fmean(_count_guidance_rows(scale) for scale in evaluation_scales)

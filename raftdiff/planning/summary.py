@@ -49,27 +49,11 @@ def format_summary(plan: Plan, processes: int = 1) -> str:
 def _format_time(plan: Plan, processes: int) -> str:
     """Format the time of a run, and how much of the run fits into its time limit."""
     minutes = plan.config.minutes
-    whole_time = f"about {format_time_range(plan, processes)}"
+    whole_time = f"about {format_estimate(plan.total_seconds / processes)}"
     fraction = 60 * (minutes or math.inf) / (plan.total_seconds / processes or math.nan)
     if not fraction < 1:  # also if the time is not known
         return whole_time
     return f"{minutes:g} min for about {fraction:.0%} of the run, all of which takes {whole_time}"
-
-
-def format_time_range(plan: Plan, processes: int = 1) -> str:
-    """Format the time of a run.
-
-    Args:
-        plan: the plan of the run.
-        processes: the number of processes, which are assumed to share the work evenly.
-
-    Returns:
-        For example `3 h`, or `2 h to 7 h` if the time depends on calibration.
-    """
-    times = [case.total_seconds / processes for case in (plan.best_case or plan, plan)]
-    shortest = format_estimate(min(times))
-    longest = format_estimate(max(times))
-    return longest if shortest == longest else f"{shortest} to {longest}"
 
 
 def _format_updates(count: int) -> str:

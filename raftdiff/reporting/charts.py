@@ -24,8 +24,6 @@ class Curve:
     values: Sequence[float]
     lows: Sequence[float] = ()
     highs: Sequence[float] = ()
-    highlighted: bool = False
-    """Whether to draw a ring around each point."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,7 +33,6 @@ class ScaledCurve:
     label: str
     points: list[tuple[float, float]]
     band: list[tuple[float, float]]
-    highlighted: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +63,6 @@ def draw_chart(
     *,
     key: str = "",
     quantity: bool = False,
-    x_span: Sequence[float] = (),
 ) -> Chart:
     """Scale curves to the coordinates of one chart.
 
@@ -76,12 +72,11 @@ def draw_chart(
         curves: the curves, with at least one point in total. Values that are not finite are skipped.
         key: see `Chart.key`.
         quantity: whether the x-axis is continuous. Otherwise its ticks are integers, and 0 is labeled "base".
-        x_span: values that the x-axis includes besides those of the curves.
 
     Returns:
         The chart, for the template macro `line_chart`.
     """
-    xs = list(x_span)
+    xs: list[float] = []
     ys: list[float] = []
     for curve in curves:
         xs.extend(curve.xs)
@@ -132,7 +127,7 @@ def _scale_curve(curve: Curve, x_axis: _Axis, y_axis: _Axis) -> ScaledCurve:
                 lower_edge.append((x_axis.scale(x), y_axis.scale(low)))
                 upper_edge.append((x_axis.scale(x), y_axis.scale(high)))
     band = lower_edge + upper_edge[::-1]
-    return ScaledCurve(label=curve.label, points=points, band=band, highlighted=curve.highlighted)
+    return ScaledCurve(label=curve.label, points=points, band=band)
 
 
 def _format_count(count: float) -> str:
@@ -233,40 +228,4 @@ def draw_charts(reports: Sequence[RoundReport], trained: Collection[str]) -> lis
     for name, values in training_metrics.items():
         if name not in NOT_CHARTED:
             charts.append(draw_chart(f"training: {name}", "", [_build_curve(name, values)], key=f"training/{name}"))
-    return charts
-
-
-def draw_pruning_charts(reports: Sequence[RoundReport]) -> list[Chart]:
-    """Draw the gain that pruning schedules keep against their cost.
-
-    Args:
-        reports: the reports of the run.
-
-    Returns:
-        A chart for each round that has calibrated.
-    """
-    charts = []
-    for report in reports:
-        alternatives = report.schedules[1:]
-        if not alternatives:
-            continue
-        estimates_by_label = {
-            "previews": [estimate for estimate in alternatives if not estimate.drafts],
-            "drafts": [estimate for estimate in alternatives if estimate.drafts],
-            "chosen": [report.schedules[0]],
-        }
-        curves = []
-        for label, estimates in estimates_by_label.items():
-            if estimates:
-                curve = Curve(
-                    label=label,
-                    xs=[100 * estimate.cost for estimate in estimates],
-                    values=[100 * estimate.gain for estimate in estimates],
-                    lows=[100 * estimate.low for estimate in estimates],
-                    highs=[100 * estimate.high for estimate in estimates],
-                    highlighted=label == "chosen",
-                )
-                curves.append(curve)
-        title = f"round {report.round}: gain kept (%) vs. cost (%)"
-        charts.append(draw_chart(title, "", curves, quantity=True, x_span=(0, 100)))
     return charts

@@ -46,7 +46,7 @@ def create_display(config: RunConfig) -> TerminalDisplay:
 
 
 def _describe_round(report: RoundReport) -> list[str]:
-    """Describe the evaluation metrics, training loss, selection and pruning of a round."""
+    """Describe the evaluation metrics, training loss and selection of a round."""
     parts = _describe_metrics(report.evaluations[0]) if report.evaluations else []
     if report.training.get("steps"):
         parts += [f"{name} {report.training[name]:.3g}" for name in ("loss", "accuracy") if name in report.training]
@@ -54,8 +54,6 @@ def _describe_round(report: RoundReport) -> list[str]:
             parts += [f"rate {report.training['learning_rate']:.1e}", f"drift {report.training['drift']:.2g}"]
     if report.requested:
         parts.append(_describe_selection(report))
-    if report.schedules and report.schedules[0].schedule:
-        parts.append(f"pruning keeps {report.schedules[0].gain:.0%} of the gain")
     return parts
 
 
@@ -64,7 +62,7 @@ def _describe_selection(report: RoundReport) -> str:
         text = f"{report.selected} rows from {report.requested} samples"
     else:
         text = f"{report.selected} of {report.requested} selected"
-    for label, count in (("failed", report.failed), ("skipped", report.skipped), ("pruned", report.pruned)):
+    for label, count in (("failed", report.failed), ("skipped", report.skipped)):
         if count:
             text += f", {count} {label}"
     return text

@@ -18,7 +18,7 @@ from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
 
-from .charts import draw_charts, draw_pruning_charts
+from .charts import draw_charts
 from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample
 from .pages import render_page
 from .result import Result
@@ -65,7 +65,6 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         nearest=_view_nearest_examples(after, matches, match_store),
         num_matches=len(matches),
         charts=draw_charts(reports, config.trained_rewards),
-        pruning_charts=draw_pruning_charts(reports),
         objectives=compare_objectives(groups),
         trends=_compute_trends(config, reports),
         extremes=_view_extremes(groups),

@@ -282,8 +282,6 @@ def flatten_metrics(report: RoundReport) -> dict[str, float]:
     """
     values = {f"train/{name}": value for name, value in report.training.items()}
     values |= {f"samples/{name}": value for name, value in report.rewards.items()}
-    if report.schedules:
-        values |= {"pruning/gain": report.schedules[0].gain, "pruning/cost": report.schedules[0].cost}
     for index, evaluation in enumerate(report.evaluations):
         suffix = f"/guidance-{evaluation.guidance_scale:g}" if index else ""
         values |= {f"held-out/{name}{suffix}": interval.mean for name, interval in evaluation.metrics.items()}

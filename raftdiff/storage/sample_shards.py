@@ -25,7 +25,6 @@ from raftdiff.core.types import (
     InputImage,
     JsonObject,
     Prompt,
-    PruningInfo,
     Sample,
     SampleLocation,
     Trajectory,
@@ -70,8 +69,6 @@ INDEX_SCHEMA = pa.schema(
             }
         ),
         "invalid_reason": pa.string(),
-        "pruned_after": pa.int32(),  # denoising steps; 0 if pruned by its draft
-        "preview_reward": pa.float64(),  # of a pruned candidate
     }
 )
 TENSOR_SCHEMA = pa.schema(
@@ -255,8 +252,6 @@ def _to_row(round: int, sample: Sample) -> JsonObject:
         "trajectory": _to_struct(trajectory),
         "completion": _to_struct(sample.completion),
         "invalid_reason": sample.invalid_reason,
-        "pruned_after": sample.pruned and sample.pruned.after,
-        "preview_reward": sample.pruned and sample.pruned.reward,
         "image": None if image is None or image.is_meta else {"bytes": to_png(image), "path": f"{sample.id}.png"},
         "latents": None if latents is None else _to_bytes(latents),
         "states": None if trajectory is None else _to_bytes(trajectory.states),
@@ -292,7 +287,6 @@ def _to_sample(row: JsonObject, prompt: Prompt, location: SampleLocation) -> Sam
         completion=None if row["completion"] is None else _to_completion(row["completion"]),
         trajectory=None if trajectory is None else _to_trajectory(trajectory, latents_shape),
         invalid_reason=row["invalid_reason"],
-        pruned=_read_pruning_info(row["pruned_after"], row["preview_reward"]),
         location=location,
     )
 
@@ -343,7 +337,3 @@ def _to_completion(row: JsonObject) -> Completion:
 
 def _to_bytes(tensor: torch.Tensor) -> bytes:
     return tensor.numpy().astype("<f4", copy=False).tobytes()
-
-
-def _read_pruning_info(after: int | None, reward: float | None) -> PruningInfo | None:
-    return None if after is None else PruningInfo(after=after, reward=reward)

@@ -106,8 +106,9 @@ def evaluate_lora(
     """
     with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
         round = saved.find_round()
+        sampling = saved.config.sampling.model_copy(update={"draft": None})  # its steps may exceed the requested ones
         config = override_config(
-            saved.config,
+            saved.config.model_copy(update={"sampling": sampling}),
             where="evaluate",
             evaluation={
                 "prompts": None if prompts is None else serialize_source(prompts),
@@ -116,7 +117,6 @@ def evaluate_lora(
             },
             sampling={
                 "num_inference_steps": num_inference_steps,
-                "pruning": [] if num_inference_steps else None,  # the schedule refers to the run's own steps
                 "sizes": [] if height or width else None,
             },
             model={"height": height, "width": width},

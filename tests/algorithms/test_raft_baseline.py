@@ -13,7 +13,6 @@ from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.runtime.sharding import swap_parameters
 from support.tiny_runs import PROMPTS, Denoiser, make_pipeline_run, make_tiny_config
@@ -36,7 +35,7 @@ def select_pairs(raft: Raft, rewards: Sequence[float | None], round: int = 1) ->
         (1, [0.2, 0.9, -1.0, 0.5], [(1, 2)]),
         (2, [0.2, 0.9, -1.0, 0.5], [(1, 2), (3, 0)]),
         (3, [0.2, 0.9, -1.0, 0.5], [(1, 2), (3, 2), (0, 2)]),
-        (1, [None, 0.9, None, 0.5], [(1, 3)]),  # pruned or failed
+        (1, [None, 0.9, None, 0.5], [(1, 3)]),  # failed
         (1, [None, 0.9, None, None], []),
         (1, [0.5, 0.5, 0.5, 0.5], []),
     ],
@@ -109,11 +108,6 @@ def test_recipe_fills_only_the_settings_that_are_left_open():
     assert resolve(explicit).adapter.targets == "attention"
     assert resolve(explicit).training.model_dump(include={*training, "epochs"}) == training | {"epochs": None}
     assert resolve(RunConfig.model_validate({"adapter": {"init_from": "lora"}})).adapter.targets is None
-
-
-def test_pruning_must_finish_a_loser_for_each_winner():
-    with pytest.raises(ConfigError, match=r"sampling\.pruning.*needs 2"):
-        build_algorithm(RunConfig.model_validate({"sampling": {"pruning": [{"after": 2, "keep": 1}]}}))
 
 
 @pytest.mark.parametrize(

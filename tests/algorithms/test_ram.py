@@ -16,7 +16,7 @@ from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.checks import build_algorithm, check_run
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, PruningInfo, Sample, ScoredSample, TrainingNoise
+from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import adjoint_matching_loss, norm_guard_penalty
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
@@ -139,12 +139,10 @@ def test_norm_penalty_and_anchor_are_unsupported_for_text(tmp_path, option: str)
 # -- advantages --------------------------------------------------------------------------------------------------------
 
 
-def select_advantages(*candidates: float | PruningInfo | None) -> dict[str, float]:
-    """Of one prompt's candidates, each finished with a reward, failed, or pruned."""
+def select_advantages(*candidates: float | None) -> dict[str, float]:
+    """Of one prompt's candidates, each with a reward or failed."""
     samples = tuple(
-        ScoredSample(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k, pruned=one), scores={}, reward=None)
-        if isinstance(one, PruningInfo)
-        else ScoredSample(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k), scores={}, reward=one)
+        ScoredSample(sample=Sample(id=f"{k}", prompt=PROMPT, seed=k), scores={}, reward=one)
         for k, one in enumerate(candidates)
     )
     groups = [Group(prompt=PROMPT, samples=samples)]
@@ -154,25 +152,6 @@ def select_advantages(*candidates: float | PruningInfo | None) -> dict[str, floa
 
 def test_advantages_are_standardized_rewards():
     assert select_advantages(1.0, None, 5.0) == {"0": -1.0, "2": 1.0}
-
-
-def test_pruning_ranks_by_stage_then_preview_reward():
-    """The normal quantiles at 1/8, 3/8, 5/8 and 7/8 are -+1.1503 and -+.3186, and their std is .8440."""
-    found = select_advantages(
-        PruningInfo(after=1, reward=9.0),
-        -5.0,
-        PruningInfo(after=2, reward=0.0),
-        PruningInfo(after=1, reward=None),
-        PruningInfo(after=1, reward=8.0),
-    )
-    assert found == pytest.approx({"0": -0.3775, "1": 1.3629, "2": 0.3775, "4": -1.3629}, abs=1e-4)
-
-
-def test_advantages_of_tied_previews_and_single_candidate():
-    tied = PruningInfo(after=1, reward=0.0)
-    assert select_advantages(tied, tied, 1.0) == pytest.approx({"0": -(0.5**0.5), "1": -(0.5**0.5), "2": 2**0.5})
-    assert select_advantages(PruningInfo(after=1, reward=None), 1.0) == {"1": 0.0}
-    assert select_advantages(PruningInfo(after=1, reward=None), None) == {}
 
 
 # -- runs --------------------------------------------------------------------------------------------------------------

@@ -196,7 +196,7 @@ def test_requests_run_on_one_worker_thread(models):
     models.add_reward(FunctionReward(lambda images, prompts: note() or [0.0] * len(images), "noting"))
     asking = [
         threading.Thread(target=models.generate, args=(make_variant(), "a", [1], SETTINGS)),
-        threading.Thread(target=models.score_previews, args=(make_variant(), "a", [2], SETTINGS, "noting")),
+        threading.Thread(target=models.generate, args=(make_variant(), "a", [2], SETTINGS)),
     ]
     for thread in asking:
         thread.start()
@@ -325,18 +325,6 @@ def test_best_of_n_keeps_highest_score(models):
     assert row.images["base"].scores == max((c.scores for c in candidates), key=lambda s: s["brightness"])
 
 
-def test_pruning_selects_candidate_by_preview(models):
-    settings = {"prompts": ("a",), "seeds": (2, 5), "steps": 10, "guidance": 1, "best_of": 3, "rank_by": "brightness"}
-    *_, early = generate_comparison(ComparisonSettings(**settings, early=True), models)
-    *_, whole = generate_comparison(ComparisonSettings(**settings), models)
-    values = models.score_previews(
-        make_variant(), "a", [6, 7, 8, 15, 16, 17], ComparisonSettings(**settings).image_settings, "brightness"
-    )
-    best = [max(range(3), key=values[:3].__getitem__) + 6, max(range(3), key=values[3:].__getitem__) + 15]
-    assert [row.images["base"].sample.seed for row in early] == best
-    assert len(early) == len(whole) == 2
-
-
 def test_tied_or_single_score_is_not_marked_best():
     scores = {"one": {"a": 1, "b": 2, "c": 3}, "two": {"a": 2, "b": 2}, "three": {"a": 0, "d": 1}}
     assert find_best_by_reward(scores) == {"one": [], "two": ["a"], "three": []}
@@ -352,7 +340,6 @@ def test_link_restores_settings():
         guidance=1.5,
         height=64,
         best_of=4,
-        early=True,
         rank_by="clip",
     )
     assert ComparisonSettings.from_query(asked.to_query()) == asked

@@ -183,8 +183,8 @@ def test_quantized_model_trains_and_samples(name: str, quantization: str, offloa
     call_on_gpu("sample", "--lora", run, *options)
 
 
-def test_sample_keeps_best_of_pruned_candidates(save_model, tmp_path: Path):
-    options = ["--best-of", 2, "--pruning", "1:1", "--reward", "clip", "--option", "clip.model=shapes"]
+def test_sample_keeps_best_candidate(save_model, tmp_path: Path):
+    options = ["--best-of", 2, "--reward", "clip", "--option", "clip.model=shapes"]
     sample_image(tmp_path, "--model", save_model("sd"), *options)
     assert len((tmp_path / "metadata.jsonl").read_text().splitlines()) == 1
 

@@ -52,7 +52,6 @@ OPTIONS = {
         "--max-new-tokens",
         "--stop",
         "--best-of",
-        "--pruning",
         "--reward",
         "--option",
         "--out",

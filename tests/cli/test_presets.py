@@ -97,7 +97,7 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     measured = default if name == "demo" else load_preset("sdxl-taste")  # the cases `short` of benchmarks.recipe
     assert preset.prompts.per_round == measured.prompts.per_round
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
-    assert preset.sampling.pruning == measured.sampling.pruning
+    assert preset.sampling.draft == measured.sampling.draft
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size
 

@@ -6,7 +6,6 @@ import json
 import shutil
 from pathlib import Path
 
-import numpy as np
 import pytest
 from PIL import Image
 from safetensors.torch import load_file, save_file
@@ -83,21 +82,8 @@ def test_lora_changes_images_and_seed_reproduces_them(tmp_path, model, finished_
     assert make_image("one") == make_image("again") != make_image("aligned", "--lora", big)
 
 
-@pytest.mark.parametrize("first_stage", ["2:2", "draft:2:2"])
-def test_best_of_n_supports_pruning(tmp_path, model, first_stage):
-    arguments = ("sample", "--model", model, "--prompts", "a red circle", "--steps", 4, "--guidance", 1)
-    best = ("--best-of", 4, "--reward", "jpeg", "--seeds", 2)
-    result = run_cli(*arguments, *best, "--pruning", first_stage, "3:1", "--out", tmp_path / "best")
-    assert result.code == 0 and "8 candidates, 6 pruned before they were finished" in result.out
-    rows = [json.loads(line) for line in (tmp_path / "best" / "metadata.jsonl").read_text().splitlines()]
-    assert len(rows) == 2 and rows[0]["seed"] in range(4) and rows[1]["seed"] in range(4, 8)
-    assert [row["scored"] for row in rows] == [1, 1]
-    seed = ("--seeds", 1, "--first-seed", rows[1]["seed"])
-    assert run_cli(*arguments, *seed, "--out", tmp_path / "again").code == 0
-    one, other = (np.array(Image.open(tmp_path / name)) for name in ("best/00001.png", "again/00000.png"))
-    assert abs(one.astype(int) - other).max() <= 1
-    assert "give the step and the number of candidates" in run_cli_failing(*arguments, *best, "--pruning", "2")
-    assert "add --best-of N" in run_cli_failing(*arguments, "--pruning", "2:1")
+def test_removed_pruning_option_names_its_replacement():
+    assert "--steps" in run_cli_failing("sample", "--prompts", "a red circle", "--pruning", "2:1")
 
 
 def test_lora_of_other_base_is_rejected(tmp_path, model, finished_run):

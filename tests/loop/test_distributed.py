@@ -289,7 +289,7 @@ def test_default_recipe_matches_single_process(tmp_path, request, sharded):
 
 
 @pytest.mark.slow
-def test_fsdp_pruning_makes_equal_passes_on_all_ranks(tmp_path, fsdp_environment):
+def test_fsdp_drafts_make_equal_passes_on_all_ranks(tmp_path, fsdp_environment):
     def equal_for_first_prompt(images, prompts):
         return [value * (prompt != PROMPTS[0]) for value, prompt in zip(redness(images, prompts), prompts, strict=True)]
 
@@ -303,7 +303,7 @@ def test_fsdp_pruning_makes_equal_passes_on_all_ranks(tmp_path, fsdp_environment
             "batch_size": 2,
             "samples_per_prompt": 4,
             "num_inference_steps": 2,
-            "pruning": [{"after": 1, "keep": 1}],
+            "draft": {"steps": 1, "keep": 2},
         },
         training={"steps": 1},
     )

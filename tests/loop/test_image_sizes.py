@@ -44,7 +44,7 @@ def test_prompts_are_divided_among_sizes():
     "settings",
     [
         {"algorithm": {"name": "raft", "options": {"kl_weight": 0.1}}, "sampling": {"batch_size": 3}},
-        {"algorithm": {"name": "dpo"}, "sampling": {"pruning": [{"after": 1, "keep": 2}], "samples_per_prompt": 3}},
+        {"algorithm": {"name": "dpo"}, "sampling": {"draft": {"steps": 1, "keep": 2}, "samples_per_prompt": 3}},
         POLICY_GRADIENT,
     ],
     ids=["raft", "dpo", "policy-gradient"],
@@ -56,9 +56,9 @@ def test_batches_and_prompts_have_one_size(tmp_path, settings):
     assert result.reports[1].training["steps"] > 0 and result.reports[1].failed == 0
     [evaluation] = (result.folder / "evaluation").iterdir()
     for store, round in (SampleStore(result.folder), 1), (SampleStore(evaluation), 0), (SampleStore(evaluation), 1):
-        finished = [[s for s in store.list_shard(round, part) if not s.pruned] for part in store.shards(round)]
-        assert [len({s.size for s in samples}) for samples in finished] == [1] * len(finished)
-        by_prompt = {(s.prompt.id, s.size) for samples in finished for s in samples}
+        shards = [store.list_shard(round, part) for part in store.shards(round)]
+        assert [len({s.size for s in samples}) for samples in shards] == [1] * len(shards)
+        by_prompt = {(s.prompt.id, s.size) for samples in shards for s in samples}
         assert Counter(size for _, size in by_prompt) == {SQUARE: 3, WIDE: 1}
 
 

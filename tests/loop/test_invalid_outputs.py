@@ -13,7 +13,7 @@ from diffusers import AutoencoderKL
 from safetensors.torch import load_file
 
 from raftdiff.core.errors import SamplingError
-from raftdiff.core.types import NON_FINITE_LATENTS, Prompt, PruningInfo, Sample
+from raftdiff.core.types import NON_FINITE_LATENTS, Prompt, Sample
 from raftdiff.functional.validity import check_finite
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.checkpoints import CheckpointManager
@@ -114,13 +114,12 @@ def test_error_names_setting_to_change(tmp_path, settings, trained_rounds, setti
         check_finite(make_samples(1, 0), make_tiny_config(tmp_path, **settings), trained_rounds=trained_rounds)
 
 
-def test_max_failed_limits_fraction_of_finished_samples_with_nan(tmp_path):
+def test_max_failed_limits_fraction_of_samples_with_nan(tmp_path):
     config = make_tiny_config(tmp_path, max_failed=0.25)
     check_finite(make_samples(1, 3), config, trained_rounds=0)
 
-    pruned = [replace(sample, pruned=PruningInfo(after=1, reward=None)) for sample in make_samples(0, 8)]
     with pytest.raises(SamplingError, match="1 of 3"):
-        check_finite(make_samples(1, 2) + pruned, config, trained_rounds=0)
+        check_finite(make_samples(1, 2), config, trained_rounds=0)
     with pytest.raises(SamplingError, match="2 of 2"):
         check_finite(make_samples(2, 0), make_tiny_config(tmp_path, max_failed=1.0), trained_rounds=0)
 

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import AlgorithmConfig
 from raftdiff.core.types import Example, Prompt, Sample
@@ -160,7 +159,5 @@ def test_plan_reports_fraction_within_limit_and_warns_of_long_evaluations():
 @pytest.mark.parametrize("preset", ["sdxl-taste", "sd15-aesthetic", "flux-pickscore", "anima"])
 def test_presets_take_reward_gradients_by_name(preset):
     config = load_preset(preset)
-    sampling = config.sampling.model_copy(update={"pruning": "auto"})
-    config = config.model_copy(update={"algorithm": AlgorithmConfig(name="reward-gradient"), "sampling": sampling})
+    config = config.model_copy(update={"algorithm": AlgorithmConfig(name="reward-gradient")})
     assert build_algorithm(config).needs_reward_gradients
-    assert resolve(config).sampling.pruning == []

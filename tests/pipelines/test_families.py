@@ -18,7 +18,6 @@ import torch
 from diffusers import DiffusionPipeline, ModelMixin
 
 from raftdiff.assembly.build import build
-from raftdiff.config.schema import PruningStage
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Prompt, TrainingNoise
@@ -375,41 +374,6 @@ def test_mixed_size_losses_match_unbatched(family, policy):
             together = policy.per_sample_loss([samples[i] for i in rows], noise.rows(rows))
             alone = [policy.per_sample_loss(samples[i : i + 1], noise.rows([i])) for i in rows]
         torch.testing.assert_close(together, torch.cat(alone), atol=1e-4, rtol=1e-4)
-
-
-def test_pruning_does_not_change_survivor(family, stock_pipeline, policy, monkeypatch):
-    """Also with the scheduler's memory of earlier steps, and with the noise that some add."""
-    monkeypatch.setattr(policy.sampler, "num_inference_steps", 6)
-    prompts, seeds = [make_prompts(family)[0]] * 3 + [make_long_prompt(family)] * 3, list(range(6))
-    whole = policy.sample(prompts, seeds)
-    passes, seen = policy.passes, []
-
-    def rank(previews):
-        seen.append([preview.seed for preview in previews])
-        return [float(preview.seed % 3) for preview in previews]
-
-    pruning = [PruningStage(after=2, keep=2), PruningStage(after=4, keep=1)]
-    found = policy.sample_best(prompts, seeds, pruning=pruning, rank=rank)
-    assert [sample.invalid_reason for sample in found] == [
-        *("pruned after step 2 of 6", "pruned after step 4 of 6", None),
-        *("pruned after step 2 of 6", "pruned after step 4 of 6", None),
-    ]
-    assert sorted(map(len, seen)) in ([4, 6], [2, 2, 3, 3]) and policy.passes - passes < 0.8 * passes
-    for kept in (2, 5):
-        rounding = estimate_tolerance(*list_modules(stock_pipeline), steps=6, guidance=3.0)
-        assert_same(found[kept].latents, whole[kept].latents, rounding)
-        assert found[kept].id == whole[kept].id
-
-
-@pytest.mark.parametrize("name", ["flux", "sd3", "z-image"])
-def test_flow_matching_models_regenerate_winner_of_drafts(name):
-    policy = make_policy(name)
-    policy.sampler.num_inference_steps = 4
-    prompts = make_prompts(name)[:1]
-    pruning = [PruningStage(after=2, keep=1, draft=True)]
-    loser, winner = policy.sample_best(prompts * 2, [0, 1], pruning=pruning, rank=lambda _: [0.0, 1.0])
-    assert loser.invalid_reason == "pruned by its draft of 2 steps"
-    assert compute_relative_difference(winner.latents, policy.sample(prompts, [1])[0].latents) < 1e-4
 
 
 def test_trajectory_replay_reproduces_log_probs(family, policy):

@@ -9,7 +9,6 @@ import pytest
 import torch
 from diffusers import StableDiffusionInpaintPipeline
 
-from raftdiff.config.schema import PruningStage
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import InputImage, Prompt
 from raftdiff.data.input_images import read_input_image, store_input_image
@@ -70,23 +69,6 @@ def test_inpainting_with_plain_model_keeps_input_image_and_has_no_trajectory():
     torch.testing.assert_close(samples[0].latents[..., :4], own.latents[..., :4], atol=1e-4, rtol=0)
     with pytest.raises(ConfigError, match="policy gradients"):
         policy.sample(prompts, SEEDS, noise_level=0.7)
-    with pytest.raises(ConfigError, match=r"sampling\.pruning"):
-        policy.sample_best(prompts, SEEDS, pruning=[PruningStage(after=1, keep=1)], rank=lambda previews: [0.0] * 3)
-
-
-def test_pruning_works_as_first_call_with_several_input_images():
-    policy = make_policy("sdxl-inpaint", num_inference_steps=5)
-    pruning = [PruningStage(after=1, keep=1)]
-    prompts = make_prompts("sdxl-inpaint")[:1] * 2
-    samples = policy.sample_best(prompts, SEEDS[:2], pruning=pruning, rank=lambda previews: [0.0, 1.0])
-    assert [sample.pruned is None for sample in samples] == [False, True]
-
-
-def test_pruning_stage_without_steps_after_input_image_is_rejected():
-    policy = make_policy("sd-img2img", num_inference_steps=4)  # at a strength of 0.6, it takes two of them
-    pruning = [PruningStage(after=1, keep=1)]
-    with pytest.raises(ConfigError, match=r"sampling\.pruning"):
-        policy.sample_best(make_prompts("sd-img2img"), SEEDS, pruning=pruning, rank=lambda previews: [0.0] * 3)
 
 
 def test_families_sharing_input_images_across_batch_are_detected():

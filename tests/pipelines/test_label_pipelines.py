@@ -109,7 +109,6 @@ ALGORITHMS: dict[str, dict[str, Any]] = {
     **{name: {"algorithm": {"name": name}, "training": {"ema_decay": 0.5}} for name in ("ram", "nft")},
     "ddpo": {"algorithm": {"name": "ddpo"}, "training": {"steps": None}},
     "refl": {"algorithm": {"name": "reward-gradient", "options": {"variant": "refl", "last_steps": 2}}},
-    "pruning": {"sampling": {"pruning": [{"after": 1, "keep": 1}]}},
     "full": {"adapter": {"method": "full"}, "training": {"learning_rate": 1e-3}},
 }
 

@@ -16,7 +16,7 @@ from diffusers.modular_pipelines.components_manager import custom_offload_with_h
 import raftdiff
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVariant
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.config.schema import AdapterConfig, ModelConfig, PruningStage
+from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.pipelines.diffusion.loading import build_empty_components, get_pipeline_class, load_pipeline
 from raftdiff.pipelines.lora.files import get_quantized_format
@@ -141,13 +141,6 @@ def test_guider_settings_are_converted_to_standard_scale(guider, scale):
     assert policy.guidance_scale == scale
     [expected] = make_guided_policy().sample(PROMPTS[:1], [0], guidance_scale=scale)
     assert_same(policy.sample(PROMPTS[:1], [0])[0].latents, expected.latents)
-
-
-def test_pruning_keeps_guidance_interval():
-    policy = make_guided_policy(stop=0.5)
-    pruning = [PruningStage(after=2, keep=1)]
-    _, winner = policy.sample_best(PROMPTS[:1] * 2, [0, 1], pruning=pruning, rank=lambda _: [0.0, 1.0])
-    assert_same(winner.latents, policy.sample(PROMPTS[:1], [1])[0].latents)
 
 
 def test_policy_gradients_reject_guidance_interval():

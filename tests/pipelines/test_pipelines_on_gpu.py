@@ -18,7 +18,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from raftdiff.config.loading import load_preset
 from raftdiff.core.errors import ConfigError
 from raftdiff.data.input_images import open_input_image
-from raftdiff.functional.pruning import MIN_CALIBRATION_PROMPTS
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.storage.samples import SampleStore
@@ -53,7 +52,6 @@ from tools.simulated_gpu.memory import runtime_variable
 
 pytestmark = NEEDS_GPU
 
-PRUNING = {"samples_per_prompt": 3, "pruning": [{"after": 1, "keep": 2}]}
 # Sana's linear attention leaves the range of fp16 under autocast.
 PRECISIONS = dict(zip([name for name in FAMILIES if name not in MODULAR], cycle(["bf16", "fp16"]))) | {"sana": "bf16"}
 PRECISIONS |= {"anima": "bf16", "flux3-klein": "fp16", "flux3-klein-distilled": "bf16"}
@@ -84,12 +82,12 @@ def align_family(family: str, pipeline: Any, output: Path, **settings: Any) -> R
 
 @pytest.mark.parametrize(("family", "precision"), mark_slow(PRECISIONS.items(), except_for=("sdxl", "flux", "anima")))
 @pytest.mark.verifies
-def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
-    """With offloading and pruning, pipelines ask offloaded modules for their device."""
+def test_family_aligns_with_offloading(family: str, precision: str, tmp_path: Path):
+    """With offloading, pipelines ask offloaded modules for their device."""
     pipeline = move_to_gpu(make_pipeline(family), precision)
     settings = {
         "model": {"offload": "stages"},
-        "sampling": PRUNING | {"num_inference_steps": 5 if "strength" in CALLS[family] else 2},
+        "sampling": {"num_inference_steps": 5 if "strength" in CALLS[family] else 2},
         "training": {"precision": precision},
         "data": write_images(tmp_path / "images") | {"mix_ratio": 0.5}
         if not make_prompts(family)[0].input_images
@@ -104,27 +102,31 @@ def test_family_aligns_with_offloading_and_pruning(family: str, precision: str, 
 
 @pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("flux", "bf16")])
 @pytest.mark.slow
-def test_pruning_is_calibrated_with_offloading(family: str, precision: str, tmp_path: Path):
-    prompts = [f"{count} red circles" for count in range(MIN_CALIBRATION_PROMPTS)]
+def test_drafts_work_with_offloading(family: str, precision: str, tmp_path: Path):
     settings = {
         "model": {"offload": "stages", **CALLS[family]},
-        "sampling": {"pruning": "auto", "samples_per_prompt": 3, "num_inference_steps": 8, "batch_size": 24},
+        "sampling": {
+            "draft": {"steps": 4, "keep": 2},
+            "samples_per_prompt": 3,
+            "num_inference_steps": 8,
+            "batch_size": 24,
+        },
         "training": {"precision": precision},
     }
 
-    result = align_briefly(move_to_gpu(make_pipeline(family), precision), tmp_path, prompts, **settings)
+    result = align_briefly(
+        move_to_gpu(make_pipeline(family), precision), tmp_path, ["a red circle", "a blue square"], **settings
+    )
 
     assert_trained(result)
-    assert {schedule.drafts for schedule in result.reports[1].schedules} == {True, False}
 
 
 @pytest.mark.parametrize(("family", "precision"), list(zip(VIDEO_FAMILIES, cycle(["bf16", "fp16"]))))
 @pytest.mark.slow
-def test_video_family_aligns_with_offloading_and_pruning(family: str, precision: str, tmp_path: Path):
+def test_video_family_aligns_with_offloading(family: str, precision: str, tmp_path: Path):
     pipeline = move_to_gpu(make_video_pipeline(family), precision)
     settings = {
         "model": {"offload": "stages", "call_kwargs": VIDEO_CALL},
-        "sampling": PRUNING,
         "training": {"precision": precision},
     }
     assert_trained(align_briefly(pipeline, tmp_path, PROMPTS[:1], **settings))

@@ -12,7 +12,7 @@ from PIL import Image
 from raftdiff.algorithms.reward_gradient import RewardGradient
 from raftdiff.assembly.build import build
 from raftdiff.cli.sample import write_images
-from raftdiff.config.schema import AdapterConfig, PruningStage
+from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import split_frames
 from raftdiff.core.types import Prompt, Sample
@@ -89,23 +89,6 @@ def test_trajectory_replay_reproduces_log_probs(family):
         log_prob_B = policy.log_prob(samples, [0, 0]).squeeze(1)
     recorded_B = torch.stack([sample.trajectory.log_prob_T[0] for sample in samples])
     torch.testing.assert_close(log_prob_B, recorded_B, atol=1e-4, rtol=0)
-
-
-@families
-def test_pruning_uses_frame_previews(family):
-    policy = make_video_policy(family, num_inference_steps=4)
-    whole = policy.sample([PROMPTS[0]] * 2, SEEDS)
-    seen = []
-
-    def rank(previews: list[Sample]) -> list[float]:
-        seen.extend(preview.image.shape for preview in previews)
-        return [float(preview.seed) for preview in previews]
-
-    first, second = policy.sample_best([PROMPTS[0]] * 2, SEEDS, pruning=[PruningStage(after=2, keep=1)], rank=rank)
-    assert seen == [(9, 3, 32, 32)] * 2 and first.invalid_reason == "pruned after step 2 of 4"
-    assert_same(
-        second.latents, whole[1].latents, estimate_tolerance(*list_modules(policy.pipeline), steps=4, guidance=1.0)
-    )
 
 
 @pytest.mark.parametrize(("family", "algorithm"), [("wan", "raft"), ("ltx", "dpo"), ("cogvideox", "policy-gradient")])

@@ -159,10 +159,8 @@ def test_t4_decodes_at_its_fp32_rate():
 
 
 @pytest.mark.slow
-def test_plan_counts_merged_lora_and_tiny_vae():
+def test_plan_counts_merged_lora():
     config = load_preset("sdxl-taste")
-    sampling = config.sampling.model_copy(update={"pruning": "auto", "tiny_vae": "madebyollin/taesdxl"})
-    config = config.model_copy(update={"sampling": sampling})
     algorithm = build_algorithm(config)
     gpu = find_gpu("RTX 4090")
     quantized = config.model_copy(update={"model": config.model.model_copy(update={"quantization": "int8"})})
@@ -170,11 +168,6 @@ def test_plan_counts_merged_lora_and_tiny_vae():
     unmerged = estimate_resources(quantized, algorithm)
     rates = (gpu.flops_per_s, gpu.bytes_per_s)
     assert 0.8 < merged.profile.sampling.seconds(*rates) / unmerged.profile.sampling.seconds(*rates) < 0.95
-
-    no_passes = {"sample": 0, "evaluate": 0, "train": 0}
-    best_case = replace(merged, config=build_static_plan(config, algorithm).best_case.config)
-    decoding_ratio = best_case.seconds(gpu, no_passes)["sample"] / merged.seconds(gpu, no_passes)["sample"]
-    assert decoding_ratio == pytest.approx(0.2 / 1.5 + 2 / 4)  # a tiny preview of each, and a pair out of four
 
 
 @pytest.mark.slow
@@ -288,15 +281,14 @@ def test_disk_counts_downloads_of_rewards(sd3_estimate):
 
 
 @pytest.mark.slow
-def test_time_counts_decoding_of_previews(sd3_estimate):
+def test_time_counts_decoding_of_drafts(sd3_estimate):
     values = sd3_estimate.config.model_dump(mode="json")
-    values["sampling"] |= {"samples_per_prompt": 16, "pruning": [{"after": 9, "keep": 4}, {"after": 14, "keep": 2}]}
+    values["sampling"] |= {"samples_per_prompt": 16, "draft": {"steps": 4, "keep": 2}}
     estimate = replace(sd3_estimate, config=parse_config(values, where="run.yaml"))
-    seconds = estimate.seconds(find_gpu("RTX 4090"), {"sample": 0, "calibrate": 0, "evaluate": 0, "train": 0})
+    seconds = estimate.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
     one_decode = seconds["evaluate"] - 2 * SCORING_S
-    assert seconds["sample"] == pytest.approx(one_decode * (16 + 4 + 2) / 16)
-    assert seconds["score"] == pytest.approx(SCORING_S * (16 + 4 + 2) / 16)
-    assert seconds["calibrate"] == pytest.approx((one_decode + SCORING_S) * (2 + 4 + 1))  # drafts, previews, image
+    assert seconds["sample"] == pytest.approx(one_decode + (one_decode + SCORING_S) * 16 / 2)
+    assert seconds["score"] == pytest.approx(SCORING_S)
 
 
 @pytest.mark.slow

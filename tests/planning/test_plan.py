@@ -221,7 +221,6 @@ RUNS: dict[str, dict[str, Any]] = {
         "algorithm": {"options": {"steps_per_sample": 1, "kl_weight": 0.1}},
     },
     "ram": {
-        "sampling": {"samples_per_prompt": 3, "pruning": [{"after": 1, "keep": 1}]},
         "training": WITH_EMA,
         "algorithm": {"options": {"norm_weight": 0.1}},
     },

@@ -19,7 +19,7 @@ from rich.console import Console
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, StorageError
-from raftdiff.core.types import Group, Interval, Prompt, RoundReport, Sample, ScheduleEstimate, ScoredSample, StageCost
+from raftdiff.core.types import Group, Interval, Prompt, RoundReport, Sample, ScoredSample, StageCost
 from raftdiff.functional.verdict import Verdict
 from raftdiff.reporting.charts import Curve, draw_chart
 from raftdiff.reporting.images import make_image_grid
@@ -319,26 +319,6 @@ def test_report_has_all_sections(tmp_path):
         assert expected in text
     # reward, oracle, diversity, the samples generated for training, and training's loss and gradient norm
     assert sum(tag == "svg" and "aria-label" in attributes for tag, attributes in page.tags) == 6
-
-
-def test_pruning_adds_candidate_column(tmp_path):
-    halved = dataclasses.replace(make_round_report(1), requested=40, pruned=24)
-    text = " ".join(Page(render_report_html(tmp_path, reports=[ROUND_0, halved, make_round_report(2)])).text.split())
-    assert "or pruned before they were finished" in text and "Skipped Pruned Selected" in text
-    assert "1 40 13 1 2 24 4 1 min 30 s" in text
-
-
-def test_pruning_chart_highlights_chosen_schedule(tmp_path):
-    def estimate(cost: float, gain: float) -> ScheduleEstimate:
-        return ScheduleEstimate(
-            schedule="2 of 8", drafts=False, gain=gain, low=gain - 0.1, high=1.0, prompts=8, passes=cost, cost=cost
-        )
-
-    chosen = estimate(0.5, 0.9)
-    report = dataclasses.replace(make_round_report(1), schedules=(chosen, estimate(0.3, 0.6), chosen, estimate(0.8, 1)))
-    page = Page(render_report_html(tmp_path, reports=[ROUND_0, report, make_round_report(2)]))
-    in_chart, _in_legend = [attributes for _, attributes in page.tags if attributes.get("class") == "ring"]
-    assert in_chart["cx"] == "198.0"  # the middle of the x-axis
 
 
 def test_report_without_training_samples_has_no_best_and_worst(tmp_path):

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from diffusers import (
     AutoencoderKL,
-    AutoencoderTiny,
     DDIMScheduler,
     FlowMatchEulerDiscreteScheduler,
     FluxPipeline,
@@ -76,19 +75,6 @@ def make_vae(kind: type = AutoencoderKL, *, blocks: int = 2, **changes: Any) -> 
         sample_size=8 * 2 ** (blocks - 1),
         **{"latent_channels": 4} | changes,
     )
-
-
-def make_tiny_vae(latent_channels: int = 4, blocks: int = 2) -> AutoencoderTiny:
-    """A tiny autoencoder for the latents of `vae`."""
-    model = AutoencoderTiny(
-        latent_channels=latent_channels,
-        encoder_block_out_channels=(8,) * blocks,
-        decoder_block_out_channels=(8,) * blocks,
-        num_encoder_blocks=(1,) * blocks,
-        num_decoder_blocks=(1,) * blocks,
-    )
-    torch.nn.init.constant_(model.decoder.layers[-1].bias, 0.5)  # gray, because black images are invalid
-    return model
 
 
 def make_unet(**changes: Any) -> UNet2DConditionModel:

@@ -53,7 +53,7 @@ class ForwardProcessAlgorithm(Algorithm):
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Select every sample that has an advantage, with the clipped advantage as weight. See `Algorithm.select`."""
-        advantages = self.compute_advantages(groups)
+        advantages = group_relative_advantages(groups, std_scope=self.std, eps=self.std_floor)
         examples = []
         for group in groups:
             for scored in group.samples:
@@ -61,17 +61,6 @@ class ForwardProcessAlgorithm(Algorithm):
                     weight = min(max(advantages[scored.sample.id], -self.max_advantage), self.max_advantage)
                     examples.append(Example(sample=scored.sample, weight=weight))
         return examples
-
-    def compute_advantages(self, groups: Sequence[Group]) -> dict[str, float]:
-        """Compute group-relative advantages.
-
-        Args:
-            groups: the scored samples of each prompt.
-
-        Returns:
-            The unclipped advantage of each sample with a finite reward, by sample id.
-        """
-        return group_relative_advantages(groups, std_scope=self.std, eps=self.std_floor)
 
     def loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Compute `compute_objective` plus the norm penalty. See `Algorithm.loss`."""

@@ -13,23 +13,19 @@ The authors noise each sample 8 times (`training.epochs`), and favor high noise 
 
 Departures from the paper:
 - the EMA is updated after every optimizer step (`training.ema_decay`), not once a round;
-- advantages and gradients are clipped, unless you raise `max_advantage` and `training.max_grad_norm`;
-- with `sampling.pruning`, pruned candidates are trained on through their previews, and advantages come from ranks.
-  Candidates that were pruned by their drafts count in the ranks, but are not trained on.
+- advantages and gradients are clipped, unless you raise `max_advantage` and `training.max_grad_norm`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import torch
 from pydantic.dataclasses import dataclass
 
 from raftdiff.config.schema import PositiveFloat
 from raftdiff.core.policy import DenoiserOutput
-from raftdiff.core.types import Group
 from raftdiff.functional.losses import Metrics, adjoint_matching_loss
-from raftdiff.functional.selection import rank_advantages
 
 from .base import ForwardProcessAlgorithm
 
@@ -41,22 +37,9 @@ class Ram(ForwardProcessAlgorithm):
     multiplier: PositiveFloat = 10.0
     """m: how far advantages shift the target from the base model's prediction. The paper uses 100-1000 for SD 3.5."""
 
-    needs_previews = True
-
-    def num_samples_needed(self, samples_per_prompt: int) -> int:
-        """Return 1, because previews replace the other samples. See `Algorithm.num_samples_needed`."""
-        return 1
-
     def passes(self, steps: int) -> int:
         """Count the passes of the policy, its EMA and the base model. See `Algorithm.passes`."""
         return 3 + 1 + 1
-
-    def compute_advantages(self, groups: Sequence[Group]) -> dict[str, float]:
-        """Use ranks if any candidate was pruned. See `ForwardProcessAlgorithm.compute_advantages`."""
-        for group in groups:
-            if any(scored.sample.pruned for scored in group.samples):
-                return rank_advantages(groups)
-        return super().compute_advantages(groups)
 
     def compute_objective(
         self,

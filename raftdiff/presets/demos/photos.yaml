@@ -30,7 +30,7 @@ methods:
     sampling:
       samples_per_prompt: 64
       # Drafts only rank the seeds. They are blurred, so the best 8 are regenerated in 16 steps for training.
-      pruning: [{after: 6, keep: 8, draft: true}]
+      draft: {steps: 6, keep: 8}
   # Eight random samples of 64 are distributed like any eight samples.
   random:
     algorithm: {options: {keep: 8, baseline: false, anchor_below: 0.3, selection: random}}

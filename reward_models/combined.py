@@ -2,48 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-import torch
-
 from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import ScoringError
-from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.types import Modality, Sample, ScoredSample
+from raftdiff.core.reward import WeightedReward
+from raftdiff.core.types import Sample, ScoredSample
 
-from .scoring import check_rewards, score_samples
-
-
-class CombinedReward(Reward):
-    """A single Reward that combines several, as `score_candidates` does.
-
-    Args:
-        rewards: the rewards and their weights.
-    """
-
-    name = "ranking"
-    modality: Modality = "image"
-
-    def __init__(self, rewards: Sequence[WeightedReward]):
-        check_rewards(rewards)
-        self._rewards = rewards
-
-    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score samples with the combined reward.
-
-        Args:
-            samples: the B samples.
-
-        Returns:
-            float32 [B], NaN where a reward fails.
-
-        Raises:
-            ScoringError: no sample could be scored.
-        """
-        scored_samples = score_candidates(samples, self._rewards)
-        return torch.tensor([math.nan if scored.reward is None else scored.reward for scored in scored_samples])
+from .scoring import score_samples
 
 
 def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> list[ScoredSample]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import fields
 from typing import Any, NamedTuple
 
@@ -18,15 +18,16 @@ from PIL import Image
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
-from raftdiff.core.reward import Reward, convert_scores
-from raftdiff.core.types import Prompt, Sample
+from raftdiff.core.types import Prompt, Sample, ScoredSample
 from raftdiff.data.images import to_tensor
-from raftdiff.functional.best_of_n import check_num_candidates, find_best_in_groups
+from raftdiff.functional.best_of_n import find_best_in_groups
 from raftdiff.functional.image_statistics import find_invalid_reason
 
 from .introspection import is_video_pipeline
 
 logger = logging.getLogger(__name__)
+
+ScoreFn = Callable[[Sequence[Sample]], Sequence[ScoredSample]]
 
 
 class Candidate(NamedTuple):
@@ -42,38 +43,33 @@ class BestOfNPipeline:
     Call it like the pipeline. It returns the pipeline's output class, with an extra attribute `rewards` that has one
     value for each image. Other attributes are forwarded to the pipeline: `best.scheduler`, `best.load_lora_weights`.
 
-        best = BestOfNPipeline(pipe, ClipReward(), n=8)
+        best = raftdiff.best_of(pipe, "clip", n=8)
         output = best("a red circle", num_inference_steps=25, generator=torch.Generator().manual_seed(0))
         output.images[0], output.rewards[0]
 
     For a modular pipeline it returns a state with `images` and `rewards`, or those of them that `output` names.
 
-    `raftdiff.best_of` builds one from reward names and functions.
-
     Args:
         pipeline: any text-to-image pipeline.
-        reward: scores the candidates, except for invalid ones, such as the black images of a safety checker. If no
+        score: scores the candidates, except for invalid ones, such as the black images of a safety checker. If no
             candidate has a finite reward, the first is returned, with a reward of NaN and a warning.
         n: the number of candidates for each image, 2 or more.
         batch_size: the number of an image's candidates in one pipeline call. More are faster and take more memory.
             Must be 1 with a list of generators.
 
     Raises:
-        ConfigError: `n` or `batch_size` is out of range, `reward` is not a `Reward`, or the pipeline generates videos.
+        ConfigError: `batch_size` is out of range, or the pipeline generates videos.
     """
 
-    def __init__(self, pipeline: DiffusionPipeline, reward: Reward, n: int, *, batch_size: int = 1):
-        check_num_candidates(n)
+    def __init__(self, pipeline: DiffusionPipeline, score: ScoreFn, n: int, *, batch_size: int = 1):
         if batch_size < 1:
             raise ConfigError(f"batch_size of best-of-n is {batch_size}; give 1 or more")
-        if not isinstance(reward, Reward):
-            raise ConfigError(f"{reward!r} is not a Reward; raftdiff.best_of also accepts names and functions")
         if is_video_pipeline(pipeline):
             raise ConfigError(
                 f"{type(pipeline).__name__} generates videos, and this returns images: use `raftdiff sample --best-of`"
             )
         # Bypass `__setattr__`, which forwards new attributes to the pipeline.
-        vars(self).update(pipeline=pipeline, reward=reward, n=n, batch_size=batch_size)
+        vars(self).update(pipeline=pipeline, score=score, n=n, batch_size=batch_size)
 
     def __call__(self, *args: object, **kwargs: object) -> Any:
         """Generate images, each of which is the best of n candidates.
@@ -122,7 +118,7 @@ class BestOfNPipeline:
         for index, group in enumerate(groups):
             prompt = prompts[index // images_per_prompt]
             samples += [_to_sample(prompt, candidate) for candidate in group]
-        reward_N = self._score(samples)
+        reward_N = [math.nan if scored.reward is None else scored.reward for scored in self.score(samples)]
         best_rows = find_best_in_groups(reward_N, self.n)
         output = _merge_outputs([groups[row // self.n][row % self.n] for row in best_rows])
         output.rewards = [reward_N[row] for row in best_rows]
@@ -156,15 +152,6 @@ class BestOfNPipeline:
         if isinstance(self.pipeline, ModularPipeline):
             return ImagePipelineOutput(images=self.pipeline(**arguments, output="images"))
         return self.pipeline(**arguments)
-
-    def _score(self, samples: Sequence[Sample]) -> list[float]:
-        """Return the rewards, [N], with NaN for invalid samples and for rewards that are not finite."""
-        valid_rows = [row for row, sample in enumerate(samples) if sample.invalid_reason is None]
-        reward_N = np.full(len(samples), np.nan)
-        if valid_rows:
-            scores = self.reward.score([samples[row] for row in valid_rows])
-            reward_N[valid_rows] = convert_scores(scores, len(valid_rows), self.reward.name).tolist()
-        return np.where(np.isfinite(reward_N), reward_N, np.nan).tolist()
 
     def __getattr__(self, name: str) -> Any:
         """Read all other attributes from the pipeline."""

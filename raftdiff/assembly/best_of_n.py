@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean
 from typing import Any
 
@@ -15,7 +16,8 @@ from raftdiff.core.types import Group, Prompt, ScoredSample
 from raftdiff.functional.best_of_n import check_num_candidates, find_best_in_groups
 from raftdiff.functional.selection import reward_key
 from raftdiff.pipelines.diffusion.search import BestOfNPipeline
-from raftdiff.reward_models.combined import CombinedReward, score_candidates
+from raftdiff.reward_models.combined import score_candidates
+from raftdiff.reward_models.scoring import check_rewards
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 
 from .devices import get_default_device
@@ -51,7 +53,8 @@ def best_of(
     for name, weight in zip(names, weights, strict=True):
         configs.append(validate_settings(RewardConfig, {"name": name, "weight": weight}, where="best_of()"))
     rewards = [build_reward(config, device=get_default_device(), reward_objects=reward_objects) for config in configs]
-    return BestOfNPipeline(pipeline, CombinedReward(rewards), n, batch_size=batch_size)
+    check_rewards(rewards)
+    return BestOfNPipeline(pipeline, partial(score_candidates, rewards=rewards), n, batch_size=batch_size)
 
 
 def generate_candidates(

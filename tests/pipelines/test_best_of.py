@@ -24,7 +24,6 @@ from raftdiff.core.errors import ConfigError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.best_of_n import compute_kl_bound
-from raftdiff.pipelines.diffusion.search import BestOfNPipeline
 from raftdiff.reward_models.combined import score_candidates
 from raftdiff.reward_models.function import FunctionReward
 from support.cli import run_cli, run_cli_failing
@@ -278,14 +277,14 @@ class GrayPipeline:
 def test_output_fields_follow_valid_choice():
     pipeline = GrayPipeline((200, True), (50, False), (0, False), (90, False))
     darkest = FunctionReward(lambda images, prompts: [-v for v in brightness(images, prompts)], "dark")
-    output = BestOfNPipeline(pipeline, darkest, n=4)("a red circle")
+    output = raftdiff.best_of(pipeline, darkest, n=4)("a red circle")
     assert (output.rewards, output.nsfw_content_detected) == ([-50.0], [False])
     assert output.images[0].getpixel((0, 0)) == (50, 50, 50)
 
 
 def test_unscored_group_returns_first_candidate_with_warning(caplog):
     pipeline = GrayPipeline((200, True), (50, False), (190, True), (90, False))
-    output = BestOfNPipeline(pipeline, FunctionReward(brightness, "light"), n=2)(["a red circle", "a blue square"])
+    output = raftdiff.best_of(pipeline, FunctionReward(brightness, "light"), n=2)(["a red circle", "a blue square"])
     assert math.isnan(output.rewards[0]) and output.rewards[1] == 90.0
     assert [image.getpixel((0, 0))[0] for image in output.images] == [200, 90]
     assert output.nsfw_content_detected == [True, False]
@@ -325,7 +324,6 @@ def test_rewards_may_be_names_with_weights(pipe):
         (lambda pipe: raftdiff.best_of(pipe, "clp"), "unknown reward 'clp'; did you mean 'clip'?"),
         (lambda pipe: raftdiff.best_of(pipe, {}), "no reward has a weight other than 0"),
         (lambda pipe: raftdiff.best_of(pipe, 3), "3 is neither a registered name, nor a callable, nor a Reward"),
-        (lambda pipe: BestOfNPipeline(pipe, "clip", 8), "raftdiff.best_of"),
         (lambda pipe: raftdiff.best_of(pipe, redness)(), "give `prompt`, not its embeddings"),
         (lambda pipe: raftdiff.best_of(pipe, redness)("a", latents=torch.zeros(1)), "give a `generator` instead"),
         (lambda pipe: raftdiff.best_of(pipe, redness)("a", output_type="latent"), "output_type 'pil', 'np' or 'pt'"),

@@ -10,6 +10,7 @@ import torch
 from PIL import Image
 
 from raftdiff.algorithms.reward_gradient import RewardGradient
+from raftdiff.assembly.best_of_n import best_of
 from raftdiff.assembly.build import build
 from raftdiff.cli.sample import write_images
 from raftdiff.config.schema import AdapterConfig
@@ -20,7 +21,6 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.configuration import build_scheduler
 from raftdiff.pipelines.diffusion.introspection import check_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.diffusion.search import BestOfNPipeline
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.outputs import get_pixels
 from raftdiff.storage.samples import SampleStore
@@ -164,7 +164,7 @@ def test_unsupported_settings_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and rewards have gradients of images only"):
         make_video_policy("ltx").check_run(RewardGradient())
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and this returns images"):
-        BestOfNPipeline(pipeline, rewards["redness"], n=2, batch_size=1)
+        best_of(pipeline, rewards["redness"], n=2, batch_size=1)
     two = make_video_pipeline("wan")
     two.register_modules(transformer_2=two.transformer)
     with pytest.raises(ConfigError, match="two denoisers"):

@@ -77,21 +77,6 @@ class Imitation(Algorithm):
         return samples_per_prompt > 1
 
     @property
-    def needs_losers(self) -> bool:
-        """Whether it has a baseline."""
-        return self.baseline
-
-    @property
-    def imitates_samples(self) -> bool:  # type: ignore[override]
-        """Whether it has no baseline."""
-        return not self.baseline
-
-    @property
-    def needs_old_policy(self) -> bool:  # type: ignore[override]
-        """Whether it has a baseline."""
-        return self.baseline
-
-    @property
     def supported_policies(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
         """Image policies with `baseline`, otherwise all policies."""
         return (ImagePolicy,) if self.baseline else ()

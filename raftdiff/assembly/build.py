@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from accelerate import Accelerator
 
+from raftdiff.algorithms.imitation import Imitation
 from raftdiff.config.schema import WEIGHT_SETTINGS, DataConfig, ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
     from .prompt_writer import PromptWriter
 
 logger = logging.getLogger(__name__)
+
+MAX_GUIDANCE_TO_IMITATE = 2.0  # the toy model gains from its own samples at 1.5, and loses at 3
 
 
 @block_hub_kernels()
@@ -103,7 +106,7 @@ def build(
     algorithm = check_run(
         config, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code
     )
-    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=not algorithm.is_offline)
+    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data")
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     if not is_user_pipeline:
@@ -127,6 +130,8 @@ def build(
     policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head, check_base=check_base)
     teacher = _build_teacher(config, policy, prompts, load_device="cpu" if sharded else str(device), device=device)
     policy.check_run(algorithm, teacher)
+    if teacher is None:
+        _warn_if_imitating_guidance(algorithm, policy.sampler.guidance_scale)
     policy.sampler.check_prompts([*prompts, *held_out])
     if sharded:
         _shard_samplers([policy, teacher], accelerator)
@@ -204,7 +209,7 @@ def _log_inputs(
         total = len(prompts) + len(held_out)
         display.log(f"{len(held_out)} of the {total:,} prompts are held out for evaluation (evaluation.hold_out)")
     per_round = config.prompts.per_round
-    if not algorithm.is_offline and per_round and per_round < len(prompts):
+    if algorithm.trains_on != "data" and per_round and per_round < len(prompts):
         display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
     if config.references:
         display.log(describe_references(load_references(config.references)))
@@ -225,6 +230,16 @@ def _log_ignored_settings(config: RunConfig, algorithm: Algorithm, display: Disp
         display.log(f"algorithm {name} ignores sampling.trajectory_steps: images take {steps} steps")
     if config.sampling.trajectory_sampler != "sde":
         display.log(f"algorithm {name} ignores sampling.trajectory_sampler, which is for policy-gradient")
+
+
+def _warn_if_imitating_guidance(algorithm: Algorithm, guidance_scale: float) -> None:
+    if isinstance(algorithm, Imitation) and not algorithm.baseline and guidance_scale > MAX_GUIDANCE_TO_IMITATE:
+        logger.warning(
+            "this algorithm trains the model on its own samples without a baseline, which at a guidance scale of "
+            "%g tends to make it worse: use raft with its baseline, or lower sampling.guidance_scale "
+            "(docs/recipe.md#the-baseline)",
+            guidance_scale,
+        )
 
 
 def _check_training_adapter(model: ModelConfig, *, is_user_pipeline: bool) -> None:

@@ -196,11 +196,11 @@ def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
         raise ConfigError(
             f"algorithm {name} compares the samples of a prompt: set {key} >= {algorithm.min_samples_per_prompt}"
         )
-    if algorithm.is_offline and config.data is None and not trains_on_references(config, algorithm):
+    if algorithm.trains_on == "data" and config.data is None and not trains_on_references(config, algorithm):
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path, or for sft, references")
-    if not algorithm.is_offline and not config.trained_rewards:
+    if algorithm.trains_on != "data" and not config.trained_rewards:
         raise ConfigError(NO_REWARD_MESSAGE)
-    if config.data and config.data.eval_fraction and not (algorithm.pairs or algorithm.is_offline):
+    if config.data and config.data.eval_fraction and not (algorithm.pairs or algorithm.trains_on == "data"):
         raise ConfigError(f"data.eval_fraction is for preferences and supervised training, not for {name}: remove it")
     if config.model.training_adapter and algorithm.trains_on_sampling_steps:
         raise ConfigError(

@@ -72,7 +72,7 @@ def create_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorith
 
 def trains_on_references(config: RunConfig, algorithm: Algorithm) -> bool:
     """Return whether the example images are the run's data set, as in supervised training without `data`."""
-    is_supervised = algorithm.is_offline and not algorithm.pairs
+    is_supervised = algorithm.trains_on == "data" and not algorithm.pairs
     return is_supervised and config.data is None and config.references is not None
 
 

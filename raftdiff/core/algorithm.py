@@ -21,8 +21,6 @@ TrainsOn = Literal["samples", "own samples", "samples and data", "data", "prompt
 - `data`: offline, from the user's data alone. Nothing is sampled, and `select` is not called.
 - `prompts`: nothing is sampled or scored before training. `select` gets the round's prompts and seeds as samples
   without outputs and rewards, and `loss` generates what it needs.
-
-Other modules read the properties of `Algorithm` that follow from it, such as `samples`.
 """
 
 INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
@@ -73,10 +71,9 @@ class Algorithm(ABC):
     """Minimum of `sampling.samples_per_prompt`, such as 2 for an algorithm that compares the samples of a prompt."""
     pairs: bool = False
     """Whether it trains on preference pairs. The user's data is then read as pairs."""
-    imitates_samples: bool = False
-    """Whether it fits the model to samples without a baseline, which harms a model that samples with guidance."""
-    needs_old_policy: bool = False
-    """Whether `loss` uses `Batch.use_old_policy`, which takes a copy of the trained weights."""
+    baseline: bool = False
+    """Whether it pairs each selected sample with a worse one, and trains away from that relative to the policy at the
+    start of the round. `Batch.use_old_policy` then has a copy of those weights."""
     needs_reward_gradients: bool = False
     """Whether `loss` backpropagates through `Batch.reward`, so that the rewards must be differentiable."""
     reward_cap: float | None = None
@@ -96,24 +93,9 @@ class Algorithm(ABC):
         return {}
 
     @property
-    def needs_losers(self) -> bool:
-        """Whether its examples pair good samples with bad ones, so that drafts also choose the worst seeds."""
-        return self.pairs
-
-    @property
     def samples(self) -> bool:
         """Whether rounds generate and score samples before they train."""
         return self.trains_on in ("samples", "own samples", "samples and data")
-
-    @property
-    def is_offline(self) -> bool:
-        """Whether it trains on the user's data alone, so that prompts and rewards serve only the evaluation."""
-        return self.trains_on == "data"
-
-    @property
-    def ranks_data(self) -> bool:
-        """Whether the user's data is scored and selected like samples, instead of being mixed into the selection."""
-        return self.trains_on == "samples and data"
 
     @property
     def trains_on_sampling_steps(self) -> bool:
@@ -123,7 +105,7 @@ class Algorithm(ABC):
     @property
     def predictions(self) -> int:
         """The number of predictions with gradients that `loss` holds in memory per example, for `raftdiff plan`."""
-        return 2 if self.needs_losers else 1
+        return 2 if self.pairs or self.baseline else 1
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Choose the examples to train on in this round.

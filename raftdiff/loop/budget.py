@@ -79,7 +79,7 @@ def compute_round_size(config: TrainingConfig, num_examples: int) -> RoundSize:
 
 def screens_rounds(config: RunConfig, algorithm: Algorithm, num_held_out_samples: int) -> bool:
     """Return whether a run checks a few held-out images after each round that is not due for an evaluation."""
-    is_image_run = config.model.modality == "image" and not algorithm.is_offline
+    is_image_run = config.model.modality == "image" and algorithm.trains_on != "data"
     is_cheap = num_held_out_samples >= 3 * NUM_SCREENING_SAMPLES
     return config.evaluation.early_stopping and is_image_run and is_cheap
 

@@ -25,5 +25,5 @@ def choose_seeds(run: Run, sampler: Sampler, draft: DraftConfig, prompt: Prompt,
     rewards = [weighted for weighted in run.rewards if weighted.weight]
     scored = score_samples(drafts, rewards, combine=config.combine, batch_size=settings.batch_size, max_failed=1.0)
     reward_K = [candidate.reward for candidate in scored]
-    chosen = select_drafts(reward_K, draft.keep, with_losers=run.algorithm.needs_losers)
+    chosen = select_drafts(reward_K, draft.keep, with_losers=run.algorithm.pairs or run.algorithm.baseline)
     return [seeds[index] for index in chosen]

@@ -61,7 +61,7 @@ def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | Non
     harms = _find_harms(run, reports)
     if reports[-1].round in harms and not (run.can_go_back and len(harms) <= MAX_SETBACKS):
         return f"{harms[reports[-1].round].reason} (evaluation.early_stopping)"
-    if run.can_go_back and not run.algorithm.is_offline and _lacks_signal(history):
+    if run.can_go_back and run.algorithm.trains_on != "data" and _lacks_signal(history):
         return (
             "the reward gives no signal: the model has changed in every round, but its held-out reward has not risen "
             "(evaluation.early_stopping)"

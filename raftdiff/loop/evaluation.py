@@ -205,7 +205,7 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
                 diversity=_compute_prompt_diversity(samples, features, run.accelerator),
                 kl=compute_text_log_ratios(run, samples, is_base=is_base, stop=stop),
                 judges=judges,
-                is_offline=run.algorithm.is_offline,
+                is_offline=run.algorithm.trains_on == "data",
                 base=base_evaluation,
             )
             evaluations.append(evaluation)

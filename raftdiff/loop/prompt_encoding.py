@@ -44,7 +44,7 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
     """Yield the prompts that the remaining rounds are known to use, with repetitions."""
     config = run.config
     yield from run.held_out
-    if not run.algorithm.is_offline and run.writer is None:
+    if run.algorithm.trains_on != "data" and run.writer is None:
         rounds = range(first_round - 1, config.rounds)
         for round in rounds[:MAX_PROMPTS]:  # a run with a budget may have any number of rounds
             yield from choose_round_prompts(

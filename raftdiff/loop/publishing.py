@@ -64,7 +64,7 @@ def summarize_round(
     Returns:
         The report, which becomes one line of metrics.jsonl.
     """
-    if session.run.algorithm.ranks_data:
+    if session.run.algorithm.trains_on == "samples and data":
         groups = _exclude_user_data(groups, session.run.data)  # the round did not generate it
     all_samples: list[ScoredSample] = []
     scored_samples: list[ScoredSample] = []

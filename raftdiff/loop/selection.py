@@ -38,7 +38,7 @@ def select(
         The algorithm's selection, followed by replayed and user-supplied examples. If it is offline, `run.data`.
     """
     run = session.run
-    if run.algorithm.is_offline:
+    if run.algorithm.trains_on == "data":
         return run.data
     if not run.algorithm.samples:
         groups = group_jobs(sampling.make_round_jobs(run.config, prompts, round))
@@ -49,7 +49,7 @@ def select(
             session.store.write_selection(round, examples, sampled_round=phase.sampled_round)
         replayed_rounds = [report.round for report in reports[1:]] if run.config.algorithm.replay else []
         replay_buffer = _ReplayBuffer(session.store, replayed_rounds)
-        data = () if run.algorithm.ranks_data else run.data  # then it is in `groups` already
+        data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
         return _mix_examples(examples, replay_buffer, data, run.config, round)
 
 

@@ -199,7 +199,7 @@ class Trainer:
 
     @property
     def _keeps_old_weights(self) -> bool:
-        return self.algorithm.needs_old_policy or self.algorithm.needs_log_ratio or self.controller is not None
+        return self.algorithm.baseline or self.algorithm.needs_log_ratio or self.controller is not None
 
     def _start_round(self) -> None:
         self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}

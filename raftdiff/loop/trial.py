@@ -164,7 +164,7 @@ def _try_scoring(run: Run, sample: Sample) -> _Failure | None:
 
 def _select(run: Run, sample: Sample) -> list[Example]:
     """Return an example of the sample as the algorithm makes it, or none if it selects nothing."""
-    if run.algorithm.is_offline:
+    if run.algorithm.trains_on == "data":
         return []
     base_report = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
     select = partial(run.algorithm.select, round=1, seed=run.config.seed, phase=run.algorithm.phase(1, [base_report]))

@@ -269,7 +269,7 @@ class Plan:
     def _count_examples(self, number: int, phase: Phase) -> tuple[int, int]:
         """Return the number of training examples of a round, and the number of samples in each."""
         config = self.config
-        if self.algorithm.is_offline:
+        if self.algorithm.trains_on == "data":
             samples_per_example = 2 if self.algorithm.pairs else 1
             return self.data, samples_per_example
         if not self.algorithm.samples:
@@ -300,7 +300,7 @@ class Plan:
     @property
     def _scored_data(self) -> int:
         """Number of examples of `data.path` that are scored and selected like samples."""
-        return self.data if self.algorithm.ranks_data else 0
+        return self.data if self.algorithm.trains_on == "samples and data" else 0
 
     @property
     def prompts_per_round(self) -> int:

@@ -50,7 +50,7 @@ def build_static_plan(
     num_tokens = 1
     if counts is None:
         prompts, held_out = build_prompts(
-            config, trains_on_prompts=not algorithm.is_offline, inspect=inspect_pipeline_cached
+            config, trains_on_prompts=algorithm.trains_on != "data", inspect=inspect_pipeline_cached
         )
         counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm))
         if config.model.modality == "text":

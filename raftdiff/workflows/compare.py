@@ -253,7 +253,7 @@ def _check_same_held_out(configs: Sequence[RunConfig]) -> None:
     for config in configs:
         if config.evaluation.prompts or not config.evaluation.hold_out:
             continue
-        if build_algorithm(config).is_offline:
+        if build_algorithm(config).trains_on == "data":
             data_only.append(config)
         else:
             sampling.append(config)

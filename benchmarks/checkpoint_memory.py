@@ -17,7 +17,7 @@ from diffusers import UNet2DConditionModel
 
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
-from raftdiff.loop.checkpointing import load_checkpoint, restore_trainer, save_checkpoint
+from raftdiff.loop.checkpointing import restore_trainer, save_checkpoint
 from raftdiff.loop.evaluation import evaluate_base
 from raftdiff.loop.publishing import finish_run, publish_base
 from raftdiff.loop.run import Session
@@ -81,7 +81,7 @@ def measure(width: int, output: Path) -> dict[str, int]:
     save = measure_peak(lambda: save_checkpoint(session, 0, 0, reports))
     trainer.optimizer.state.clear()
     trainer.ema = []
-    load = measure_peak(lambda: restore_trainer(session, load_checkpoint(session, 0))) - 3 * weights
+    load = measure_peak(lambda: restore_trainer(session, session.checkpoints.load(0))) - 3 * weights
     export = measure_peak(lambda: finish_run(session, reports))
     return {"weights": weights, "save": save, "load": load, "export": export}
 

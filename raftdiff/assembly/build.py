@@ -22,7 +22,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.data.references import ExampleData, describe_references, load_references
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
-from raftdiff.runtime.distributed import detect_lost_peers
+from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import OffloadManager
 from raftdiff.runtime.precision import DTYPES
@@ -102,6 +102,7 @@ def build(
     # Checks and inputs that need no weights.
     config = resolve(config, allow_code=allow_code)
     accelerator = build_accelerator(config)
+    check_shared_folder(accelerator, config.folder.parent)
     sharded = should_shard(accelerator)
     algorithm = check_run(
         config, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code

@@ -27,11 +27,11 @@ from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.report import sum_work
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import build_results_table
-from raftdiff.runtime.distributed import detect_lost_peers
+from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.programs import get_rank
 from raftdiff.runtime.terminal import Console
+from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
-from raftdiff.storage.shared_files import download_path
 from raftdiff.workflows.compare import compare_methods, load_compare_config
 from raftdiff.workflows.evaluate import evaluate_lora
 from raftdiff.workflows.runs import resolve_run_folder
@@ -137,7 +137,7 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
 
 @detect_lost_peers()
 def download_run(uri: str, output: Path) -> Path:
-    """Download the remote copy of a run. The main process gets all of it, and other machines get its settings.
+    """Download the remote copy of a run. All processes must call this.
 
     Args:
         uri: the URI of the run's folder under its `remote_uri`.
@@ -156,12 +156,10 @@ def download_run(uri: str, output: Path) -> Path:
         # `fetch_run` reports a missing file.
         config = load_saved_config(config_file) if config_file.is_file() else RunConfig()
     accelerator = build_accelerator(config)
-    with accelerator.main_process_first():
-        if accelerator.is_main_process:
-            fetch_run(uri, folder)
-    with accelerator.local_main_process_first():
-        if accelerator.is_local_main_process and not accelerator.is_main_process:
-            download_path(RunPaths(folder).config, config_uri)
+    check_shared_folder(accelerator, output)
+    if accelerator.is_main_process:
+        fetch_run(uri, folder)
+    accelerator.wait_for_everyone()
     return folder
 
 

@@ -681,8 +681,7 @@ class RunConfig(BaseConfig):
     """Your own examples, mixed into each round's training set as an anchor."""
     remote_uri: str | None = None
     """A folder in an object store, such as `s3://bucket/runs`, to copy the run folder to after each round.
-    `raftdiff resume s3://bucket/runs/NAME` continues the run on another machine. Machines without a shared disk
-    exchange their files there."""
+    `raftdiff resume s3://bucket/runs/NAME` continues the run on another machine."""
     keep_samples: Literal["all", "selected", "none"] = "all"
     """Samples of earlier rounds that stay on disk: all, those that were trained on, or none. The newest rounds, which a
     resumed run can need, always keep all."""

@@ -171,16 +171,12 @@ class RunPaths:
         return [*settings, self.metrics, self.report, *records]
 
     @property
-    def sample_folders(self) -> list[Path]:
-        """The folders with samples, scores and selections, which all processes write to."""
-        return [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.full_size]
-
-    @property
     def folders(self) -> list[Path]:
-        """All folders."""
+        """The folders."""
+        samples = [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.full_size]
         models = [self.lora, self.rounds, self.checkpoints, self.scheduler]
         records = [self.tensorboard, self.prompts, self.nearest_examples]
-        return [*self.sample_folders, *models, *records]
+        return [*samples, *models, *records]
 
 
 RELATIVE_PATHS = RunPaths(Path())

@@ -67,12 +67,6 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
     )
 
 
-def load_checkpoint(session: Session, round: int) -> Checkpoint:
-    """Open the checkpoint from the end of a round. Raises ResumeError if it is missing or corrupt."""
-    session.remote.fetch(session.checkpoints.path(round))
-    return session.checkpoints.load(round)
-
-
 def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
     """Restore the adapter and the rest of the training state."""
     session.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})

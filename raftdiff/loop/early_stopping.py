@@ -24,7 +24,7 @@ from raftdiff.runtime.distributed import (
 )
 
 from .budget import NUM_SCREENING_SAMPLES, get_stop_reason, screens_rounds
-from .checkpointing import load_checkpoint, restore_trainer
+from .checkpointing import restore_trainer
 from .run import Run, Session
 from .sampling import make_held_out_jobs
 
@@ -88,7 +88,7 @@ def start_round(session: Session, round: int, reports: Sequence[RoundReport], *,
     if harm := harms.get(reports[-1].round):
         phase = Phase(sampled_round=round, state=phase.state)  # earlier samples did the harm, or have been deleted
         if first_step == 0:
-            restore_trainer(session, load_checkpoint(session, harm.best_round))
+            restore_trainer(session, session.checkpoints.load(harm.best_round))
             origin = f"round {harm.best_round}" if harm.best_round else "the base model"
             action = f"going back to {origin}, with {factor:g} times the step size"
             run.display.log(f"round {reports[-1].round}: {harm.reason}; {action}")

@@ -35,7 +35,7 @@ from raftdiff.storage.samples import SampleStore
 from . import early_stopping, sampling, scoring
 from .base_cache import cache_base_images
 from .budget import configure_full_size
-from .checkpointing import load_checkpoint, load_export_adapter, restore_trainer
+from .checkpointing import load_export_adapter, restore_trainer
 from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
 from .publishing import display_round, republish_round
@@ -142,7 +142,7 @@ def complete_last_report(session: Session, reports: Sequence[RoundReport]) -> Ro
 def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
-    restore_trainer(session, load_checkpoint(session, last.round))  # the policy may be some steps into the next round
+    restore_trainer(session, session.checkpoints.load(last.round))  # the policy may be some steps into the next round
     with session.trainer.use_ema():
         evaluations = _evaluate_all_scales(session, last.round, reports[0].evaluations)
     report = replace(last, evaluations=evaluations, costs=(*last.costs, *session.collect_costs()))
@@ -160,10 +160,10 @@ def _evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> Rou
     resized.cost_tracker = session.cost_tracker
     with run.policy.reference():
         base = _evaluate_all_scales(resized, 0)
-    run.policy.load_adapter(load_export_adapter(load_checkpoint(session, exported_round)))
+    run.policy.load_adapter(load_export_adapter(session.checkpoints.load(exported_round)))
     aligned = _evaluate_all_scales(resized, exported_round, base)
 
-    restore_trainer(session, load_checkpoint(session, last.round))
+    restore_trainer(session, session.checkpoints.load(last.round))
     report = replace(last, full_size=(*base, *aligned), costs=(*last.costs, *session.collect_costs()))
     republish_round(session, report, reports[:-1])
     return report

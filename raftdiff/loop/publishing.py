@@ -31,7 +31,7 @@ from raftdiff.storage.files import publish_folder, sort_header, write_file
 from raftdiff.storage.metrics import append_metrics
 from raftdiff.storage.samples import SampleStore
 
-from .checkpointing import load_checkpoint, load_export_adapter, save_checkpoint
+from .checkpointing import load_export_adapter, save_checkpoint
 from .report import write_run_report
 from .run import Run, Session
 
@@ -168,7 +168,7 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
             with session.report_budget.spend(), _log_write_errors("the report", run.display.log):
                 write_run_report(_build_result(run, reports), session.store, warn=run.display.log)
         _log_to_tracker(run.tracker, report, session.open_evaluation_store())
-        session.remote.update()
+        session.remote_copy.update()
     session.wait_for_everyone()
 
     display_round(run, report, earlier)
@@ -281,7 +281,7 @@ def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:
     run = session.run
     result = _build_result(run, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
-        checkpoint = load_checkpoint(session, result.exported.round)
+        checkpoint = session.checkpoints.load(result.exported.round)
         run.policy.load_adapter(load_export_adapter(checkpoint))
     run.policy.gather()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
@@ -15,7 +15,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
-from raftdiff.runtime.distributed import broadcast
+from raftdiff.runtime.distributed import broadcast, check_shared_folder
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.files import (
@@ -99,14 +99,15 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     run = session.run
     folder = session.folder
     paths = session.paths
+    check_shared_folder(run.accelerator, folder.parent)  # a `Run` need not come from `build`
     check_writable(files=paths.files, folders=paths.folders)
     if not resume:
-        session.remote.check_unused()
+        session.remote_copy.check_new()
         check_unused(folder)
     elif session.is_main:
         with wrap_os_errors(folder):
             restore_replaced_folders(folder)
-    session.remote.connect(has_data=bool(run.data))
+    session.wait_for_everyone()  # all processes must find the same checkpoints
 
     started = paths.has_run
     if resume and not started:
@@ -137,10 +138,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             if run.scheduler_config:
                 write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
             _discard_later_samples(session.store, checkpoint.round if checkpoint else 0)
-        if session.remote.maintains_folder:
             if provisional is not None:
-                with suppress(FileNotFoundError):  # another process of this machine was faster
-                    remove(provisional.folder)
+                remove(provisional.folder)
             _restore_metrics(session.paths.metrics, checkpoint, run.display)
             if run.given_config and not started:
                 write_file(paths.given_config, dump_config(run.given_config, exclude_defaults=True).encode())
@@ -158,6 +157,26 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
         position += f" and {checkpoint.step} steps"
     run.display.log(f"resumed after {position} from {checkpoint.folder}")
     return checkpoint.step
+
+
+@contextmanager
+def back_up_run(session: Session) -> Iterator[None]:
+    """Context manager that uploads the run folder to `remote_uri` before and after its block, even if that fails.
+
+    Raises:
+        OutageError: the block has finished, but the object store stayed unreachable.
+    """
+    session.remote_copy.update()  # warns of a URI that is not writable before the first round
+    try:
+        yield
+    except BaseException:
+        with session.stop.deferred():
+            session.remote_copy.update()  # an interrupted run has no time for retries
+        raise
+    try:
+        session.remote_copy.update(required=True)  # no later update makes up for this one
+    except OutageError as error:
+        raise OutageError(f"the LoRA is in {session.paths.lora}, but its copy is incomplete: {error}") from error
 
 
 @contextmanager
@@ -198,7 +217,6 @@ def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
     """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
     run = session.run
     checkpoint, skip_messages = session.checkpoints.load_latest(skip_provisional=True)
-    session.remote.check_same_checkpoint(checkpoint)
     _check_settings(run, checkpoint)
     for message in skip_messages:
         run.display.log(message)

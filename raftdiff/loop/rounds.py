@@ -10,7 +10,7 @@ from raftdiff.storage.metrics import read_metrics
 
 from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, training
 from .prompt_encoding import encode_prompts_ahead
-from .resume import explain_how_to_resume, start_or_resume
+from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
 
 
@@ -38,7 +38,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
     """
     with explain_how_to_resume(run), open_session(run) as session:
         first_step = start_or_resume(session, resume=resume)
-        with session.remote.keep_updated(session.stop), run.tracker:
+        with back_up_run(session), run.tracker:
             reports = read_metrics(session.paths.metrics)
             encode_prompts_ahead(session, first_round=max(1, len(reports)))
             if not reports:

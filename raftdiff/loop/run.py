@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Protocol
@@ -28,9 +28,9 @@ from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
+from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
-from .remote_folder import RemoteFolder
 from .trainer import Trainer
 
 logger = logging.getLogger(__name__)
@@ -211,7 +211,7 @@ class Session:
         """The guidance scales of evaluations. The first one decides which round is best."""
         self.resume_step: int | None = None
         """If the time limit has cut the current round short, the step from which `resume` completes it."""
-        self.remote = RemoteFolder(run.config, run.accelerator)
+        self.remote_copy = RemoteCopy(self.folder, run.config.remote_uri if self.is_main else None)
         self._lock = lock
 
     @cached_property
@@ -304,6 +304,4 @@ def open_session(run: Run) -> Iterator[Session]:
     """Context manager that locks the run folder, handles stop signals, and offloads frozen models."""
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
     with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading:
-        session = Session(run, stop, lock)
-        with closing(session.remote):
-            yield session
+        yield Session(run, stop, lock)

@@ -13,7 +13,6 @@ from collections.abc import Callable, Container, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import torch
 from accelerate import Accelerator
@@ -28,7 +27,7 @@ from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
 from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import group_indices
-from raftdiff.runtime.distributed import all_gather, broadcast, parallel_map, rank_slice
+from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
 from raftdiff.runtime.sharding import count_padding_passes, should_shard
@@ -134,22 +133,14 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     path = session.paths.round_prompts(round)
     if run.writer is not None:
         with session.stage(round, "write", len(prompts)):
-            is_due = session.is_main and not path.exists()
-            _publish_prompts(session, path, run.writer(prompts, round=round) if is_due else ())
+            if session.is_main and not path.exists():
+                save_prompts(path, run.writer(prompts, round=round))
+            session.wait_for_everyone()
         run.display.advance(len(prompts))
-    elif not broadcast(run.accelerator, path.exists()):
+    elif not path.exists():
         return prompts
     image_arguments = {name for prompt in prompts for name in prompt.input_images}
     return load_prompts(path, image_arguments=image_arguments, verbatim=True)
-
-
-def _publish_prompts(session: Session, path: Path, prompts: Sequence[Prompt]) -> None:
-    """Save the main process's prompts, if it has any, and make the file readable in all processes."""
-    if session.is_main and prompts:
-        save_prompts(path, prompts)
-        session.remote.update()
-    session.wait_for_everyone()
-    session.remote.fetch(path)
 
 
 def count_stored(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> int:

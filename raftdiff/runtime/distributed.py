@@ -134,6 +134,13 @@ def all_reduce_gradients(accelerator: Accelerator, parameters: Sequence[torch.nn
         parameter.grad = gradient.view_as(parameter)
 
 
+def check_shared_folder(accelerator: Accelerator, folder: Path) -> None:
+    """Raise ConfigError unless all processes see what the main one creates in a folder. All of them must call this."""
+    if accelerator.num_processes > 1:
+        with shared_temporary_directory(accelerator, folder):
+            pass
+
+
 @contextmanager
 def shared_temporary_directory(accelerator: Accelerator, parent: Path) -> Iterator[str]:
     """Context manager that creates one temporary directory for all processes, and deletes it on exit.

@@ -13,7 +13,6 @@ from PIL.PngImagePlugin import PngImageFile
 from raftdiff.core.types import InputImage
 
 from .files import wrap_read_errors
-from .shared_files import download_if_missing
 
 
 def to_png(image: torch.Tensor) -> bytes:
@@ -48,7 +47,7 @@ def from_png(data: bytes, shape: Sequence[int]) -> torch.Tensor:
 
 
 def read_image_bytes(image: InputImage) -> bytes:
-    """Read the file of an input image, and download it first if another machine wrote it.
+    """Read the file of an input image.
 
     Args:
         image: an input image of a prompt.
@@ -59,6 +58,5 @@ def read_image_bytes(image: InputImage) -> bytes:
     Raises:
         DataError: the file cannot be read.
     """
-    download_if_missing(image.file)
     with wrap_read_errors(f"the input image {image.file} of a prompt"):
         return image.file.read_bytes()

@@ -33,7 +33,6 @@ from raftdiff.core.types import (
 from .checkpoints import RESTORE_HINT
 from .files import CHECKSUM_PLACEHOLDER
 from .images import from_png, to_png
-from .shared_files import download_if_missing
 
 INDEX_SCHEMA = pa.schema(
     {
@@ -195,7 +194,6 @@ def _read_tensor(
     """Read the column `name` of a sample, and add its memory-mapped file to `open_shards`."""
     location = sample.location
     assert location is not None
-    download_if_missing(location.file)  # outside of `try`: an outage is not corruption
     try:
         if location.file not in open_shards:
             open_shards[location.file] = pa.ipc.open_file(pa.memory_map(str(location.file))).get_batch(0)

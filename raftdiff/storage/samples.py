@@ -24,7 +24,6 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Example, JsonObject, Sample
 
-from . import shared_files
 from .checkpoints import RESTORE_HINT
 from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_file, read_verified, remove, write_file
 from .images import read_image_bytes
@@ -54,8 +53,7 @@ class SampleStore:
     """The samples, scores and selections of one run.
 
     Images, latents, texts and tokens are read back exactly as they were written. All writes are atomic and raise
-    StorageError if the disk is full. Writing a shard again replaces it. Machines without a shared disk exchange the
-    files as `shared_files` describes.
+    StorageError if the disk is full. Writing a shard again replaces it.
 
     Args:
         run_folder: the folder that contains `samples`, `scores` and `selections`.
@@ -84,7 +82,7 @@ class SampleStore:
         path = self._shard_path(round, shard)
         self._store_input_images(samples)
         content = add_checksum(path, to_arrow(round, samples))
-        shared_files.write(path, content)
+        write_file(path, content)
         return list_shard(path, shard)
 
     def _store_input_images(self, samples: Sequence[Sample]) -> None:
@@ -95,7 +93,7 @@ class SampleStore:
                     continue
                 path = self.paths.input_images / image.sha256
                 if not path.exists():
-                    shared_files.write(path, read_image_bytes(image))
+                    write_file(path, read_image_bytes(image))
                 self._stored_input_images.add(image.sha256)
 
     def shards(self, round: int) -> list[int]:
@@ -118,7 +116,6 @@ class SampleStore:
             The samples as `list_samples` returns them, or None if the shard is missing or corrupt.
         """
         path = self._shard_path(round, shard)
-        shared_files.download_if_missing(path)
         try:
             self._verify_shard(path)
             return list_shard(path, shard)
@@ -126,8 +123,6 @@ class SampleStore:
             return None
         except OSError as error:  # corrupt, a folder in its place, a disk that fails
             logger.warning("%s is ignored: %s", path, error.strerror)
-            if shared_files.is_exchanged(path):  # another machine may write it again
-                remove(path)
             return None
 
     def list_samples(self, round: int) -> list[Sample]:
@@ -158,7 +153,7 @@ class SampleStore:
 
     def rounds(self) -> list[int]:
         """List the rounds that have samples, in order. The samples may be corrupt."""
-        folders = shared_files.list_names(self.paths.samples, "round-*")
+        folders = [path.name for path in self.paths.samples.glob("round-*")]
         rounds = sorted(int(match[1]) for match in map(_ROUND_NAME.fullmatch, folders) if match)
         return [round for round in rounds if self.shards(round)]
 
@@ -305,8 +300,7 @@ class SampleStore:
             samples = self.list_shard(round, shard) or []
             kept = [sample for sample in samples if sample.id in selected_ids]
             if not kept:
-                path = self._shard_path(round, shard)
-                shared_files.remove(path)
+                remove(self._shard_path(round, shard))
             elif len(kept) < len(samples):
                 self.write_samples(round, shard, read_tensors(kept))
 
@@ -322,7 +316,7 @@ class SampleStore:
     # -- files ----------------------------------------------------------------------------------------------------
 
     def copy_round(self, source: SampleStore, round: int) -> None:
-        """Copy the samples and scores of a round from another store, with its input images. Nothing is uploaded.
+        """Copy the samples and scores of a round from another store, with its input images.
 
         Args:
             source: the store to copy from.
@@ -349,7 +343,7 @@ class SampleStore:
             _get_round_path(self.paths.scores, round),
             _get_round_path(self.paths.samples, round),
         ):
-            shared_files.remove(path)
+            remove(path)
 
     def _shard_path(self, round: int, shard: int) -> Path:
         return _get_round_path(self.paths.samples, round) / f"part-{shard:05d}.arrow"
@@ -414,11 +408,11 @@ def _get_shard_index(sample: Sample) -> int:
 def _list_shard_files(folder: Path, pattern: str) -> list[tuple[str, int, Path]]:
     """Return the prefix, index and path of each file named `<prefix>-<index>`, sorted."""
     files = []
-    for name in shared_files.list_names(folder, pattern):
-        match = _SHARD_NAME.fullmatch(name)
+    for path in folder.glob(pattern):
+        match = _SHARD_NAME.fullmatch(path.name)
         if match:
             prefix, index = match.groups()
-            files.append((prefix, int(index), folder / name))
+            files.append((prefix, int(index), path))
     return sorted(files)
 
 
@@ -435,7 +429,7 @@ def write_table(path: Path, table: pa.Table) -> None:
     sink = pa.BufferOutputStream()
     pq.write_table(table.replace_schema_metadata({"sha256": CHECKSUM_PLACEHOLDER}), sink, compression="zstd")
     content = add_checksum(path, sink.getvalue().to_pybytes())
-    shared_files.write(path, content)
+    write_file(path, content)
 
 
 def read_shards(folder: Path, pattern: str) -> Iterator[tuple[str, pa.Table]]:
@@ -456,7 +450,6 @@ def read_shards(folder: Path, pattern: str) -> Iterator[tuple[str, pa.Table]]:
 
 def _read_table(path: Path) -> pa.Table | None:
     """Read a table that `write_table` wrote. Returns None, with a warning, if it is corrupt or missing."""
-    shared_files.download_if_missing(path)
     try:
         return pq.ParquetFile(pa.BufferReader(read_verified(path))).read()  # `pq.read_table` would import pandas
     except OSError as error:

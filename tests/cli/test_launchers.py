@@ -39,6 +39,23 @@ def test_evaluate_rejects_nodes_without_shared_disk(finished_run, tmp_path):
     assert "`output`" in main.err
 
 
+def test_train_rejects_nodes_without_shared_disk_before_loading(write_run_config, tmp_path):
+    path = write_run_config(output="runs", remote_uri=(tmp_path / "store").as_uri())
+    for node in run_on_nodes([tmp_path / "a", tmp_path / "b"], "train", path):
+        assert node.code == 2
+        [line] = node.err.splitlines()
+        assert "`output`" in line
+        assert "loading" not in node.out
+    assert not list(tmp_path.glob("*/runs/*"))
+
+
+def test_resume_from_url_rejects_nodes_without_shared_disk(finished_run, tmp_path):
+    for node in run_on_nodes([tmp_path / "a", tmp_path / "b"], "resume", finished_run.as_uri()):
+        assert node.code == 2
+        assert "`output`" in node.err
+    assert not list(tmp_path.glob("*/runs/*"))
+
+
 @pytest.mark.slow
 def test_train_and_resume_from_url_connect_processes_on_cpus(write_run_config, tmp_path):
     def assert_connected(rank: int) -> None:
@@ -52,16 +69,12 @@ def test_train_and_resume_from_url_connect_processes_on_cpus(write_run_config, t
 
     store = (tmp_path / "store").as_uri()
     path = write_run_config(output="runs", remote_uri=store)
-    trained = run_on_nodes([tmp_path / "a", tmp_path / "b"], "train", path, setup=assert_connected)
+    trained = run_on_nodes([tmp_path / "old"] * 2, "train", path, setup=assert_connected)
     assert [node.code for node in trained] == [0, 0]
     args = ("resume", f"{store}/run", "--rounds", 2)
-    resumed = run_on_nodes([tmp_path / "c", tmp_path / "d"], *args, setup=assert_connected)
+    resumed = run_on_nodes([tmp_path / "new"] * 2, *args, setup=assert_connected)
     assert [node.code for node in resumed] == [0, 0]
     assert len(read_metrics(tmp_path / "store/run/metrics.jsonl")) == 3
-
-    outdated, _ = run_on_nodes([tmp_path / "a", tmp_path / "b"], "resume", "runs/run", "--rounds", 2)
-    assert outdated.code == 1
-    assert f"`raftdiff resume {store}/run`" in outdated.err
 
 
 def test_processes_that_accelerate_has_not_connected_are_rejected(write_run_config, tmp_path):
@@ -93,7 +106,7 @@ def test_dead_peer_is_one_line_with_resume_command(write_run_config, tmp_path, d
         if rank == dead_rank:
             kill_on_open("scores/round-0002", os.getpid())
 
-    nodes = [tmp_path / "a", tmp_path / "b"]
+    nodes = [tmp_path, tmp_path]
     path = write_run_config(
         rounds=2, output="runs", remote_uri=(tmp_path / "store").as_uri(), sampling={"batch_size": 2}
     )
@@ -102,7 +115,7 @@ def test_dead_peer_is_one_line_with_resume_command(write_run_config, tmp_path, d
     [line] = survivor.err.splitlines()
     assert "`raftdiff resume runs/run`" in line
     assert [node.code for node in run_on_nodes(nodes, "resume", "runs/run")] == [0, 0]
-    assert is_finished(tmp_path / "a/runs/run")
+    assert is_finished(tmp_path / "runs/run")
 
 
 def test_other_runtime_errors_are_not_taken_for_dead_peer():

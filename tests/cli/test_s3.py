@@ -1,10 +1,11 @@
-"""Two nodes without a shared disk train through a real S3 server (SeaweedFS), which fails in the middle of the run."""
+"""A run on two nodes is backed up to a real S3 server (SeaweedFS). The server or the run is killed in round 2."""
 
 from __future__ import annotations
 
 import json
 import os
 import shutil
+import signal
 import subprocess
 import time
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ import psutil
 import pytest
 from safetensors.torch import load
 
-from raftdiff.storage import shared_files
+from raftdiff.storage import object_store
 from support.cli import run_cli
 from support.processes import find_free_port, kill_on_open, run_on_nodes
 from support.rounding import assert_all_same
@@ -113,10 +114,15 @@ def server(tmp_path_factory) -> Iterator[SeaweedServer]:
             server.kill()
 
 
-def assert_matches_one_process(folder: Path, config_file: Path, output: Path) -> None:
-    assert run_cli("train", config_file, "--output", output).code == 0
-    expected = load(read_exported_adapter(output / "run"))
-    actual = load(read_exported_adapter(folder))
+def assert_resumes_on_new_nodes(uri: str, config_file: Path, tmp_path: Path, *, after_round: int) -> None:
+    """Resume in `tmp_path / "new"`, and compare the LoRA with that of one uninterrupted process."""
+    nodes = run_on_nodes([tmp_path / "new"] * 2, "resume", uri)
+    assert [node.code for node in nodes] == [0, 0], nodes
+    assert f"resumed after round {after_round}" in nodes[0].out
+
+    assert run_cli("train", config_file, "--output", tmp_path / "alone").code == 0
+    expected = load(read_exported_adapter(tmp_path / "alone/run"))
+    actual = load(read_exported_adapter(tmp_path / "new/runs/run"))
     assert_all_same([actual[name] for name in expected], expected.values())
 
 
@@ -148,30 +154,36 @@ def test_training_continues_through_outage(server, write_run_config, tmp_path):
     args = ("train", path, f"--remote-uri={URL}/short")
     with ThreadPoolExecutor(1) as pool:
         restart = pool.submit(restart_after_outage)
-        directories = [tmp_path / "a", tmp_path / "b"]
-        nodes = run_on_nodes(directories, *args, setup=lambda rank: kill_server_in_round_2(server, rank))
+        nodes = run_on_nodes([tmp_path] * 2, *args, setup=lambda rank: kill_server_in_round_2(server, rank))
         restart.result()
     server.wait_until_writable()
     assert [node.code for node in nodes] == [0, 0], nodes
-    assert_matches_one_process(tmp_path / "a/runs/run", path, tmp_path / "alone")
+
+    assert_resumes_on_new_nodes(f"{URL}/short/run", path, tmp_path, after_round=2)
+    assert read_exported_adapter(tmp_path / "runs/run") == read_exported_adapter(tmp_path / "new/runs/run")
 
 
 def test_lasting_outage_is_one_line_whose_command_finishes_run(server, write_run_config, tmp_path, monkeypatch):
     path = write_run_config(rounds=2, output="runs", sampling={"batch_size": 2})
-    directories = [tmp_path / "a", tmp_path / "b"]
     args = ("train", path, f"--remote-uri={URL}/long")
     with monkeypatch.context() as patch:
-        patch.setattr(shared_files, "MAX_OUTAGE_S", 1.0)
-        nodes = run_on_nodes(directories, *args, setup=lambda rank: kill_server_in_round_2(server, rank))
+        patch.setattr(object_store, "MAX_OUTAGE_S", 1.0)
+        main, _ = run_on_nodes([tmp_path] * 2, *args, setup=lambda rank: kill_server_in_round_2(server, rank))
     server.kill()
     server.start()
     server.wait_until_writable()
-    for node in nodes:
-        assert node.code == 1
-        [line] = node.err.splitlines()
-        assert "`raftdiff resume runs/run`" in line
-        assert f"`raftdiff resume {URL}/long/run`" in line
+    assert main.code == 1
+    [line] = main.err.splitlines()
+    assert "`raftdiff resume runs/run`" in line
+    assert f"`raftdiff resume {URL}/long/run`" in line
 
-    on_new_nodes = run_on_nodes([tmp_path / "c", tmp_path / "d"], "resume", f"{URL}/long/run")
-    assert [node.code for node in on_new_nodes] == [0, 0], on_new_nodes
-    assert_matches_one_process(tmp_path / "c/runs/run", path, tmp_path / "alone")
+    assert_resumes_on_new_nodes(f"{URL}/long/run", path, tmp_path, after_round=1)
+
+
+def test_killed_run_resumes_on_new_nodes(server, write_run_config, tmp_path):
+    path = write_run_config(rounds=2, output="runs", sampling={"batch_size": 2})
+    args = ("train", path, f"--remote-uri={URL}/killed")
+    nodes = run_on_nodes([tmp_path] * 2, *args, setup=lambda rank: kill_on_open("scores/round-0002", os.getpid()))
+    assert [node.code for node in nodes] == [-signal.SIGKILL] * 2
+
+    assert_resumes_on_new_nodes(f"{URL}/killed/run", path, tmp_path, after_round=1)

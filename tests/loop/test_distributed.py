@@ -7,8 +7,6 @@ import os
 import signal
 from collections import Counter
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
@@ -19,14 +17,11 @@ from diffusers.utils import SAFETENSORS_WEIGHTS_NAME as WEIGHTS
 from peft.utils import SAFETENSORS_WEIGHTS_NAME as ADAPTER
 from safetensors.torch import load, load_file
 from torch.distributed.tensor import DTensor
-from torch.multiprocessing.spawn import ProcessExitedException
 
 from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build
-from raftdiff.cli.runs import download_run
-from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import AdapterConfig, TrainingConfig
-from raftdiff.core.errors import ConfigError, DataError, ResumeError
+from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Session
@@ -68,59 +63,11 @@ def single_process_run(tmp_path_factory):
 def test_unshared_run_folder_is_rejected_early(tmp_path):
     def work() -> None:
         own = tmp_path / str(Accelerator().process_index)  # as on two machines without a shared disk
-        settings = {"name": "run", "remote_uri": (tmp_path / "store").as_uri()}
-        with pytest.raises(ResumeError, match="not the same folder .*`output`.*`remote_uri`"):
-            run_rounds(make_three_weights_run(make_tiny_config(own, name="run")))
-        [sample] = ThreeWeights().sample([Prompt(text="own")], [0])
-        with pytest.raises(ResumeError, match="your own data needs an `output` on a disk that all machines share"):
-            run_rounds(make_three_weights_run(make_tiny_config(own, **settings), data=[Example(sample=sample)]))
-        (own / "run").mkdir(parents=True, exist_ok=True)
-        (own / "run" / "lock").touch()
-        with pytest.raises(ResumeError, match="main machine .*--name"):
-            run_rounds(make_three_weights_run(make_tiny_config(own, **settings)))
+        with pytest.raises(ConfigError, match="`output`"):
+            run_rounds(make_three_weights_run(make_tiny_config(own)))
 
     run_distributed(work)
     assert not list(tmp_path.rglob("*.arrow"))
-
-
-@pytest.mark.slow
-def test_nodes_without_shared_disk_sync_through_remote_copy(tmp_path):
-    """Killed twice, the run resumes although first one machine has lost its disk, then both."""
-    settings = {
-        "rounds": 3,
-        "algorithm": {"replay": 0.5},
-        "sampling": {"batch_size": 2},
-        "remote_uri": (tmp_path / "store").as_uri(),
-    }
-
-    def work(machines: str, last: int) -> None:
-        def kill(round: int, stage: str) -> None:
-            if (round, stage) == (last, "train"):
-                os.kill(os.getpid(), signal.SIGKILL)
-
-        machine = tmp_path / machines[Accelerator().process_index]
-        machine.mkdir(exist_ok=True)
-        os.chdir(machine)
-        config = make_tiny_config(Path("runs"), **settings)
-        if machines == "de":
-            config = read_run_config(download_run(f"{config.remote_uri}/run", Path("runs")))
-        run_rounds(make_three_weights_run(config, display=RecordingDisplay(kill)), resume=machines != "ab")
-
-    for machines, last in (("ab", 2), ("ac", 3)):
-        with pytest.raises(ProcessExitedException):
-            run_distributed(partial(work, machines, last))
-    run_distributed(partial(work, "de", 4))
-    AcceleratorState._reset_state(reset_partial_state=True)
-    whole = run_rounds(make_three_weights_run(make_tiny_config(tmp_path / "whole", **settings | {"remote_uri": None})))
-    here, store = tmp_path / "d" / "runs" / "run", tmp_path / "store" / "run"
-    assert_same(load(read_exported_adapter(here))["color"], load(read_exported_adapter(whole.folder))["color"])
-    assert read_exported_adapter(store) == read_exported_adapter(here)
-    for round in (1, 2, 3):
-        assert_same_samples(store, whole.folder, round)
-    sampled = [cost.passes for report in read_metrics(here / "metrics.jsonl")[1:] for cost in report.costs[:1]]
-    assert sampled == [8, 0, 0]  # the samples of the rounds that were interrupted are not made again
-    # A machine takes only what it needs: killed before it trained, it has the two batches that it generated.
-    assert len([*(tmp_path / "b").rglob("samples/round-0002/*.arrow")]) == 2
 
 
 @pytest.mark.processor

@@ -20,7 +20,7 @@ from raftdiff.core.errors import ConfigError, OutageError, ResumeError, StorageE
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import create_display
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.storage import shared_files
+from raftdiff.storage import object_store
 from raftdiff.storage.remote_copy import RemoteCopy, fetch_run
 from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config, read_exported_adapter
 
@@ -144,7 +144,7 @@ class FlakyFileSystem(LocalFileSystem):
 @pytest.fixture
 def failures(monkeypatch) -> list[Exception]:
     fsspec.register_implementation("flaky", FlakyFileSystem, clobber=True)
-    monkeypatch.setattr(shared_files, "MIN_BACKOFF_S", 0.0)
+    monkeypatch.setattr(object_store, "MIN_BACKOFF_S", 0.0)
     monkeypatch.setattr(FlakyFileSystem, "failures", [])
     return FlakyFileSystem.failures
 
@@ -167,27 +167,20 @@ def make_s3_error(code: str, status: int) -> Exception:
 )
 def test_transient_errors_are_retried(tmp_path, failures, error):
     failures += [error, error]
-    with shared_files.exchange_files(tmp_path / "here", f"flaky://{tmp_path}/there"):
-        shared_files.write(tmp_path / "here" / "file", b"data")
+    (tmp_path / "file").write_bytes(b"data")
+    object_store.upload_file(tmp_path / "file", f"flaky://{tmp_path}/there/file", retry=True)
     assert (tmp_path / "there" / "file").read_bytes() == b"data"
 
 
 def test_permanent_errors_are_not_retried(tmp_path, failures):
     failures.append(make_s3_error("AccessDenied", 403))
-    with pytest.raises(StorageError), shared_files.exchange_files(tmp_path, f"flaky://{tmp_path}/there"):
-        shared_files.write(tmp_path / "file", b"data")
-
-
-def test_only_files_in_an_exchanged_folder_are_uploaded(tmp_path):
-    with shared_files.exchange_files(tmp_path / "run", (tmp_path / "store").as_uri()):
-        shared_files.write(tmp_path / "run" / "during", b"")
-        shared_files.write(tmp_path / "run-2" / "beside", b"")
-    shared_files.write(tmp_path / "run" / "after", b"")
-    assert [path.name for path in (tmp_path / "store").rglob("*")] == ["during"]
+    (tmp_path / "file").write_bytes(b"data")
+    with pytest.raises(StorageError):
+        object_store.upload_file(tmp_path / "file", f"flaky://{tmp_path}/there/file", retry=True)
 
 
 def test_single_machine_trains_through_lasting_outage_and_fails_at_last_copy(tmp_path, failures, monkeypatch):
-    monkeypatch.setattr(shared_files, "MAX_OUTAGE_S", 0.0)
+    monkeypatch.setattr(object_store, "MAX_OUTAGE_S", 0.0)
     config = make_tiny_config(tmp_path / "here", remote_uri=f"flaky://{tmp_path}/store")
     failures += [ConnectionResetError()] * 100
     with pytest.raises(OutageError, match=f"{config.folder / 'lora'}.*`raftdiff resume {config.folder}`"):

@@ -1,8 +1,4 @@
-"""Files that the processes of a run share.
-
-If its machines share no disk, each has its own run folder. Files that other machines need are also uploaded to an
-object store, and downloaded when they are read. `exchange_files` turns this on for a folder. For paths anywhere else,
-the functions that take no URI use only the local disk.
+"""Upload, list, download and delete files in an object store, through fsspec.
 
 Requests are retried while the object store is unreachable. After `MAX_OUTAGE_S` they raise OutageError.
 """
@@ -11,18 +7,14 @@ from __future__ import annotations
 
 import errno
 import logging
-import secrets
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from fnmatch import fnmatch
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, TypeVar
 
 from raftdiff.core.errors import OutageError, StorageError, mask_passwords, truncate
-
-from . import files
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
@@ -45,69 +37,9 @@ TRANSIENT_ERRORS = {
 TRANSIENT_ERRNOS = {errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH}
 TRANSIENT_HTTP_STATUSES = {408, 429, 500, 502, 503, 504}
 
-_uri_by_folder: dict[Path, str] = {}
 
-
-@contextmanager
-def exchange_files(folder: Path, remote_uri: str) -> Iterator[None]:
-    """Context manager in which this process shares the files in a folder through the fsspec URI of another."""
-    _uri_by_folder[folder] = remote_uri
-    try:
-        yield
-    finally:
-        del _uri_by_folder[folder]
-
-
-def is_exchanged(path: Path) -> bool:
-    """Return whether other machines access a path through an object store."""
-    return _find_uri(path) is not None
-
-
-def _find_uri(path: Path) -> str | None:
-    for folder, remote_uri in _uri_by_folder.items():
-        if path.is_relative_to(folder):
-            return f"{remote_uri}/{path.relative_to(folder).as_posix()}"
-    return None
-
-
-def write(path: Path, data: bytes) -> None:
-    """Write a file atomically, and upload it if it is exchanged. Raises StorageError if either fails."""
-    files.write_file(path, data)
-    if remote_uri := _find_uri(path):
-        upload_file(path, remote_uri)
-
-
-def remove(path: Path) -> None:
-    """Delete a file or folder if it exists, and its remote copy if it is exchanged."""
-    files.remove(path)
-    if remote_uri := _find_uri(path):
-        remove_remote(remote_uri)
-
-
-def list_names(folder: Path, pattern: str) -> list[str]:
-    """List the names in a folder that match a glob pattern, in any order. If it is exchanged, those of all machines."""
-    if remote_uri := _find_uri(folder):
-        return [name for name in list_remote_names(remote_uri) if fnmatch(name, pattern)]
-    return [path.name for path in folder.glob(pattern)]
-
-
-def download_if_missing(path: Path) -> None:
-    """Download an exchanged file unless it exists locally. Raises StorageError if the download fails."""
-    remote_uri = _find_uri(path)
-    if remote_uri and not path.exists():
-        download_path(path, remote_uri)
-
-
-# -- requests to an object store --------------------------------------------------------------------------------------
-
-
-def upload_file(path: Path, remote_uri: str, *, retry: bool = True) -> None:
-    """Upload a file, and create its remote folder if necessary.
-
-    Args:
-        path: the local file.
-        remote_uri: the URI to write to.
-        retry: whether to retry during an outage.
+def upload_file(path: Path, remote_uri: str, *, retry: bool) -> None:
+    """Upload a file, and create its remote folder if necessary. With `retry`, wait through an outage.
 
     Raises:
         StorageError: the upload fails.
@@ -120,7 +52,7 @@ def upload_file(path: Path, remote_uri: str, *, retry: bool = True) -> None:
     _request(remote_uri, upload, retry=retry)
 
 
-def remove_remote(remote_uri: str, *, retry: bool = True) -> None:
+def remove_remote(remote_uri: str, *, retry: bool) -> None:
     """Delete a remote file or folder, if it exists. With `retry`, wait through an outage."""
     with suppress(FileNotFoundError):
         _request(remote_uri, lambda filesystem, remote_path: filesystem.rm(remote_path, recursive=True), retry=retry)
@@ -136,11 +68,7 @@ def list_remote_names(remote_uri: str) -> list[str]:
 
 
 def download_path(path: Path, remote_uri: str) -> None:
-    """Download a file or folder. Each file replaces its local version atomically.
-
-    Args:
-        path: the local file or folder.
-        remote_uri: its URI. If nothing exists there, nothing is downloaded.
+    """Download a file or folder to `path`, not atomically. Does nothing if there is none at the URI.
 
     Raises:
         StorageError: the download fails.
@@ -151,12 +79,7 @@ def download_path(path: Path, remote_uri: str) -> None:
 
     def download(name: str, local_path: Path, filesystem: AbstractFileSystem, remote_path: str) -> None:
         local_path.parent.mkdir(parents=True, exist_ok=True)
-        staged = local_path.with_name(f".{local_path.name}.{secrets.token_hex(6)}.tmp")  # unique for each process
-        try:
-            filesystem.get_file(name, str(staged))
-            files.rename(staged, local_path)
-        finally:
-            staged.unlink(missing_ok=True)
+        filesystem.get_file(name, str(local_path))
 
     for name, local_path in _request(remote_uri, find).items():
         _request(remote_uri, partial(download, name, local_path))

@@ -9,9 +9,7 @@ import json
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass
-from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
@@ -80,12 +78,6 @@ def reset_peak_memory() -> None:
         torch.cuda.reset_peak_memory_stats()
     else:
         Path("/proc/self/clear_refs").write_text("5")
-
-
-def run_in_subprocess(function: Callable[..., Any], *values: Any) -> Any:
-    """Call a function in a subprocess."""
-    with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
-        return pool.submit(function, *values).result()
 
 
 def measure_matmul_rate(dtype: str, size: int = 8192 if HAS_GPU else 1024) -> float:

@@ -2,8 +2,8 @@
 
 Client and server exchange JSON, with images as base64-encoded PNG:
 
-    POST /v1/score  {"version": 2, "model": "clip", "samples": [{"id": "...", "prompt": "...", "image": "iVBORw0..."}]}
-    ->              {"choices": [{"version": 2, "modality": "image", "weights_from": "...", "scores": [27.1]}]}
+    POST /v1/score  {"version": 3, "model": "clip", "samples": [{"id": "...", "prompt": "...", "image": "iVBORw0..."}]}
+    ->              {"choices": [{"version": 3, "modality": "image", "weights_from": "...", "scores": [27.1]}]}
 
 The envelope is that of OpenAI's completions API, so requests have the same retries, limits and errors as those to a
 judge. The score is null for a sample that could not be scored. A request without samples returns only the reward's

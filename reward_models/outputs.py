@@ -17,9 +17,6 @@ from raftdiff.data.input_images import open_input_image
 def get_pixels(sample: Sample) -> torch.Tensor:
     """Return the generated image as a tensor.
 
-    Args:
-        sample: a sample with an image.
-
     Returns:
         uint8 [3, height, width].
 
@@ -68,10 +65,6 @@ def get_input_images(sample: Sample, arguments: Sequence[str]) -> list[Image.Ima
 def get_input_pixels(sample: Sample, argument: str = "image") -> torch.Tensor:
     """Load one input image of the sample's prompt as a tensor.
 
-    Args:
-        sample: a sample whose prompt has input images.
-        argument: the pipeline argument whose image to load.
-
     Returns:
         uint8 [3, height, width].
 
@@ -88,9 +81,6 @@ def get_input_pixels(sample: Sample, argument: str = "image") -> torch.Tensor:
 
 def get_text(sample: Sample) -> str:
     """Return the completion, without the prompt.
-
-    Args:
-        sample: a sample with a text.
 
     Raises:
         DataError: the sample has no text.

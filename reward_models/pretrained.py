@@ -36,11 +36,7 @@ def parse_dtype(dtype: Dtype) -> torch.dtype:
 
 
 def is_hub_id(source: str) -> bool:
-    """Return True if `source` has the form `owner/name` and is not an existing file or folder.
-
-    Args:
-        source: a Hub ID or a path.
-    """
+    """Return True if `source` has the form `owner/name` and is not an existing file or folder."""
     return bool(_HUB_ID.fullmatch(source)) and not Path(source).exists()
 
 
@@ -96,15 +92,6 @@ def load_model(
 def load_tokenizer(source: str, *, vocab_size: int, revision: str | None = None, **kwargs: Any) -> Any:
     """Load a tokenizer and check that its size matches the model.
 
-    Args:
-        source: Hub ID or folder of the tokenizer.
-        vocab_size: number of token embeddings of the model.
-        revision: branch, tag or commit, if `source` is a Hub ID.
-        **kwargs: passed to `AutoTokenizer.from_pretrained`.
-
-    Returns:
-        The tokenizer.
-
     Raises:
         WeightsError: the tokenizer is not found, or belongs to another model.
     """
@@ -120,14 +107,6 @@ def load_tokenizer(source: str, *, vocab_size: int, revision: str | None = None,
 
 def load_pretrained(pretrained_class: Any, source: str, **kwargs: Any) -> Any:
     """Call `from_pretrained` without remote code, and convert its errors to one line that names `source`.
-
-    Args:
-        pretrained_class: a model, configuration, tokenizer or processor class.
-        source: Hub ID or folder.
-        **kwargs: passed to `from_pretrained`.
-
-    Returns:
-        The result of `from_pretrained`.
 
     Raises:
         WeightsError: loading fails for any reason.
@@ -153,9 +132,6 @@ def find_weights_file(source: str | Path, filename: str, revision: str | None = 
         source: the file itself, a folder that contains it, or a Hub ID.
         filename: name of the file in the folder or Hub repository.
         revision: branch, tag or commit, if `source` is a Hub ID.
-
-    Returns:
-        The local path of the file.
 
     Raises:
         WeightsError: the file does not exist or cannot be downloaded.
@@ -210,9 +186,6 @@ def read_tensors(path: Path, description: str = "weights") -> Mapping[str, torch
         path: a safetensors file, or a pickle, which is loaded with `weights_only=True`.
         description: what the file contains, for error messages.
 
-    Returns:
-        The tensors by name, on the CPU.
-
     Raises:
         WeightsError: the file is unreadable or contains anything other than a dictionary of tensors.
     """
@@ -228,9 +201,5 @@ def read_tensors(path: Path, description: str = "weights") -> Mapping[str, torch
 
 
 def format_error(error: Exception) -> str:
-    """Return the truncated message of an exception, or its class name if it has no message.
-
-    Args:
-        error: an exception of another library.
-    """
+    """Return the truncated message of an exception, or its class name if it has no message."""
     return truncate(str(error), 300) or type(error).__name__

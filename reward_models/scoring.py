@@ -47,9 +47,6 @@ def score_samples(
         max_failed: the fraction of the valid samples, in [0, 1], on which each reward may fail. With None, failures
             are neither limited nor logged.
 
-    Returns:
-        The scored samples, in the order of `samples`.
-
     Raises:
         ConfigError: two rewards share a name, no reward has a weight, or a reward scores another modality.
         ScoringError: a reward failed on more samples than `max_failed` allows.
@@ -64,12 +61,6 @@ def score_samples(
 
 def check_rewards(rewards: Sequence[WeightedReward]) -> dict[str, float]:
     """Check that rewards can be combined to rank samples.
-
-    Args:
-        rewards: the rewards with their weights.
-
-    Returns:
-        The weight of each reward by its name.
 
     Raises:
         ConfigError: two rewards share a name, or no reward has a weight.

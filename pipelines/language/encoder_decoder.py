@@ -21,10 +21,6 @@ from raftdiff.runtime.sharding import is_sharded
 class EncoderDecoderInputs:
     """Builds the inputs of an encoder-decoder's `generate` and `forward`.
 
-    Args:
-        model: the encoder-decoder.
-        pad_token_id: the token that pads the prompts.
-
     Attributes:
         start_token_ids: the tokens before each completion. In multilingual models, the second selects the language.
 

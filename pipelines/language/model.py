@@ -57,11 +57,7 @@ class LanguageModel:
         object.__setattr__(self, "transformer", unwrap_module(self.transformer))
 
     def save_pretrained(self, folder: Path) -> None:
-        """Save the model and the tokenizer in transformers' format.
-
-        Args:
-            folder: the output folder.
-        """
+        """Save the model and the tokenizer in transformers' format."""
         self.transformer.save_pretrained(folder)
         self.tokenizer.save_pretrained(folder)
 
@@ -72,9 +68,6 @@ def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageMode
     Args:
         model: the `model` section of the run's configuration.
         device: the device to use if `model.device` is `auto`.
-
-    Returns:
-        The model, on its device, and the tokenizer.
 
     Raises:
         WeightsError: the model is missing, incomplete, not a language model, or not in safetensors.
@@ -112,22 +105,12 @@ def _load_config(model: ModelConfig) -> PretrainedConfig:
 
 
 def get_auto_class(config: PretrainedConfig) -> type[PreTrainedModel]:
-    """Return the transformers auto class that loads a language model.
-
-    Args:
-        config: the model's transformers config.
-    """
+    """Return the transformers auto class that loads a language model."""
     return AutoModelForSeq2SeqLM if config.is_encoder_decoder else AutoModelForCausalLM
 
 
 def load_tokenizer(model: ModelConfig) -> PreTrainedTokenizerBase:
     """Load the tokenizer of the model at `model.path`.
-
-    Args:
-        model: the `model` section of the run's configuration.
-
-    Returns:
-        The tokenizer.
 
     Raises:
         WeightsError: it cannot be loaded.
@@ -137,12 +120,6 @@ def load_tokenizer(model: ModelConfig) -> PreTrainedTokenizerBase:
 
 def load_prompt_encoder(config: RunConfig) -> PromptEncoder:
     """Load the tokenizer and chat template that a run encodes its prompts with, without the model's weights.
-
-    Args:
-        config: the run's configuration.
-
-    Returns:
-        The encoder.
 
     Raises:
         WeightsError: `config` does not name a language model.
@@ -227,9 +204,6 @@ class PromptEncoder:
     def __call__(self, prompt: Prompt) -> list[int]:
         """Return the token ids of a prompt.
 
-        Args:
-            prompt: the prompt to encode.
-
         Raises:
             ConfigError: the prompt has no tokens, leaves no room for its completion, or is a conversation and no chat
                 template is applied.
@@ -241,18 +215,11 @@ class PromptEncoder:
         return self._cache[prompt_id]
 
     def is_chat(self, prompt: Prompt) -> bool:
-        """Return whether the model gets a prompt in the chat template, applied either here or by the user.
-
-        Args:
-            prompt: any prompt.
-        """
+        """Return whether the model gets a prompt in the chat template, applied either here or by the user."""
         return self.template is not None and (self.applies_template or self.template.is_applied(prompt))
 
     def apply_template(self, prompt: Prompt) -> str:
         """Format a prompt in the chat template.
-
-        Args:
-            prompt: a text or a conversation.
 
         Returns:
             The formatted text, which ends in the generation prompt. Without a template, the text of the prompt.
@@ -309,9 +276,6 @@ class PromptEncoder:
 def check_generates(model: PreTrainedModel) -> None:
     """Check that a model generates text from text.
 
-    Args:
-        model: a transformers model.
-
     Raises:
         ConfigError: it has no `generate`, or its main input is not `input_ids`.
     """
@@ -323,10 +287,6 @@ def check_generates(model: PreTrainedModel) -> None:
 
 def check_trainable(model: PreTrainedModel, adapter: AdapterConfig) -> None:
     """Check that an adapter can be trained on a language model.
-
-    Args:
-        model: the language model.
-        adapter: the adapter's settings.
 
     Raises:
         ConfigError: the model already has a LoRA, is offloaded, is on several devices or has 8-bit float weights; or
@@ -350,13 +310,7 @@ def check_trainable(model: PreTrainedModel, adapter: AdapterConfig) -> None:
 
 
 def check_weights_dtype(weights: torch.dtype, precision: torch.dtype, device: torch.device) -> None:
-    """Warn if a GPU has to cast float32 weights to the compute dtype in each forward pass.
-
-    Args:
-        weights: the dtype of the model's frozen weights.
-        precision: the compute dtype.
-        device: the device that the model runs on.
-    """
+    """Warn if a GPU has to cast float32 weights to the compute dtype in each forward pass."""
     if device.type == "cuda" and weights == torch.float32 and precision != torch.float32:
         name = str(precision).removeprefix("torch.")
         logger.warning(
@@ -371,9 +325,6 @@ def enable_gradient_checkpointing(model: PreTrainedModel) -> None:
     """Enable gradient checkpointing, and set the model's dropout probabilities to 0.
 
     Checkpointing needs training mode, which would otherwise turn on dropout.
-
-    Args:
-        model: the language model, changed in place.
 
     Raises:
         ConfigError: the model does not support gradient checkpointing.
@@ -394,10 +345,6 @@ def enable_gradient_checkpointing(model: PreTrainedModel) -> None:
 
 def set_attention(model: PreTrainedModel, backend: str) -> None:
     """Set the attention backend of a model.
-
-    Args:
-        model: the language model, changed in place.
-        backend: the value of `model.attention`.
 
     Raises:
         ConfigError: the backend is for image models, or the model is not on an NVIDIA GPU in 16 bits.

@@ -43,9 +43,6 @@ class PackingLimits:
 def get_packing_limits(model: PreTrainedModel) -> PackingLimits:
     """Derive the packing limits from a model's config.
 
-    Args:
-        model: a causal language model.
-
     Returns:
         The limits. They disable packing if the attention backend does not take a 4D mask.
     """
@@ -58,11 +55,7 @@ def get_packing_limits(model: PreTrainedModel) -> PackingLimits:
 
 
 class PackedRow:
-    """One row of a packed batch: a prompt followed by its completions.
-
-    Args:
-        prompt: the token ids of the prompt.
-    """
+    """One row of a packed batch: a prompt followed by its completions."""
 
     def __init__(self, prompt: Sequence[int]):
         self.prompt = torch.tensor(prompt)
@@ -74,10 +67,6 @@ class PackedRow:
 
         A new row computes the prompt again. In this row, the kernels also compute the attention to the earlier
         completions, although it is masked.
-
-        Args:
-            num_tokens: the number of tokens that the completion would add.
-            limits: the model's packing limits.
         """
         prompt_length = len(self.prompt)
         masked_attention_cost = 2 * num_tokens * (self.length - prompt_length)
@@ -171,9 +160,6 @@ def pack(
         limits: the model's packing limits.
         pad_token_id: the token that pads short rows.
         device: the device of the returned tensors.
-
-    Returns:
-        The packed batch.
     """
     rows: list[PackedRow] = []
     last_row_of_prompt: dict[tuple[int, ...], int] = {}

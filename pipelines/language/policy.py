@@ -187,9 +187,6 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
 
         They are normalized over the whole vocabulary, regardless of the `top_p` used for sampling.
 
-        Args:
-            samples: samples with completions.
-
         Returns:
             The log-probabilities, float32 [B, T], 0 beyond the end of a completion.
         """
@@ -423,11 +420,7 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
             self._value_head.load_state_dict(head_state)
 
     def load_snippet(self, path: str) -> str:
-        """Return Python code that loads the exported LoRA into a transformers model named `model`.
-
-        Args:
-            path: the folder of the exported LoRA.
-        """
+        """Return Python code that loads the exported LoRA into a transformers model named `model`."""
         return f"import peft; model = peft.PeftModel.from_pretrained(model, {path!r})"
 
     def _encode_probe_text(self) -> list[int]:

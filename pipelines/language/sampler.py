@@ -121,9 +121,6 @@ class LanguageSampler(PipelineSampler):
             device: the device for which `training.precision` is resolved; by default that of the weights. The model is
                 not moved.
 
-        Returns:
-            The sampler.
-
         Raises:
             ConfigError: see `prepare_model`.
         """
@@ -336,9 +333,6 @@ def prepare_model(config: RunConfig, language_model: LanguageModel, device: torc
 def get_completion(sample: Sample) -> Completion:
     """Return the completion of a sample.
 
-    Args:
-        sample: a text sample.
-
     Raises:
         DataError: the sample has no completion, for example because it is an image.
     """
@@ -356,10 +350,6 @@ def _get_invalid_reason(text: str, completion: Completion) -> str | None:
 def get_eos_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> list[int]:
     """Collect the tokens that end a completion, and warn if there are none.
 
-    Args:
-        model: the language model.
-        tokenizer: its tokenizer.
-
     Returns:
         The tokenizer's EOS token, then those of the model's generation config, without duplicates.
     """
@@ -375,10 +365,6 @@ def get_eos_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase
 
 def get_pad_token_id(tokenizer: PreTrainedTokenizerBase, eos_token_ids: Sequence[int]) -> int:
     """Choose the padding token.
-
-    Args:
-        tokenizer: the model's tokenizer.
-        eos_token_ids: the result of `get_eos_token_ids`.
 
     Returns:
         The tokenizer's padding token, or else the first EOS token, or else 0.
@@ -444,9 +430,6 @@ def can_compile(model: PreTrainedModel) -> bool:
     """Return whether transformers can compile the decoding steps of a model.
 
     If it can, torch's recompile limit is raised. Otherwise a warning gives the reason.
-
-    Args:
-        model: the language model.
     """
     if is_sharded(model):
         reason = "the model's weights are sharded"

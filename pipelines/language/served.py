@@ -238,10 +238,6 @@ class ServedModel(Sampler):
 
     Its completions are encoded with the student's tokenizer. Their log-probabilities are unknown and set to NaN.
 
-    Args:
-        config: the run's configuration.
-        student: the model being trained.
-
     Attributes:
         passes: the number of prompt and completion tokens so far, counted with the student's tokenizer.
 
@@ -275,9 +271,6 @@ class ServedModel(Sampler):
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         """Check that the server would not apply a second chat template to a prompt.
-
-        Args:
-            prompts: the prompts that the teacher will complete.
 
         Raises:
             ConfigError: a prompt is already in the student's chat template.

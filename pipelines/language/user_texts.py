@@ -47,10 +47,6 @@ class UserTextEncoder(OutputEncoder):
     def encode(self, prompts: Sequence[Prompt], texts: Sequence[str]) -> list[Sample]:
         """Encode user-supplied completions as training samples.
 
-        Args:
-            prompts: the prompt of each completion.
-            texts: the completions.
-
         Returns:
             One sample for each text. Its tokens end as in `encode_completion`.
 

@@ -109,8 +109,4 @@ class Adapter(ABC):
 
     @abstractmethod
     def load_snippet(self, path: str) -> str:
-        """Return Python code that loads the saved adapter into a pipeline named `pipe`.
-
-        Args:
-            path: the path of the saved adapter.
-        """
+        """Return Python code that loads the saved adapter into a pipeline named `pipe`."""

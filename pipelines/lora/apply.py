@@ -156,9 +156,6 @@ def scale_lora(
         pipeline: the base model. It is not changed.
         weights: the result of `read_lora`.
         strength: 0 for the base model, and 1 for the LoRA as it is.
-
-    Returns:
-        Weights in the same format.
     """
     scaled = dict(weights)
     if strength == 1:

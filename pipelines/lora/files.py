@@ -54,9 +54,6 @@ def hash_model_state(model: torch.nn.Module) -> str:
     In addition to `hash_base_weights`, these are the dtypes, a VAE's tiling, and the LoRAs with their weights, their
     scales, and whether they are active or fused.
 
-    Args:
-        model: any model.
-
     Returns:
         16 hexadecimal digits.
     """
@@ -71,9 +68,6 @@ def hash_model_state(model: torch.nn.Module) -> str:
 
 def hash_lora_weights(state: Mapping[str, torch.Tensor]) -> str:
     """Hash the names and all values of a LoRA's weights.
-
-    Args:
-        state: the weights by name.
 
     Returns:
         16 hexadecimal digits.
@@ -113,22 +107,14 @@ def base_differs(denoiser: torch.nn.Module, path: Path) -> bool:
 
 
 def get_base_format(denoiser: torch.nn.Module) -> str:
-    """Return the number format of a model's weights, such as `bfloat16`, or `nf4 of bfloat16` if they are quantized.
-
-    Args:
-        denoiser: a diffusers or transformers model.
-    """
+    """Return the number format of a model's weights, such as `bfloat16`, or `nf4 of bfloat16` if they are quantized."""
     quantized_format = get_quantized_format(denoiser)
     dtype = _format_dtype(denoiser.dtype)
     return f"{quantized_format} of {dtype}" if quantized_format else dtype
 
 
 def get_quantized_format(denoiser: torch.nn.Module) -> str | None:
-    """Return the number format of a model's quantized weights, such as `nf4`, or None if it has none.
-
-    Args:
-        denoiser: any model.
-    """
+    """Return the number format of a model's quantized weights, such as `nf4`, or None if it has none."""
     for parameter in denoiser.parameters():
         if hasattr(parameter, "quant_type"):  # 4-bit bitsandbytes, GGUF
             return str(getattr(parameter.quant_type, "name", parameter.quant_type))
@@ -190,9 +176,6 @@ def find_lora_file(path: Path) -> Path:
 def read_shapes(file: Path) -> dict[str, torch.Tensor]:
     """Read the shapes of the tensors in a file without loading their values.
 
-    Args:
-        file: a safetensors or GGUF file.
-
     Returns:
         A tensor on the device `meta` for each name.
 
@@ -216,9 +199,6 @@ def read_shapes(file: Path) -> dict[str, torch.Tensor]:
 
 def read_header(file: Path) -> dict[str, str]:
     """Return the metadata in the header of a safetensors file.
-
-    Args:
-        file: the safetensors file.
 
     Raises:
         WeightsError: the file cannot be read.

@@ -28,9 +28,6 @@ def check_lora_gradients(components: Mapping[str, torch.nn.Module]) -> Iterator[
 
     Neither explains an attention projection that is skipped by the attention module that holds it.
 
-    Args:
-        components: the models that have a LoRA, by name.
-
     Raises:
         ConfigError: a component gets no gradient at all, or its attention bypasses projections that have a LoRA.
     """

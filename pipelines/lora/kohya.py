@@ -179,15 +179,6 @@ def build_kohya_header(pipeline: DiffusionPipeline, *, title: str, rank: int, is
 
     `ss_*` is the metadata of kohya-ss/sd-scripts; without it, A1111 hides a LoRA from all models but SD 1.
     `modelspec.*` is specified in https://github.com/Stability-AI/ModelSpec.
-
-    Args:
-        pipeline: a pipeline that has a kohya format.
-        title: the name to display.
-        rank: the rank of most layers.
-        is_dora: whether the adapter is a DoRA.
-
-    Returns:
-        The entries by key.
     """
     kohya_format = get_family(pipeline).kohya_format
     is_v_prediction = pipeline.scheduler.config.get("prediction_type") == "v_prediction"

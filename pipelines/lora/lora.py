@@ -431,11 +431,7 @@ class Lora(Adapter):
 
     @contextmanager
     def use_saved(self, path: Path) -> Iterator[None]:
-        """Context manager that activates a saved LoRA in place of the trained one.
-
-        Args:
-            path: the path that was passed to `save`.
-        """
+        """Context manager that activates a saved LoRA in place of the trained one."""
         backups = [(parameter, parameter.detach().clone()) for parameter in self.parameters()]
         try:
             with suppress_lora_warnings(), torch.random.fork_rng(devices=[]):
@@ -486,11 +482,7 @@ def supports_diffusers_lora(pipeline: DiffusionPipeline, denoiser: torch.nn.Modu
 
 
 def list_adapters(denoiser: torch.nn.Module) -> list[str]:
-    """Return the sorted names of the peft adapters on a model, of any type.
-
-    Args:
-        denoiser: a denoiser, text encoder or language model.
-    """
+    """Return the sorted names of the peft adapters on a model, of any type."""
     names: set[str] = set()
     for layer in denoiser.modules():
         if isinstance(layer, BaseTunerLayer):
@@ -501,10 +493,6 @@ def list_adapters(denoiser: torch.nn.Module) -> list[str]:
 
 def check_state(expected: Mapping[str, torch.Tensor], state: Mapping[str, torch.Tensor]) -> None:
     """Check that an adapter state can be loaded into a model.
-
-    Args:
-        expected: the model's current adapter state.
-        state: the state to load.
 
     Raises:
         WeightsError: their names or shapes differ.
@@ -525,11 +513,7 @@ def check_state(expected: Mapping[str, torch.Tensor], state: Mapping[str, torch.
 
 
 def remove_adapters(denoiser: torch.nn.Module) -> None:
-    """Remove all LoRAs from a model.
-
-    Args:
-        denoiser: a denoiser, text encoder or language model, changed in place.
-    """
+    """Remove all LoRAs from a model."""
     recurse_remove_peft_layers(denoiser)
     vars(denoiser).pop("peft_config", None)  # where diffusers looks for adapters
     _compat.unmark_adapters_loaded(denoiser)
@@ -537,12 +521,7 @@ def remove_adapters(denoiser: torch.nn.Module) -> None:
 
 @contextmanager
 def lora_enabled(modules: Sequence[torch.nn.Module], *, enabled: bool) -> Iterator[None]:
-    """Context manager that enables or disables LoRAs, and restores each layer's state on exit.
-
-    Args:
-        modules: the models that have the LoRAs.
-        enabled: whether the LoRAs are active inside the context.
-    """
+    """Context manager that enables or disables LoRAs, and restores each layer's state on exit."""
     toggled = []
     for module in modules:
         for layer in module.modules():
@@ -609,11 +588,7 @@ def _has_dora_or_bias(layer: LoraLayer) -> bool:
 
 
 def list_lora_layers(denoiser: torch.nn.Module) -> list[tuple[str, LoraLayer]]:
-    """Return the LoRA layers of a model, each with its name.
-
-    Args:
-        denoiser: a denoiser, text encoder or language model.
-    """
+    """Return the LoRA layers of a model, each with its name."""
     return [(name, module) for name, module in denoiser.named_modules() if isinstance(module, LoraLayer)]
 
 

@@ -45,9 +45,6 @@ ADAPTER_PATTERN = re.compile(r"(?:(?<=\.lora_[AB])|(?<=_vector))(?:\.(?!(?:weigh
 def to_peft_name(key: str) -> str | None:
     """Convert the suffix of a key in a LoRA file to peft's.
 
-    Args:
-        key: the name of a tensor in the file.
-
     Returns:
         A name such as `<layer>.lora_A.weight`, or None if the tensor is not a LoRA weight. The layer keeps the name
         that it has in the file, which depends on the program that wrote it.
@@ -70,11 +67,7 @@ def get_layer_name(name: str) -> str:
 
 
 def list_layer_names(names: Iterable[str]) -> list[str]:
-    """Return the layers that LoRA weights belong to, in order and without duplicates.
-
-    Args:
-        names: the peft names of the weights.
-    """
+    """Return the layers that LoRA weights belong to, in order and without duplicates."""
     return list(dict.fromkeys(get_layer_name(name) for name in names))
 
 
@@ -111,9 +104,6 @@ class LayerIndex:
 
     Most programs use the layer's module path in diffusers, and differ in the prefix and the separators. The index
     also has the names of `get_original_names`.
-
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`.
 
     Attributes:
         denoiser: the name of the denoiser component, `unet` or `transformer`.

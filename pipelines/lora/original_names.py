@@ -77,9 +77,6 @@ def get_original_names(pipeline: DiffusionPipeline) -> dict[str, str]:
     These are all layers of SDXL, as in kohya-ss/sd-scripts: InvokeAI rejects a file that mixes both kinds of names. Of
     FLUX.2 they are those that ComfyUI or stable-diffusion.cpp knows by no other name, and of Anima all.
 
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`.
-
     Returns:
         The original name by diffusers' name, both within the denoiser. It may list layers that this model lacks.
     """

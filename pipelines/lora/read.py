@@ -381,11 +381,6 @@ def read_initial_lora(
 ) -> dict[str, torch.Tensor]:
     """Read the weights of `adapter.init_from` for the trained components, and warn if it has others.
 
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`.
-        components: the names of the trained components.
-        adapter: the adapter's settings.
-
     Returns:
         The weights in the format of `read_lora`. Empty if `adapter.init_from` is not set.
 

@@ -21,31 +21,20 @@ _ASSISTANT = {"role": "assistant", "content": "ASSISTANT_PLACEHOLDER"}
 
 
 class ChatTemplate:
-    """The chat template of a tokenizer. Its texts include all special tokens, so tokenize them without adding any.
-
-    Args:
-        tokenizer: a tokenizer that has a `chat_template`.
-    """
+    """The chat template of a tokenizer. Its texts include all special tokens, so tokenize them without adding any."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase):
         self._tokenizer = tokenizer
         self._bos_token = tokenizer.bos_token or ""
 
     def is_applied(self, prompt: Prompt) -> bool:
-        """Return whether a prompt is a text that begins like this template and contains the end of a user's turn.
-
-        Args:
-            prompt: any prompt.
-        """
+        """Return whether a prompt is a text that begins like this template and contains the end of a user's turn."""
         if prompt.messages or not self._user_end_marker:
             return False
         return prompt.text.lstrip().startswith(self._start_markers) and self._user_end_marker in prompt.text
 
     def format_prompt(self, prompt: Prompt) -> str:
         """Apply the template to a prompt, unless it is already applied.
-
-        Args:
-            prompt: a text or a conversation.
 
         Returns:
             The text up to where the assistant's answer begins.
@@ -63,10 +52,6 @@ class ChatTemplate:
     def format_conversation(self, prompt: Prompt, completion: str) -> str:
         """Apply the template to a prompt and its answer.
 
-        Args:
-            prompt: a text, which may be templated already, or a conversation.
-            completion: the assistant's answer.
-
         Returns:
             The text through the end of the assistant's turn.
 
@@ -79,9 +64,6 @@ class ChatTemplate:
 
     def find_end_of_turn(self, eos_token_ids: Collection[int]) -> list[int]:
         """Find the special tokens with which the template ends an answer, such as Gemma's `<end_of_turn>`.
-
-        Args:
-            eos_token_ids: the end tokens that the model and its tokenizer declare.
 
         Returns:
             The consecutive special tokens after an answer, through the first declared one (Command R7B has two). If

@@ -20,21 +20,13 @@ _USE_TEXTS = "apply the chat template yourself, and give texts"
 
 
 def has_messages(row: DataRow, column: str) -> bool:
-    """Return whether a column of a row has a list of objects, which should be messages.
-
-    Args:
-        row: any row.
-        column: the name of the column, which may be missing.
-    """
+    """Return whether a column of a row has a list of objects, which should be messages."""
     value = row.values.get(column)
     return isinstance(value, list | tuple) and any(isinstance(item, dict) for item in value)
 
 
 def has_answered_messages(row: DataRow) -> bool:
     """Return whether a row has a column `messages` that ends with an answer.
-
-    Args:
-        row: any row.
 
     Raises:
         DataError: the messages are invalid.
@@ -48,9 +40,6 @@ def read_conversation_prompt(row: DataRow, column: str) -> Prompt:
     Args:
         row: a row for which `has_messages` holds.
         column: the column with the messages. The final answer in `messages` or `chosen` is not part of the prompt.
-
-    Returns:
-        A prompt with `messages`.
 
     Raises:
         DataError: the messages are invalid.
@@ -121,13 +110,7 @@ def _read_example(row: DataRow, columns: Sequence[str]) -> tuple[Prompt, *tuple[
 
 
 def build_text_prompt(row: DataRow, text: str, *, used_columns: Sequence[str]) -> Prompt:
-    """Build the prompt of a language model from a text. With a column `system`, it becomes a conversation.
-
-    Args:
-        row: the row of the text.
-        text: the prompt, or the user's message.
-        used_columns: the columns that do not become metadata.
-    """
+    """Build the prompt of a language model from a text. With a column `system`, it becomes a conversation."""
     if row.values.get(SYSTEM_COLUMN):
         return _build_prompt(row, [{"role": "user", "content": text}], used_columns=used_columns)
     return Prompt(text=text, metadata=row.metadata(without=used_columns))

@@ -117,9 +117,6 @@ def _describe_file_type(name: str) -> str:
 def iter_directories(folder: Path) -> Iterator[Directory]:
     """Classify the entries of a folder and its subfolders. Hidden, system and mask folders are not entered.
 
-    Args:
-        folder: an image folder.
-
     Yields:
         The folder and each subfolder, in the order of their paths.
 
@@ -185,28 +182,17 @@ def _is_mask(name: str, image_stems: Collection[str]) -> bool:
 
 
 def is_system_file(name: str) -> bool:
-    """Return True for hidden files and folders, and those that operating systems create.
-
-    Args:
-        name: the name, without its parent folder.
-    """
+    """Return True for hidden files and folders, and those that operating systems create."""
     return name.startswith(".") or name.lower() in SYSTEM_FILES
 
 
 def is_empty(folder: Path) -> bool:
-    """Return True if a folder and its subfolders contain only system files.
-
-    Args:
-        folder: any folder.
-    """
+    """Return True if a folder and its subfolders contain only system files."""
     return all(is_system_file(name) for _, _, names in walk(folder) for name in names)
 
 
 def walk(folder: str | Path) -> Iterator[tuple[Path, list[str], list[str]]]:
     """Walk a folder like `os.walk`, in sorted order. Symbolic links are followed, and each folder is visited once.
-
-    Args:
-        folder: the top folder.
 
     Yields:
         A folder, the names of its subfolders, and the names of its files. Remove a subfolder from its list to skip it.
@@ -274,9 +260,6 @@ def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
 def read_captions(folder: Path) -> dict[Path, str]:
     """Read the captions of the images below a folder as kohya's trainers do.
 
-    Args:
-        folder: an image folder.
-
     Returns:
         A plain text for each image: its caption as in `iter_image_rows`, or else the name of a folder such as
         `10_red circle` without the number, or else an empty string.
@@ -296,9 +279,6 @@ def read_captions(folder: Path) -> dict[Path, str]:
 def find_train_folder(folder: Path) -> tuple[Path, list[str]]:
     """Find the subfolder with the training images, in a dataset with splits or a project of kohya's trainers.
 
-    Args:
-        folder: any folder.
-
     Returns:
         The subfolder and the names of the others beside it. For other layouts, `folder` and an empty list.
     """
@@ -316,9 +296,6 @@ def find_train_folder(folder: Path) -> tuple[Path, list[str]]:
 
 def has_class_folders(folder: Path) -> bool:
     """Decide whether the names of the subfolders are the captions.
-
-    Args:
-        folder: an image folder.
 
     Returns:
         True if all images are in several subfolders, or in one named like `10_red circle`, and have no other captions.
@@ -339,9 +316,6 @@ def has_class_folders(folder: Path) -> bool:
 
 def find_rating_folders(folder: Path) -> list[Path]:
     """Find the subfolders whose names are `RATINGS`, such as `1` to `5`, or `best` and `worst`.
-
-    Args:
-        folder: an image folder.
 
     Returns:
         The subfolders, sorted. Empty if the images are not rated.

@@ -50,9 +50,6 @@ def decode_image(where: str, source: bytes | Path, background: Color = WHITE) ->
         source: the content of the file, or its path.
         background: the RGB color of transparent areas, 0 to 255.
 
-    Returns:
-        An image of mode RGB.
-
     Raises:
         DataError: the file is not an image, has more than `MAX_PIXELS`, or has gray values in an unknown range.
     """
@@ -278,10 +275,6 @@ def resize_and_crop(image: Image.Image, size: Size) -> torch.Tensor:
 
 def compute_crop_offset(original_size: Size, size: Size) -> tuple[int, int]:
     """Compute how much `resize_and_crop` removes at the top and at the left.
-
-    Args:
-        original_size: the size of the image.
-        size: the size of the result.
 
     Returns:
         The top and left of the crop, in pixels of the scaled image.

@@ -63,9 +63,6 @@ def store_input_image(
         folder: the folder to write to.
         where: the origin of the image, for the error message.
 
-    Returns:
-        A reference to the file, for `Prompt.input_images`.
-
     Raises:
         DataError: the bytes are not an image.
         StorageError: the file cannot be written.
@@ -80,19 +77,12 @@ def store_input_image(
 
 
 def list_input_images(prompt: Prompt) -> list[InputImage]:
-    """List the input images of a prompt, for all pipeline arguments.
-
-    Args:
-        prompt: any prompt.
-    """
+    """List the input images of a prompt, for all pipeline arguments."""
     return [image for images in prompt.input_images.values() for image in images]
 
 
 def read_input_image(image: InputImage) -> torch.Tensor:
     """Read an input image as a tensor.
-
-    Args:
-        image: an input image of a prompt.
 
     Returns:
         uint8 [3, height, width].
@@ -105,9 +95,6 @@ def read_input_image(image: InputImage) -> torch.Tensor:
 
 def open_input_image(image: InputImage) -> Image.Image:
     """Read an input image as a PIL image.
-
-    Args:
-        image: an input image of a prompt.
 
     Returns:
         An image of mode RGB.

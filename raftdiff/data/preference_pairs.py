@@ -43,9 +43,6 @@ class PreferenceSchema:
     def rate(self, row: DataRow) -> list[RatedImage]:
         """Read the ratings of a row's images.
 
-        Args:
-            row: a row that has this schema's columns.
-
         Returns:
             Each image with its rating. Higher is better, so ranks are negated.
 
@@ -107,9 +104,6 @@ SCHEMAS = (
 
 def find_schema(row: DataRow) -> PreferenceSchema:
     """Detect the format of a preference dataset.
-
-    Args:
-        row: a row of the dataset.
 
     Returns:
         The first of `SCHEMAS` whose columns the row has.

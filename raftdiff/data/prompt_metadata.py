@@ -46,9 +46,6 @@ def extract_prompt(image: Image.Image) -> str | None:
 def parse_webui_prompt(parameters: str) -> str | None:
     """Extract the prompt from the web UI's generation parameters.
 
-    Args:
-        parameters: a text from an image's metadata, or from a text file next to it.
-
     Returns:
         The prompt without emphasis, or None if the text is not in the web UI's format.
     """

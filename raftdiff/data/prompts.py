@@ -124,9 +124,6 @@ def load_packaged_prompts(name: str) -> list[Prompt]:
     Args:
         name: "train" or "held-out".
 
-    Returns:
-        The prompts in order.
-
     Raises:
         ConfigError: the name is neither of these.
     """
@@ -236,11 +233,7 @@ def _to_prompt(
 
 
 def is_registered_source(source: str) -> bool:
-    """Return True for a registered source, such as `shapes:bare/24`, and False for a path.
-
-    Args:
-        source: a value of `prompts.source`.
-    """
+    """Return True for a registered source, such as `shapes:bare/24`, and False for a path."""
     name, colon, _ = source.partition(":")
     return bool(colon) and name in PROMPTS.names()
 

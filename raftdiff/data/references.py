@@ -202,9 +202,6 @@ def _check_no_duplicates(images: Sequence[ReferenceImage]) -> None:
 def open_reference(path: Path) -> Image.Image:
     """Decode an example image, with a cache, because the checks, each reward and the report all read it.
 
-    Args:
-        path: the image file.
-
     Returns:
         A new RGB image whose shorter side is at most `MAX_SHORT_SIDE`.
 

@@ -66,11 +66,7 @@ class DataRow:
         return ""
 
     def invalid_reason(self, uncaptioned: Uncaptioned) -> InvalidReason | None:
-        """Return why the row cannot be trained on, or None if it can.
-
-        Args:
-            uncaptioned: the setting `data.uncaptioned`.
-        """
+        """Return why the row cannot be trained on, or None if it can."""
         if not self.outputs:
             return "no preference"
         return None if self.caption or uncaptioned == "empty" else "no caption"
@@ -94,9 +90,6 @@ class DataRow:
         Args:
             without: the columns to leave out. Images and other binary columns are always left out.
 
-        Returns:
-            JSON values by column.
-
         Raises:
             DataError: as in `as_json`.
         """
@@ -109,11 +102,7 @@ class DataRow:
         return metadata
 
     def missing_column_error(self, column: str) -> DataError:
-        """Build the error for a required column that the row does not have.
-
-        Args:
-            column: the name of the column.
-        """
+        """Build the error for a required column that the row does not have."""
         return DataError(
             f"{self.where}: there is no column {short_repr(column)}; name another in data.columns: {self.columns_hint}"
         )
@@ -164,19 +153,12 @@ def locate_column(where: str, column: object) -> str:
     Args:
         where: the file and the row.
         column: the name of the column. It comes from the file, so it may be long or contain line breaks.
-
-    Returns:
-        The row and the column, whose name is shortened to one line.
     """
     return f"{where}: {truncate(str(column), 100)}"
 
 
 def resolve_content(value: object, where: str) -> object:
     """Read a `LazyValue`, and unwrap the struct in which `datasets` stores an image.
-
-    Args:
-        value: a value of a row.
-        where: the row, for the error message.
 
     Returns:
         The bytes of a struct, or else its path. Other values are returned as they are.
@@ -232,11 +214,7 @@ def as_json(value: object, where: str, *, depth: int = 0) -> object:
 
 
 def is_valid_text(text: str) -> bool:
-    """Return True if a text can be encoded as UTF-8 and has no NUL character.
-
-    Args:
-        text: any string.
-    """
+    """Return True if a text can be encoded as UTF-8 and has no NUL character."""
     return _INVALID_CHARACTER.search(text) is None
 
 
@@ -246,9 +224,6 @@ def validate_text(text: str, where: str) -> str:
     Args:
         text: any string. Decode files with `errors="surrogateescape"`, so that the error can name an invalid byte.
         where: the file or row, for the error message.
-
-    Returns:
-        The text, unchanged.
 
     Raises:
         DataError: the text has an invalid character. The message names it.
@@ -271,9 +246,6 @@ def validate_text(text: str, where: str) -> str:
 
 def normalize_filename(name: str) -> str:
     """Remove the differences that Windows and macOS ignore in file names.
-
-    Args:
-        name: a file name.
 
     Returns:
         The name in Unicode form NFC, case-folded.

@@ -222,20 +222,13 @@ def _find_images(folder: Path, pairs: bool) -> DataSource:
 
 
 def is_remote(path: str) -> bool:
-    """Return True for a URI or the id of a Hub dataset. A local path takes precedence over an id.
-
-    Args:
-        path: a value of `data.path`.
-    """
+    """Return True for a URI or the id of a Hub dataset. A local path takes precedence over an id."""
     is_id = _HUB_ID.fullmatch(path) and not path.endswith(tuple(READERS)) and not Path(path).exists()
     return "://" in path or bool(is_id)
 
 
 def describe_files(path: str) -> list[str]:
     """Describe the files of a remote dataset for a cache key, without downloading them.
-
-    Args:
-        path: a path for which `is_remote` holds.
 
     Returns:
         The URI of each file with its fsspec metadata, which changes when its content does.

@@ -50,11 +50,7 @@ def escape_brackets(text: str) -> str:
 
 
 def has_emphasis(text: str) -> bool:
-    """Return whether a text has syntax that prose does not have: `(red:1.2)`, `((red))` or `<lora:flat:0.8>`.
-
-    Args:
-        text: any prompt.
-    """
+    """Return whether a text has syntax that prose does not have: `(red:1.2)`, `((red))` or `<lora:flat:0.8>`."""
     return any(pattern.search(text) for pattern in (_WEIGHT, _DOUBLE_GROUP, _NETWORK_TAG))
 
 

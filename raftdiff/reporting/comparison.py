@@ -74,9 +74,6 @@ def build_comparison_table(results: Sequence[MethodResult]) -> Table:
 
     Args:
         results: the result of each method. The first one determines the rows and the base values.
-
-    Returns:
-        A table with a column for each method.
     """
     table = Table("gain in", header_style="bold")
     table.add_column("base", justify="right")
@@ -98,14 +95,7 @@ def build_comparison_table(results: Sequence[MethodResult]) -> Table:
 
 
 def format_interval_note(results: Sequence[MethodResult]) -> str:
-    """Write the footnote of a comparison table.
-
-    Args:
-        results: the result of each method.
-
-    Returns:
-        A few sentences on what the intervals cover, and on samples without a score.
-    """
+    """Write the footnote of a comparison table."""
     sentences = [_format_seeds_note(results)]
     for result in results:
         counts = result.unscored
@@ -131,10 +121,6 @@ def _format_seeds_note(results: Sequence[MethodResult]) -> str:
 
 def write_results(folder: Path, results: Sequence[MethodResult]) -> None:
     """Write results.json: a list with one object for each method, in which gains are `[mean, low, high]`.
-
-    Args:
-        folder: the folder of the comparison.
-        results: the result of each method.
 
     Raises:
         StorageError: the file cannot be written.

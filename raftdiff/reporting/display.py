@@ -162,11 +162,7 @@ class TerminalDisplay:
 
 
 class NotebookDisplay(TerminalDisplay, JupyterMixin):
-    """A display that updates one output of a notebook cell, without ipywidgets.
-
-    Args:
-        config: the settings of the run.
-    """
+    """A display that updates one output of a notebook cell, without ipywidgets."""
 
     def __init__(self, config: RunConfig):
         super().__init__(Console(quiet=True), config)

@@ -31,9 +31,6 @@ def make_image_grid(images: Sequence[torch.Tensor], columns: int, *, scale: int 
         columns: the maximum number of columns.
         scale: the factor for nearest-neighbor upscaling.
         gap: pixels between images, before scaling.
-
-    Returns:
-        The grid as an RGB image.
     """
     # torchvision has `make_grid`, but takes as long to import as torch.
     cell_height = max(image.shape[1] for image in images)
@@ -56,9 +53,6 @@ def _to_pil(image: torch.Tensor) -> Image.Image:
 def make_frame_strip(sample: Sample) -> torch.Tensor:
     """Convert an image or video sample to one image.
 
-    Args:
-        sample: a sample whose tensors are loaded.
-
     Returns:
         The image, or up to `NUM_VIDEO_FRAMES` frames side by side, uint8 [3, H, frames * W].
     """
@@ -69,9 +63,6 @@ def make_frame_strip(sample: Sample) -> torch.Tensor:
 
 def read_input_images(sample: Sample) -> list[torch.Tensor]:
     """Read the input images that a sample was conditioned on.
-
-    Args:
-        sample: an image or video sample.
 
     Returns:
         Each input image, uint8 [3, H, W], resized to fit within the sample's size.
@@ -93,9 +84,6 @@ class SampleView:
 
 def make_thumbnail(sample: Sample) -> Image.Image:
     """Load the image of a sample for display.
-
-    Args:
-        sample: an image or video sample, in memory or on disk.
 
     Returns:
         An RGB image of at most `MAX_SIDE` pixels on each side.
@@ -139,11 +127,6 @@ def embed_image(image: Image.Image) -> SampleView:
 def pair_samples(before: Sequence[Sample], after: Sequence[Sample], max_pairs: int) -> list[tuple[Sample, Sample]]:
     """Match the samples of two models by prompt and seed.
 
-    Args:
-        before: the evaluation samples of the base model.
-        after: those of the aligned model.
-        max_pairs: the maximum number of pairs.
-
     Returns:
         The first `(before, after)` pair of each prompt. If there is only one prompt, a pair for each seed.
     """
@@ -160,10 +143,6 @@ def pair_samples(before: Sequence[Sample], after: Sequence[Sample], max_pairs: i
 
 def view_pair(before: Sample, after: Sample) -> list[tuple[str, SampleView]]:
     """Prepare a pair of samples for the template macro `pair_card`.
-
-    Args:
-        before: a sample of the base model.
-        after: the aligned model's sample for the same prompt and seed.
 
     Returns:
         A label and a view for each input image, then for both samples.

@@ -40,9 +40,6 @@ TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generat
 def build_provenance(config: RunConfig) -> dict[str, str]:
     """Describe a run for the safetensors header of an exported file.
 
-    Args:
-        config: the settings of the run.
-
     Returns:
         The header entries. `rewards` (weights by name) and `config` are JSON.
     """
@@ -62,9 +59,6 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
     Args:
         config: the run's settings.
         samples: samples of the exported model. The first valid image, if any, becomes the thumbnail.
-
-    Returns:
-        `modelspec.*` entries for the header of an exported file.
     """
     description = f"Trained with raftdiff. Algorithm: {config.algorithm.name}."
     if config.trained_rewards:
@@ -85,15 +79,7 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
 
 
 def format_mismatch_warning(path: Path, difference: str) -> str:
-    """Describe an export that failed verification.
-
-    Args:
-        path: the exported file or folder.
-        difference: how the reloaded model differs from the trained one.
-
-    Returns:
-        A one-line warning with advice.
-    """
+    """Describe an export that failed verification."""
     return (
         f"{path} is kept, but loaded again it does not reproduce the trained model ({difference}): compare its samples "
         "with those in the run's report before you use it"

@@ -15,28 +15,13 @@ TEMPLATES = Path(__file__).parent / "templates"
 
 
 def render_page(template: str, **values: object) -> str:
-    """Render an HTML page.
-
-    Args:
-        template: a file name in `TEMPLATES`.
-        **values: the variables of the template.
-
-    Returns:
-        The HTML.
-    """
+    """Render an HTML page."""
     return create_environment(TEMPLATES).get_template(template).render(**values)
 
 
 @cache
 def create_environment(folder: Path) -> jinja2.Environment:
-    """Create a Jinja environment with autoescaping and the formatting filters of reports.
-
-    Args:
-        folder: a folder of templates, which may import those in `TEMPLATES`.
-
-    Returns:
-        The environment, cached for each folder.
-    """
+    """Create a Jinja environment with autoescaping and the formatting filters of reports."""
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader([folder, TEMPLATES]),
         autoescape=True,

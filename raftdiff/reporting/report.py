@@ -41,9 +41,6 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         before: the evaluation samples of the base model.
         after: those of the aligned model. Up to `MAX_PAIRS` are shown next to those of the base model.
 
-    Returns:
-        The path of the report.
-
     Raises:
         StorageError: the file cannot be written.
     """
@@ -131,9 +128,6 @@ def _measure_disk_usage(run_folder: Path) -> dict[str, int]:
 def sum_stage_costs(reports: Sequence[RoundReport]) -> list[StageCost]:
     """Sum the cost of each stage over the rounds.
 
-    Args:
-        reports: the reports of the base model and of the finished rounds.
-
     Returns:
         One total for each stage, in the order in which the stages first ran.
     """
@@ -157,9 +151,6 @@ def _sum_costs(stage: str, costs: Sequence[StageCost]) -> StageCost:
 def sum_work(reports: Sequence[RoundReport]) -> dict[str, int]:
     """Count the compute of a run over all stages and rounds.
 
-    Args:
-        reports: the reports of the base model and of the finished rounds.
-
     Returns:
         The number of `passes`, and of `decodes` and `scorings` unless they are 0.
     """
@@ -175,9 +166,6 @@ def sum_work(reports: Sequence[RoundReport]) -> dict[str, int]:
 def redact_settings(config: RunConfig) -> dict[str, Json]:
     """Prepare settings for publication.
 
-    Args:
-        config: the settings of a run.
-
     Returns:
         The settings as JSON values, without `name`, `output`, API keys, tokens, passwords and credentials in URLs.
     """
@@ -186,9 +174,6 @@ def redact_settings(config: RunConfig) -> dict[str, Json]:
 
 def dump_redacted_settings(config: BaseConfig) -> str:
     """Format settings for a page that may be shared.
-
-    Args:
-        config: the settings of a run or a comparison.
 
     Returns:
         YAML without API keys, tokens, passwords and credentials in URLs.

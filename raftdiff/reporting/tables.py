@@ -82,12 +82,6 @@ def classify_gain(
 ) -> Literal["better", "worse", "unsure"]:
     """Decide whether a gain is an improvement, which determines its color in all tables.
 
-    Args:
-        name: the name of the metric.
-        role: its role in the run.
-        gain: its change from the base model.
-        penalties: the names of the rewards for which lower is better.
-
     Returns:
         `unsure` for a statistic, and for an interval that includes zero.
     """
@@ -101,9 +95,6 @@ def classify_gain(
 
 def group_by_guidance(rows: Sequence[MetricRow]) -> list[tuple[str, list[MetricRow]]]:
     """Split a table into sections.
-
-    Args:
-        rows: the result of `build_metric_rows`.
 
     Returns:
         The label and the rows of each guidance scale.
@@ -128,10 +119,6 @@ def format_guidance(scale: float, modality: Modality = "image") -> str:
 
 def get_metric_roles(evaluation: Evaluation, trained: Collection[str]) -> dict[str, MetricRole]:
     """Classify the metrics of an evaluation.
-
-    Args:
-        evaluation: the evaluation.
-        trained: the names of the rewards that the run trains on.
 
     Returns:
         The role of each metric by name, in display order: the combined reward, trained rewards, held-out rewards,
@@ -160,11 +147,6 @@ def _choose_decimals(interval: Interval) -> int:
 
 def format_number(value: float, decimals: int, *, signed: bool = False) -> str:
     """Format a number with thousands separators and a typographic minus sign.
-
-    Args:
-        value: the number.
-        decimals: the number of decimal places.
-        signed: whether positive numbers and zero get a plus sign.
 
     Returns:
         The text, or `MISSING_VALUE` if the number is not finite.
@@ -257,9 +239,6 @@ def format_estimate(seconds: float) -> str:
 def format_interval(interval: Interval) -> tuple[str, str]:
     """Format a gain with a precision that matches its uncertainty.
 
-    Args:
-        interval: the gain with its confidence interval.
-
     Returns:
         The signed mean and the bounds, such as `("+2.55", "2.07 to 3.23")`. Unknown bounds are `MISSING_VALUE`.
     """
@@ -272,9 +251,6 @@ def format_interval(interval: Interval) -> tuple[str, str]:
 
 def flatten_metrics(report: RoundReport) -> dict[str, float]:
     """Flatten the metrics of a round for an experiment tracker.
-
-    Args:
-        report: the report of the round.
 
     Returns:
         Scalars by names such as `train/loss` and `held-out/clip`. For all guidance scales but the first, names end in

@@ -138,12 +138,6 @@ def build_tracker(config: RunConfig, accelerator: Accelerator) -> Tracker:
 def write_events(folder: Path, round: int, values: Mapping[str, float], samples: Sequence[Sample] = ()) -> None:
     """Write one round to a new TensorBoard event file.
 
-    Args:
-        folder: the log directory.
-        round: the round, which becomes the step.
-        values: the scalars by name.
-        samples: images to log, tagged with their prompts.
-
     Raises:
         StorageError: the file cannot be written.
     """

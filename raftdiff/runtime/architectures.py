@@ -32,9 +32,6 @@ _TASK_DESCRIPTIONS = {
 def describe_architecture(config: PreTrainedConfig) -> str:
     """Describe a model for an error message.
 
-    Args:
-        config: the configuration of the model.
-
     Returns:
         Its task and class, such as `an encoder-decoder (T5ForConditionalGeneration)`.
     """

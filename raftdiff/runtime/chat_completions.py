@@ -49,9 +49,6 @@ def split_thinking(content: str) -> Reply:
 def read_chat_reply(choice: Json) -> Reply:
     """Read the message of a chat completion.
 
-    Args:
-        choice: an element of the response's `choices`.
-
     Returns:
         The answer, and the thinking from the field `reasoning_content` or `reasoning`, or from an inline block.
 

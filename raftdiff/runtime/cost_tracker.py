@@ -34,11 +34,7 @@ class CostTracker:
 
     @contextmanager
     def stage(self, name: str) -> Iterator[None]:
-        """Context manager that adds the cost of its block to a stage.
-
-        Args:
-            name: the name of the stage.
-        """
+        """Context manager that adds the cost of its block to a stage."""
         stage = _OpenStage(name, time.perf_counter(), Counter(self._count()))
         self._open_stages.append(stage)
         try:
@@ -103,14 +99,7 @@ class TimeBudget:
 
 
 def count_training_passes(reports: Sequence[RoundReport]) -> int:
-    """Count the denoiser passes of a run, excluding evaluation.
-
-    Args:
-        reports: the reports of its rounds.
-
-    Returns:
-        The sum of `StageCost.passes` over all other stages.
-    """
+    """Count the denoiser passes of a run, excluding evaluation."""
     total = 0
     for report in reports:
         total += sum(cost.passes for cost in report.costs if cost.stage != "evaluate")

@@ -38,10 +38,6 @@ def parallel_map(accelerator: Accelerator, work: Sequence[Key], call: Callable[[
 def rank_slice(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
     """Select the items of this process, round-robin.
 
-    Args:
-        accelerator: provides the rank and the number of processes.
-        work: the items of all processes.
-
     Returns:
         `work[rank::num_processes]`.
     """
@@ -50,10 +46,6 @@ def rank_slice(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
 
 def rank_block(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
     """Select the items of this process as one contiguous block, for items that are read from the same files.
-
-    Args:
-        accelerator: provides the rank and the number of processes.
-        work: the items of all processes.
 
     Returns:
         A slice of `work`. The lengths of the slices differ by at most one between processes.
@@ -69,9 +61,6 @@ def all_gather(local: Mapping[Key, Value]) -> dict[Key, Value]:
 
     Args:
         local: the results of this process. They are pickled and sent to all others, so they should be small.
-
-    Returns:
-        The entries of all processes, in no particular order.
     """
     merged: dict[Key, Value] = {}
     for results in gather_object([dict(local)]):
@@ -148,9 +137,6 @@ def shared_temporary_directory(accelerator: Accelerator, parent: Path) -> Iterat
     Args:
         accelerator: connects the processes. All of them must enter the context.
         parent: a directory that all processes see. A single process uses the system's temporary directory instead.
-
-    Yields:
-        The path of the directory.
 
     Raises:
         ConfigError: some processes do not see the directory.

@@ -35,10 +35,6 @@ HTTP_STATUS_REMEDIES = {
 def find_cached_model_index(repo_id: str, revision: str | None) -> Path | None:
     """Find the index of a standard or modular pipeline in the Hub's cache, without contacting the Hub.
 
-    Args:
-        repo_id: the Hub id of the pipeline.
-        revision: its branch, tag or commit.
-
     Returns:
         The file, or None if it has not been downloaded.
     """

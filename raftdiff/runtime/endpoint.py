@@ -173,9 +173,6 @@ class Endpoint:
     def post(self, request: Request) -> RequestError | None:
         """Send one request, and ignore the body of its response.
 
-        Args:
-            request: the JSON body.
-
         Returns:
             The RequestError if it failed, otherwise None.
 
@@ -192,9 +189,6 @@ class Endpoint:
         Args:
             request: the JSON body.
             read: takes the first choice of the response, and returns the answer or raises RequestError.
-
-        Returns:
-            The answer.
 
         Raises:
             RejectedProbeError: the server rejects the request.
@@ -384,9 +378,6 @@ def strip_credentials(url: str) -> str:
 
     >>> strip_credentials("https://me:secret@example.com/v1")
     'https://example.com/v1'
-
-    Args:
-        url: the URL.
 
     Returns:
         The URL without credentials, or `[hidden]` if it cannot be parsed and contains an `@`.

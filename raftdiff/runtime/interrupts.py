@@ -21,10 +21,6 @@ STOP_FILE_POLL_S = 0.2
 class Interrupted(BaseException):
     """The exception that stops a run after SIGTERM or SIGINT.
 
-    Args:
-        signum: the number of the signal.
-        advice: how to resume, appended to the message.
-
     Attributes:
         exit_code: 128 + `signum`, as in shells.
     """

@@ -19,11 +19,7 @@ Scorer = TypeVar("Scorer")
 
 @contextmanager
 def fork_global_rngs(device: torch.device) -> Iterator[None]:
-    """Context manager that restores the global generators of torch, NumPy and Python on exit.
-
-    Args:
-        device: the device whose generator is restored in addition to that of the CPU.
-    """
+    """Context manager that restores the global generators of torch, NumPy and Python on exit."""
     python_state = random.getstate()
     numpy_state = np.random.get_state()
     gpus = [] if device.type == "cpu" else [device]
@@ -39,9 +35,6 @@ def copy_with_state(scorer: Scorer) -> Scorer:
     """Copy a reward with its counters, containers and generators, and with the rewards and callables that it wraps.
 
     Everything else is shared, because `copy.deepcopy` would duplicate models and fail on connections.
-
-    Args:
-        scorer: a reward, or a callable object that a reward wraps.
 
     Returns:
         A copy that can be called without changing these attributes of the original.

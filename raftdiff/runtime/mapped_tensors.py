@@ -23,12 +23,6 @@ def map_tensors(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     A tensor that is still mapped from its checkpoint is not copied. Others, such as those that were cast while loading,
     are written to a file without a name, which disappears with them or with the process. It is in `HF_HOME`, because
     the temporary folder is often in RAM. If it cannot be written, a warning is logged and ordinary memory is used.
-
-    Args:
-        tensors: tensors on any device, by name.
-
-    Returns:
-        The CPU tensors by name.
     """
     to_write = {}
     for name, tensor in tensors.items():
@@ -63,11 +57,7 @@ def map_weights(model: torch.nn.Module) -> None:
 
 
 def has_quantized_weights(model: torch.nn.Module) -> bool:
-    """Return True if a weight is a tensor subclass, whose `data` cannot be moved without its scales.
-
-    Args:
-        model: any model.
-    """
+    """Return True if a weight is a tensor subclass, whose `data` cannot be moved without its scales."""
     return any(type(weight) is not torch.nn.Parameter for weight in model.parameters())
 
 

@@ -31,13 +31,6 @@ def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 
     By default, torch waits until the GPU has finished all queued work. This is not needed for pageable memory, because
     CUDA has read it by the time the call returns.
-
-    Args:
-        tensor: the tensor to copy.
-        device: the target device.
-
-    Returns:
-        The tensor on the device.
     """
     non_blocking = device.type == "cuda" and not tensor.is_pinned()
     return tensor.to(device, non_blocking=non_blocking)
@@ -138,11 +131,7 @@ class OffloadManager:
                     hook.remove()
 
     def offload_before(self, trained: torch.nn.Module) -> None:
-        """Offload the frozen models before each forward pass of a model, once the context is entered.
-
-        Args:
-            trained: the model that samples or trains.
-        """
+        """Offload the frozen models before each forward pass of a model, once the context is entered."""
         self._trained.append(trained)
 
     def __enter__(self) -> Self:
@@ -238,9 +227,6 @@ class _FrozenModel:
 def list_modules(pipeline: Any) -> list[torch.nn.Module]:
     """List the components of a pipeline that are torch modules.
 
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`.
-
     Returns:
         Its top-level modules, such as the denoiser, the VAE and the text encoders.
     """
@@ -249,11 +235,7 @@ def list_modules(pipeline: Any) -> list[torch.nn.Module]:
 
 
 def list_text_encoders(pipeline: Any) -> list[torch.nn.Module]:
-    """List the text encoders of a pipeline.
-
-    Args:
-        pipeline: a diffusers pipeline, or a `LanguageModel`, which has none.
-    """
+    """List the text encoders of a pipeline."""
     encoders = []
     for name, component in getattr(pipeline, "components", {}).items():
         if name.startswith("text_encoder") and isinstance(component, torch.nn.Module):

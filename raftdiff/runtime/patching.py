@@ -8,13 +8,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def patch_attribute(owner: object, name: str, value: object) -> Iterator[None]:
-    """Set an instance attribute inside the context, then restore or remove it.
-
-    Args:
-        owner: the object to patch.
-        name: the name of the attribute.
-        value: its value inside the context.
-    """
+    """Set an instance attribute inside the context, then restore or remove it."""
     attributes = vars(owner)
     had_attribute = name in attributes
     original = attributes.get(name)

@@ -66,9 +66,6 @@ def configure_logging() -> None:
 def run_program(function: Callable[[], None]) -> int:
     """Call the main function of a program, and print expected errors in one line instead of a traceback.
 
-    Args:
-        function: the main function.
-
     Returns:
         The exit code: 0 for success, 2 for a usage error, 1 for other errors, and 128 plus the number of the signal
         after SIGTERM or Ctrl-C.

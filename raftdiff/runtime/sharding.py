@@ -27,26 +27,12 @@ from . import _compat
 
 
 def should_shard(accelerator: Accelerator) -> bool:
-    """Check whether the run was launched with FSDP.
-
-    Args:
-        accelerator: connects the processes.
-
-    Returns:
-        True if there are several processes, started by `accelerate launch --use_fsdp`.
-    """
+    """Check whether the run was launched with FSDP."""
     return accelerator.num_processes > 1 and parse_flag_from_env("ACCELERATE_USE_FSDP")
 
 
 def is_sharded(model: torch.nn.Module) -> bool:
-    """Check whether `shard_model` has sharded a model.
-
-    Args:
-        model: the denoiser.
-
-    Returns:
-        True if any of its parameters is a DTensor.
-    """
+    """Check whether `shard_model` has sharded a model."""
     if not torch.distributed.is_initialized():  # fast path: this is called for every batch
         return False
     return any(isinstance(parameter, DTensor) for parameter in model.parameters())
@@ -56,10 +42,6 @@ def shard_model(sampler: Sampler, accelerator: Accelerator) -> None:
     """Shard the denoiser of a sampler in place, and move its other modules to the device.
 
     Blocks are sharded one by one, so the weights can start on the CPU.
-
-    Args:
-        sampler: the policy or the teacher.
-        accelerator: connects the processes.
 
     Raises:
         ConfigError: the sampler has no denoiser, or the denoiser has no `_no_split_modules`.
@@ -123,10 +105,6 @@ def gather_to_cpu(tensor: torch.Tensor) -> torch.Tensor:
 
 def distribute(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
     """Move a tensor to the device of another, and shard it in the same way.
-
-    Args:
-        tensor: the full tensor, or one that is sharded already.
-        like: the tensor whose device and placements to match.
 
     Returns:
         The tensor on that device, as a DTensor if `like` is one.

@@ -19,10 +19,6 @@ from raftdiff.core.errors import escape_control_characters
 def to_literal_text(value: RenderableType, style: str = "") -> RenderableType:
     """Convert a string to text that Rich shows literally.
 
-    Args:
-        value: a string, or any other renderable.
-        style: the Rich style for a string.
-
     Returns:
         A `Text` with control characters escaped. Other renderables are returned unchanged.
     """

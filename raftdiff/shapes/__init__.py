@@ -12,9 +12,6 @@ def get_weights_path(component: str) -> Path:
 
     Args:
         component: `pipeline`, `text`, `clip` or `aesthetic`.
-
-    Returns:
-        The folder with the component's weights.
     """
     return WEIGHTS_DIR / component
 

@@ -74,9 +74,6 @@ def parse_edit(text: str) -> Edit:
     Args:
         text: the instruction. Case and extra whitespace are ignored.
 
-    Returns:
-        The edit.
-
     Raises:
         ValueError: the text does not match the grammar.
     """

@@ -124,9 +124,6 @@ def analyze_image(image: np.ndarray) -> ImageAnalysis:
 
     Args:
         image: uint8 [H, W, 3], of any size.
-
-    Returns:
-        The objects and the background.
     """
     height, width = image.shape[:2]
     pixels = image.astype(np.float32)
@@ -191,10 +188,6 @@ def _fit_object(
 
 def judge_caption(analysis: ImageAnalysis, caption: Caption) -> dict[str, bool]:
     """Check an image against a caption.
-
-    Args:
-        analysis: the result of `analyze_image`.
-        caption: the caption.
 
     Returns:
         Whether each attribute is correct: always `count`, `color`, `shape` and `clean`, and `size`, `position`,

@@ -80,9 +80,6 @@ def texts(source: str) -> Iterator[Prompt]:
     Args:
         source: `TASK[/COUNT[/SEED]]`, as in `captions`. TASK is `translation`, `continuation` or `caption`.
 
-    Returns:
-        The prompts.
-
     Raises:
         ConfigError: the source is malformed, or asks for more prompts than there are.
     """

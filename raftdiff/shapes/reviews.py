@@ -68,9 +68,6 @@ def random_continuation(rng: np.random.Generator) -> str:
 def polarity(text: str) -> float:
     """Measure sentiment by counting the grammar's positive and negative words.
 
-    Args:
-        text: the continuation of a review.
-
     Returns:
         -1 (all negative) to 1 (all positive), or 0 if it has no such word.
     """

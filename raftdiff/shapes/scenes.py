@@ -47,10 +47,6 @@ class Scene:
 def random_scene(caption: Caption, rng: np.random.Generator) -> Scene:
     """Sample a scene that matches a caption.
 
-    Args:
-        caption: the caption.
-        rng: the random number generator.
-
     Returns:
         The scene. Sizes, positions and the background are random unless the caption states them.
     """

@@ -158,10 +158,6 @@ def parse_french(text: str) -> Caption:
 def judge_translation(english: str, caption: Caption) -> dict[str, bool]:
     """Check an English translation against the reference.
 
-    Args:
-        english: the translation.
-        caption: the reference.
-
     Returns:
         Whether the two agree on each attribute that either states, or `{"caption": False}` if `english` does not parse.
     """
@@ -235,9 +231,6 @@ def random_text(task: str, rng: np.random.Generator, *, noisy: bool = True) -> T
         task: a key of `TASKS`.
         rng: the random number generator.
         noisy: whether translations have the errors of `mistranslate`.
-
-    Returns:
-        A prompt with its completion.
     """
     if task == "translation":
         caption = random_translation_caption(rng)
@@ -254,15 +247,7 @@ def random_text(task: str, rng: np.random.Generator, *, noisy: bool = True) -> T
 
 
 def mistranslate(caption: Caption, rng: np.random.Generator) -> Caption:
-    """Add systematic and random translation errors.
-
-    Args:
-        caption: the correct translation.
-        rng: the random number generator.
-
-    Returns:
-        The noisy translation.
-    """
+    """Add systematic and random translation errors."""
     for name in list_stated_attributes(caption):
         substitute = SYSTEMATIC_ERRORS.get(getattr(caption, name))
         if substitute and rng.random() < SYSTEMATIC_ERROR_RATE:

@@ -35,11 +35,7 @@ class CacheEntry:
 
 
 class Cache:
-    """The cache of the runs in a folder.
-
-    Args:
-        output: the folder that contains the run folders.
-    """
+    """The cache of the runs in a folder."""
 
     def __init__(self, output: str | Path):
         self.folder = Path(os.path.expanduser(output)) / ".cache"

@@ -67,9 +67,6 @@ class Checkpoint:
         Args:
             name: the file name, such as "metrics.jsonl".
 
-        Returns:
-            Its content.
-
         Raises:
             ResumeError: the checkpoint has no such file.
         """
@@ -127,9 +124,6 @@ class CheckpointManager:
             keep_step: the step of a checkpoint from within the last finished round that must not be deleted.
             to_cpu: as in `write_tensors`.
 
-        Returns:
-            The new checkpoint.
-
         Raises:
             StorageError: the checkpoint cannot be written. Earlier ones are unchanged.
         """
@@ -184,12 +178,6 @@ class CheckpointManager:
 
     def load(self, round: int) -> Checkpoint:
         """Load the checkpoint from the end of a round.
-
-        Args:
-            round: the number of the round.
-
-        Returns:
-            The verified checkpoint.
 
         Raises:
             ResumeError: it is missing or corrupt.

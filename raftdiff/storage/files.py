@@ -50,9 +50,6 @@ def get_cache_path(name: str) -> Path:
 def describe_file(file: str | Path) -> bytes:
     """Describe a file for a cache key, without reading it.
 
-    Args:
-        file: any path.
-
     Returns:
         Its name, size and modification time, or empty bytes if it is missing.
     """
@@ -64,11 +61,7 @@ def describe_file(file: str | Path) -> bytes:
 
 
 def flush(path: Path) -> None:
-    """Flush a file, or the entries of a folder, to disk, so that they survive a power failure.
-
-    Args:
-        path: an existing file or folder.
-    """
+    """Flush a file, or the entries of a folder, to disk, so that they survive a power failure."""
     if sys.platform != "win32":
         descriptor = os.open(path, os.O_RDONLY)
     elif path.is_dir():  # Windows cannot open a folder; NTFS journals its entries
@@ -83,12 +76,6 @@ def flush(path: Path) -> None:
 
 def read_file(path: Path) -> bytes:
     """Read a regular file.
-
-    Args:
-        path: the file.
-
-    Returns:
-        Its content.
 
     Raises:
         OSError: it cannot be read, or `check_regular` rejects it.
@@ -114,9 +101,6 @@ def add_checksum(path: Path, content: bytes) -> bytes:
 def read_verified(path: Path) -> bytes:
     """Read a file and verify the checksum that `add_checksum` embedded.
 
-    Args:
-        path: the file.
-
     Returns:
         Its content, including the checksum.
 
@@ -134,9 +118,6 @@ def read_verified(path: Path) -> bytes:
 
 def sha256(path: Path) -> str:
     """Hash a file without loading it into memory.
-
-    Args:
-        path: a regular file.
 
     Returns:
         Its SHA-256 in hexadecimal.
@@ -202,9 +183,6 @@ def wrap_os_errors(path: Path) -> Iterator[None]:
 @contextmanager
 def wrap_read_errors(where: str | Path) -> Iterator[None]:
     """Context manager that converts any exception to a one-line error. Libraries raise almost any for a corrupt file.
-
-    Args:
-        where: the file or row that is read, for the error message.
 
     Raises:
         DataError: the block raised an exception that is not a RaftdiffError.
@@ -322,9 +300,6 @@ def folder_size(folder: Path) -> int:
 def verify_manifest(folder: Path) -> str | None:
     """Compare a folder with its manifest. Files that are not in the manifest are ignored.
 
-    Args:
-        folder: a folder written by `publish_folder`.
-
     Returns:
         The first difference in one line, or None if all files are unchanged.
     """
@@ -341,9 +316,6 @@ def verify_manifest(folder: Path) -> str | None:
 
 def find_corruption(folder: Path) -> str | None:
     """Verify a folder that may have been written by another program.
-
-    Args:
-        folder: any folder.
 
     Returns:
         The result of `verify_manifest`, or None if the folder has no manifest written by raftdiff.
@@ -379,12 +351,6 @@ def sort_header(path: Path) -> None:
 
 def read_meta(folder: Path) -> JsonObject:
     """Read the metadata in the manifest of a folder.
-
-    Args:
-        folder: a folder written by `publish_folder`.
-
-    Returns:
-        The `meta` that it was published with.
 
     Raises:
         OSError: the manifest is missing or corrupt.

@@ -20,9 +20,6 @@ def to_png(image: torch.Tensor) -> bytes:
 
     Args:
         image: uint8 [3, height, width], or [frames, 3, height, width], on the CPU. Frames are stacked vertically.
-
-    Returns:
-        The content of a PNG file.
     """
     file = io.BytesIO()
     rows = image.movedim(-3, -1).reshape(-1, image.shape[-1], 3)
@@ -32,10 +29,6 @@ def to_png(image: torch.Tensor) -> bytes:
 
 def from_png(data: bytes, shape: Sequence[int]) -> torch.Tensor:
     """Decode the result of `to_png`. For images from elsewhere, use `raftdiff.data.images.decode_image`.
-
-    Args:
-        data: the content of the PNG file.
-        shape: the shape of the tensor that was encoded.
 
     Returns:
         A uint8 tensor of that shape.
@@ -48,12 +41,6 @@ def from_png(data: bytes, shape: Sequence[int]) -> torch.Tensor:
 
 def read_image_bytes(image: InputImage) -> bytes:
     """Read the file of an input image.
-
-    Args:
-        image: an input image of a prompt.
-
-    Returns:
-        The content of the file.
 
     Raises:
         DataError: the file cannot be read.

@@ -50,10 +50,6 @@ def read_metrics(path: Path) -> list[RoundReport]:
 def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
     """Parse the content of a metrics.jsonl.
 
-    Args:
-        data: the content.
-        path: the file, for error messages.
-
     Returns:
         One report per line, with NaN for null.
 
@@ -74,9 +70,6 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
 def is_finished(run_folder: Path) -> bool:
     """Return True if a run has exported its LoRA and has not trained another round since.
 
-    Args:
-        run_folder: the run folder.
-
     Raises:
         DataError: as in `read_metrics`.
     """
@@ -89,9 +82,6 @@ def is_finished(run_folder: Path) -> bool:
 
 def read_finished_reports(run_folder: Path) -> list[RoundReport]:
     """Read the round reports of a run, and verify them against the copy in its latest checkpoint.
-
-    Args:
-        run_folder: the run folder.
 
     Returns:
         The reports in order, at least one.

@@ -19,22 +19,13 @@ THUMBNAIL_SIDE = 256
 
 
 class MatchStore:
-    """The matches of each evaluated round, and a thumbnail of each example.
-
-    Args:
-        run_folder: the run folder.
-    """
+    """The matches of each evaluated round, and a thumbnail of each example."""
 
     def __init__(self, run_folder: Path):
         self.folder = RunPaths(run_folder).nearest_examples
 
     def write_matches(self, round: int, matches: Mapping[str, ReferenceMatch]) -> None:
-        """Write the matches of a round atomically, with a checksum.
-
-        Args:
-            round: the round number.
-            matches: the match of each sample, by the sample's id.
-        """
+        """Write the matches of a round atomically, with a checksum."""
         path = self._get_matches_path(round)
         rows = {sample_id: asdict(match) for sample_id, match in matches.items()}
         content = json.dumps({"sha256": CHECKSUM_PLACEHOLDER.decode(), "matches": rows})
@@ -42,9 +33,6 @@ class MatchStore:
 
     def read_matches(self, round: int) -> dict[str, ReferenceMatch]:
         """Read what `write_matches` wrote.
-
-        Args:
-            round: the round number.
 
         Returns:
             The matches by sample id. Empty if the file is missing or corrupt.

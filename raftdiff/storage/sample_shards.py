@@ -108,10 +108,6 @@ def to_arrow(round: int, samples: Sequence[Sample]) -> bytes:
 def list_shard(file: Path, shard: int) -> list[Sample]:
     """List the samples of a shard, without verifying its checksum.
 
-    Args:
-        file: the Arrow file.
-        shard: its index in the round.
-
     Returns:
         The samples. Their images, latents and trajectory states are on the meta device; see `read_tensors`.
     """
@@ -152,9 +148,6 @@ def read_tensors(samples: Sequence[Sample], *, images: bool = True) -> list[Samp
 
 def read_examples(examples: Sequence[Example]) -> list[Example]:
     """Load the latents and trajectories of training examples from disk.
-
-    Args:
-        examples: a batch of examples.
 
     Returns:
         Copies of the examples with these tensors on the CPU, also in `others`. Images are not read.

@@ -363,10 +363,6 @@ class SampleStore:
 def open_evaluation_store(run_folder: Path, guidance_scale: float) -> SampleStore:
     """Open the store of a run's evaluation samples.
 
-    Args:
-        run_folder: the run folder.
-        guidance_scale: the guidance scale of the evaluation.
-
     Returns:
         The store. Its round 0 has the samples of the base model.
     """
@@ -375,9 +371,6 @@ def open_evaluation_store(run_folder: Path, guidance_scale: float) -> SampleStor
 
 def open_baseline_store(run_folder: Path) -> SampleStore:
     """Open the store of the base model's samples for `ReferenceReward.set_baseline`.
-
-    Args:
-        run_folder: the run folder.
 
     Returns:
         The store. It has only round 0.
@@ -434,10 +427,6 @@ def write_table(path: Path, table: pa.Table) -> None:
 
 def read_shards(folder: Path, pattern: str) -> Iterator[tuple[str, pa.Table]]:
     """Read the files `<prefix>-<index>.parquet` that `write_table` wrote. Corrupt ones are skipped with a warning.
-
-    Args:
-        folder: their folder.
-        pattern: a glob pattern for the file names.
 
     Yields:
         The prefix and the table of each file, sorted by prefix and index.

@@ -30,11 +30,7 @@ LENGTH_BYTES = 8  # a file begins with the length of its header
 
 
 def get_write_order(tensors: Mapping[str, torch.Tensor]) -> list[str]:
-    """Return the names in the order in which they are written: wide dtypes first, so that each tensor is aligned.
-
-    Args:
-        tensors: tensors by name.
-    """
+    """Return the names in the order in which they are written: wide dtypes first, so that each tensor is aligned."""
     return sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))
 
 

@@ -117,12 +117,6 @@ class CompareConfig(BaseConfig):
 def load_compare_config(path: Path | str) -> CompareConfig:
     """Read the settings of a comparison.
 
-    Args:
-        path: a YAML file.
-
-    Returns:
-        The settings.
-
     Raises:
         ConfigError: the file cannot be read, or a key is unknown or invalid.
     """
@@ -362,10 +356,6 @@ class RunOutcome:
 def read_outcome(method: str, config: RunConfig) -> RunOutcome:
     """Read a finished run from its folder.
 
-    Args:
-        method: the name of the run's method.
-        config: the configuration of the run.
-
     Returns:
         Its reports and evaluation samples. The images stay on disk.
     """
@@ -408,9 +398,6 @@ def group_by_method(outcomes: Sequence[RunOutcome]) -> dict[str, list[RunOutcome
 
 def summarize_methods(outcomes: Sequence[RunOutcome]) -> list[MethodResult]:
     """Average the runs of each method.
-
-    Args:
-        outcomes: the runs of all methods.
 
     Returns:
         For each method, its gains over the base model at the end of the budget, and its mean cost.

@@ -293,9 +293,6 @@ class FeedbackStore:
     def read_metadata(self) -> FeedbackMetadata:
         """Read which judge and principles the labels come from.
 
-        Returns:
-            The content of metadata.json.
-
         Raises:
             DataError: there are no labels, or the file is corrupt.
         """
@@ -373,13 +370,7 @@ class FeedbackStore:
         return chosen
 
     def append_labels(self, principle: str, pairs: Sequence[Pair], answers: Sequence[PairJudgment]) -> None:
-        """Write labels to a new shard.
-
-        Args:
-            principle: the name of the principle.
-            pairs: the judged pairs.
-            answers: the judge's answer for each pair.
-        """
+        """Write labels to a new shard."""
         rows = []
         for (first, second), answer in zip(pairs, answers, strict=True):
             margin = None if answer.preference is None else answer.margin
@@ -398,9 +389,6 @@ class FeedbackStore:
     def read_labels(self, principle: str) -> dict[tuple[str, str], PairJudgment]:
         """Read the judge's answers.
 
-        Args:
-            principle: the name of the principle.
-
         Returns:
             For each pair of sample ids, the last valid answer, or an invalid one if there is no other.
         """
@@ -417,9 +405,6 @@ class FeedbackStore:
 
     def read_preferences(self, principle: str) -> list[Preference]:
         """Read the pairs in which one sample is preferred.
-
-        Args:
-            principle: the name of the principle.
 
         Returns:
             The preferences, without ties. Those whose samples are missing are skipped with a warning.

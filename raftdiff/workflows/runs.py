@@ -48,9 +48,6 @@ def resolve_run_config(run: RunLike) -> RunConfig:
     Args:
         run: a run folder, a LoRA folder or file in it, or a configuration, which is returned unchanged.
 
-    Returns:
-        The configuration.
-
     Raises:
         DataError: the path does not belong to a run.
         ConfigError: the saved configuration is invalid.

@@ -103,9 +103,6 @@ def open_run(
         pipeline: the loaded base model, with or without the LoRA of `align`: a diffusers pipeline, or a pair of a
             language model and its tokenizer. It is restored on exit.
 
-    Yields:
-        The run.
-
     Raises:
         DataError: the folder is not a run.
         ConfigError: both `model` and `pipeline` are given, or neither for a run that cannot load its model.

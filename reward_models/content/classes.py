@@ -159,9 +159,6 @@ class BalanceReward(Reward):
     def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Classify images zero-shot with CLIP.
 
-        Args:
-            samples: samples with images.
-
         Returns:
             The probability of each class, float32 [B, C] on the CPU.
         """

@@ -39,10 +39,6 @@ class OcrReward(SampleReward):
 def edit_similarity(target: str, recognized: str) -> float:
     """Compare two texts by their Levenshtein distance.
 
-    Args:
-        target: the text that the image should contain.
-        recognized: the text that was read from the image.
-
     Returns:
         1 if `recognized` contains `target`, otherwise `max(0, 1 - distance / len(target))`.
 

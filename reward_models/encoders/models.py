@@ -52,12 +52,7 @@ class ImageEncoder(Features):
     preprocess: Preprocessing
 
     def __init__(self, device: str, dtype: Dtype) -> None:
-        """Create an empty cache. Subclasses set `model` and `preprocess`.
-
-        Args:
-            device: device of the model.
-            dtype: dtype of the model's weights.
-        """
+        """Create an empty cache. Subclasses set `model` and `preprocess`."""
         self._device = torch.device(device)
         self._dtype = parse_dtype(dtype)
         self._image_embeddings: dict[bytes, torch.Tensor] = {}
@@ -153,10 +148,6 @@ class ClipEncoder(ImageEncoder):
 
     def cosine(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
         """Compute the cosine similarity of each image and its prompt.
-
-        Args:
-            samples: samples with images.
-            batch_size: maximum number of images or prompts in a forward pass.
 
         Returns:
             float32 [B] on the CPU, from -1 to 1.

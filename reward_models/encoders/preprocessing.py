@@ -85,13 +85,6 @@ def read_processor(processor: Any, source: str) -> Preprocessing:
 
     The processor itself is not used, because the implementations in transformers differ from each other.
 
-    Args:
-        processor: the image processor of a transformers or timm model.
-        source: the name of the model, for error messages.
-
-    Returns:
-        The transform with the processor's sizes, interpolation and normalization.
-
     Raises:
         ConfigError: the processor does not produce square images, or pads them.
     """

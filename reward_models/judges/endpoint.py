@@ -351,9 +351,6 @@ class AnswerCache:
     def get(self, key: str) -> Json:
         """Look up the answer to a request.
 
-        Args:
-            key: the hash of the request.
-
         Returns:
             The stored value, or None if it is missing or not JSON.
         """

@@ -146,13 +146,6 @@ class Judge(ABC):
     def compare(self, pairs: Sequence[tuple[Sample, Sample]], principle: Principle) -> list[PairJudgment]:
         """Compare the samples of each pair in both orders.
 
-        Args:
-            pairs: pairs of samples for the same prompt.
-            principle: the quality to compare them by.
-
-        Returns:
-            One judgment per pair.
-
         Raises:
             ConfigError: the judge cannot be used with its options or with these samples.
             EndpointError: the judge's server does not respond.
@@ -169,10 +162,6 @@ class Judge(ABC):
 
     def grade(self, samples: Sequence[Sample], principle: Principle) -> list[float]:
         """Grade each sample.
-
-        Args:
-            samples: the samples.
-            principle: the quality to grade them by.
 
         Returns:
             One grade per sample from 1 to 9, where higher is better, or NaN if there is no valid answer.
@@ -334,9 +323,6 @@ def _get_sample_noun(principle: Principle) -> str:
 def content_hash(item: Sample | Principle) -> bytes:
     """Hash everything that a judge can see of a sample or a principle.
 
-    Args:
-        item: a principle, or a sample with its prompt and input images.
-
     Returns:
         A BLAKE2b digest of 64 bytes.
     """
@@ -379,9 +365,6 @@ def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = 
         options: the arguments of its constructor.
         device: the default for the option `device`, if the judge has it.
 
-    Returns:
-        The judge.
-
     Raises:
         ConfigError: the judge or an option is unknown, or an option is missing.
     """
@@ -402,9 +385,6 @@ def build_model_judge(
         options: the arguments of its constructor.
         device: the default for the option `device`, if the judge has it.
         needed_by: the name of the reward or judge that asks the questions, for error messages.
-
-    Returns:
-        The judge.
 
     Raises:
         ConfigError: the judge is not a `ModelJudge`, or `build_judge` fails.
@@ -449,9 +429,6 @@ class JudgeReward(Reward):
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Grade each sample.
-
-        Args:
-            samples: B samples.
 
         Returns:
             Grades from 1 to 9, float32 [B], where higher is better. NaN if the judge gave no valid answer.

@@ -39,9 +39,6 @@ class PreferenceTrainingConfig(BaseConfig):
     def resolve_defaults(self, modality: str) -> PreferenceTrainingConfig:
         """Fill in the defaults that depend on the modality.
 
-        Args:
-            modality: `image` or `text`.
-
         Returns:
             A copy in which `epochs`, `learning_rate` and `batch_size` have their defaults if they were 0.
 

@@ -149,12 +149,6 @@ class PreferenceReward(DifferentiableReward):
 def read_preference_meta(folder: Path) -> dict[str, Json]:
     """Verify the files of a preference model and read its metadata.
 
-    Args:
-        folder: the folder of the model.
-
-    Returns:
-        The metadata that `train_preference_model` wrote to the manifest.
-
     Raises:
         WeightsError: the folder has no preference model, or the model is corrupt.
     """

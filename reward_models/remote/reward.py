@@ -70,9 +70,6 @@ class ScoreRequest(BaseModel):
 def to_json(sample: Sample) -> dict[str, Json]:
     """Serialize a sample for a request.
 
-    Args:
-        sample: a sample with an image or a text.
-
     Returns:
         The fields of a `SamplePayload`, with files encoded as base64.
     """

@@ -111,9 +111,6 @@ class RewardModel(Reward):
     def compute_scores(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score samples with gradients to the model's parameters, for training.
 
-        Args:
-            samples: one or more samples with texts.
-
         Returns:
             The same scores as `score`, float32 [B] on the model's device.
         """
@@ -130,10 +127,6 @@ class RewardModel(Reward):
         """Compute the log-odds that each completion entails a hypothesis rather than contradicts it.
 
         The reward must have been created with a `hypothesis`, which may differ from this one.
-
-        Args:
-            samples: one or more samples with texts.
-            hypothesis: a statement about the text.
 
         Returns:
             float32 [B] on the model's device.

@@ -105,6 +105,8 @@ class Rollouts:
             return zip(images.float(), kl_B, strict=True)
 
         vae = getattr(self._sampler.pipeline, "vae", None)  # pixel-space models (DDPM) have none
+        if vae is not None and _compat.supports_gradient_checkpointing(vae):
+            vae.enable_gradient_checkpointing(checkpoint_by_layer)
         tiling = tile_backward_passes(vae) if getattr(vae, "use_tiling", False) else nullcontext()
         with self._runner.use_size(samples[0].size), tiling:
             results = run_by_shape(self._sampler.denoiser, generate_rows, range(len(samples)))
@@ -151,19 +153,7 @@ class Rollouts:
         return (call.prediction.float() - reference_prediction.float()).square().flatten(1).mean(1)
 
 
-def prepare_rollouts(sampler: DiffusionSampler) -> None:
-    """Check that gradients can flow from a sampler's images to its denoiser, and checkpoint its VAE.
-
-    Raises:
-        ConfigError: they cannot.
-    """
-    _check_differentiable(sampler.pipeline, sampler.denoiser)
-    vae = getattr(sampler.pipeline, "vae", None)  # pixel-space models (DDPM) have none
-    if vae is not None and _compat.supports_gradient_checkpointing(vae):
-        vae.enable_gradient_checkpointing(checkpoint_by_layer)
-
-
-def _check_differentiable(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> None:
+def check_differentiable(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> None:
     """Raise ConfigError if the gradient of a reward cannot reach the denoiser."""
     name = type(pipeline).__name__
     if is_video_pipeline(pipeline):

@@ -292,7 +292,7 @@ def runner(bare: BareDenoiser) -> dict[str, Callable[[], Any]]:
 
     @torch.no_grad()
     def ours() -> None:
-        bare.policy.runner.predict(bare.x, bare.t_B, bare.prompts)
+        bare.policy.predictor.predict(bare.x, bare.t_B, bare.prompts)
 
     @torch.no_grad()
     def denoiser() -> None:
@@ -312,7 +312,7 @@ class BareDenoiser:
             lambda module, args, kwargs: calls.append((args, kwargs)), with_kwargs=True
         )
         with torch.no_grad():
-            policy.runner.predict(x, t_B, prompts)
+            policy.predictor.predict(x, t_B, prompts)
         hook.remove()
         self.args, self.kwargs = calls[-1]  # the first prediction also tests how the pipeline takes timesteps
         given = self.args[1] if self.args else self.kwargs["timestep"]

@@ -18,6 +18,7 @@ from raftdiff.runtime import _compat
 from .families import get_family
 from .introspection import is_video_pipeline
 from .patches import StopPipeline, autocast_denoiser, checkpoint_by_layer, checkpoint_denoiser
+from .predictor import Predictor
 from .prompts.ragged import run_by_shape
 from .sampler import DiffusionSampler, make_generators
 from .scheduler_patches import DenoiserCall, TruncatedBackprop, pass_generators
@@ -32,12 +33,16 @@ class Rollouts:
 
     Args:
         sampler: the sampler of the policy.
+        predictor: computes single steps of the same pipeline.
         reference: returns a context manager that switches to the reference model, for the KL penalty.
     """
 
-    def __init__(self, sampler: DiffusionSampler, reference: Callable[[], AbstractContextManager[None]]):
+    def __init__(
+        self, sampler: DiffusionSampler, predictor: Predictor, reference: Callable[[], AbstractContextManager[None]]
+    ):
         self._sampler = sampler
         self._runner = sampler.runner
+        self._predictor = predictor
         self._reference = reference
 
     def generate(
@@ -86,7 +91,7 @@ class Rollouts:
             if not reuse_prediction:
                 prediction = self._predict_guided(samples, x_t, t_B)
             predicted_x0 = self._sampler.schedule.x0(prediction.float(), x_t.float(), t_B)
-            images = self._runner.decode(predicted_x0)
+            images = self._predictor.decode(predicted_x0)
             kl_B = self._compute_kl(samples, DenoiserCall(x_t, t_B, prediction), with_kl)
             # `_generate_by_shape` needs one result for each sample, so its repeats get an axis of their own.
             grouped_shape = (-1, max(1, noisings))
@@ -124,23 +129,23 @@ class Rollouts:
         pipeline = self._sampler.pipeline
         arguments = self._runner.arguments([sample.prompt for sample in samples], self._sampler.guidance_scale)
         arguments |= self._runner.family.gradient_call_kwargs
+        arguments |= {"generator": list(generators), "output_type": output_type}
         with (
             torch.no_grad(),  # also restores the grad mode, which `backprop` changes
             backprop.patch_pipeline(pipeline),
             pass_generators(backprop.scheduler, generators),
-            self._runner.patch_pipeline(self._sampler.guidance_scale),
             autocast_denoiser(self._sampler.denoiser, self._sampler.device, self._sampler.precision),
             checkpoint_denoiser(self._sampler.denoiser) if backprop.is_multistep else nullcontext(),
         ):
-            return self._runner.call_with_gradients(
-                num_inference_steps=self._sampler.trajectory_steps,
-                generator=list(generators),
-                output_type=output_type,
-                **arguments,
+            return self._runner.call(
+                arguments,
+                steps=self._sampler.trajectory_steps,
+                guidance_scale=self._sampler.guidance_scale,
+                differentiable=True,
             )
 
     def _predict_guided(self, samples: Sequence[Sample], x_t: torch.Tensor, t_B: torch.Tensor) -> torch.Tensor:
-        return self._runner.predict_guided(
+        return self._predictor.predict_guided(
             x_t, t_B, [sample.prompt for sample in samples], self._sampler.guidance_scale
         )
 

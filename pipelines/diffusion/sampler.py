@@ -34,7 +34,7 @@ from .optimization import optimize_pipeline
 from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
 from .prompts.ragged import run_by_shape
-from .replay import PipelineRunner
+from .runner import PipelineRunner
 from .schedule import MAX_DISTILLED_GUIDANCE, MAX_DISTILLED_STEPS, NoiseSchedule, is_distilled, is_edm
 from .scheduler_patches import TrajectoryRecorder
 
@@ -92,9 +92,7 @@ class DiffusionSampler(PipelineSampler):
         call_kwargs = call_kwargs or {}
         self.precision = DTYPES[precision]
         self.pipeline = add_prompt_interface(pipeline)
-        self.runner = PipelineRunner(
-            self.pipeline, call_kwargs, self.precision, num_inference_steps=num_inference_steps, **runner_options
-        )
+        self.runner = PipelineRunner(self.pipeline, call_kwargs, self.precision, **runner_options)
         self.denoiser = self.runner.denoiser
         self.num_inference_steps = num_inference_steps
         self.trajectory_steps = trajectory_steps or num_inference_steps
@@ -345,7 +343,6 @@ class DiffusionSampler(PipelineSampler):
             samples = self.runner.sample(
                 row_prompts, row_seeds, generators, self.trajectory_steps, guidance_scale, recorder
             )
-            self.runner.check_latents_unmodified()
             trajectories = recorder.get_trajectories(guidance_scale)
             return [
                 replace(sample, trajectory=trajectory) for sample, trajectory in zip(samples, trajectories, strict=True)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import torch
-from diffusers import AutoencoderKL
 
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import ConfigError
@@ -20,7 +19,6 @@ from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
 from raftdiff.pipelines.lora.files import hash_model_state
 from raftdiff.pipelines.output_encoder import OutputEncoder
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
-from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.sharding import is_sharded
 
 from .introspection import get_sample_size, is_video_pipeline
@@ -211,20 +209,21 @@ class UserImageEncoder(OutputEncoder):
     def _probe_layout(self, size: Size | None) -> tuple[torch.Size, torch.Tensor]:
         """Return the shape of the denoiser's latents, and what the VAE receives for the probe latents."""
         scheduler = ConstantScheduler(self._pipeline.scheduler, LatentLayout.make_probe_latents)
-        with (
-            torch.no_grad(),
-            self._runner.use_size(size or ()),
-            self._runner.pause_counting(),
-            self._runner.patch_pipeline(),
-            use_scheduler(self._pipeline, scheduler),
-            _capture_decoder_input(self._pipeline.vae) as vae_inputs,
-        ):
-            prompts = self._runner.make_empty_prompts(LatentLayout.NUM_PROBES)
-            self._pipeline(
-                num_inference_steps=1,
-                generator=torch.Generator(),  # leaves the global generator untouched
-                **self._runner.arguments(prompts, 1.0),
-            )
+        prompts = self._runner.make_empty_prompts(LatentLayout.NUM_PROBES)
+        vae_dtype = self._pipeline.vae.dtype
+        vae_inputs: list[torch.Tensor] = []
+
+        def capture_input(latents: torch.Tensor, *_, **__) -> None:
+            vae_inputs.append(latents)
+            raise StopPipeline
+
+        with torch.no_grad(), self._runner.use_size(size or ()), self._runner.pause_counting():
+            arguments = self._runner.arguments(prompts, 1.0)
+            try:
+                with use_scheduler(self._pipeline, scheduler), suppress(StopPipeline):
+                    self._runner.call(arguments, steps=1, decode=capture_input)
+            finally:
+                self._pipeline.vae.to(vae_dtype)  # undo an upcast, as the pipeline would have done after decoding
         return scheduler.latent_shape, vae_inputs[0]
 
 
@@ -239,25 +238,6 @@ def _make_size_error(size: Size | None, reason: str) -> ConfigError:
         f"the pipeline cannot generate {images} ({reason}): change model.width and model.height, or sampling.sizes, or "
         "remove data.aspect_ratio_buckets"
     )
-
-
-@contextmanager
-def _capture_decoder_input(vae: AutoencoderKL) -> Iterator[list[torch.Tensor]]:
-    """Context manager that stops a pipeline call at `vae.decode`. Yields a list that receives its latents."""
-    inputs: list[torch.Tensor] = []
-    dtype = vae.dtype
-
-    def decode(latents: torch.Tensor, *_, **__) -> None:
-        inputs.append(latents)
-        raise StopPipeline
-
-    try:
-        with patch_attribute(vae, "decode", decode):
-            yield inputs
-    except StopPipeline:
-        pass
-    finally:
-        vae.to(dtype)  # undo an upcast, as the pipeline would have done after decoding
 
 
 class LatentLayout:

@@ -187,7 +187,7 @@ def test_initial_pipeline_loss_is_clean_latent_error(family: str):
     loss_B, metrics = Nft().loss(policy, batch)
     x0, x_t, t_B, _ = policy._add_noise(samples, noise)
     with torch.no_grad():
-        off = policy.schedule.x0(policy.runner.predict(x_t, t_B, [s.prompt for s in samples]), x_t, t_B) - x0
+        off = policy.schedule.x0(policy.predictor.predict(x_t, t_B, [s.prompt for s in samples]), x_t, t_B) - x0
     expected_B = 5 * off.square().flatten(1).mean(1) / off.abs().flatten(1).mean(1)
     torch.testing.assert_close(loss_B, expected_B, rtol=1e-4, atol=1e-5)
     assert metrics["kl"].tolist() == [0.0, 0.0] and metrics["moved"].tolist() == [0.0, 0.0]

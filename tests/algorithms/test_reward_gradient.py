@@ -152,7 +152,7 @@ def test_leap_computes_shared_step_once(family: str, guidance: float):
 )
 def test_denoiser_is_recomputed_only_for_multi_step_backprop(way, last, calls):
     policy, seen = make_perturbed_policy("sd-eps", guidance=1.0), []
-    policy.runner.row_by_row = False  # measuring it takes a pass
+    policy.predictor.row_by_row = False  # measuring it takes a pass
     policy.denoiser.conv_in.register_forward_hook(lambda *_: seen.append(1))
     getattr(policy, way)(SAMPLES, torch.tensor(last))[0].sum().backward()
     assert len(seen) == calls

@@ -90,8 +90,8 @@ def test_negative_prompt_guidance_matches_pipeline(family: str):
     policy = make_policy(family, call_kwargs={"negative_prompt": "a blue circle"})
     call = {"negative_prompt": ["a blue circle"] * 3}
     for model_output, t, x_t in record_scheduler_inputs(build(family), **get_guidance_kwargs(family, 4.0), **call):
-        with_prompt = policy.runner.predict(x_t, t.expand(3), PROMPTS)
-        without = policy.runner.predict(x_t, t.expand(3), [UnconditionalPrompt()] * 3)
+        with_prompt = policy.predictor.predict(x_t, t.expand(3), PROMPTS)
+        without = policy.predictor.predict(x_t, t.expand(3), [UnconditionalPrompt()] * 3)
         guided = without + 4.0 * (with_prompt - without)
         torch.testing.assert_close(guided, model_output, atol=2e-5, rtol=0)
 
@@ -140,7 +140,7 @@ def test_scheduler_and_encode_prompt_are_restored_after_failure(family: str):
     policy = make_policy(family)
     scheduler = policy.pipeline.scheduler
     with pytest.raises((RuntimeError, ValueError)):
-        policy.runner.predict(torch.zeros(1, 3, 5, 7), torch.tensor([1]), PROMPTS[:1])
+        policy.predictor.predict(torch.zeros(1, 3, 5, 7), torch.tensor([1]), PROMPTS[:1])
     assert policy.pipeline.scheduler is scheduler and "step" not in vars(scheduler)
     assert "encode_prompt" not in vars(policy.pipeline)
 
@@ -441,9 +441,9 @@ def test_distilled_guidance_is_passed_through():
     own, other = make_policy("flux"), make_policy("flux", call_kwargs={"guidance_scale": 1.0})
     x_t, t_B = torch.randn(1, 16, 16), torch.tensor([500.0])
     [(model_output, t, scaled), *_] = record_scheduler_inputs(build("flux"), guidance_scale=1.0)
-    predicted = other.runner.predict(scaled, t.expand(3), PROMPTS)
+    predicted = other.predictor.predict(scaled, t.expand(3), PROMPTS)
     torch.testing.assert_close(predicted, model_output, atol=1e-5, rtol=0)
-    assert not torch.equal(own.runner.predict(x_t, t_B, PROMPTS[:1]), other.runner.predict(x_t, t_B, PROMPTS[:1]))
+    assert not torch.equal(own.predictor.predict(x_t, t_B, PROMPTS[:1]), other.predictor.predict(x_t, t_B, PROMPTS[:1]))
 
 
 @pytest.mark.parametrize(
@@ -480,7 +480,7 @@ def test_replay_handles_scheduler_input_scaling():
         pipeline.scheduler = EulerDiscreteScheduler.from_config(pipeline.scheduler.config)
     policy = DiffusionPolicy(pipelines[0], guidance_scale=1.0)
     for model_output, t, x_t in record_scheduler_inputs(pipelines[1], guidance_scale=1.0):
-        predicted = policy.runner.predict(x_t, t.expand(3), PROMPTS)
+        predicted = policy.predictor.predict(x_t, t.expand(3), PROMPTS)
         torch.testing.assert_close(predicted, model_output, atol=1e-5, rtol=0)
 
 
@@ -540,9 +540,9 @@ def test_nonlinear_guidance_is_rejected_where_formula_is_needed():
     x_t = torch.stack([sample.latents for sample in policy.sample(PROMPTS, SEEDS)])
     t_B = torch.full((3,), 500)
     with pytest.raises(ConfigError, match="guidance_rescale: 0"):
-        policy.runner.predict_guided(x_t, t_B, PROMPTS, 4.0)
+        policy.predictor.predict_guided(x_t, t_B, PROMPTS, 4.0)
     plain = make_policy("sd-eps")
-    plain.runner.predict_guided(x_t, t_B, PROMPTS, 4.0)
+    plain.predictor.predict_guided(x_t, t_B, PROMPTS, 4.0)
     assert plain.passes == 3 * 2 * 3  # both branches with gradients; the check is not counted
 
 
@@ -884,9 +884,9 @@ def test_prompt_dropout_matches_formula(family: str, negative: str | None):
     t_B = policy.schedule.timesteps(noise.quantile_B, "uniform")
     x_t, target = policy.schedule.diffuse(x0, noise.eps, t_B)
     with torch.no_grad():
-        with_prompt = policy.runner.predict(x_t, t_B, PROMPTS)
-        without = policy.runner.predict(x_t, t_B, [UnconditionalPrompt()] * 3)
-        empty = policy.runner.predict(x_t, t_B, [EMPTY_PROMPT] * 3) if negative else without
+        with_prompt = policy.predictor.predict(x_t, t_B, PROMPTS)
+        without = policy.predictor.predict(x_t, t_B, [UnconditionalPrompt()] * 3)
+        empty = policy.predictor.predict(x_t, t_B, [EMPTY_PROMPT] * 3) if negative else without
         with_prompt[1] = empty[1]
         expected_B = (with_prompt - target).square().flatten(1).mean(1)
         torch.testing.assert_close(policy.per_sample_loss(samples, noise), expected_B, atol=1e-6, rtol=1e-5)

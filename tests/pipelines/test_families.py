@@ -151,20 +151,22 @@ def decode_with_pipeline(pipeline: Any, family: str, x0: torch.Tensor) -> torch.
 def test_replay_matches_pipeline_prediction(family, stock_pipeline, policy):
     assert isinstance(policy, Policy)
     for model_output, t, x_t in record_scheduler_inputs(stock_pipeline, family, 1.0):
-        predicted = policy.runner.predict(x_t, t.expand(3), make_prompts(family))
+        predicted = policy.predictor.predict(x_t, t.expand(3), make_prompts(family))
         assert compute_relative_difference(predicted, model_output) < 1e-5
-        assert (policy.runner.predict(x_t, t.expand(3), make_prompts(family)[::-1]) - model_output).abs().max() > 1e-3
+        assert (
+            policy.predictor.predict(x_t, t.expand(3), make_prompts(family)[::-1]) - model_output
+        ).abs().max() > 1e-3
 
 
 def test_rows_have_independent_timesteps(family, policy):
     samples, noise = make_batch(policy, family)
     t_B = torch.tensor([100, 500, 900])
     texts = [*make_prompts(family)[:2], make_long_prompt(family)]
-    together = policy.runner.predict(noise.eps, t_B, texts)
+    together = policy.predictor.predict(noise.eps, t_B, texts)
     for i in range(3):
-        alone = policy.runner.predict(noise.eps[i : i + 1], t_B[i : i + 1], texts[i : i + 1])
+        alone = policy.predictor.predict(noise.eps[i : i + 1], t_B[i : i + 1], texts[i : i + 1])
         assert compute_relative_difference(together[i : i + 1], alone) < 1e-5
-    assert (policy.runner.predict(noise.eps, t_B.flip(0), texts) - together)[0].abs().max() > 1e-3
+    assert (policy.predictor.predict(noise.eps, t_B.flip(0), texts) - together)[0].abs().max() > 1e-3
     assert together.shape == noise.eps.shape == (3, *samples[0].latents.shape)
 
 
@@ -173,7 +175,7 @@ def test_only_scalar_timestep_pipelines_run_row_by_row(family):
     samples, noise = make_batch(policy, family)
     passes = policy.passes
     policy.per_sample_loss(samples, noise)
-    assert policy.runner.row_by_row == (family in ONE_TIMESTEP_AT_A_TIME)
+    assert policy.predictor.row_by_row == (family in ONE_TIMESTEP_AT_A_TIME)
     assert policy.passes == passes + 3 * len(samples)
 
 
@@ -184,10 +186,10 @@ def test_replay_reproduces_pipeline_guidance(family, stock_pipeline, policy):
             make_prompts(family),
             [UnconditionalPrompt(input_images=prompt.input_images) for prompt in make_prompts(family)],
         )
-        prompted, unconditional = (policy.runner.predict(x_t, t.expand(3), side) for side in sides)
+        prompted, unconditional = (policy.predictor.predict(x_t, t.expand(3), side) for side in sides)
         guided = unconditional + 4.0 * (prompted - unconditional)
         assert compute_relative_difference(guided, model_output) < 2e-5
-        policy.runner.check_guidance(4.0, x_t, t.expand(3), make_prompts(family)[0])
+        policy.predictor.check_guidance(4.0, x_t, t.expand(3), make_prompts(family)[0])
 
 
 def test_guidance_defaults_to_pipeline_value(family, stock_pipeline):
@@ -213,7 +215,7 @@ def test_guided_prediction_is_rejected_for_nonstandard_formula(family):
     [sample] = policy.sample(make_prompts(family)[:1], SEEDS[:1])
     t_B = policy.schedule.timesteps(torch.tensor([0.5]), "uniform")
     with pytest.raises(ConfigError, match="more to its guided predictions than u"):
-        policy.runner.predict_guided(sample.latents[None], t_B, [sample.prompt], 4.0)
+        policy.predictor.predict_guided(sample.latents[None], t_B, [sample.prompt], 4.0)
 
 
 # -- training ----------------------------------------------------------------------------------------------------------
@@ -268,7 +270,7 @@ def test_16_bit_base_trains(family, method):
     policy = make_policy(family, pipeline, method)
     if method == "lora":
         for model_output, t, x_t in record_scheduler_inputs(make_16_bit_pipeline(family), family, 1.0):
-            predicted = policy.runner.predict(x_t, t.expand(3), make_prompts(family)).float()
+            predicted = policy.predictor.predict(x_t, t.expand(3), make_prompts(family)).float()
             assert compute_relative_difference(predicted, model_output.float()) < rounding
     assert_trains(family, policy)
     assert pipeline.vae.dtype == torch.bfloat16

@@ -27,7 +27,7 @@ def test_sdxl_time_ids_have_original_size_and_crop_of_each_image(tmp_path: Path)
     policy: Any = run.policy
     samples = read_tensors([example.sample for example in run.data], images=False) + policy.sample(PROMPTS[:1], [0])
     time_ids = []
-    policy.runner.row_by_row = False  # measuring it takes a pass
+    policy.predictor.row_by_row = False  # measuring it takes a pass
     policy.denoiser.add_time_proj.register_forward_pre_hook(lambda _, args: time_ids.append(args[0].view(-1, 6)))
 
     policy.per_sample_loss(samples, policy.draw_noise(samples, torch.Generator()))

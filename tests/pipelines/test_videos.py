@@ -69,7 +69,7 @@ def test_replay_matches_pipeline_prediction(family):
         generate_reference_videos(stock)
     assert len(seen) == 2
     for model_output, t, x_t in seen:
-        predicted = policy.runner.predict(x_t, t.expand(2), PROMPTS)
+        predicted = policy.predictor.predict(x_t, t.expand(2), PROMPTS)
         torch.testing.assert_close(predicted, model_output, atol=1e-5, rtol=1e-5)
 
 

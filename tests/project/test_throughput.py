@@ -27,9 +27,9 @@ def test_bare_denoiser_matches_policy(family):
     t_B = torch.tensor([500, 500])
     bare = BareDenoiser(policy, x, t_B, prompts)
     with torch.no_grad():
-        assert_same(bare(x, t_B), policy.runner.predict(x, t_B, prompts))
+        assert_same(bare(x, t_B), policy.predictor.predict(x, t_B, prompts))
         later = torch.tensor([100, 700])
-        assert_same(bare(2 * x, later), policy.runner.predict(2 * x, later, prompts))
+        assert_same(bare(2 * x, later), policy.predictor.predict(2 * x, later, prompts))
 
 
 def test_calls_get_distinct_prompts():

@@ -80,17 +80,17 @@ class Rollouts:
             with suppress(StopPipeline):
                 self._call_pipeline(samples, generators, backprop, "latent")
             x_t, t_B, prediction = backprop.first_call
-            if not self._sampler.schedule.is_flow_matching:
+            if not self._runner.schedule.is_flow_matching:
                 t_B = t_B.round().long()
             if noisings:
                 samples = _repeat_each(samples, noisings)
                 t_B = t_B.repeat_interleave(noisings)
                 x0 = backprop.latents.float().repeat_interleave(noisings, 0)
                 noise = [torch.randn(x0.shape[1:], generator=g) for g in _repeat_each(generators, noisings)]
-                x_t, _ = self._sampler.schedule.diffuse(x0, torch.stack(noise).to(x0.device), t_B)
+                x_t, _ = self._runner.schedule.diffuse(x0, torch.stack(noise).to(x0.device), t_B)
             if not reuse_prediction:
                 prediction = self._predict_guided(samples, x_t, t_B)
-            predicted_x0 = self._sampler.schedule.x0(prediction.float(), x_t.float(), t_B)
+            predicted_x0 = self._runner.schedule.x0(prediction.float(), x_t.float(), t_B)
             images = self._predictor.decode(predicted_x0)
             kl_B = self._compute_kl(samples, DenoiserCall(x_t, t_B, prediction), with_kl)
             # `_generate_by_shape` needs one result for each sample, so its repeats get an axis of their own.

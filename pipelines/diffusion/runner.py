@@ -58,6 +58,7 @@ from .prompts.arguments import (
 from .prompts.image_encodings import cache_image_encodings
 from .prompts.ragged import run_by_shape
 from .prompts.record import PromptCache
+from .schedule import NoiseSchedule
 from .scheduler_patches import (
     TrajectoryRecorder,
     capture_timesteps,
@@ -147,6 +148,11 @@ class PipelineRunner:
         self.prompts = PromptCache(
             inspect.signature(encode_prompt), folder, batched=batched, trains_encoders=self.trains_encoders
         )
+
+    @functools.cached_property
+    def schedule(self) -> NoiseSchedule:
+        """The noise schedule that the model was trained on."""
+        return NoiseSchedule(self.pipeline.scheduler)
 
     @property
     def device(self) -> torch.device:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
-import logging
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, Literal, Self
@@ -31,19 +27,12 @@ from .configuration import configure_pipeline
 from .introspection import check_pipeline
 from .label_pipelines import LabelPipeline, add_prompt_interface
 from .optimization import optimize_pipeline
-from .prompts.arguments import EMPTY_PROMPT, UNLIMITED, get_token_limit
+from .prompts.arguments import UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
 from .prompts.ragged import run_by_shape
 from .runner import PipelineRunner
-from .schedule import MAX_DISTILLED_GUIDANCE, MAX_DISTILLED_STEPS, NoiseSchedule, is_distilled, is_edm
+from .sampler_checks import check_can_sample, check_sampling_settings
 from .scheduler_patches import TrajectoryRecorder
-
-logger = logging.getLogger(__name__)
-
-# The limit for `NoiseSchedule.measure_output_std`. Working schedulers give at most 1.5, and below 1 with few steps.
-MAX_LATENT_STD = 2
-SAFE_NUM_STEPS = 25  # enough for every scheduler
-MIN_START_FRACTION = 0.25  # of the schedule; one-step models (DMD2) start as low as timestep 399 of 1000
 
 
 class DiffusionSampler(PipelineSampler):
@@ -132,7 +121,8 @@ class DiffusionSampler(PipelineSampler):
         """
         pipeline = prepare_pipeline(config, pipeline, device)
         sampler = cls(pipeline, **get_sampler_options(config, device or get_device(pipeline)))
-        sampler.check_settings(config, device)
+        probe = check_can_sample(sampler.runner, config, device)
+        check_sampling_settings(sampler.runner, config.sampling, probe)
         optimize_pipeline(pipeline, config.model)
         return sampler
 
@@ -146,37 +136,7 @@ class DiffusionSampler(PipelineSampler):
         [probe] = batcher.run(1, lambda _: [runner.probe_encoders(self.num_inference_steps)])
         runner.set_prompt_cache(open_verified(cache, f"prompts-{encoder_hash}", about, probe))
 
-    @functools.cached_property
-    def schedule(self) -> NoiseSchedule:
-        """The noise schedule that the model was trained on."""
-        return NoiseSchedule(self.pipeline.scheduler)
-
     # -- checks ---------------------------------------------------------------------------------------------------
-
-    def check_settings(
-        self,
-        config: RunConfig,
-        device: torch.device | None,
-        check_timesteps: Callable[[torch.Tensor], None] = lambda timesteps: None,
-    ) -> None:
-        """Raise ConfigError if the pipeline cannot sample as a run configures it.
-
-        Args:
-            config: the settings of the run.
-            device: as in `from_config`.
-            check_timesteps: a further check of the timesteps of sampling, [T].
-        """
-        is_on_device = device in (None, self.device)
-        if is_on_device:
-            self._check_text_encoders()
-        if config.model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
-            self._check_scheduler(config.model.scheduler)
-            timesteps = self.runner.get_timesteps(self.num_inference_steps)
-            check_timesteps(timesteps)
-            self._check_first_timestep(timesteps)
-        self._check_distilled_settings(is_guidance_set=config.sampling.guidance_scale is not None)
-        if config.sampling.draft:
-            self._check_drafts(config.sampling.draft.steps)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         """Reject unknown class labels, and warn about truncated prompts. See `PipelineSampler.check_prompts`."""
@@ -200,115 +160,7 @@ class DiffusionSampler(PipelineSampler):
         Raises:
             ConfigError: the steps of the pipeline's scheduler cannot be replaced with Gaussian steps.
         """
-        self.schedule.check_steps(self.pipeline, self.trajectory_sampler)
-
-    def _check_text_encoders(self) -> None:
-        """Raise ConfigError if the pipeline lacks a component that it needs for prompts. Some are optional."""
-        prefixes = ("text_encoder", "tokenizer")
-        components = self.pipeline.components
-        missing = [name for name in components if name.startswith(prefixes) and components[name] is None]
-        if not missing:
-            return
-        try:
-            self.runner.get_timesteps(self.num_inference_steps)  # which encodes a prompt
-        except (AttributeError, TypeError, AssertionError, ValueError) as error:  # `_check_scheduler` reports others
-            if not isinstance(error, ValueError) and not self.runner.prompts.encodings.list_tensors():
-                raise ConfigError(
-                    f"this {type(self.pipeline).__name__} has no {' and no '.join(missing)}, and cannot encode "
-                    "prompts: load it with all its text encoders; model.offload keeps them off the GPU"
-                ) from error
-
-    def _check_distilled_settings(self, *, is_guidance_set: bool) -> None:
-        """Reject the default steps and guidance for a distilled model, and warn about explicit ones of that size."""
-        fits_distilled = (
-            self.num_inference_steps <= MAX_DISTILLED_STEPS and self.guidance_scale <= MAX_DISTILLED_GUIDANCE
-        )
-        if fits_distilled or not is_distilled(self.pipeline, self.schedule):
-            return
-        # No file of a model records its number of steps, so the user must choose.
-        message = (
-            f"this {type(self.pipeline).__name__} is set up like a model distilled to a few steps, but would sample in "
-            f"{self.num_inference_steps} steps at guidance {self.guidance_scale:g}: set sampling.num_inference_steps "
-            "and sampling.guidance_scale as its authors recommend, usually to 4 and 1"
-        )
-        if not is_guidance_set:
-            raise ConfigError(  # ordinary models may have trailing timesteps too
-                f"{message}; if it is not distilled, set sampling.guidance_scale: {self.guidance_scale:g} and "
-                "training.timesteps: uniform"
-            )
-        logger.warning(message)
-
-    def _check_first_timestep(self, timesteps: torch.Tensor) -> None:
-        """Warn if the timesteps of sampling, [T], start where the model expects an almost clean image."""
-        starts_from_image = hasattr(self.pipeline, "get_timesteps")  # image-to-image, inpainting
-        if starts_from_image or is_edm(self.pipeline.scheduler):
-            return
-        start = float(timesteps.max())
-        if start < MIN_START_FRACTION * self.schedule.steps:
-            logger.warning(
-                "sampling starts from pure noise at timestep %g of %d: raise sampling.num_inference_steps, or give a "
-                "model.scheduler with trailing timesteps, such as stabilityai/sdxl-turbo",
-                start,
-                self.schedule.steps,
-            )
-
-    def _check_scheduler(self, scheduler_setting: str | None) -> None:
-        """Raise ConfigError if the pipeline cannot sample, or its scheduler fails with this number of steps."""
-        pipeline_name = type(self.pipeline).__name__
-        scheduler_name = type(self.pipeline.scheduler).__name__
-        try:
-            output_std = self._measure_output_std(self.num_inference_steps)
-        except (TypeError, ValueError, IndexError) as error:
-            reason = " ".join(str(error).split())[:200]
-            if scheduler_setting:
-                raise ConfigError(
-                    f"model.scheduler: {pipeline_name} cannot sample with {scheduler_name} ({reason}); leave it out"
-                ) from error
-            raise ConfigError(
-                f"{pipeline_name} cannot sample ({reason}): check model.height, model.width and model.call_kwargs"
-            ) from error
-
-        steps = max(self.num_inference_steps, self.trajectory_steps)
-        if steps > self.schedule.steps and not self.schedule.is_flow_matching:
-            raise ConfigError(f"sampling: {steps} steps are too many; set at most {self.schedule.steps}")
-        if math.isnan(output_std) or output_std > MAX_LATENT_STD:
-            result = "no latents" if math.isnan(output_std) else f"latents of {output_std:.3g} times the expected std"
-            suggestion = (
-                "FlowMatchEulerDiscreteScheduler" if self.schedule.is_flow_matching else "DPMSolverMultistepScheduler"
-            )
-            raise ConfigError(
-                f"model.scheduler: with sampling.num_inference_steps: {self.num_inference_steps}, {scheduler_name} "
-                f"gives {result} on this model's noise schedule; set more steps, or model.scheduler: {suggestion}"
-            )
-
-    def _check_drafts(self, steps: int) -> None:
-        """Raise ConfigError if a draft in this many steps would not resemble the image of its seed."""
-        call_kwargs = self.runner.call_kwargs
-        scheduler = self.pipeline.scheduler
-        for key in ("timesteps", "sigmas"):
-            if call_kwargs.get(key) is not None:
-                raise ConfigError(f"model.call_kwargs.{key} fixes the number of steps: remove it or sampling.draft")
-        if call_kwargs.get("eta") and "eta" in inspect.signature(scheduler.step).parameters:
-            raise ConfigError("model.call_kwargs.eta adds noise in each step: remove it or sampling.draft")
-
-        name = type(scheduler).__name__
-        output_std = self._measure_output_std(steps)
-        if math.isnan(output_std) or output_std > MAX_LATENT_STD:
-            raise ConfigError(f"{name} fails in {steps} steps: raise sampling.draft.steps, or change model.scheduler")
-        # Measured, because it depends on the settings of a scheduler as well as on its class.
-        if not math.isclose(output_std, self._measure_output_std(steps, noise_seed=2), rel_tol=1e-6):
-            raise ConfigError(f"{name} adds noise in each step: sampling.draft needs a deterministic model.scheduler")
-
-    def _measure_output_std(self, steps: int, noise_seed: int = 1) -> float:
-        """Return `NoiseSchedule.measure_output_std` for a number of steps, or NaN if that number fails."""
-        try:
-            scheduler = self.runner.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
-            if scheduler.timesteps.isfinite().all():
-                return self.schedule.measure_output_std(scheduler, noise_seed)
-        except (TypeError, ValueError, IndexError):
-            # This raises too, unless the number of steps was the problem.
-            self.runner.prepare_scheduler([EMPTY_PROMPT], SAFE_NUM_STEPS, 1.0)
-        return math.nan
+        self.runner.schedule.check_steps(self.pipeline, self.trajectory_sampler)
 
     # -- sampling -------------------------------------------------------------------------------------------------
 
@@ -338,7 +190,7 @@ class DiffusionSampler(PipelineSampler):
 
             self.check_trajectories()
             recorder = TrajectoryRecorder(
-                self.schedule, self.pipeline.scheduler, noise_level, self.trajectory_sampler, generators
+                self.runner.schedule, self.pipeline.scheduler, noise_level, self.trajectory_sampler, generators
             )
             samples = self.runner.sample(
                 row_prompts, row_seeds, generators, self.trajectory_steps, guidance_scale, recorder

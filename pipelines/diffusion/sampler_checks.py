@@ -1,0 +1,183 @@
+"""Checks that a pipeline can sample with the settings of a run. They run once, when its sampler is built."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from dataclasses import dataclass
+
+import torch
+
+from raftdiff.config.schema import RunConfig, SamplingConfig
+from raftdiff.core.errors import ConfigError
+
+from .prompts.arguments import EMPTY_PROMPT
+from .runner import PipelineRunner
+from .schedule import MAX_DISTILLED_GUIDANCE, MAX_DISTILLED_STEPS, is_distilled, is_edm
+
+logger = logging.getLogger(__name__)
+
+# The limit for `NoiseSchedule.measure_output_std`. Working schedulers give at most 1.5, and below 1 with few steps.
+MAX_LATENT_STD = 2
+SAFE_NUM_STEPS = 25  # enough for every scheduler
+MIN_START_FRACTION = 0.25  # of the schedule; one-step models (DMD2) start as low as timestep 399 of 1000
+
+
+@dataclass(frozen=True, kw_only=True)
+class SchedulerProbe:
+    """What a pipeline's scheduler does in a given number of steps.
+
+    Attributes:
+        timesteps: the timesteps of sampling, [T], on the CPU. Empty if the scheduler fails.
+        output_std: the result of `NoiseSchedule.measure_output_std`, or NaN if the scheduler fails.
+    """
+
+    timesteps: torch.Tensor
+    output_std: float
+
+    @property
+    def diverges(self) -> bool:
+        """Whether even a perfect model would give unusable latents."""
+        return math.isnan(self.output_std) or self.output_std > MAX_LATENT_STD
+
+
+def check_can_sample(runner: PipelineRunner, config: RunConfig, device: torch.device | None) -> SchedulerProbe | None:
+    """Raise ConfigError if the pipeline cannot encode a prompt, or its scheduler fails.
+
+    Returns:
+        The probe of the scheduler, or None if it is skipped because the weights are not on `device` yet.
+    """
+    is_on_device = device in (None, runner.device)
+    if is_on_device:
+        _check_text_encoders(runner, config.sampling.num_inference_steps)
+    if config.model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
+        return _check_scheduler(runner, config)
+    return None
+
+
+def check_sampling_settings(runner: PipelineRunner, sampling: SamplingConfig, probe: SchedulerProbe | None) -> None:
+    """Warn or raise ConfigError if the steps, the guidance or the drafts do not suit the model."""
+    if probe is not None:
+        _check_first_timestep(runner, probe.timesteps)
+    _check_distilled_settings(runner, sampling)
+    if sampling.draft:
+        _check_drafts(runner, sampling.draft.steps)
+
+
+def _probe_scheduler(runner: PipelineRunner, steps: int, noise_seed: int = 1) -> SchedulerProbe:
+    try:
+        scheduler = runner.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
+        timesteps = scheduler.timesteps.cpu()
+        if timesteps.isfinite().all():
+            output_std = runner.schedule.measure_output_std(scheduler, noise_seed)
+            return SchedulerProbe(timesteps=timesteps, output_std=output_std)
+    except (TypeError, ValueError, IndexError):
+        # This raises too, unless the number of steps was the problem.
+        runner.prepare_scheduler([EMPTY_PROMPT], SAFE_NUM_STEPS, 1.0)
+    return SchedulerProbe(timesteps=torch.empty(0), output_std=math.nan)
+
+
+def _check_text_encoders(runner: PipelineRunner, steps: int) -> None:
+    """Raise ConfigError if the pipeline lacks a component that it needs for prompts. Some are optional."""
+    prefixes = ("text_encoder", "tokenizer")
+    components = runner.pipeline.components
+    missing = [name for name in components if name.startswith(prefixes) and components[name] is None]
+    if not missing:
+        return
+    try:
+        runner.get_timesteps(steps)  # which encodes a prompt
+    except (AttributeError, TypeError, AssertionError, ValueError) as error:  # `_check_scheduler` reports others
+        if not isinstance(error, ValueError) and not runner.prompts.encodings.list_tensors():
+            raise ConfigError(
+                f"this {type(runner.pipeline).__name__} has no {' and no '.join(missing)}, and cannot encode "
+                "prompts: load it with all its text encoders; model.offload keeps them off the GPU"
+            ) from error
+
+
+def _check_scheduler(runner: PipelineRunner, config: RunConfig) -> SchedulerProbe:
+    """Raise ConfigError if the pipeline cannot sample, or its scheduler fails with this number of steps."""
+    steps = config.sampling.num_inference_steps
+    pipeline_name = type(runner.pipeline).__name__
+    scheduler_name = type(runner.pipeline.scheduler).__name__
+    try:
+        probe = _probe_scheduler(runner, steps)
+    except (TypeError, ValueError, IndexError) as error:
+        reason = " ".join(str(error).split())[:200]
+        if config.model.scheduler:
+            raise ConfigError(
+                f"model.scheduler: {pipeline_name} cannot sample with {scheduler_name} ({reason}); leave it out"
+            ) from error
+        raise ConfigError(
+            f"{pipeline_name} cannot sample ({reason}): check model.height, model.width and model.call_kwargs"
+        ) from error
+
+    max_steps = max(steps, config.sampling.trajectory_steps or steps)
+    if max_steps > runner.schedule.steps and not runner.schedule.is_flow_matching:
+        raise ConfigError(f"sampling: {max_steps} steps are too many; set at most {runner.schedule.steps}")
+    if probe.diverges:
+        output_std = probe.output_std
+        result = "no latents" if math.isnan(output_std) else f"latents of {output_std:.3g} times the expected std"
+        suggestion = (
+            "FlowMatchEulerDiscreteScheduler" if runner.schedule.is_flow_matching else "DPMSolverMultistepScheduler"
+        )
+        raise ConfigError(
+            f"model.scheduler: with sampling.num_inference_steps: {steps}, {scheduler_name} "
+            f"gives {result} on this model's noise schedule; set more steps, or model.scheduler: {suggestion}"
+        )
+    return probe
+
+
+def _check_first_timestep(runner: PipelineRunner, timesteps: torch.Tensor) -> None:
+    """Warn if the timesteps of sampling, [T], start where the model expects an almost clean image."""
+    starts_from_image = hasattr(runner.pipeline, "get_timesteps")  # image-to-image, inpainting
+    if starts_from_image or is_edm(runner.pipeline.scheduler):
+        return
+    start = float(timesteps.max())
+    if start < MIN_START_FRACTION * runner.schedule.steps:
+        logger.warning(
+            "sampling starts from pure noise at timestep %g of %d: raise sampling.num_inference_steps, or give a "
+            "model.scheduler with trailing timesteps, such as stabilityai/sdxl-turbo",
+            start,
+            runner.schedule.steps,
+        )
+
+
+def _check_distilled_settings(runner: PipelineRunner, sampling: SamplingConfig) -> None:
+    """Reject the default steps and guidance for a distilled model, and warn about explicit ones of that size."""
+    steps = sampling.num_inference_steps
+    guidance_scale = runner.guidance.default if sampling.guidance_scale is None else sampling.guidance_scale
+    fits_distilled = steps <= MAX_DISTILLED_STEPS and guidance_scale <= MAX_DISTILLED_GUIDANCE
+    if fits_distilled or not is_distilled(runner.pipeline, runner.schedule):
+        return
+    # No file of a model records its number of steps, so the user must choose.
+    message = (
+        f"this {type(runner.pipeline).__name__} is set up like a model distilled to a few steps, but would sample in "
+        f"{steps} steps at guidance {guidance_scale:g}: set sampling.num_inference_steps "
+        "and sampling.guidance_scale as its authors recommend, usually to 4 and 1"
+    )
+    if sampling.guidance_scale is None:
+        raise ConfigError(  # ordinary models may have trailing timesteps too
+            f"{message}; if it is not distilled, set sampling.guidance_scale: {guidance_scale:g} and "
+            "training.timesteps: uniform"
+        )
+    logger.warning(message)
+
+
+def _check_drafts(runner: PipelineRunner, steps: int) -> None:
+    """Raise ConfigError if a draft in this many steps would not resemble the image of its seed."""
+    call_kwargs = runner.call_kwargs
+    scheduler = runner.pipeline.scheduler
+    for key in ("timesteps", "sigmas"):
+        if call_kwargs.get(key) is not None:
+            raise ConfigError(f"model.call_kwargs.{key} fixes the number of steps: remove it or sampling.draft")
+    if call_kwargs.get("eta") and "eta" in inspect.signature(scheduler.step).parameters:
+        raise ConfigError("model.call_kwargs.eta adds noise in each step: remove it or sampling.draft")
+
+    name = type(scheduler).__name__
+    probe = _probe_scheduler(runner, steps)
+    if probe.diverges:
+        raise ConfigError(f"{name} fails in {steps} steps: raise sampling.draft.steps, or change model.scheduler")
+    # Measured, because it depends on the settings of a scheduler as well as on its class.
+    if not math.isclose(probe.output_std, _probe_scheduler(runner, steps, noise_seed=2).output_std, rel_tol=1e-6):
+        raise ConfigError(f"{name} adds noise in each step: sampling.draft needs a deterministic model.scheduler")

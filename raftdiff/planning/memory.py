@@ -47,7 +47,7 @@ def fit_memory(run: Run) -> Run:
     _, savers, micro_batch_size = min(choices, key=lambda choice: choice[0])
 
     if savers:
-        from raftdiff.pipelines.diffusion.configuration import enable_memory_savers
+        from raftdiff.pipelines.diffusion.memory_savers import enable_memory_savers
 
         model = config.model.model_copy(update=savers)
         enable_memory_savers(cast("PipelinePolicy", run.policy).pipeline, model)

@@ -14,8 +14,8 @@ from diffusers import UNet2DConditionModel
 from peft import inject_adapter_in_model
 
 from raftdiff.core.errors import ConfigError, truncate
-from raftdiff.pipelines.diffusion.configuration import MIN_TILE_SIZE
 from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
+from raftdiff.pipelines.diffusion.memory_savers import MIN_TILE_SIZE
 from raftdiff.pipelines.diffusion.tiled_backward import list_tiles
 from raftdiff.pipelines.lora.lora import build_lora_config
 from raftdiff.pipelines.lora.merged_forward import merge_in_forward

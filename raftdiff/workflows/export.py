@@ -248,8 +248,9 @@ def export_merged(
 
 def _load_for_merging(saved: SavedRun, dtype: Dtype) -> Any:
     """Return the verified base model on the CPU in `dtype`, with the scheduler of the run."""
-    from raftdiff.pipelines.diffusion.configuration import configure_pipeline, configure_scheduler
+    from raftdiff.pipelines.diffusion.configuration import configure_pipeline
     from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface
+    from raftdiff.pipelines.diffusion.scheduler_loading import configure_scheduler
     from raftdiff.pipelines.state import restore_pipeline
 
     update = {"dtype": dtype, "quantization": None, "attention": "sdpa", "offload": "none"}

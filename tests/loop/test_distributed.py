@@ -27,7 +27,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Session
 from raftdiff.loop.scoring import compute_reward_values
 from raftdiff.loop.trainer import Trainer
-from raftdiff.pipelines.diffusion.configuration import offload_components
+from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted, StopRequest

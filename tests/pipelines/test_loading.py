@@ -33,9 +33,10 @@ from raftdiff.core.types import Example
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.diffusion.attention import get_attention_api, set_attention_backend
-from raftdiff.pipelines.diffusion.configuration import configure_pipeline, offload_components
+from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.introspection import get_size_multiple
 from raftdiff.pipelines.diffusion.loading import load_pipeline
+from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.lora.apply import load_lora

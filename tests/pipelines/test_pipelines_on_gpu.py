@@ -283,7 +283,7 @@ def test_offloaded_text_encoders_cannot_be_trained(tmp_path: Path):
 )
 def test_offloaded_vae_decodes_slices_and_tiles(setting: str, offload: str, tmp_path: Path, monkeypatch):
     """SDXL moves its latents to the device of the VAE, which then gets them in several calls."""
-    monkeypatch.setattr("raftdiff.pipelines.diffusion.configuration.MIN_TILE_SIZE", 8)
+    monkeypatch.setattr("raftdiff.pipelines.diffusion.memory_savers.MIN_TILE_SIZE", 8)
 
     def run(offload: str) -> tuple[Result, int]:
         pipeline = make_pipeline("sdxl").to(GPU)

@@ -61,44 +61,66 @@ class Rollouts:
 
         return self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
 
-    def predict_in_one_step(
-        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, *, noisings: int = 0, with_kl: bool = False
+    def predict_midway(
+        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, *, with_kl: bool = False
     ) -> ImagesAndKl:
-        """Denoise, then predict x_0 in one differentiable step. See `ImagePolicy.one_step_rollout`."""
+        """Stop denoising early, and predict x_0 in one differentiable step (ReFL)."""
 
         def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
             generators = make_generators([sample.seed for sample in samples])
             # If all rows stop at the same step, its prediction is computed with gradients and need not be repeated.
-            reuse_prediction = not noisings and len(num_grad_steps_B.unique()) == 1
+            steps_differ = len(num_grad_steps_B.unique()) > 1
             backprop = TruncatedBackprop(
                 self._sampler.pipeline.scheduler,
                 self._sampler.trajectory_steps,
                 num_grad_steps_B,
-                record_only=not reuse_prediction,
-                stop_early=not noisings,
+                record_only=steps_differ,
+                stop_early=True,
             )
             with suppress(StopPipeline):
                 self._call_pipeline(samples, generators, backprop, "latent")
             x_t, t_B, prediction = backprop.first_call
-            if not self._runner.schedule.is_flow_matching:
-                t_B = t_B.round().long()
-            if noisings:
-                samples = _repeat_each(samples, noisings)
-                t_B = t_B.repeat_interleave(noisings)
-                x0 = backprop.latents.float().repeat_interleave(noisings, 0)
-                noise = [torch.randn(x0.shape[1:], generator=g) for g in _repeat_each(generators, noisings)]
-                x_t, _ = self._runner.schedule.diffuse(x0, torch.stack(noise).to(x0.device), t_B)
-            if not reuse_prediction:
+            t_B = self._to_training_timesteps(t_B)
+            if steps_differ:
                 prediction = self._predict_guided(samples, x_t, t_B)
-            predicted_x0 = self._runner.schedule.x0(prediction.float(), x_t.float(), t_B)
-            images = self._predictor.decode(predicted_x0)
-            kl_B = self._compute_kl(samples, DenoiserCall(x_t, t_B, prediction), with_kl)
+            call = DenoiserCall(x_t, t_B, prediction)
+            return self._decode_prediction(call), self._compute_kl(samples, call, with_kl)
+
+        return self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
+
+    def predict_renoised(
+        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, noisings: int, *, with_kl: bool = False
+    ) -> ImagesAndKl:
+        """Finish each image, then `noisings` times add noise and predict x_0 in one differentiable step (DRaFT-LV)."""
+
+        def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
+            generators = make_generators([sample.seed for sample in samples])
+            backprop = TruncatedBackprop(
+                self._sampler.pipeline.scheduler, self._sampler.trajectory_steps, num_grad_steps_B, record_only=True
+            )
+            self._call_pipeline(samples, generators, backprop, "latent")
+            samples = _repeat_each(samples, noisings)
+            t_B = self._to_training_timesteps(backprop.first_call.t).repeat_interleave(noisings)
+            x0 = backprop.latents.float().repeat_interleave(noisings, 0)
+            noise = [torch.randn(x0.shape[1:], generator=g) for g in _repeat_each(generators, noisings)]
+            x_t, _ = self._runner.schedule.diffuse(x0, torch.stack(noise).to(x0.device), t_B)
+            call = DenoiserCall(x_t, t_B, self._predict_guided(samples, x_t, t_B))
+            images = self._decode_prediction(call)
+            kl_B = self._compute_kl(samples, call, with_kl)
             # `_generate_by_shape` needs one result for each sample, so its repeats get an axis of their own.
-            grouped_shape = (-1, max(1, noisings))
-            return images.unflatten(0, grouped_shape), kl_B.unflatten(0, grouped_shape)
+            return images.unflatten(0, (-1, noisings)), kl_B.unflatten(0, (-1, noisings))
 
         images, kl = self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
         return images.flatten(0, 1), kl.flatten(0, 1)
+
+    def _to_training_timesteps(self, t_B: torch.Tensor) -> torch.Tensor:
+        """Round the timesteps of a scheduler if the model's noise schedule is discrete."""
+        return t_B if self._runner.schedule.is_flow_matching else t_B.round().long()
+
+    def _decode_prediction(self, call: DenoiserCall) -> torch.Tensor:
+        """Return the images of the x_0 that a denoiser call predicts."""
+        predicted_x0 = self._runner.schedule.x0(call.prediction.float(), call.x_t.float(), call.t)
+        return self._predictor.decode(predicted_x0)
 
     def _generate_by_shape(
         self, generate: Callable[..., ImagesAndKl], samples: Sequence[Sample], num_grad_steps_B: torch.Tensor

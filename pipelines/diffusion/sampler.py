@@ -181,26 +181,30 @@ class DiffusionSampler(PipelineSampler):
     def _sample_batch(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
     ) -> list[Sample]:
-        def sample_rows(rows: list[int]) -> list[Sample]:
+        def sample_same_shape(rows: list[int]) -> list[Sample]:
             row_prompts = [prompts[row] for row in rows]
             row_seeds = [seeds[row] for row in rows]
+            if noise_level is not None:
+                return self._sample_trajectories(row_prompts, row_seeds, guidance_scale, noise_level)
             generators = make_generators(row_seeds)
-            if noise_level is None:
-                return self.runner.sample(row_prompts, row_seeds, generators, self.num_inference_steps, guidance_scale)
+            return self.runner.sample(row_prompts, row_seeds, generators, self.num_inference_steps, guidance_scale)
 
-            self.check_trajectories()
-            recorder = TrajectoryRecorder(
-                self.runner.schedule, self.pipeline.scheduler, noise_level, self.trajectory_sampler, generators
-            )
-            samples = self.runner.sample(
-                row_prompts, row_seeds, generators, self.trajectory_steps, guidance_scale, recorder
-            )
-            trajectories = recorder.get_trajectories(guidance_scale)
-            return [
-                replace(sample, trajectory=trajectory) for sample, trajectory in zip(samples, trajectories, strict=True)
-            ]
+        return run_by_shape(self.denoiser, sample_same_shape, range(len(prompts)))
 
-        return run_by_shape(self.denoiser, sample_rows, range(len(prompts)))
+    def _sample_trajectories(
+        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float
+    ) -> list[Sample]:
+        """Sample with Gaussian steps, and keep them in each sample for policy gradients."""
+        self.check_trajectories()
+        generators = make_generators(seeds)
+        recorder = TrajectoryRecorder(
+            self.runner.schedule, self.pipeline.scheduler, noise_level, self.trajectory_sampler, generators
+        )
+        samples = self.runner.sample(prompts, seeds, generators, self.trajectory_steps, guidance_scale, recorder)
+        trajectories = recorder.get_trajectories(guidance_scale)
+        return [
+            replace(sample, trajectory=trajectory) for sample, trajectory in zip(samples, trajectories, strict=True)
+        ]
 
     # -- the model ------------------------------------------------------------------------------------------------
 

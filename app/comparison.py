@@ -86,11 +86,6 @@ class ComparisonSettings(BaseConfig):
     def for_image(self, prompt: str, seed: int, name: str) -> ComparisonSettings:
         """Narrow the comparison down to one of its images.
 
-        Args:
-            prompt: the prompt of the image.
-            seed: the seed of its row.
-            name: the name of its model variant.
-
         Returns:
             Settings that reproduce the image next to the base model's.
         """
@@ -105,9 +100,6 @@ class ComparisonSettings(BaseConfig):
 
     def check(self, models: ModelManager) -> None:
         """Check that the loaded models can run this comparison.
-
-        Args:
-            models: the app's models.
 
         Raises:
             ConfigError: a LoRA or the ranking reward is unknown, or a prompt is empty and the model requires one.
@@ -371,9 +363,6 @@ def create_archive(settings: ComparisonSettings, rows: Sequence[ComparisonRow], 
 
 def iter_image_records(rows: Sequence[ComparisonRow]) -> Iterator[tuple[dict[str, object], GeneratedImage]]:
     """Iterate over the images of a comparison.
-
-    Args:
-        rows: the rows of the comparison.
 
     Yields:
         The JSON-serializable metadata of each image, and the image.

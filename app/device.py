@@ -99,12 +99,6 @@ class DeviceQueue:
         """Call a function on the device's worker thread. The caller must hold the device.
 
         torch's backends keep buffers for each thread, so running models on Gradio's 40 threads would waste memory.
-
-        Args:
-            function: the function to call.
-
-        Returns:
-            Its result.
         """
         context = copy_context()  # Gradio identifies the session by context variables
         return self._executor.submit(context.run, function).result()

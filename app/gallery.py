@@ -103,9 +103,6 @@ class Gallery:
     def open(self, image_id: str) -> tuple[GalleryImage, bytes]:
         """Load an image at full size.
 
-        Args:
-            image_id: the id of the image.
-
         Returns:
             Its metadata and PNG bytes.
 

@@ -42,9 +42,6 @@ def plan_grid(
         x: the axis of the columns.
         y: the axis of the rows.
 
-    Returns:
-        The settings of each cell.
-
     Raises:
         ConfigError: a value is invalid, both axes are the same, or there are more than `MAX_CELLS` cells.
         RaftdiffError: the run has no LoRA of a round.

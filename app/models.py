@@ -167,9 +167,6 @@ class ModelManager:
     def compute_id(self, variant: ModelVariant) -> str:
         """Compute the id under which votes are stored, which distinguishes LoRAs that have the same name.
 
-        Args:
-            variant: the model.
-
         Returns:
             Its name and a hash of its weights, such as `demo@92d5b0dc`.
         """
@@ -206,9 +203,6 @@ class ModelManager:
     def add_lora(self, lora: LoraFile) -> None:
         """Register a LoRA, which is loaded on first use.
 
-        Args:
-            lora: the LoRA.
-
         Raises:
             WeightsError: the file cannot be read.
         """
@@ -244,9 +238,6 @@ class ModelManager:
 
     def build_prompt(self, text: str) -> Prompt:
         """Build a prompt, with input images if the model is conditioned on them.
-
-        Args:
-            text: the text of the prompt.
 
         Returns:
             A prompt with the input images of the known prompt that has this text, or else of the first known prompt.

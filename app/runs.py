@@ -58,9 +58,6 @@ class RunIndex:
         Args:
             name: one of `names()`. Anything else is rejected before it is used as a path.
 
-        Returns:
-            The run.
-
         Raises:
             ConfigError: there is no such run, or its config.yaml cannot be read.
         """
@@ -91,9 +88,6 @@ def get_by_name(noun: str, name: str, choices: Mapping[str, T]) -> T:
         name: the name.
         choices: the available values, by name.
 
-    Returns:
-        The value.
-
     Raises:
         ConfigError: the name is unknown. The message suggests a similar one.
     """
@@ -104,10 +98,6 @@ def get_by_name(noun: str, name: str, choices: Mapping[str, T]) -> T:
 
 class RunFolder:
     """A read-only view of a run. The configuration and the metrics are read once, on construction.
-
-    Args:
-        path: the run folder.
-        name: the display name.
 
     Raises:
         ConfigError: config.yaml cannot be read.
@@ -263,9 +253,6 @@ def draw_run_charts(runs: Sequence[RunFolder]) -> list[Chart]:
     Args:
         runs: a single run gets the charts of its report. Several runs share each chart, with one curve per run at its
             first guidance scale.
-
-    Returns:
-        One chart per metric.
     """
     if len(runs) == 1:
         return draw_charts(runs[0].reports, runs[0].config.trained_rewards)

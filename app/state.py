@@ -81,9 +81,6 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
         runs: the existing runs, which provide defaults for the options that are not set.
         device: the device of the reward models.
 
-    Returns:
-        The initial state.
-
     Raises:
         ConfigError: the base model is a language model.
         WeightsError: a path in `config.loras` contains no LoRA.
@@ -234,13 +231,6 @@ def _choose_prompts(
 
 def build_image_reward(config: RewardConfig, device: str) -> Reward:
     """Build a reward that can score images.
-
-    Args:
-        config: the name and options of the reward.
-        device: the device of its models.
-
-    Returns:
-        The reward.
 
     Raises:
         ConfigError: the reward scores text.

@@ -40,9 +40,6 @@ class OutputEncoder(ABC):
         Args:
             prompts: the prompt of each output.
             outputs: images or texts, as `read` returns them.
-
-        Returns:
-            One sample for each output.
         """
 
     @abstractmethod

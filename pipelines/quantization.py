@@ -26,10 +26,6 @@ MIN_COMPILED_FP8_CAPABILITY = (8, 9)  # the lowest compute capability at which T
 def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
     """Check that `model.quantization` is supported on this machine.
 
-    Args:
-        model: the model settings.
-        device: the device that the model will compute on.
-
     Raises:
         ConfigError: the device does not support the quantization.
         MissingExtraError: the quantization library is not installed.
@@ -55,11 +51,6 @@ def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
 def build_quantization_config(model: ModelConfig, device: str, library: ModuleType) -> Any:
     """Build the `quantization_config` for loading a single model.
 
-    Args:
-        model: the model settings.
-        device: the device that the model will compute on, which resolves `model.dtype`.
-        library: the module that loads the model, `diffusers` or `transformers`.
-
     Returns:
         The library's `BitsAndBytesConfig` or `TorchAoConfig`, or None without `model.quantization`.
     """
@@ -83,11 +74,6 @@ def build_pipeline_quantization(model: ModelConfig, path: str, device: str) -> A
 
     It quantizes the denoiser and the text encoders, except CLIP encoders and those that `model.offload` keeps in host
     memory.
-
-    Args:
-        model: the model settings.
-        path: the folder or hub id of the pipeline.
-        device: the device that the pipeline will compute on, which resolves `model.dtype`.
 
     Returns:
         A `PipelineQuantizationConfig`, or None without `model.quantization`.
@@ -131,10 +117,6 @@ def _cast_input_to_autocast_dtype(layer: torch.nn.Module, args: tuple[torch.Tens
 
 def quantize_on_device(model: ModelConfig, device: str) -> AbstractContextManager[object]:
     """Make bitsandbytes quantize on `device` instead of the first GPU.
-
-    Args:
-        model: the model settings.
-        device: the device that the model will compute on.
 
     Returns:
         A context manager to load the model in. It does nothing unless `model.quantization` is `nf4`.

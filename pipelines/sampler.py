@@ -80,9 +80,6 @@ class PipelineSampler(Sampler):
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         """Check that the model accepts the prompts, and warn if it truncates some.
 
-        Args:
-            prompts: the prompts to check.
-
         Raises:
             ConfigError: the model does not accept one of them.
         """
@@ -99,9 +96,6 @@ class PipelineSampler(Sampler):
 
     def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
         """Count the prompts that are longer than the model's token limit.
-
-        Args:
-            prompts: the prompts to count.
 
         Returns:
             The number of truncated prompts, and the limit in tokens. Both are 0 unless a subclass overrides this.

@@ -109,13 +109,7 @@ class Arena:
         return self._issue(prompt, sides, self.settings)
 
     def add_pair(self, prompt: str, sides: Sides, settings: ImageSettings) -> None:
-        """Queue two existing images as the next pair.
-
-        Args:
-            prompt: their prompt.
-            sides: the two images, each with its model.
-            settings: their sampling settings.
-        """
+        """Queue two existing images as the next pair."""
         self._prefetched.appendleft(self._issue(prompt, sides, settings))
 
     def _choose_models(self, variants: Sequence[ModelVariant]) -> tuple[ModelVariant, ModelVariant]:

@@ -149,9 +149,6 @@ class VoteStore:
     def next_unrated_pair(self, rater: str) -> Pair | None:
         """Find a pair that only other raters have voted on.
 
-        Args:
-            rater: the rater's name.
-
         Returns:
             The pair with the fewest votes, or None if there is none.
         """
@@ -218,9 +215,6 @@ class VoteStore:
         """Export the votes as a preference dataset for DPO, with the columns of Pick-a-Pic.
 
         Images are PNG, and `label_0` is 0.5 for "tie" and "both bad".
-
-        Args:
-            path: the Parquet file to write.
 
         Returns:
             The number of votes with a winner.

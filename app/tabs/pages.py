@@ -38,9 +38,6 @@ def render(template: str, **values: object) -> str:
     Args:
         template: a file name in `TEMPLATES`, without `.html.jinja`.
         **values: the template's variables.
-
-    Returns:
-        An HTML fragment.
     """
     jinja_template = create_environment(TEMPLATES).get_template(f"{template}.html.jinja")
     return jinja_template.render(view_sample=view_sample, inputs=view_input_images, totals=sum_stage_costs, **values)
@@ -70,9 +67,6 @@ def render_gallery_image(image: GalleryImage, png: bytes, problem: str | None = 
         image: its metadata.
         png: the full-size image.
         problem: why its settings cannot be restored, or None if they can.
-
-    Returns:
-        An HTML fragment.
     """
     return render("gallery_image", image=image, view=_view_full_size(png), problem=problem)
 
@@ -97,9 +91,6 @@ def render_leaderboard(votes: Sequence[Vote], reference: str | None) -> str:
     Args:
         votes: all votes.
         reference: the id of the model with 0 points (see `compute_standings`).
-
-    Returns:
-        An HTML fragment.
     """
     standings = compute_standings(votes, reference)
     for standing in standings:
@@ -122,9 +113,6 @@ def render_runs(runs: Sequence[RunFolder], prompt: str | None, round: int | None
         runs: one run, or two to plot in the same charts.
         prompt: show only the samples of this prompt, or None for all prompts.
         round: the round whose best and worst samples are shown, or None for the last.
-
-    Returns:
-        An HTML fragment.
     """
     prompts = [prompt] if prompt else []
     grids = []
@@ -148,9 +136,6 @@ def render_training(name: str, queue: Mapping[str, QueuedRun], run: RunFolder | 
         queue: the result of `TrainingQueue.list_runs`.
         run: the selected run, or None if it has no folder yet.
         output: its console output.
-
-    Returns:
-        An HTML fragment.
     """
     caption, samples = run.latest_batch if run else ("", [])
     all_charts = draw_run_charts([run]) if run else []

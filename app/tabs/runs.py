@@ -16,11 +16,7 @@ REFRESH_INTERVAL_S = 3
 
 
 class RunsTab:
-    """The Runs tab.
-
-    Args:
-        runs: the runs to display.
-    """
+    """The Runs tab."""
 
     def __init__(self, runs: RunIndex):
         self.runs = runs

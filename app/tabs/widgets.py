@@ -31,9 +31,6 @@ def create_html(value: str | None = None, *, id: str, **options: Value) -> gr.HT
         value: the initial HTML.
         id: the id of the DOM element.
         **options: passed to `gr.HTML`.
-
-    Returns:
-        The component.
     """
     return gr.HTML(value, elem_classes="rd", elem_id=id, apply_default_css=False, **options)
 

@@ -51,9 +51,6 @@ def estimate_run(config: RunConfig, on_status: StatusFn, *, measure: bool) -> Es
         on_status: called while the plan is computed.
         measure: whether to load the model and run a probe. Otherwise the time is computed.
 
-    Returns:
-        The plan.
-
     Raises:
         Cancelled: raised by `on_status`.
         RaftdiffError: the run cannot be planned.
@@ -76,9 +73,6 @@ class LiveEstimator:
 
     def estimate(self, config: RunConfig) -> Estimate:
         """Plan a run without measuring anything. Only the first call for a model takes more than a moment.
-
-        Args:
-            config: the settings of the run.
 
         Returns:
             The plan for the data sheet of this machine's GPU if it is known, and otherwise for the default GPU.

@@ -73,9 +73,6 @@ class ConfigTemplates:
 def describe_reward(reward: RewardConfig) -> str:
     """Format a reward as a dropdown label.
 
-    Args:
-        reward: the reward.
-
     Returns:
         Its name and options, with passwords masked.
 
@@ -121,9 +118,6 @@ def apply_form(
         references: the result of `ExampleUploads.make_folders`. If empty, the template's example images are kept.
         trigger: the word that stands for the example images, or an empty string.
 
-    Returns:
-        The configuration of the new run.
-
     Raises:
         ConfigError: a setting is invalid.
         DataError: the prompts are invalid.
@@ -168,9 +162,6 @@ def apply_overrides(
         templates: provides the output folder.
         name: the name of the new run.
         overrides: new values by dotted key, such as `training.learning_rate`.
-
-    Returns:
-        The configuration of the new run.
 
     Raises:
         ConfigError: a setting is invalid.

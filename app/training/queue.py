@@ -47,9 +47,6 @@ MAX_OUTPUT_LENGTH = 4_000  # characters of a process's output to show
 def list_training_devices(app_device: str) -> list[str]:
     """List the devices that are available for training.
 
-    Args:
-        app_device: the device that holds the app's models.
-
     Returns:
         All CUDA devices with the app's last, or only `app_device` if it is not a CUDA device.
     """
@@ -116,9 +113,6 @@ class TrainingQueue:
     def add(self, config: RunConfig) -> None:
         """Queue a new run.
 
-        Args:
-            config: the configuration of the run.
-
         Raises:
             ConfigError: a run with this name already exists.
         """
@@ -130,9 +124,6 @@ class TrainingQueue:
 
     def resume(self, name: str) -> None:
         """Queue an interrupted run, which may have been started outside the app.
-
-        Args:
-            name: the name of the run.
 
         Raises:
             ConfigError: the run does not exist, is finished, or is already waiting or running.
@@ -151,9 +142,6 @@ class TrainingQueue:
     def stop(self, name: str) -> None:
         """Remove a waiting run from the queue, or ask a running one to stop at its next safe point.
 
-        Args:
-            name: the name of the run.
-
         Raises:
             ConfigError: the run is neither waiting nor running.
         """
@@ -170,9 +158,6 @@ class TrainingQueue:
 
     def read_output(self, name: str) -> str:
         """Read a run's console output.
-
-        Args:
-            name: the name of the run.
 
         Returns:
             The last `MAX_OUTPUT_LENGTH` bytes as text, or an empty string if the app has not started the run.

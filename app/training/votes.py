@@ -131,9 +131,6 @@ def _choose_template(templates: ConfigTemplates, model_path: str) -> RunConfig:
 def compute_min_votes(training: TrainingConfig) -> int:
     """Compute how many votes are needed for `MIN_STEPS` optimizer steps.
 
-    Args:
-        training: provides the batch size and the number of epochs.
-
     Returns:
         The number of votes with a winner, including those that are held out.
 

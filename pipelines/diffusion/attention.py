@@ -26,11 +26,6 @@ XFORMERS_COMPATIBLE_PROCESSORS = (
 def prepare_attention(backend: str, device: torch.device, dtype: torch.dtype) -> None:
     """Set up the kernels of `model.attention` and check that they run here, which needs no weights.
 
-    Args:
-        backend: the value of `model.attention`.
-        device: the device that the denoiser computes on.
-        dtype: the dtype of its weights.
-
     Raises:
         ConfigError: the kernels do not run on this device.
         MissingExtraError: xformers is missing or broken.
@@ -45,11 +40,6 @@ def prepare_attention(backend: str, device: torch.device, dtype: torch.dtype) ->
 
 def set_attention(denoiser: ModelMixin, backend: str, device: torch.device) -> None:
     """Switch a denoiser to another attention backend.
-
-    Args:
-        denoiser: the UNet or transformer.
-        backend: `xformers` or `flash`.
-        device: the device that the denoiser computes on.
 
     Raises:
         ConfigError: the denoiser, its dtype or the device does not support the backend.
@@ -80,9 +70,6 @@ def get_attention_api(denoiser: ModelMixin) -> str | None:
     """Find out which of diffusers' two APIs sets the attention backend of a model.
 
     On a model that does not support it, either API silently does nothing or changes the results.
-
-    Args:
-        denoiser: the UNet or transformer.
 
     Returns:
         `dispatch` for `set_attention_backend`, `xformers` for `enable_xformers_memory_efficient_attention`, or None if

@@ -21,10 +21,6 @@ from raftdiff.storage.tensor_files import TensorFile, write_tensors
 class FullWeights(Adapter):
     """An adapter that trains all weights of a denoiser in fp32, and keeps a copy of the base model's weights.
 
-    Args:
-        pipeline: the pipeline that holds the denoiser.
-        name: the attribute name of the denoiser, `unet` or `transformer`.
-
     Raises:
         ConfigError: the denoiser is quantized, or has an IP-Adapter.
     """

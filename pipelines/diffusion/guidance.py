@@ -27,9 +27,6 @@ class GuidanceArgument:
     * Z-Image and Krea 2 compute c + s (c - u), so s = 0 is no guidance.
     * HunyuanImage and modular pipelines have no argument, but a guider component.
     * Flux 2, LCM and others take guidance only as a model input, or not at all. Then 1 is the only valid scale.
-
-    Args:
-        pipeline: the pipeline to inspect.
     """
 
     def __init__(self, pipeline: DiffusionPipeline):
@@ -68,9 +65,6 @@ class GuidanceArgument:
     def check_scale(self, scale: float) -> None:
         """Check that the model supports a guidance scale.
 
-        Args:
-            scale: the scale g.
-
         Raises:
             ConfigError: the scale is not 1, and the model has no classifier-free guidance.
         """
@@ -87,9 +81,6 @@ class GuidanceArgument:
     def arguments(self, scale: float) -> Kwargs:
         """Return the keyword arguments that make a pipeline call use a guidance scale.
 
-        Args:
-            scale: the scale g.
-
         Raises:
             ConfigError: the model does not support the scale.
         """
@@ -105,11 +96,7 @@ class GuidanceArgument:
 
     @contextmanager
     def patch_guiders(self, scale: float) -> Iterator[None]:
-        """Set the scale of the pipeline's guider components inside the context.
-
-        Args:
-            scale: the scale g.
-        """
+        """Set the scale of the pipeline's guider components inside the context."""
         with ExitStack() as stack:
             for name, guider in self._guiders.items():
                 stack.enter_context(patch_attribute(self._pipeline, name, copy_guider(guider, scale)))

@@ -20,9 +20,6 @@ TWO_STAGE_ARGUMENT_PREFIXES = ("prior_", "decoder_")
 def check_pipeline(pipeline: DiffusionPipeline) -> None:
     """Check that a pipeline is text-to-image, and that training can replay its single denoising steps.
 
-    Args:
-        pipeline: the pipeline.
-
     Raises:
         ConfigError: the pipeline is not supported. The message gives the reason.
     """
@@ -78,11 +75,7 @@ def get_sample_size(denoiser: ModelMixin) -> tuple[int, int]:
 
 
 def get_encode_method_name(pipeline: DiffusionPipeline) -> str | None:
-    """Return the name of the method that encodes prompts, or None if there is none.
-
-    Args:
-        pipeline: the pipeline.
-    """
+    """Return the name of the method that encodes prompts, or None if there is none."""
     for name in ("encode_prompt", _compat.LEGACY_ENCODE_METHOD):
         if hasattr(pipeline, name):
             return name
@@ -93,10 +86,6 @@ def get_size_multiple(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> int:
     """Return the number of pixels that height and width must be multiples of.
 
     It covers a patch of the denoiser or a token of packed latents, and 8, which older pipelines require with any VAE.
-
-    Args:
-        pipeline: the pipeline.
-        denoiser: its UNet or transformer.
     """
     patch_size = denoiser.config.get("patch_size") or 1
     if not isinstance(patch_size, int):  # video models such as Wan have (frames, height, width)
@@ -108,9 +97,5 @@ def get_size_multiple(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> int:
 
 
 def is_video_pipeline(pipeline: DiffusionPipeline) -> bool:
-    """Return True if a pipeline generates videos.
-
-    Args:
-        pipeline: the pipeline.
-    """
+    """Return True if a pipeline generates videos."""
     return get_family(pipeline).is_video

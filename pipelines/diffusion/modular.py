@@ -256,9 +256,6 @@ class ModularWrapper(ModularPipeline):
             state: the state of the loop.
             index: the position of the step in `state.timesteps`.
             timestep: its timestep, a scalar or [B].
-
-        Returns:
-            The state after the step.
         """
         return self._run_blocks(self.workflow.loop.sub_blocks.values(), state, i=index, t=timestep)
 

@@ -32,10 +32,6 @@ SOURCE_KEY = "pretrained_model_name_or_path"
 def open_modular(path: str, model_index: Kwargs) -> ModularPipeline:
     """Create a modular pipeline without loading or downloading any component, and check that it can be aligned.
 
-    Args:
-        path: its folder or hub id.
-        model_index: the content of its modular_model_index.json.
-
     Returns:
         The pipeline, with only the components that have no files, such as its guider.
 
@@ -86,12 +82,6 @@ def _list_components_to_load(pipeline: ModularPipeline) -> list[str]:
 
 def locate_component(model: ModelConfig, path: str, model_index: Kwargs, name: str) -> Kwargs:
     """Find the files of a component. Those of a modular pipeline may be in another repository.
-
-    Args:
-        model: the model settings.
-        path: the folder or hub id of the pipeline.
-        model_index: the content of its model_index.json or modular_model_index.json.
-        name: the name of the component.
 
     Returns:
         The arguments `pretrained_model_name_or_path`, `subfolder` and `revision` of `from_pretrained`.

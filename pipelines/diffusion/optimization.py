@@ -48,9 +48,6 @@ def to_channels_last(module: torch.nn.Module) -> None:
     """Convert the frozen weights of 2D convolutions to the channels-last layout, in place.
 
     Trainable weights keep their layout, and so do checkpoints and exported files.
-
-    Args:
-        module: the model to convert.
     """
     for parameter in module.parameters():
         if parameter.dim() == 4 and not parameter.requires_grad:

@@ -63,9 +63,6 @@ def pin_execution_device(pipeline: DiffusionPipeline) -> DiffusionPipeline:
     The pipeline's `_execution_device` property searches every module for offloading hooks on each access, which is a
     large part of a small model's step. And a backward pass needs the weights on the device of the forward pass.
 
-    Args:
-        pipeline: the original pipeline.
-
     Returns:
         An instance of a subclass that shares all attributes with `pipeline`.
     """
@@ -85,10 +82,6 @@ def cast_inputs(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> Itera
 
     Pipelines assume that all components have the same dtype, but a fully fine-tuned denoiser is in fp32 even if the
     rest is in 16 bits.
-
-    Args:
-        pipeline: the pipeline to patch.
-        denoiser: its denoiser.
     """
     denoiser_dtype = next(denoiser.parameters()).dtype
     vae = getattr(pipeline, "vae", None)  # pixel-space models (DDPM) have none
@@ -152,9 +145,6 @@ def checkpoint_denoiser(denoiser: torch.nn.Module) -> Iterator[None]:
     """Apply activation checkpointing to whole forward passes of the denoiser, inside the context.
 
     A pass with gradients keeps only its inputs, and the backward pass recomputes it.
-
-    Args:
-        denoiser: the module to patch.
     """
     original = denoiser.forward
 
@@ -186,9 +176,6 @@ def checkpoint_by_layer(block: torch.nn.Module, *args: Any, run: Callable[..., A
         block: the block, as a model passes it to the function of `enable_gradient_checkpointing`.
         *args: its inputs.
         run: calls one module with checkpointing.
-
-    Returns:
-        The output of the block.
     """
     if not isinstance(block, UpDecoderBlock2D):
         return run(block, *args)
@@ -214,12 +201,6 @@ def make_safe_decode(vae: AutoencoderKL) -> Callable[..., DecoderOutput]:
 
     Only some pipelines upcast by themselves. Without the halving, a batch whose decoding failed would be denoised
     again.
-
-    Args:
-        vae: the VAE.
-
-    Returns:
-        A replacement for `vae.decode`.
     """
     original = vae.decode
 

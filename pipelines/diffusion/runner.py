@@ -405,13 +405,7 @@ class PipelineRunner:
     # -- calls that end before the first step -----------------------------------------------------------------------
 
     def encode(self, prompts: Sequence[Prompt], steps: int, guidance_scale: float) -> None:
-        """Encode and cache new prompts, so that sampling does not need the text encoders.
-
-        Args:
-            prompts: the prompts that will be sampled.
-            steps: the number of denoising steps that they will be sampled with.
-            guidance_scale: the guidance scale that they will be sampled with.
-        """
+        """Encode and cache new prompts, so that sampling does not need the text encoders."""
 
         def encode_rows(rows: list[int]) -> list[int]:
             self.prepare_scheduler([prompts[row] for row in rows], steps, guidance_scale)
@@ -425,11 +419,7 @@ class PipelineRunner:
         batcher.run(len(prompts), encode_batch)
 
     def get_timesteps(self, steps: int) -> torch.Tensor:
-        """Return the timesteps of sampling, on the CPU. In some families they depend on the image size.
-
-        Args:
-            steps: the number of denoising steps.
-        """
+        """Return the timesteps of sampling, on the CPU. In some families they depend on the image size."""
         scheduler = self.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
         return scheduler.timesteps.cpu()
 

@@ -113,9 +113,6 @@ class DiffusionSampler(PipelineSampler):
             pipeline: the loaded pipeline, which is modified in place.
             device: the device that the pipeline will compute on, if its weights are not there yet.
 
-        Returns:
-            The sampler.
-
         Raises:
             ConfigError: the pipeline does not support a setting, or cannot sample with its scheduler.
         """
@@ -255,9 +252,5 @@ def build_call_kwargs(config: RunConfig) -> Kwargs:
 
 
 def make_generators(seeds: Sequence[int]) -> list[torch.Generator]:
-    """Return a CPU generator for each seed, so that a seed gives the same noise on every device.
-
-    Args:
-        seeds: the seed of each sample.
-    """
+    """Return a CPU generator for each seed, so that a seed gives the same noise on every device."""
     return [torch.Generator().manual_seed(seed) for seed in seeds]

@@ -45,12 +45,7 @@ def is_edm(scheduler: SchedulerMixin) -> bool:
 
 
 def is_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
-    """Return whether a model was distilled to a few steps, judging by its configuration and its scheduler.
-
-    Args:
-        pipeline: the model's pipeline.
-        schedule: its noise schedule.
-    """
+    """Return whether a model was distilled to a few steps, judging by its configuration and its scheduler."""
     scheduler = pipeline.scheduler
     if type(scheduler).__name__ in ("LCMScheduler", "TCDScheduler"):
         return True
@@ -65,9 +60,6 @@ def is_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
 
 class NoiseSchedule:
     """The forward process of a diffusion or flow-matching model, and the Gaussian steps that reverse it.
-
-    Args:
-        scheduler: the pipeline's scheduler, whose configuration describes the schedule.
 
     Attributes:
         steps: the number of training timesteps.
@@ -278,10 +270,6 @@ class NoiseSchedule:
 
     def check_steps(self, pipeline: DiffusionPipeline, sampler: TrajectorySampler) -> None:
         """Check that `step` can replace the steps of a pipeline's scheduler.
-
-        Args:
-            pipeline: the pipeline.
-            sampler: the value of `sampling.trajectory_sampler`.
 
         Raises:
             ConfigError: the scheduler takes other steps, or `sampler` is `cps` without flow matching.

@@ -64,9 +64,6 @@ def build_scheduler(name: str, pipeline: DiffusionPipeline) -> SchedulerMixin:
             is built with the configuration of the pipeline's scheduler.
         pipeline: the pipeline whose scheduler is to be replaced. It is not changed.
 
-    Returns:
-        The new scheduler.
-
     Raises:
         ConfigError: there is no such scheduler, or it does not support the model's noise schedule.
         MissingExtraError: the scheduler needs a package that is not installed.
@@ -145,9 +142,6 @@ def load_component(read: Callable[..., Component], name: str) -> Component:
     Args:
         read: a loader that takes a `subfolder` argument.
         name: the name of the component, which is also that of its subfolder.
-
-    Returns:
-        The result of `read`.
     """
     try:
         return read(subfolder=name)

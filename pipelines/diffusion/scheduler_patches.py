@@ -110,10 +110,6 @@ class SingleStepScheduler:
     def get_timesteps(self, *_, **__):
         """Replace the pipeline's `get_timesteps`, which would skip the only step if `strength` is below 1.
 
-        Args:
-            *_: ignored.
-            **__: ignored.
-
         Returns:
             The timesteps, and the number of steps, which is 1.
         """
@@ -362,9 +358,6 @@ class TrajectoryRecorder:
 
 def get_trajectory(sample: Sample) -> Trajectory:
     """Return the trajectory of a sample.
-
-    Args:
-        sample: a sample that was generated with a noise level.
 
     Raises:
         DataError: it has no trajectory.

@@ -72,9 +72,6 @@ def is_single_file(path: str) -> bool:
 def infer_config_repo(path: str) -> str:
     """Infer the architecture of a single-file checkpoint from the names and shapes of its weights, and its header.
 
-    Args:
-        path: the checkpoint file.
-
     Returns:
         The hub id of the pipeline that diffusers takes the configuration from.
 
@@ -196,9 +193,6 @@ def load_single_file_model(
         dtype: the dtype of the loaded weights.
         quantization: the `quantization_config` of a denoiser.
 
-    Returns:
-        The model with all its weights loaded.
-
     Raises:
         WeightsError: the file holds another class of model, lacks some of the weights, or is in an unsupported
             quantized format.
@@ -254,11 +248,7 @@ def _select_component(tensors: dict[str, torch.Tensor], component_name: str) -> 
 
 
 def list_bundled_models(path: str) -> list[str]:
-    """Return which of the components `vae` and `text_conditioner` a checkpoint holds beside its denoiser.
-
-    Args:
-        path: the checkpoint file.
-    """
+    """Return which of the components `vae` and `text_conditioner` a checkpoint holds beside its denoiser."""
     names = read_shapes(Path(path))
     is_bundled = {
         "vae": any(name.startswith(VAE_PREFIXES) for name in names),

@@ -23,10 +23,6 @@ from raftdiff.runtime.memory import to_device
 def get_crops(samples: Sequence[Sample], device: torch.device) -> torch.Tensor | None:
     """Collect the size conditioning of a batch.
 
-    Args:
-        samples: generated samples and the user's images.
-        device: the device of the result.
-
     Returns:
         The original height and width and the top and left of the crop, in pixels, float32 [B, 4]. The rows of generated
         samples are NaN. None if all samples are generated.

@@ -57,9 +57,6 @@ class UserImageEncoder(OutputEncoder):
             wanted: a predicate on the zero-based row index. Other rows are skipped.
             input_image_folder: where to store the input images of the prompts.
 
-        Returns:
-            An iterator of the rows, as from `load_images`.
-
         Raises:
             ConfigError: the pipeline generates videos.
         """

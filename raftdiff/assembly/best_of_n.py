@@ -128,9 +128,6 @@ class BestCandidate:
 def select_best(groups: Sequence[Group]) -> list[BestCandidate]:
     """Select the sample with the highest reward in each group.
 
-    Args:
-        groups: the result of `generate_candidates`.
-
     Returns:
         One candidate for each group, in order. Groups in which no sample has a reward are skipped.
     """

@@ -403,9 +403,6 @@ def build_sampler(config: RunConfig, pipeline: Any, *, device: torch.device | No
         pipeline: the result of `load_model`.
         device: the device that it will compute on, if its weights are not there yet.
 
-    Returns:
-        The sampler for `model.modality`.
-
     Raises:
         ConfigError: a setting is incompatible with the model.
     """

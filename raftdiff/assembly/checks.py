@@ -79,9 +79,6 @@ def check_run(
         allow_code: whether names like `module:Class` may be imported.
         reward_check: `check_rewards`, or a cached version of it.
 
-    Returns:
-        The algorithm.
-
     Raises:
         ConfigError: a setting is invalid, or incompatible with another.
         DataError: the example images cannot be used.
@@ -173,9 +170,6 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
         config: the settings of the run, which need not be resolved.
         allow_code: whether names like `module:Class` may be imported.
 
-    Returns:
-        The algorithm, constructed with the resolved `algorithm.options`.
-
     Raises:
         ConfigError: the name or an option is unknown, or a setting is incompatible with the algorithm.
     """
@@ -212,11 +206,6 @@ def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
 
 def check_policy_supported(algorithm: Algorithm, name: str, policy: type[Policy]) -> None:
     """Check that an algorithm can train a class of policies.
-
-    Args:
-        algorithm: the algorithm.
-        name: its name, for the error message.
-        policy: the class of the policy.
 
     Raises:
         ConfigError: the algorithm has `supported_policies`, and the class inherits from none of them.

@@ -34,9 +34,6 @@ AUTO_OFFLOAD_FRACTION = 1 / 4  # `offload: auto` offloads if the weights exceed 
 def build_accelerator(config: RunConfig) -> Accelerator:
     """Create the Accelerator that connects the processes of a run.
 
-    Args:
-        config: the settings of the run.
-
     Returns:
         The accelerator. Several processes run on CPUs if `model.device` is `cpu`, or if there is no suitable GPU.
 
@@ -90,9 +87,6 @@ def _check_device(name: str, subject: str, remedy: str) -> torch.device:
 
 def get_reward_device(reward: RewardConfig) -> torch.device | None:
     """Return the device that a reward's `device` option requests.
-
-    Args:
-        reward: the configuration of the reward.
 
     Returns:
         The device, or None if the options have no `device`.
@@ -276,9 +270,6 @@ def get_default_device() -> str:
 
 def can_offload(config: RunConfig) -> bool:
     """Check whether the frozen models of a run can be offloaded to the CPU.
-
-    Args:
-        config: the settings of the run.
 
     Returns:
         False if the text encoders are trained. They must then stay on the GPU.

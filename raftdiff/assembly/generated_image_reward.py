@@ -95,9 +95,6 @@ class GeneratedImageReward(Reward):
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each text by its generated images.
 
-        Args:
-            samples: the B text samples.
-
         Returns:
             float32 [B], NaN if one of the text's images could not be generated or scored.
 

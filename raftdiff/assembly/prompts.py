@@ -203,9 +203,6 @@ def _load_unconditional_prompt(source: PromptSource, pipeline_name: str) -> list
 def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
     """Describe the per-prompt generation settings in the metadata, which raftdiff ignores.
 
-    Args:
-        prompts: the loaded prompts.
-
     Returns:
         A text such as `seed, width (in 3 of 4 prompts)`, or None if no prompt has such settings.
     """

@@ -142,9 +142,6 @@ def bind_references(config: RunConfig, reward: RewardConfig) -> RewardConfig:
         config: the settings of the run.
         reward: one of `rewards` or `evaluation.held_out_rewards`.
 
-    Returns:
-        The settings to build the reward from.
-
     Raises:
         ConfigError: the reward needs examples, and the run has none.
     """

@@ -98,9 +98,6 @@ def inspect_data(data: DataConfig, buckets: Sequence[Size]) -> DataOverview:
         data: the dataset. Only the first `data.limit` examples are read.
         buckets: the heights and widths that images are resized to, in pixels.
 
-    Returns:
-        The summary.
-
     Raises:
         DataError: there are no data, or a row is invalid.
     """

@@ -36,11 +36,6 @@ def run(args: Namespace, console: Console) -> None:
 def format_run_estimate(config: RunConfig, algorithm: Algorithm, counts: InputCounts) -> list[str]:
     """Format the estimate that `raftdiff train` prints before it loads the model.
 
-    Args:
-        config: the settings of the run.
-        algorithm: its algorithm.
-        counts: the sizes of its inputs.
-
     Returns:
         The summary, and a line for each warning.
 

@@ -142,9 +142,6 @@ def download_run(uri: str, output: Path) -> Path:
     Args:
         uri: the URI of the run's folder under its `remote_uri`.
         output: the local folder to create the run folder in.
-
-    Returns:
-        The local run folder.
     """
     uri = uri.rstrip("/")
     folder = output / uri.rpartition("/")[2]

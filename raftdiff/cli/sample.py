@@ -240,9 +240,6 @@ def write_texts(folder: Path, samples: Sequence[Sample], records: Sequence[Mappi
         samples: the samples, ordered by prompt, then seed.
         records: additional JSON fields for each sample.
 
-    Returns:
-        The path of the file.
-
     Raises:
         StorageError: the file cannot be written.
     """

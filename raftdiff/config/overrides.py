@@ -300,9 +300,6 @@ def read_rewards(args: Namespace) -> list[RewardConfig]:
 def read_run_config(folder: Path) -> RunConfig:
     """Read the configuration of a run folder.
 
-    Args:
-        folder: the run folder.
-
     Returns:
         The saved configuration. If the folder was moved, `output` and `name` point to where it is now. If its
         relative paths mean other files in the current directory, or none, they are made absolute.
@@ -344,9 +341,6 @@ def override_config(config: RunConfig, where: str = "command line", **sections: 
 
 def format_generation_settings(config: RunConfig) -> str:
     """Format the `GENERATION_SETTINGS` of a configuration in one line.
-
-    Args:
-        config: the configuration.
 
     Returns:
         `name: value` pairs, without the settings that are unset, turned off, or for the other modality.

@@ -74,11 +74,7 @@ TEXT_ONLY = ModalityRestriction("text")
 
 
 def get_field_modality(field: FieldInfo) -> Literal["image", "text"] | None:
-    """Return the modality that a setting is restricted to, or None if it applies to both.
-
-    Args:
-        field: the pydantic field of the setting.
-    """
+    """Return the modality that a setting is restricted to, or None if it applies to both."""
     for item in field.metadata:
         if isinstance(item, ModalityRestriction):
             return item.modality
@@ -735,10 +731,6 @@ class RunConfig(BaseConfig):
 def check_folder_name(setting: str, name: str) -> None:
     """Check that a name can be used for a single folder: it is not a path, and needs no quotes in a shell.
 
-    Args:
-        setting: the setting or option that gave the name, for the error message.
-        name: the name to check.
-
     Raises:
         ConfigError: it is not such a name.
     """
@@ -750,9 +742,6 @@ def check_folder_name(setting: str, name: str) -> None:
 
 def find_inapplicable_settings(config: RunConfig) -> dict[str, bool]:
     """Find the settings that are restricted to the other modality than that of the model.
-
-    Args:
-        config: the settings of a run.
 
     Returns:
         Whether each of these settings has its default value, by dotted key.

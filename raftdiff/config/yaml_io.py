@@ -43,9 +43,6 @@ def read_yaml(
         where: the name of the file in error messages. By default, its path.
         if_missing: the remedy in the error message if the file does not exist.
 
-    Returns:
-        The content, as in `parse_yaml`.
-
     Raises:
         ConfigError: the file cannot be read, is too large, or is not valid YAML in UTF-8.
     """

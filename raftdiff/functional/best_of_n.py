@@ -15,9 +15,6 @@ from raftdiff.core.errors import ConfigError
 def check_num_candidates(n: int) -> None:
     """Check that best-of-n has candidates to choose from.
 
-    Args:
-        n: the number of candidates.
-
     Raises:
         ConfigError: `n` is less than 2.
     """
@@ -47,9 +44,6 @@ def compute_kl_bound(n: int) -> float:
 
     >>> round(compute_kl_bound(8), 3)
     1.204
-
-    Args:
-        n: number of candidates.
 
     Returns:
         log n - (n - 1)/n, in nats.

@@ -194,9 +194,6 @@ def combine_rewards(
 def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
     """Remove missing values from a mapping.
 
-    Args:
-        values: numbers by name.
-
     Returns:
         The entries that are not NaN.
     """
@@ -288,28 +285,12 @@ def compute_moments(value_N: torch.Tensor) -> Moments:
 
 
 def compute_base_moments(base: Evaluation, names: Iterable[str]) -> dict[str, Moments]:
-    """Compute the moments of rewards on the base model's held-out samples.
-
-    Args:
-        base: the base model's evaluation.
-        names: the names of the rewards.
-
-    Returns:
-        The moments of each reward, by name.
-    """
+    """Compute the moments of rewards on the base model's held-out samples."""
     return {name: compute_moments(torch.tensor(base.per_sample[name], dtype=torch.float64)) for name in names}
 
 
 def merge_moments(a: Moments, b: Moments) -> Moments:
-    """Merge the moments of two sets of values (Chan et al., 1979).
-
-    Args:
-        a: the moments of one set.
-        b: the moments of the other set.
-
-    Returns:
-        The moments of all values together.
-    """
+    """Merge the moments of two sets of values (Chan et al., 1979)."""
     if not a.count:
         return b
     if not b.count:
@@ -326,9 +307,6 @@ def update_moments(running: Mapping[str, Moments], values: Mapping[str, torch.Te
     Args:
         running: the moments of each reward so far, by name. The mapping is not modified.
         values: the scores [N] of each reward, by name. NaN values are ignored.
-
-    Returns:
-        The updated moments of each reward.
     """
     updated = dict(running)
     for name, value_N in values.items():

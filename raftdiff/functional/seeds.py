@@ -52,12 +52,6 @@ def choose_round_prompts(prompts: Sequence[Prompt], *, round: int, per_round: in
 def derive_sample_seed(run_seed: int, round: int, prompt_id: str, k: int) -> int:
     """Derive the seed of a sample, so that each sample has its own noise for any number of processes.
 
-    Args:
-        run_seed: the seed of the run.
-        round: the number of the round.
-        prompt_id: the id of the prompt.
-        k: the index of the sample within its prompt.
-
     Returns:
         63 bits of the SHA-256 hash of the arguments.
     """

@@ -31,11 +31,6 @@ def cache_base_images(session: Session, jobs: Sequence[Sample], guidance_scale: 
 
     All processes must enter it, with the adapter off. It does nothing for language models, and if the run folder
     already has some of the images.
-
-    Args:
-        session: the run in progress.
-        jobs: the samples of the evaluation.
-        guidance_scale: the scale that they are generated with.
     """
     run = session.run
     store = session.open_evaluation_store(guidance_scale)

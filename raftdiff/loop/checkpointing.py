@@ -86,9 +86,6 @@ def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
 def get_reward_sources(run: Run) -> dict[str, str | None]:
     """Return where the model weights of each reward come from.
 
-    Args:
-        run: the run.
-
     Returns:
         `Reward.weights_from` of each training and held-out reward, by its name.
     """
@@ -97,9 +94,6 @@ def get_reward_sources(run: Run) -> dict[str, str | None]:
 
 def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
     """Load the adapter weights to export.
-
-    Args:
-        checkpoint: a checkpoint of the run.
 
     Returns:
         The tensors by name: the EMA weights if the checkpoint has them, otherwise the trained ones.

@@ -43,9 +43,6 @@ NOISE_TOLERANCE = 3.0  # times the difference between two scorings of the same s
 def compute_fingerprints(run: Run) -> dict[str, str]:
     """Hash the inputs of a run.
 
-    Args:
-        run: the run.
-
     Returns:
         A hash or a short value for each input, by the name that error messages use for it.
     """
@@ -86,10 +83,6 @@ def _name_components(fingerprints: Mapping[str, str]) -> dict[str, str]:
 def hash_base_evaluation(run: Run, guidance_scale: float) -> str:
     """Hash the inputs and settings that the base model's held-out samples are known to depend on.
 
-    Args:
-        run: the run.
-        guidance_scale: the scale of the evaluation.
-
     Returns:
         A hash that is the same for runs that differ only in their rewards and in how they train.
     """
@@ -118,12 +111,7 @@ def _hash(value: object) -> str:
 
 
 def save_fingerprints(folder: Path, fingerprints: Mapping[str, str]) -> None:
-    """Write the fingerprints to a run folder, with a checksum.
-
-    Args:
-        folder: the run folder.
-        fingerprints: the result of `compute_fingerprints`.
-    """
+    """Write the fingerprints to a run folder, with a checksum."""
     path = RunPaths(folder).fingerprints
     content = json.dumps({"sha256": CHECKSUM_PLACEHOLDER.decode(), "inputs": fingerprints}, indent=2)
     write_file(path, add_checksum(path, content.encode()))
@@ -131,9 +119,6 @@ def save_fingerprints(folder: Path, fingerprints: Mapping[str, str]) -> None:
 
 def load_fingerprints(folder: Path) -> dict[str, str] | None:
     """Read the fingerprints of a run folder.
-
-    Args:
-        folder: the run folder.
 
     Returns:
         What `save_fingerprints` wrote, or None if the file is missing or corrupt.
@@ -174,10 +159,6 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
 
 def check_same_evaluation(folder: Path, run: Run) -> None:
     """Check that a new run evaluates as the run in `folder` did, so that their gains can be compared.
-
-    Args:
-        folder: the folder of the earlier run.
-        run: the new run.
 
     Raises:
         ResumeError: the evaluation prompts or the components of the model differ.
@@ -247,9 +228,6 @@ def _recorded_fingerprints(session: Session) -> dict[str, str]:
 
 def check_rewards_unchanged(session: Session) -> None:
     """Score some stored samples of the base model again, and compare. All processes must call this.
-
-    Args:
-        session: the run in progress.
 
     Raises:
         ResumeError: a reward gives other scores than it did, beyond rounding and its own randomness.

@@ -24,9 +24,6 @@ def set_baselines(session: Session) -> None:
 
     The samples are generated once and stored, so that a resumed run has the same rewards.
 
-    Args:
-        session: the run in progress.
-
     Raises:
         SamplingError: the base model generates NaN, or no valid sample.
     """
@@ -68,13 +65,7 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
 
 
 def record_nearest_examples(session: Session, round: int, samples: Sequence[Sample]) -> None:
-    """Store the nearest example of each sample in the main process, if the run has a reward with examples.
-
-    Args:
-        session: the run in progress.
-        round: the round that was evaluated.
-        samples: its evaluation samples.
-    """
+    """Store the nearest example of each sample in the main process, if the run has a reward with examples."""
     if not session.is_main or not session.run.reference_rewards:
         return
     reward = session.run.reference_rewards[0]

@@ -49,9 +49,6 @@ logger = logging.getLogger(__name__)
 def check_unused(folder: Path) -> None:
     """Check that a folder contains no run.
 
-    Args:
-        folder: the folder of a new run.
-
     Raises:
         ResumeError: it already contains one.
     """
@@ -64,9 +61,6 @@ def check_unused(folder: Path) -> None:
 
 def discard_run(folder: Path) -> None:
     """Delete everything in a run folder but its lock. Does nothing if it contains no run.
-
-    Args:
-        folder: the run folder.
 
     Raises:
         RunLockedError: a process is writing to it.

@@ -61,19 +61,11 @@ class Display(Protocol):
         return None
 
     def on_round_end(self, report: RoundReport) -> None:
-        """Show the result of a round.
-
-        Args:
-            report: the report of the round.
-        """
+        """Show the result of a round."""
         return None
 
     def log(self, message: str) -> None:
-        """Show a message.
-
-        Args:
-            message: one line of text.
-        """
+        """Show a message."""
         logger.info(message)
 
 
@@ -86,10 +78,6 @@ class Writer(Protocol):
 
     def __call__(self, prefixes: Sequence[Prompt], *, round: int) -> list[Prompt]:
         """Write the prompts of a round. They depend only on the prefixes and the round.
-
-        Args:
-            prefixes: the prompt prefixes to continue.
-            round: the round number.
 
         Returns:
             Distinct prompts, at most one for each prefix.
@@ -234,9 +222,6 @@ class Session:
 
         Args:
             guidance_scale: the scale that they are generated with. Defaults to the first of `guidance_scales`.
-
-        Returns:
-            The store for that scale.
         """
         if guidance_scale is None:
             guidance_scale = self.guidance_scales[0]
@@ -246,11 +231,6 @@ class Session:
 
     def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
         """Show the start of a stage, and track its cost.
-
-        Args:
-            round: the round that the stage belongs to.
-            name: the name of the stage.
-            total: the number of steps in the stage.
 
         Returns:
             A context manager that adds the cost of its block to the stage.

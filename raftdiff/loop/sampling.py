@@ -47,16 +47,7 @@ GenerateFn = Callable[[Sequence[Prompt], Sequence[int]], list[Sample]]
 def make_held_out_jobs(
     config: RunConfig, prompts: Sequence[Prompt], seeds_per_prompt: int | None = None
 ) -> list[Sample]:
-    """List the samples to generate in an evaluation. They are the same for every model.
-
-    Args:
-        config: the configuration of the run.
-        prompts: the evaluation prompts.
-        seeds_per_prompt: overrides `evaluation.seeds_per_prompt`.
-
-    Returns:
-        Jobs as in `make_round_jobs`.
-    """
+    """List the samples to generate in an evaluation. They are the same for every model."""
     samples_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt
     return _make_jobs(
         prompts, samples_per_prompt, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes
@@ -65,11 +56,6 @@ def make_held_out_jobs(
 
 def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) -> list[Sample]:
     """List the samples to generate in a round.
-
-    Args:
-        config: the configuration of the run.
-        prompts: the prompts of the round.
-        round: the round number.
 
     Returns:
         The jobs, ordered by prompt: samples with an id, a prompt and a distinct seed, but no output yet. The jobs of a
@@ -82,10 +68,6 @@ def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) ->
 
 def make_baseline_jobs(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
     """List the samples to generate for `ReferenceReward.set_baseline`.
-
-    Args:
-        config: the configuration of the run.
-        prompts: the training prompts.
 
     Returns:
         `NUM_BASELINE_SAMPLES` jobs. Their seeds are used nowhere else, because a sample that is part of the baseline
@@ -123,9 +105,6 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     Args:
         session: the run in progress.
         round: the round number, from 1.
-
-    Returns:
-        The prompts to sample for.
     """
     run = session.run
     config = run.config
@@ -145,12 +124,6 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
 
 def count_stored(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> int:
     """Count the jobs whose samples are in the store and intact. All processes must call this.
-
-    Args:
-        jobs: the samples to look for.
-        store: the store to search.
-        round: the round that they are stored under.
-        accelerator: splits the verification of the shards across processes.
 
     Returns:
         A number from 0 to `len(jobs)`.
@@ -184,11 +157,6 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
     """Generate the samples of round `phase.sampled_round`, or list them if they are stored already.
 
     The teacher samples if there is one; otherwise the policy does.
-
-    Args:
-        session: the run in progress.
-        phase: the round's position in the schedule of the algorithm.
-        prompts: the prompts of round `phase.sampled_round`.
 
     Returns:
         The samples, ordered by prompt, or an empty list if the algorithm does not sample.

@@ -26,14 +26,6 @@ def select(
 ) -> Sequence[Example]:
     """Choose the examples to train on, and record which of the round's samples are among them.
 
-    Args:
-        session: the run in progress.
-        round: the round number.
-        phase: the round's position in the schedule of the algorithm.
-        prompts: the prompts of the round.
-        groups: the scored samples by prompt.
-        reports: the reports of the base model and of the earlier rounds.
-
     Returns:
         The algorithm's selection, followed by replayed and user-supplied examples. If it is offline, `run.data`.
     """

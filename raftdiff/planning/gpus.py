@@ -72,9 +72,6 @@ def find_gpu(name: str) -> GpuSpec:
     Args:
         name: such as `RTX 4090` or `rtx4090`. Case and spaces are ignored.
 
-    Returns:
-        Its specification.
-
     Raises:
         ConfigError: the GPU is unknown.
     """

@@ -84,11 +84,6 @@ def plan_run(
 def plan_before_loading(config: RunConfig, algorithm: Algorithm, counts: InputCounts) -> Plan:
     """Plan a run that is about to start on this machine, from the `before_loading` hook of `build`.
 
-    Args:
-        config: the settings of the run.
-        algorithm: its algorithm.
-        counts: the sizes of its inputs.
-
     Returns:
         The plan. It has no `speed` without a GPU.
 

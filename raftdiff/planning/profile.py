@@ -32,10 +32,6 @@ class PassCost:
     def seconds(self, flops_per_s: float, bytes_per_s: float) -> float:
         """Compute the time of the pass with the roofline model (Williams et al. 2009).
 
-        Args:
-            flops_per_s: the compute throughput.
-            bytes_per_s: the memory bandwidth.
-
         Returns:
             The sum over all kernels, each of which is bound by compute or by memory.
         """

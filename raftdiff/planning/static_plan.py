@@ -174,11 +174,6 @@ def _count_tokens(config: RunConfig, prompts: Sequence[Prompt]) -> int:
 def make_dummy_trajectory(config: RunConfig, algorithm: Algorithm, scheduler: SchedulerMixin) -> Trajectory | None:
     """Build a placeholder trajectory, from which the algorithm can select the steps that it trains on.
 
-    Args:
-        config: the settings of the run.
-        algorithm: its algorithm.
-        scheduler: the pipeline's scheduler.
-
     Returns:
         A trajectory without states, whose `log_prob_T` is NaN for deterministic steps and 0 for the others. None if
         the algorithm does not train on trajectories.
@@ -203,9 +198,6 @@ def estimate_speed(gpu: GpuSpec, resources: ResourceEstimate, passes: Mapping[st
         gpu: the GPU.
         resources: the result of `estimate_resources`.
         passes: denoiser passes per image by stage, as in `Plan.passes`.
-
-    Returns:
-        The estimate, for `Plan.speed`.
     """
     return PerformanceEstimate(
         seconds=resources.seconds(gpu, passes),

@@ -22,10 +22,6 @@ MAX_SAMPLES_PER_ROUND = 2000
 def format_summary(plan: Plan, processes: int = 1) -> str:
     """Summarize a plan in one sentence.
 
-    Args:
-        plan: the plan of the run.
-        processes: the number of processes that share the work.
-
     Returns:
         For example `On an RTX 4090: about 3 h, 17 GB of 24, 9.5 GB of RAM, 12 GB of disk, 2,048 images, 256 updates.`
     """

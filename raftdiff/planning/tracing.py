@@ -40,9 +40,6 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
 
     This takes several seconds, and is not thread-safe (see `fake_gpu`).
 
-    Args:
-        settings: the model, adapter, image sizes and dtypes.
-
     Returns:
         The profile, or None if the model's configuration cannot be read or its inputs are unknown. Also None,
         with a warning, if a model fails to run.

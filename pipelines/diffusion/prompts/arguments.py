@@ -81,9 +81,6 @@ def get_token_limit(
 def list_image_arguments(pipeline_class: type) -> list[str]:
     """List the arguments through which a pipeline takes input images.
 
-    Args:
-        pipeline_class: the class of the pipeline.
-
     Returns:
         Parameter names of its `__call__`, such as `image` and `mask_image`.
     """
@@ -133,10 +130,6 @@ def _get_batch_key(prompt: Prompt, *, one_per_prompt: bool) -> Hashable:
 def get_denoiser_input(args: tuple, kwargs: Kwargs) -> torch.Tensor:
     """Return the latents of a denoiser call.
 
-    Args:
-        args: the positional arguments of the call.
-        kwargs: its keyword arguments.
-
     Returns:
         The latents, [B, ...]. Those of Z-Image are a list of B tensors.
     """
@@ -152,9 +145,6 @@ def get_denoiser_input(args: tuple, kwargs: Kwargs) -> torch.Tensor:
 @contextmanager
 def capture_denoiser_input(denoiser: torch.nn.Module) -> Iterator[list[torch.Tensor]]:
     """Context manager that stops a pipeline call at the first forward pass of the denoiser.
-
-    Args:
-        denoiser: the pipeline's UNet or transformer.
 
     Yields:
         A list to which the latent input of that pass is appended.
@@ -252,9 +242,6 @@ class ImageArguments:
 
     def make_probe_arguments(self, size: Size | None) -> Kwargs:
         """Build blank images for one prompt, such that every encoder of input images runs.
-
-        Args:
-            size: as for `arguments`.
 
         Returns:
             Keyword arguments for the pipeline: the required images and, for an editing model, the optional one.

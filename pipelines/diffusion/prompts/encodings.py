@@ -47,9 +47,6 @@ class LruCache(Generic[Value]):
     def get(self, key: Hashable) -> Value | None:
         """Look up a value and mark it as the most recently used.
 
-        Args:
-            key: the key that the value was added with.
-
         Returns:
             The value, or None if it is not cached.
         """
@@ -93,9 +90,6 @@ class EncodingCache:
     def get(self, key: tuple) -> tuple | None:
         """Look up values in memory, then on disk.
 
-        Args:
-            key: the key that the values were added with.
-
         Returns:
             The values, or None if they are not cached or their file is corrupt.
         """
@@ -112,9 +106,6 @@ class EncodingCache:
         Args:
             key: a key as for `add`.
             encode: computes the values.
-
-        Returns:
-            The cached or computed values.
         """
         values = self.get(key)
         if values is None:
@@ -176,15 +167,7 @@ def hash_encoders(pipeline: DiffusionPipeline, *, input_images: bool) -> str:
 
 
 def move_to_device(value: Any, device: torch.device) -> Any:
-    """Move the tensors in a nested structure to a device.
-
-    Args:
-        value: a tensor, or nested tuples and lists that contain tensors.
-        device: the target device.
-
-    Returns:
-        The same structure with its tensors on `device`.
-    """
+    """Move the tensors in a nested structure to a device."""
     return recursively_apply(to_device, value, device)
 
 

@@ -51,12 +51,7 @@ class DeterministicPosterior:
 
 @contextmanager
 def cache_image_encodings(pipeline: DiffusionPipeline, encodings: EncodingCache) -> Iterator[None]:
-    """Context manager that makes the VAE and the IP-Adapter image encoder encode each image only once.
-
-    Args:
-        pipeline: the pipeline to patch.
-        encodings: the cache to read from and add to.
-    """
+    """Context manager that makes the VAE and the IP-Adapter image encoder encode each image only once."""
     with ExitStack() as stack:
         if hasattr(getattr(pipeline, "vae", None), "encode"):  # pixel-space models (DDPM) have no VAE
             encode = _wrap_vae_encode(pipeline.vae, encodings)

@@ -302,9 +302,6 @@ def collate_rows(rows: Sequence[tuple], *, branches_in_batch: bool = False) -> t
         rows: the outputs for each prompt.
         branches_in_batch: whether the batch axis of each row holds both guidance branches.
 
-    Returns:
-        The outputs for the batch.
-
     Raises:
         RaggedBatchError: the encodings have different lengths.
     """

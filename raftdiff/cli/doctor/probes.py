@@ -45,9 +45,6 @@ ProbeResult = dict[str, Any]
 def probe_packages(names: Sequence[str]) -> dict[str, ProbeResult]:
     """Import packages in another process. If a package ends that process, a new one continues with the next package.
 
-    Args:
-        names: the names of the distributions.
-
     Returns:
         For each package `{"error": ...}`, or the result of its function in PROBES.
     """

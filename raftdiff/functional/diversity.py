@@ -18,6 +18,7 @@ from raftdiff.core.types import Sample
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
+MIN_EDGE_CONTRAST = 0.1  # between neighboring pixels of a thumbnail, 0 to 1 (docs/log.md)
 
 Signature = np.ndarray | set[object]
 """What the distances of a sample are computed from: its pixels at 32x32, or the bigrams of its text."""
@@ -188,6 +189,12 @@ def compute_signature(sample: Sample) -> Signature:
         return compute_pixel_features([sample])[0].numpy()
     text = sample.text or ""
     return {text, *_collect_ngrams(text)}  # with the text itself, a change of case or spacing counts too
+
+
+def is_blank(signature: np.ndarray) -> bool:
+    """Return whether an image has no edge, like a plain color or a smooth gradient."""
+    thumbnail = signature.reshape(3, THUMBNAIL_SIZE, -1)
+    return all(np.abs(np.diff(thumbnail, axis=axis)).max() < MIN_EDGE_CONTRAST for axis in (1, 2))
 
 
 def signature_distance(first: Signature, second: Signature) -> float:

@@ -21,6 +21,7 @@ from .diversity import (
     compute_duplicate_fraction,
     compute_mean_distances,
     compute_repetition,
+    is_blank,
     signature_distance,
 )
 from .intervals import gain_interval, paired_interval
@@ -36,6 +37,7 @@ HELD_OUT_PAIRS = "held-out pairs"  # the preference accuracy on the pairs that `
 BASE_DISTANCE = "base_distance"  # from the base model's sample for the same prompt and seed
 SEED_DISTANCE = "seed_distance"  # between two samples of a prompt
 PROMPT_DISTANCE = "prompt_distance"  # between samples of different prompts, or of the only one
+BLANK = "blank"  # images: the number that are `is_blank`
 DUPLICATES = "duplicates"  # texts: see `compute_duplicate_fraction`
 REPETITION = "repetition"  # texts: see `compute_repetition`
 ENTROPY = "entropy"  # texts: the mean of -log p over the sampled tokens, in nats, under the model that sampled them
@@ -160,6 +162,8 @@ def compute_statistics(
     statistics = {SEED_DISTANCE: seed_distance, PROMPT_DISTANCE: prompt_distance}
     if base_signatures:
         statistics[BASE_DISTANCE] = float(np.mean(list(map(signature_distance, signatures, base_signatures))))
+    if thumbnails := [signature for signature in signatures if isinstance(signature, np.ndarray)]:
+        statistics[BLANK] = sum(is_blank(thumbnail) for thumbnail in thumbnails)
     texts = [samples[index].text or "" for index in valid]
     if any(texts):
         statistics[DUPLICATES] = compute_duplicate_fraction(texts, prompt_ids)

@@ -10,6 +10,7 @@ from raftdiff.core.types import Evaluation
 
 from .evaluation import (
     BASE_DISTANCE,
+    BLANK,
     DUPLICATES,
     ENTROPY,
     PREDICTION_NORM,
@@ -24,6 +25,7 @@ from .intervals import CONFIDENCE_LEVEL, MIN_COUNT
 
 # By how much a fraction may exceed the base model's
 MAX_UNSCORED_RISE = 0.1
+MAX_BLANK_RISE = 0.1
 MAX_TRUNCATED_RISE = 0.25
 MAX_REPETITION_RISE = 0.25
 MAX_ENTROPY_RISE = 1.0  # nats per token. Learning lowers the entropy, and gibberish raises it (docs/log.md)
@@ -76,6 +78,11 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     defects = []
     if _has_risen(evaluation.failed, base.failed, total, MAX_UNSCORED_RISE):
         defects.append(f"{evaluation.failed} of {total} samples are invalid or unscored (base model: {base.failed})")
+
+    blank = int(evaluation.statistics.get(BLANK, 0))
+    base_blank = int(base.statistics.get(BLANK, blank))  # earlier versions did not count them
+    if _has_risen(blank, base_blank, total, MAX_BLANK_RISE):
+        defects.append(f"{blank} of {total} images are blank (base model: {base_blank})")
 
     truncated, base_truncated = (int(sum(side.per_sample.get(TRUNCATED, ()))) for side in (evaluation, base))
     if _has_risen(truncated, base_truncated, total, MAX_TRUNCATED_RISE):

@@ -187,6 +187,15 @@ def test_images_collapse_with_any_number_of_seeds(prompts, seeds, contrast, kind
     assert run.add(run.draw_images(contrast), clip=2).verdict.kind == kind
 
 
+@pytest.mark.parametrize(("base_blank", "blank", "kind"), [(0, 3, "healthy"), (0, 16, "broken"), (16, 16, "healthy")])
+def test_more_blank_images_break_a_model(base_blank, blank, kind):
+    run = SimulatedRun()
+    gradient = torch.tensor([100, 110, 120, 130], dtype=torch.uint8).expand(3, 4, 4)
+    run.add([gradient] * base_blank + run.draw_images()[base_blank:], clip=0)
+    run.add([gradient] * blank + run.draw_images()[blank:], clip=2)
+    assert run.verdict.kind == kind
+
+
 def test_images_collapse_within_prompts():
     run = SimulatedRun().add(clip=0)
     images = run.draw_images()

@@ -23,6 +23,7 @@ Departures from the papers:
 - the penalty is that of the policy that sampled, at the sampling temperature and over the whole vocabulary, even if
   top-p truncated the distribution;
 - a text that was truncated at the maximum length is treated like one that ended by itself;
+- a prompt whose texts all score the same is not trained on, because its advantages are the value head's errors;
 - `scale_rewards` divides rewards by their std in the round, not by a running one.
 """
 
@@ -41,7 +42,7 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import FP32_ROUNDING, TextPolicy
 from raftdiff.core.types import Batch, Example, Group, Phase, RoundReport, Sample, ScoredSample, pad_rows
 from raftdiff.functional.losses import clipped_value_loss, masked_mean, ppo_clip_loss, update_kl_weight
-from raftdiff.functional.selection import compute_gae, reward_key, whiten
+from raftdiff.functional.selection import compute_gae, drop_tied_groups, reward_key, whiten
 from raftdiff.runtime.memory import to_device
 
 from .policy_gradient import (
@@ -79,6 +80,8 @@ class Ppo(Algorithm):
     """Divide the rewards of texts by their std in the round."""
     max_reward: PositiveFloat | None = None
     """Clip the rewards of texts, after any scaling, to plus and minus this value."""
+    keep_ties: bool = False
+    """Also train on a prompt with several texts that all score the same. `true` is the paper's."""
 
     supported_policies = (TextPolicy,)
     value_head = True
@@ -107,9 +110,8 @@ class Ppo(Algorithm):
         Raises:
             DataError: a text was generated without a value head.
         """
-        texts: list[ScoredSample] = []
-        for group in groups:
-            texts.extend(group.scored)
+        kept = groups if self.keep_ties else drop_tied_groups(groups, round)
+        texts = [scored for group in kept for scored in group.scored]
         if not texts:
             return []
 

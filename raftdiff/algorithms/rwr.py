@@ -18,18 +18,15 @@ A low beta approaches RAFT's `local` selection. A high beta approaches equal tra
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
 from pydantic.dataclasses import dataclass
 
 from raftdiff.config.schema import PositiveFloat, UnitInterval
 from raftdiff.core.types import Example, Group, Phase
-from raftdiff.functional.selection import rank_group, reward_key, softmax_weights, split_into_pairs
+from raftdiff.functional.selection import drop_tied_groups, rank_group, reward_key, softmax_weights, split_into_pairs
 
 from .imitation import Imitation
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,16 +43,11 @@ class Rwr(Imitation):
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Select the samples or pairs with a weight of at least `min_weight`, best first. See `Algorithm.select`."""
         examples = []
-        num_tied = 0
-        for group in groups:
+        for group in groups if self.keep_ties else drop_tied_groups(groups, round):
             ranked = rank_group(group)
-            rewards = [reward_key(scored) for scored in ranked]
             if not ranked:
                 continue
-            if rewards[0] == rewards[-1] and not self.keep_ties:
-                num_tied += 1
-                continue
-            weights = softmax_weights(rewards, self.beta)
+            weights = softmax_weights([reward_key(scored) for scored in ranked], self.beta)
             if self.baseline:
                 for winner, loser, weight in split_into_pairs(weights):
                     others = (Example(sample=ranked[loser].sample),)
@@ -63,6 +55,4 @@ class Rwr(Imitation):
             else:
                 for scored, weight in zip(ranked, weights, strict=True):
                     examples.append(Example(sample=scored.sample, weight=weight))
-        if num_tied:
-            logger.info("round %d: skipping %d of %d prompts with equal rewards", round, num_tied, len(groups))
         return [example for example in examples if example.weight >= self.min_weight]

@@ -125,8 +125,12 @@ def _upgrade_from_0_3(values: dict[str, Any]) -> None:
     training = values["training"]
     algorithm = values["algorithm"]["name"]
     options = values["algorithm"]["options"]
+    if algorithm == "raft":
+        options.setdefault("keep", 1)
     if algorithm in ("raft", "rest", "rwr"):
         options.setdefault("baseline", False)
+        options.setdefault("keep_ties", True)
+    elif algorithm == "ppo":
         options.setdefault("keep_ties", True)
     elif algorithm == "dpo" and not options.get("beta"):
         options["beta"] = 2500.0 if values["model"]["modality"] == "image" else 0.1

@@ -7,6 +7,7 @@ Ties go to the earlier group, then to the earlier sample. The result is ordered 
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Literal
@@ -15,6 +16,8 @@ import numpy as np
 import scipy  # loads its submodules on first use
 
 from raftdiff.core.types import Group, ScoredSample
+
+logger = logging.getLogger(__name__)
 
 Key = Callable[[ScoredSample], float]
 StdScope = Literal["group", "batch"]
@@ -72,6 +75,18 @@ def _keep_top_k(samples: Sequence[ScoredSample], k: int, key: Key) -> list[Score
     """Return the best k samples in their original order."""
     ranked_indices = sorted(range(len(samples)), key=lambda index: key(samples[index]), reverse=True)
     return [samples[index] for index in sorted(ranked_indices[:k])]
+
+
+def drop_tied_groups(groups: Sequence[Group], round: int) -> list[Group]:
+    """Drop the prompts with several samples whose rewards are all the same, and log their number."""
+    kept = []
+    for group in groups:
+        rewards = {reward_key(scored) for scored in group.scored}
+        if len(group.samples) == 1 or len(rewards) != 1:
+            kept.append(group)
+    if num_tied := len(groups) - len(kept):
+        logger.info("round %d: skipping %d of %d prompts with equal rewards", round, num_tied, len(groups))
+    return kept
 
 
 def find_tied_for_last(groups: Sequence[Group], key: Key = reward_key) -> set[str]:

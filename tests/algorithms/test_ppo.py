@@ -371,7 +371,10 @@ def test_off_policy_samples_are_rejected():
 # -- runs --------------------------------------------------------------------------------------------------------------
 
 SETTINGS = {
-    "algorithm": {"name": "ppo", "options": {"kl_weight": 0.02, "kl_target": 0.3, "kl_horizon": 100.0}},
+    "algorithm": {
+        "name": "ppo",
+        "options": {"kl_weight": 0.02, "kl_target": 0.3, "kl_horizon": 100.0, "keep_ties": True},
+    },
     "combine": "sum",
     "sampling": {"samples_per_prompt": 8},
     "training": {"steps": None, "epochs": 4, "batch_size": 8, "learning_rate": 0.05},
@@ -471,3 +474,17 @@ def test_value_head_is_required():
     with pytest.raises(ConfigError, match="algorithm ppo .* TextPolicy, not DiffusionPolicy"):
         check_policy_supported(Ppo(), "ppo", DiffusionPolicy)
     check_policy_supported(Ppo(), "ppo", LetterPolicy)
+
+
+@pytest.mark.parametrize(
+    ("keep_ties", "expected"), [(False, {"varied", "single"}), (True, {"tied", "varied", "single"})]
+)
+def test_prompt_with_equal_rewards_is_not_trained_on(keep_ties, expected):
+    groups = []
+    for text, rewards in {"tied": [1.0, 1.0], "varied": [0.0, 1.0], "single": [1.0]}.items():
+        prompt = Prompt(text=text)
+        samples = LetterPolicy().sample([prompt] * len(rewards), range(len(rewards)))
+        scored = [ScoredSample(sample=sample, scores={}, reward=rewards[sample.seed]) for sample in samples]
+        groups.append(Group(prompt=prompt, samples=tuple(scored)))
+    examples = Ppo(keep_ties=keep_ties).select(groups, round=1, seed=0, phase=Phase(sampled_round=1))
+    assert {example.sample.prompt.text for example in examples} == expected

@@ -38,7 +38,7 @@ CONTEXT = 48
 
 
 PPO: dict[str, Any] = {
-    "algorithm": {"name": "ppo", "options": {"kl_weight": 0.01}},
+    "algorithm": {"name": "ppo", "options": {"kl_weight": 0.01, "keep_ties": True}},
     "training": {"steps": None, "epochs": 2, "batch_size": 8, "learning_rate": 0.05},
 }
 

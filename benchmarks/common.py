@@ -30,7 +30,10 @@ console = Console(width=None if sys.stdout.isatty() else 180)  # tables in a log
 # The benchmarks that start from a preset measure the algorithms as their papers define them, with settings that were
 # tuned for that (docs/log.md). benchmarks.recipe measures the defaults.
 PAPER_OPTIONS: dict[str, dict[str, Any]] = {
-    "raft": {"baseline": False},
+    "raft": {"baseline": False, "keep_ties": True},
+    "rest": {"baseline": False, "keep_ties": True},
+    "rwr": {"baseline": False, "keep_ties": True},
+    "ppo": {"keep_ties": True},
     "reward-gradient": {"variant": "draft", "reward_cap": None},
 }
 TUNED_SETTINGS: dict[str, dict[str, Any]] = {
@@ -38,7 +41,8 @@ TUNED_SETTINGS: dict[str, dict[str, Any]] = {
         "rounds": 3,
         "adapter": {"targets": "all"},
         "algorithm": {"replay": 0.3},
-        "sampling": {"guidance_scale": 1.5},
+        "prompts": {"per_round": 32},
+        "sampling": {"samples_per_prompt": 8, "guidance_scale": 1.5},
         "training": {
             "learning_rate": 6e-4,
             "batch_size": 32,
@@ -48,6 +52,7 @@ TUNED_SETTINGS: dict[str, dict[str, Any]] = {
         },
         "evaluation": {"every": 3, "seeds_per_prompt": 3},
     },
+    "demo-text": {"training": {"learning_rate": 2e-3, "batch_size": 32, "epochs": 6}},
     "shapes-clip": {
         "adapter": {"targets": "all"},
         "algorithm": {"replay": 0.3},

@@ -68,9 +68,9 @@ methods:
     algorithm: {name: reward-gradient, options: {variant: draft, reward_cap: null}}
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.0}
   rest:
-    algorithm: {name: rest, options: {thresholds: [0.5, 0.75, 0.875]}}
+    algorithm: {name: rest, options: {thresholds: [0.5, 0.75, 0.875], baseline: false}}
   rwr:
-    algorithm: {name: rwr, options: {beta: 0.5, min_weight: 0.2}}
+    algorithm: {name: rwr, options: {beta: 0.5, min_weight: 0.2, baseline: false}}
   dpo:
     algorithm: {name: dpo, options: {beta: 100}}
     training: {ema_decay: 0.0}
@@ -82,7 +82,7 @@ methods:
   nft:
     algorithm: {name: nft, options: {beta: 0.1, kl_weight: 0}}
     sampling: {guidance_scale: 1.0}
-    training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.9, caption_dropout: 0.0}
+    training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.9, timesteps: uniform}
     evaluation: {guidance_scales: [1.5]}
   ram:
     algorithm: {name: ram, options: {multiplier: 5}}

@@ -3,11 +3,9 @@
 name: positive-reviews
 rounds: 3
 model: {modality: text, path: distilbert/distilgpt2}
-adapter: {rank: 16, targets: linear}
 prompts: {source: "shapes-text:continuation/256/1", per_round: 48}
 rewards: [{name: sentiment}]
 sampling: {samples_per_prompt: 8, batch_size: 64, max_new_tokens: 20}
-training: {learning_rate: 3.0e-4, batch_size: 16, epochs: 2}
 evaluation:
   prompts: "shapes-text:continuation/48/2"
   held_out_rewards:

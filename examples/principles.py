@@ -28,7 +28,6 @@ TRAIN_PROMPTS = PROMPTS[:-16]
 HELD_OUT_PROMPTS = PROMPTS[-16:]
 SHARED_SETTINGS = {
     "model": {"modality": "text", "path": "distilbert/distilgpt2"},
-    "adapter": {"rank": 16, "targets": "attention"},
     "sampling": {"samples_per_prompt": 4, "batch_size": 64, "max_new_tokens": 12, "temperature": 0.8},
     "tracker": "none",
 }
@@ -85,8 +84,7 @@ def build_config(output: str, seeds: Sequence[int], models_dir: Path) -> Compare
         "rounds": 4,
         "prompts": {"source": TRAIN_PROMPTS, "per_round": 16},
         "rewards": rewards,
-        "algorithm": {"name": "ppo", "options": {"scale_rewards": True}},
-        "training": {"learning_rate": 1e-3, "batch_size": 8},
+        "algorithm": "ppo",
         "evaluation": {"prompts": HELD_OUT_PROMPTS, "every": 4, "held_out_rewards": held_out_rewards},
     }
     methods = {name: {"combine": name} for name in ("weighted-linear", "worst-case", "soft-max-min")}

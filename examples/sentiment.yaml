@@ -8,15 +8,12 @@ seeds: [0, 1, 2]
 base:
   rounds: 6
   model: {modality: text, path: openai-community/gpt2}
-  adapter: {rank: 16, targets: attention}
   prompts: {source: "shapes-text:continuation/512/1", per_round: 16}
   rewards:
     - name: reward-model
       label: sst-2
       options: {model: distilbert/distilbert-base-uncased-finetuned-sst-2-english, label: POSITIVE, layout: joined}
-  combine: sum
   sampling: {samples_per_prompt: 4, batch_size: 64, max_new_tokens: 12}
-  training: {learning_rate: 1.0e-3, batch_size: 4}
   evaluation:
     prompts: "shapes-text:continuation/32/2"
     every: 2
@@ -24,10 +21,9 @@ base:
   tracker: none
 methods:
   dpo:
-    algorithm: {name: dpo, options: {beta: 0.1}}
+    algorithm: dpo
   ppo:
-    algorithm: {name: ppo, options: {scale_rewards: true}}
-    training: {learning_rate: 2.0e-3, batch_size: 8}
+    algorithm: ppo
   raft:
     rounds: 9
     evaluation: {every: 3}

@@ -103,12 +103,9 @@ def build_config(output: str, seeds: Sequence[int]) -> CompareConfig:
     rest = {"algorithm": {"name": "rest", "options": {"thresholds": THRESHOLDS, "gate": False}}}
     base = {
         "model": {"modality": "text", "path": "google-t5/t5-small"},
-        "adapter": {"rank": 16, "targets": "attention"},
         "prompts": {"source": str(train_path), "per_round": 32},
         "rewards": [{"name": "text-similarity", "label": "similarity", "options": {"key": "source"}}],
-        "combine": "sum",
         "sampling": {"samples_per_prompt": 8, "batch_size": 96, "max_new_tokens": 24},
-        "training": {"learning_rate": 1e-3, "batch_size": 16},
         "evaluation": {
             "prompts": str(held_out_path),
             "seeds_per_prompt": BEST_OF,
@@ -123,7 +120,7 @@ def build_config(output: str, seeds: Sequence[int]) -> CompareConfig:
         "grow-1-improve-3": rest | {"rounds": 3},
         "grow-2-improve-3": rest | {"rounds": 6},
         "ppo": {  # samples as many translations as two Grow steps
-            "algorithm": {"name": "ppo", "options": {"scale_rewards": True}},
+            "algorithm": "ppo",
             "prompts": {"per_round": 16},
             "sampling": {"samples_per_prompt": 4},
             "rounds": 8,

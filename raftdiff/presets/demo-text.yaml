@@ -2,20 +2,18 @@
 name: demo-text
 rounds: 3
 model: {modality: text, path: shapes}
-adapter: {rank: 16, targets: linear}
 prompts: {source: shapes-text:translation/768/11, per_round: 128}
 rewards:
   - {name: shapes-translation}
 combine: sum
 sampling: {samples_per_prompt: 8, batch_size: 128, max_new_tokens: 32}
-training: {learning_rate: 2.0e-3, batch_size: 32, epochs: 6}
 evaluation:
   every: 1
   seeds_per_prompt: 2
   held_out_rewards:
     - {name: shapes-translation, label: translation-strict, options: {strict: true}}
     - {name: sentiment}
-  # The settings above were chosen on other prompts, shapes-text:translation/96/12. The two lists do not overlap.
+  # The default settings were chosen on other prompts, shapes-text:translation/96/12. The two lists do not overlap.
   prompts:
     - "French: une croix violette à droite d'un cercle orange. English:"
     - "French: un grand triangle orange. English:"

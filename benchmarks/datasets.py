@@ -15,12 +15,16 @@ from raftdiff.data.prompts import load_prompts
 from raftdiff.reward_models.outputs import to_array
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.oracle import rate_image
+from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.shapes.texts import generate_corpus, mistranslate
 from raftdiff.storage.files import publish_folder
 
 NUM_VOTES = 150
 WRONG_VOTE_RATE = 0.15
 NUM_TEXTS = 400
+NUM_RENDERINGS = 1536
+COUNTING_PROMPTS = "shapes:count/240"
+HELD_OUT_COUNTING_PROMPTS = "shapes:count/96/5"
 TABLE = "metadata.jsonl"
 
 
@@ -51,6 +55,17 @@ def write_votes(folder: Path) -> None:
         Image.fromarray(images[1]).save(folder / row["rejected"])
         rows.append(row)
     _write_table(folder, rows)
+
+
+def write_renderings(folder: Path) -> None:
+    """Write true renderings of the training prompts for counting, each with its caption."""
+    held_out = load_prompts(HELD_OUT_COUNTING_PROMPTS)
+    captions = [prompt.text for prompt in load_prompts(COUNTING_PROMPTS) if prompt not in held_out]
+    rng = np.random.default_rng(0)
+    for index in range(NUM_RENDERINGS):
+        caption = captions[index % len(captions)]
+        Image.fromarray(render(random_scene(parse_caption(caption), rng))).save(folder / f"{index}.png")
+        (folder / f"{index}.txt").write_text(caption, encoding="utf-8")
 
 
 def write_translations(folder: Path) -> None:

@@ -2,12 +2,15 @@
 
 Each run states only its model, prompts, rewards or data, and how it samples. `TABLE` lists the cases and their
 algorithms. Other cases change the guidance scale or the LoRA of the toy model, take its distilled student or a public
-CIFAR-10 model, replace the reward with noise, or take the short rounds of the presets. `sentiment`, `rings` and
-`photos` download models. Every run resumes from its folder in `--output`.
+CIFAR-10 model, or replace the reward with noise. `counting` is a hard task, and also prints its curve. `sentiment`,
+`rings` and `photos` download models. Every run resumes from its folder in `--output`.
 
     python -m benchmarks.recipe
     python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
-    python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student photos short
+    python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student photos
+    python -m benchmarks.recipe --cases counting --algorithms raft
+    python -m benchmarks.recipe --cases counting --algorithms policy-gradient nft --seeds 0 --budget 40000
+    python -m benchmarks.recipe --cases counting-examples --algorithms sft --seeds 0
     python -m benchmarks.recipe --cases rank-4 rank-64 alpha-4 alpha-64 noise --seeds 0
 """
 
@@ -26,6 +29,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.workflows.compare import load_compare_config
 
 from . import datasets, subject
@@ -45,7 +49,11 @@ TABLE = {
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
 COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "judge", "diversity", "exported rounds", "passes"]
-GAIN_METRICS = {"votes": "shapes-rating", "rings": "ring"}  # in their own units; in other cases the combined reward
+FULLY_RIGHT = "fully-right"
+# In their own units. Other cases report the combined reward.
+GAIN_METRICS = {"votes": "shapes-rating", "rings": "ring", "counting": FULLY_RIGHT, "counting-examples": FULLY_RIGHT}
+ROUNDS_PER_POINT = 4  # of the curve
+TOY_CLIP = {"name": "clip", "options": {"model": "shapes"}}
 OFFLINE_DPO = {"name": "dpo", "options": {"source": "offline"}}
 SST2 = {"model": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
 
@@ -66,18 +74,43 @@ class NoiseReward(DifferentiableReward):
 
 
 def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
-    """Return the toy model with the demo's prompts and rewards. The batch size of sampling changes only the speed."""
+    """Return the toy model with the demo's prompts and rewards. It takes as many samples as the presets."""
     demo = load_preset("demo")
     return {
         "model": "shapes",
         "prompts": demo.prompts.source,
         "rewards": [reward.model_dump() for reward in demo.rewards],
-        "sampling": {"num_inference_steps": 10, "guidance_scale": guidance_scale, "batch_size": 64},
-        "evaluation": {"prompts": demo.evaluation.prompts, "held_out_rewards": ["shapes-oracle"]},
+        "sampling": {
+            "num_inference_steps": 10,
+            "guidance_scale": guidance_scale,
+            "samples_per_prompt": 4,
+            "batch_size": 64,
+        },
+        "evaluation": {"prompts": demo.evaluation.prompts, "every": 2, "held_out_rewards": ["shapes-oracle"]},
     }
 
 
-def describe_photos(algorithm: str) -> dict[str, Any]:
+def describe_counting(case: str, output: Path) -> dict[str, Any]:
+    """Return the toy model with prompts for two or three objects. The oracle's fraction of checks is the reward."""
+    fully_right = {"name": "shapes-oracle", "label": FULLY_RIGHT, "weight": 0, "options": {"strict": True}}
+    settings = describe_toy_model(5.0) | {
+        "rounds": 24,
+        "prompts": datasets.COUNTING_PROMPTS,
+        "rewards": ["shapes-oracle", fully_right],
+        "evaluation": {
+            "prompts": datasets.HELD_OUT_COUNTING_PROMPTS,
+            "seeds_per_prompt": 4,
+            "every": 12,
+            "held_out_rewards": [TOY_CLIP],
+        },
+    }
+    if case == "counting-examples":
+        settings["rounds"] = 2
+        settings["data"] = str(datasets.find_dataset(output / case, datasets.write_renderings))
+    return settings
+
+
+def describe_photos() -> dict[str, Any]:
     """Return the model and the rewards of `raftdiff demo photos`."""
     demo = load_compare_config(str(PRESETS_DIR / "demos" / "photos.yaml")).base
     classifier = demo["evaluation"]["held_out_rewards"][0]
@@ -86,7 +119,6 @@ def describe_photos(algorithm: str) -> dict[str, Any]:
         "model": demo["model"],
         "prompts": demo["prompts"],
         "rewards": demo["rewards"],
-        "algorithm": {"name": algorithm, "options": {"keep": 4} if algorithm == "raft" else {}},
         "sampling": {"num_inference_steps": 10, "samples_per_prompt": 32},
         "evaluation": {"seeds_per_prompt": 16, "held_out_rewards": [classifier]},
     }
@@ -154,9 +186,12 @@ def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
     if case == "sentiment":
         return describe_sentiment()
     if case == "photos":
-        return describe_photos(algorithm)
-    if case.startswith("guidance-"):
-        settings = describe_toy_model(float(case.removeprefix("guidance-")))
+        return describe_photos()
+    if case.startswith(("guidance-", "counting")):
+        if case.startswith("counting"):
+            settings = describe_counting(case, output)
+        else:
+            settings = describe_toy_model(float(case.removeprefix("guidance-")))
         if algorithm == "policy-gradient":  # it needs a sampler with stochastic steps
             settings["model"] = {"path": "shapes", "scheduler": "DDIMScheduler"}
         return settings
@@ -167,24 +202,19 @@ def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
     elif case == "noise":
         settings["evaluation"]["held_out_rewards"] += settings["rewards"]
         settings["rewards"] = [NoiseReward.name]
-    elif case == "short":
-        preset = load_preset("sdxl-taste")
-        settings["prompts"] = {"source": settings["prompts"], "per_round": preset.prompts.per_round}
-        settings["sampling"]["samples_per_prompt"] = preset.sampling.samples_per_prompt
-        settings["evaluation"]["every"] = preset.evaluation.every
     elif case in ADAPTERS:
         settings["adapter"] = ADAPTERS[case]
     else:
-        cases = [*TABLE, "guidance-SCALE", "student", "photos", "noise", "short", *ADAPTERS]
+        cases = [*TABLE, "guidance-SCALE", "student", "photos", "noise", "counting", "counting-examples", *ADAPTERS]
         raise SystemExit(f"unknown case {case}; choose from {', '.join(cases)}")
     return settings
 
 
-def configure(case: str, algorithm: str, seed: int, output: Path) -> RunConfig:
-    """Return the configuration of one run."""
+def configure(case: str, algorithm: str, seed: int, output: Path, budget: int | None = None) -> RunConfig:
+    """Return the configuration of one run, which ends early after `budget` passes."""
     name = f"{case}-{algorithm}-{seed}"
     settings = {"name": name, "output": str(output / "recipe"), "seed": seed, "algorithm": algorithm, "tracker": "none"}
-    return parse_config(settings | describe_case(case, algorithm, output), where=name)
+    return parse_config(settings | describe_case(case, algorithm, output) | {"budget": budget}, where=name)
 
 
 def train(config: RunConfig) -> Result:
@@ -224,17 +254,41 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
     ]
 
 
+def print_curve(algorithm: str, results: Sequence[Result]) -> None:
+    """Print the fraction of fully right images over the course of training, for each seed."""
+    last_round = min(result.reports[-1].round for result in results)
+    rows = []
+    for round in [*range(0, last_round, ROUNDS_PER_POINT), last_round]:
+        histories = [result.reports[: round + 1] for result in results]
+        training = []
+        held_out = []
+        for reports in histories:
+            if recent := [report.rewards[FULLY_RIGHT] for report in reports[1:][-ROUNDS_PER_POINT:]]:
+                training.append(f"{mean(recent):.0%}")
+            held_out += [f"{evaluation.metrics[FULLY_RIGHT].mean:.0%}" for evaluation in reports[-1].evaluations]
+        num_images = sum(report.requested for report in histories[0])
+        passes = mean(count_training_passes(reports) for reports in histories)
+        rows.append([f"{num_images:,}", f"{passes:,.0f}", ", ".join(training), ", ".join(held_out)])
+    columns = ["images", "passes", f"samples of the last {ROUNDS_PER_POINT} rounds", "held-out prompts"]
+    print_table(f"\nFully right images with {algorithm}", columns, rows)
+
+
 def main() -> None:
-    args = parse_args(__doc__ or "", cases=list(TABLE), algorithms=["all"], seeds=[0, 1, 2])
+    args = parse_args(__doc__ or "", cases=list(TABLE), algorithms=["all"], seeds=[0, 1, 2], budget=0)
     rows = []
     for case in args.cases:
         for algorithm in TABLE.get(case, OTHER_ALGORITHMS) if args.algorithms == ["all"] else args.algorithms:
             try:
-                results = [train(configure(case, algorithm, seed, Path(args.output))) for seed in args.seeds]
+                results = [
+                    train(configure(case, algorithm, seed, Path(args.output), args.budget or None))
+                    for seed in args.seeds
+                ]
             except ConfigError as error:
                 rows.append([case, algorithm, f"rejected: {error}"])
             else:
                 rows.append([case, algorithm, *summarize(case, results)])
+                if case == "counting":
+                    print_curve(algorithm, results)
     print_table("\nGains of the exported LoRA on held-out prompts. The judge is not trained on", COLUMNS, rows)
 
 

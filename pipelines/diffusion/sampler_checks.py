@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 import torch
 
-from raftdiff.config.schema import RunConfig, SamplingConfig
+from raftdiff.config.schema import MAX_DISTILLED_STEPS, RunConfig, SamplingConfig
 from raftdiff.core.errors import ConfigError
 
 from .prompts.arguments import EMPTY_PROMPT
 from .runner import PipelineRunner
-from .schedule import MAX_DISTILLED_GUIDANCE, MAX_DISTILLED_STEPS, is_distilled, is_edm
+from .schedule import MAX_DISTILLED_GUIDANCE, is_distilled, is_edm
 
 logger = logging.getLogger(__name__)
 

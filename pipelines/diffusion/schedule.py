@@ -30,7 +30,6 @@ SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
 NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise")
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
 # The most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with.
-MAX_DISTILLED_STEPS = 8
 MAX_DISTILLED_GUIDANCE = 2
 
 

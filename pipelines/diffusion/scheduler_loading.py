@@ -11,12 +11,12 @@ from typing import TypeVar
 
 from diffusers import DiffusionPipeline, SchedulerMixin
 
-from raftdiff.config.schema import ModelConfig
+from raftdiff.config.schema import MAX_DISTILLED_STEPS, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.suggestions import suggest_name
 
-from .schedule import MAX_DISTILLED_STEPS, is_edm
+from .schedule import is_edm
 from .single_file import is_single_file
 
 logger = logging.getLogger(__name__)

@@ -18,12 +18,14 @@ import torch
 from pydantic.dataclasses import dataclass
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.algorithm import CONTRASTIVE_IMAGE_RECIPE, Algorithm
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import DenoiserOutput, ImagePolicy, Policy
 from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
 from raftdiff.functional.selection import Key, find_tied_for_last, reward_key
 from raftdiff.runtime.memory import to_device
+
+from .recipes import choose_contrastive_settings
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +71,7 @@ class Imitation(Algorithm):
         if "baseline" not in config.algorithm.options:
             baseline = self._leaves_losers(config.sampling.samples_per_prompt) and not has_teacher
         if baseline and config.model.modality == "image":
-            recipe |= {"algorithm.options.baseline": True, **CONTRASTIVE_IMAGE_RECIPE}
+            recipe |= {"algorithm.options.baseline": True, **choose_contrastive_settings(config)}
         return recipe
 
     def _leaves_losers(self, samples_per_prompt: int) -> bool:
@@ -81,9 +83,9 @@ class Imitation(Algorithm):
         """Image policies with `baseline`, otherwise all policies."""
         return (ImagePolicy,) if self.baseline else ()
 
-    def passes(self, steps: int) -> int:
-        """Count the passes of the policy, and of the old policy for the baseline. See `Algorithm.passes`."""
-        return 3 + int(self.baseline)
+    def passes(self, steps: int) -> float:
+        """Count the passes of the policy, and of the old policy for the losers. See `Algorithm.passes`."""
+        return 3.5 if self.baseline else 3
 
     def _drop_ties(
         self, selected: Sequence[ScoredSample], groups: Sequence[Group], round: int, key: Key = reward_key
@@ -134,10 +136,14 @@ class Imitation(Algorithm):
 
 def denoise_with_baseline(policy: ImagePolicy, batch: Batch, rows: Rows) -> tuple[DenoiserOutput, torch.Tensor]:
     """Return the policy's output, and losses [N] that draw it to the winners and equally far away from the losers."""
+    num_winners = len(batch.examples)
+    # Only losers need the old prediction. A batch without any takes one row, as sharded weights need the same passes.
+    start = min(num_winners, len(rows.samples) - 1)
     with torch.no_grad(), batch.use_old_policy():
-        old = policy.denoise(rows.samples, rows.noise)
+        old = policy.denoise(rows.samples[start:], rows.noise.rows(range(start, len(rows.samples))))
     output = policy.denoise(rows.samples, rows.noise)
+    old_prediction = torch.cat([output.target[:start], old.prediction])
     sign_N = torch.ones_like(output.loss_B)
-    sign_N[len(batch.examples) :] = -1
-    error_N = signed_denoising_loss(output.prediction, old.prediction, output.target, sign_N)
+    sign_N[num_winners:] = -1
+    error_N = signed_denoising_loss(output.prediction, old_prediction, output.target, sign_N)
     return output, output.loss_weight_B * error_N

@@ -32,6 +32,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch
 
+from .recipes import choose_step_settings
+
 Variant = Literal["draft", "draft-lv", "alignprop", "refl"]
 
 
@@ -60,7 +62,7 @@ class RewardGradient(Algorithm):
 
     def recipe(self, config: RunConfig) -> dict[str, object]:
         """Average the weights, and take ReFL in the last third of the steps. See `Algorithm.recipe`."""
-        recipe: dict[str, object] = {
+        recipe = choose_step_settings(config) | {
             "training.timesteps": "high-noise",  # where the drift is measured
             "training.ema_decay": 0.95,  # the gradients of a reward are noisy
         }

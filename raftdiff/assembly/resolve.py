@@ -24,6 +24,7 @@ DEFAULTS: dict[str, object] = {
     "adapter.targets": "linear",
     "adapter.rank": 16,
     "training.epochs": 1,
+    "training.schedule": "constant",
     "training.caption_dropout": 0.1,
     "training.ema_decay": 0.0,
 }

@@ -13,6 +13,7 @@ FALLBACKS: dict[str, Any] = {
     "adapter.targets": "attention",
     "adapter.rank": 16,
     "training.epochs": 1,
+    "training.schedule": "constant",
     "training.caption_dropout": 0.1,
     "training.ema_decay": 0.0,
 }

@@ -393,6 +393,9 @@ class ImageSize(BaseConfig):
     """Fraction of the prompts that get this size, relative to the weights of the others."""
 
 
+MAX_DISTILLED_STEPS = 8  # the most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with
+
+
 class SamplingConfig(BaseConfig):
     """How samples are generated (`sampling`)."""
 
@@ -458,8 +461,9 @@ class TrainingConfig(BaseConfig):
     """Peak learning rate. With `auto`, the run finds the rate at which each round reaches `target_drift`
     (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there."""
     target_drift: PositiveFloat | None = None
-    """With `learning_rate: auto`, how far each round moves the model. For images, this is the squared change of the
-    prediction over the model's own squared error. For texts, it is the KL divergence per token, in nats."""
+    """With `learning_rate: auto`, how far a round moves the model before `schedule` lowers the rate. For images, this
+    is the squared change of the prediction over the model's own squared error. For texts, it is the KL divergence per
+    token, in nats."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Peak learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
     optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"
@@ -476,8 +480,9 @@ class TrainingConfig(BaseConfig):
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
-    schedule: Literal["constant", "linear", "cosine"] = "constant"
-    """Learning rate schedule over the whole run, after the warm-up."""
+    schedule: Literal["constant", "linear", "cosine", "inverse-sqrt"] | None = None
+    """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the root of the
+    round number, so it does not depend on the length of the run. If absent, the algorithm chooses (docs/recipe.md)."""
     warmup_steps: Annotated[int, Field(ge=0)] = 0
     """Optimizer steps of linear warm-up at the start of the run."""
     weight_decay: NonNegativeFloat = 1e-2
@@ -500,12 +505,12 @@ class TrainingConfig(BaseConfig):
     Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
     have the shift that sampling has at the image's size. `sampler` uses only the timesteps that sampling visits, each
     equally often; for a model distilled to a few steps, the plain loss at other timesteps would undo the distillation.
-    `auto` is `high-noise` in the recipe for images (docs/recipe.md). Elsewhere it is `uniform`, or `sampler` if the
-    pipeline marks its model as distilled. The pipelines of FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
+    In the recipe for images (docs/recipe.md), `auto` is `sampler` for up to 8 denoising steps, and `highest-noise` for
+    more. Elsewhere it is `uniform`, or `sampler` if the pipeline marks its model as distilled. The pipelines of FLUX.1
+    schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: UnitInterval | None = None
     """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
-    instead of the latest weights; 0 for none. If absent, 0.95 for `reward-gradient`, 0.9 for `nft` and `ram`, and
-    otherwise 0."""
+    instead of the latest weights; 0 for none. If absent, the algorithm chooses (docs/recipe.md)."""
     save_every_steps: PositiveInt | None = None
     """Optimizer steps between checkpoints within a round. The end of each round always has one."""
 
@@ -534,7 +539,7 @@ class EvaluationConfig(BaseConfig):
 
     every: PositiveInt = 1
     """Rounds between evaluations. The base model and the last round are always evaluated. With `early_stopping`, so is
-    a round in between if 16 of its held-out images score below the base model's."""
+    a round in between if its own samples score clearly below those of the earlier rounds."""
     prompts: str | list[str] | None = None
     """Held-out prompts, in any form that `prompts.source` takes. They are removed from the training prompts. If absent,
     `hold_out` decides."""

@@ -32,14 +32,6 @@ INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
 }
 """The settings that are rejected for each `TrainsOn`, because they would change where its examples come from."""
 
-CONTRASTIVE_IMAGE_RECIPE: dict[str, object] = {
-    # The images of a prompt differ most in what is decided at high noise levels.
-    "training.timesteps": "high-noise",
-    # Guidance subtracts the unconditional prediction, so training it on winners would work against them.
-    "training.caption_dropout": 0.0,
-}
-"""What `Algorithm.recipe` has for every loss that noises good and bad images, and learns from their difference."""
-
 
 class Algorithm(ABC):
     """A method that turns scored samples into a training loss.
@@ -168,7 +160,7 @@ class Algorithm(ABC):
         """
         return Phase(sampled_round=round)
 
-    def passes(self, steps: int) -> int:
+    def passes(self, steps: int) -> float:
         """Count the denoiser passes that `loss` takes for each sample of an example, for `raftdiff plan`.
 
         Args:

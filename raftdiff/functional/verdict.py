@@ -23,7 +23,7 @@ from .intervals import MIN_COUNT
 from .objectives import compute_scale
 
 MIN_CHANGE = 0.1  # of the difference between two seeds; docs/log.md has runs on both sides
-SMALL_EFFECT = 0.2  # in stds. A reward that moves this much shows a change that is too fine for thumbnails
+SMALL_EFFECT = 0.2  # in stds. The least useful gain, which also shows a change that is too fine for thumbnails
 LARGE_EFFECT = 1.0  # in stds. No other reward makes up for one that falls this much
 
 TRAIN_LESS = "Train for fewer steps or at a lower learning rate, or try the LoRA at a lower strength."
@@ -208,11 +208,24 @@ def _advise_on_no_gain(history: History) -> str:
         remedy = "Some rounds did harm, so set a lower learning rate"
     elif not any(_has_changed(history.until(round), round) for round in history.rounds):
         remedy = "Train for more steps or at a higher learning rate"
-    elif history.base.is_offline:
+    elif history.base.is_offline or history.objective != "reward":
         remedy = "Check that the data is consistent, and use more of it for training and evaluation"
+    elif may_gain(history, by_round=2 * history.rounds[-1]):
+        return (
+            "It is too early to tell whether this run learns, because a hard task can take thousands of samples. "
+            f"Continue it with `raftdiff resume --rounds {max(history.config.rounds, 2 * history.rounds[-1])}` "
+            "(docs/recipe.md#no-gain)."
+        )
     else:
         remedy = "Check with `raftdiff score` that the reward ranks samples as you would, and use more prompts"
     return f"This run found nothing. {remedy} (docs/recipe.md#no-gain)."
+
+
+def may_gain(history: History, *, by_round: int) -> bool:
+    """Return whether the highest pace that the last evaluation allows would give a useful gain by a later round."""
+    last_round = history.rounds[-1]
+    highest_gain = history.compare("reward", last_round).high * by_round / last_round
+    return highest_gain >= SMALL_EFFECT * compute_scale(history.base.per_sample["reward"]).deviation
 
 
 def _has_changed(history: History, round: int) -> bool:

@@ -7,13 +7,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftdiff.config.schema import ImageSize, RunConfig, TrainingConfig
-from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 NUM_PROBE_SAMPLES = {"image": 8, "text": 16}  # on which the drift is measured
 MIN_STEPS_WITH_DRIFT = 16  # in a round: fewer and larger steps reach the same drift, but gain less (docs/log.md)
-NUM_SCREENING_SAMPLES = 16  # held-out images after a round that is not evaluated
+NUM_SEARCH_STEPS = 16  # the learning rate has settled once finished rounds have taken this many
 MAX_EMPTY_ROUNDS = 2  # the run stops after this many consecutive rounds that select nothing
 HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
 
@@ -77,16 +76,12 @@ def compute_round_size(config: TrainingConfig, num_examples: int) -> RoundSize:
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 
-def screens_rounds(config: RunConfig, algorithm: Algorithm, num_held_out_samples: int) -> bool:
-    """Return whether a run checks a few held-out images after each round that is not due for an evaluation."""
-    is_image_run = config.model.modality == "image" and algorithm.trains_on != "data"
-    is_cheap = num_held_out_samples >= 3 * NUM_SCREENING_SAMPLES
-    return config.evaluation.early_stopping and is_image_run and is_cheap
-
-
-def count_drift_measurements(num_steps: int) -> int:
-    """Count the measurements of `DriftController.step` in a round of at least one step."""
-    return (num_steps - 1).bit_length() + 1
+def list_measured_steps(num_steps: int, earlier_steps: float) -> list[int]:
+    """List the steps of a round after which its drift is measured: the last, and 1, 2, 4, ... in the first rounds."""
+    if earlier_steps >= NUM_SEARCH_STEPS:
+        return [num_steps]
+    powers_of_two = [2**exponent for exponent in range((num_steps - 1).bit_length())]
+    return [*powers_of_two, num_steps]
 
 
 def configure_full_size(config: RunConfig) -> RunConfig:

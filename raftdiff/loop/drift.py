@@ -26,12 +26,15 @@ from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE
 from raftdiff.storage.sample_shards import read_tensors
 
+from .budget import NUM_SEARCH_STEPS, list_measured_steps
+
 JITTER = 0.05  # the standard deviation of the difference between the two noises of an image
 EMBEDDING_JITTER = 0.02  # relative; a few rounding steps of bf16
 NUM_LIKELY_TOKENS = 1024  # whose probabilities are kept at each position; all others count as one token
 MIN_LOG_PROB = -50.0  # for tokens that a model excludes
-MAX_LEARNING_RATE = 3e-2  # reached if the gradients vanish, as they do once all rewards are capped
+MAX_LEARNING_RATE = 3e-2
 MAX_GROWTH = 10  # of the learning rate at one measurement
+MAX_SETTLED_GROWTH = 2  # of the learning rate in all rounds after its search
 
 
 class DriftProbe(Protocol):
@@ -147,21 +150,30 @@ def _merge_unlikely_tokens(log_prob_TV: torch.Tensor, token_TK: torch.Tensor) ->
 
 @dataclass
 class DriftController:
-    """A learning rate that follows a target for the drift of each round. It carries over from round to round."""
+    """A learning rate that follows a target for the drift of each round. It carries over from round to round.
+
+    The first round searches for the rate, and so do further ones if it is very short. The rate has then settled: it is
+    corrected only at the end of a round, and within a bound, because vanishing gradients put the target out of reach.
+    """
 
     learning_rate: float = INITIAL_LEARNING_RATE
+    """Before the schedule and the algorithm scale it."""
+    max_learning_rate: float = MAX_LEARNING_RATE
     rate_sum: float = 0.0
     """The sum of the learning rates of the round's steps so far."""
     drift: float = 0.0
-    """The last measurement in this round."""
+    """The last measurement."""
+    earlier_steps: float = 0
+    """The number of steps in all finished rounds."""
+    last_round_steps: float = math.inf
 
-    def start_round(self) -> None:
-        """Forget the steps of the last round, but not its learning rate."""
+    def start_round(self, num_steps: int) -> None:
+        """Start a round of at least one step. If it is longer than the last, its steps are smaller."""
         self.rate_sum = 0.0
-        self.drift = 0.0
+        self.learning_rate *= min(1.0, self.last_round_steps / num_steps)
 
-    def step(self, step: int, num_steps: int, target: float, measure_drift: Callable[[], float]) -> None:
-        """Count a step at the current rate. After steps 1, 2, 4, ... and the last, measure the drift and correct it.
+    def step(self, step: int, num_steps: int, rate: float, target: float, measure_drift: Callable[[], float]) -> None:
+        """Count a step. If a measurement of the drift is due, correct the rate.
 
         The root of the drift grows about in proportion to the sum of the rates. The new rate is the constant one with
         which the round would have reached its target. Correcting the current rate instead overshoots, because of the
@@ -170,12 +182,22 @@ class DriftController:
         Args:
             step: the number of steps that the round has taken, from 1.
             num_steps: the number of steps in the round.
-            target: the drift to reach at its end.
-            measure_drift: returns the drift since its start.
+            rate: the learning rate that this step took.
+            target: the drift of a whole round at `learning_rate`.
+            measure_drift: returns the drift since the start of the round.
         """
-        self.rate_sum += self.learning_rate
-        if step.bit_count() > 1 and step < num_steps:
+        self.rate_sum += rate
+        if step not in list_measured_steps(num_steps, self.earlier_steps):
             return
         self.drift = measure_drift()
         ideal_rate = self.rate_sum / num_steps * math.sqrt(target / self.drift) if self.drift else math.inf
-        self.learning_rate = min(ideal_rate, MAX_GROWTH * self.learning_rate, MAX_LEARNING_RATE)
+        self.learning_rate = min(ideal_rate, MAX_GROWTH * self.learning_rate, self.max_learning_rate)
+        if step == num_steps:
+            self._end_round(num_steps)
+
+    def _end_round(self, num_steps: int) -> None:
+        was_searching = self.earlier_steps < NUM_SEARCH_STEPS
+        self.earlier_steps += num_steps
+        self.last_round_steps = num_steps
+        if was_searching and self.earlier_steps >= NUM_SEARCH_STEPS:
+            self.max_learning_rate = min(MAX_SETTLED_GROWTH * self.learning_rate, MAX_LEARNING_RATE)

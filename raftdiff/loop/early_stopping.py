@@ -5,28 +5,24 @@ Every decision is a function of the reports, so all processes and a resumed run 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from statistics import fmean
 from typing import NamedTuple
 
 import torch
 
-from raftdiff.core.types import Evaluation, Phase, RoundReport, Sample
+from raftdiff.core.types import Evaluation, Phase, RoundReport
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
 from raftdiff.functional.history import History
-from raftdiff.functional.objectives import compute_evaluation_scores
-from raftdiff.functional.verdict import find_fault, list_best_rounds
-from raftdiff.reward_models.scoring import score_in_batches
-from raftdiff.runtime.batches import group_indices
+from raftdiff.functional.objectives import compute_evaluation_scores, compute_scale
+from raftdiff.functional.verdict import find_fault, list_best_rounds, may_gain
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.runtime.distributed import (
-    all_reduce_sum,
-)
 
-from .budget import NUM_SCREENING_SAMPLES, get_stop_reason, screens_rounds
+from .budget import get_stop_reason
 from .checkpointing import restore_trainer
 from .run import Run, Session
-from .sampling import make_held_out_jobs
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 SETBACK_FACTOR = 0.5  # of the step size, each time
@@ -63,7 +59,7 @@ def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | Non
         return f"{harms[reports[-1].round].reason} (evaluation.early_stopping)"
     if run.can_go_back and run.algorithm.trains_on != "data" and _lacks_signal(history):
         return (
-            "the reward gives no signal: the model has changed in every round, but its held-out reward has not risen "
+            "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds "
             "(evaluation.early_stopping)"
         )
     return None
@@ -136,40 +132,36 @@ def _name_objective(history: History) -> str:
 
 
 def _lacks_signal(history: History) -> bool:
-    """Return whether several evaluations have found no gain, and the last is not even a standard error above 0."""
-    gains = [history.evaluations[round].gains["reward"] for round in history.rounds]
-    if len(gains) < NO_SIGNAL_PATIENCE or gains[-1].count < MIN_COUNT_TO_ACT:
+    """Return whether several evaluations have found no gain, and exclude a useful one by the end of the run."""
+    if len(history.rounds) < NO_SIGNAL_PATIENCE or _count_observations(history) < MIN_COUNT_TO_ACT:
         return False
-    standard_error = (gains[-1].high - gains[-1].low) / 4
-    return gains[-1].mean <= standard_error and not any(gain.low > 0 for gain in gains)
+    if any(history.evaluations[round].gains["reward"].low > 0 for round in history.rounds):
+        return False
+    return not may_gain(history, by_round=history.config.rounds)
 
 
-def screen(session: Session, base: Evaluation) -> bool:
-    """Return whether a few held-out samples of the policy score below those of the base model.
+def have_scores_fallen(session: Session, reports: Sequence[RoundReport]) -> bool:
+    """Return whether the last round's own samples scored clearly below those of the earlier rounds.
 
-    Nothing is stored. All processes must call this, and each generates all samples, as sharded weights require.
+    That costs no pass, but is only a hint at harm, because each round has other prompts.
     """
     run = session.run
-    jobs = make_held_out_jobs(run.config, run.held_out)
-    if not screens_rounds(run.config, run.algorithm, len(jobs)):
+    if not run.config.evaluation.early_stopping or run.algorithm.trains_on == "data":
         return False
-    indices = [row * len(jobs) // NUM_SCREENING_SAMPLES for row in range(NUM_SCREENING_SAMPLES)]
-    samples: dict[int, Sample] = {}
-    with session.cost_tracker.stage("evaluate"):
-        for rows in group_indices([jobs[index].size for index in indices], run.config.sampling.batch_size):
-            session.stop.check()
-            batch = [jobs[indices[row]] for row in rows]
-            with run.policy.use_size(batch[0].size):
-                prompts = [job.prompt for job in batch]
-                seeds = [job.seed for job in batch]
-                generated = run.policy.sample(prompts, seeds, guidance_scale=base.guidance_scale)
-            samples.update(zip(rows, generated, strict=True))
-        ordered = [samples[row] for row in range(len(indices))]
-        values = {
-            weighted.reward.name: score_in_batches(ordered, weighted.reward, max_failed=None)
-            for weighted in run.rewards
-        }
+    base = reports[0].evaluations[0]
+    *earlier, last = (_compute_round_reward(session, report, base) for report in reports[1:])
+    earlier = [reward for reward in earlier if not math.isnan(reward)]
+    if not earlier:
+        return False
+    num_prompts = min(len(run.prompts), run.config.prompts.per_round or math.inf)
+    count = run.config.sampling.samples_per_prompt if num_prompts == 1 else num_prompts
+    standard_error = compute_scale(base.per_sample["reward"]).deviation / math.sqrt(count)
+    return last < fmean(earlier) - 2 * standard_error
 
-    reward_N = compute_evaluation_scores(values, session.reward_weights, run.config.combine, base=base)["reward"]
-    gain_N = reward_N - torch.tensor(base.per_sample["reward"])[indices]
-    return all_reduce_sum(run.accelerator, float(gain_N.nanmean())) < 0
+
+def _compute_round_reward(session: Session, report: RoundReport, base: Evaluation) -> float:
+    """Combine the mean scores of a round's samples on the scale of the evaluations."""
+    if not session.run.algorithm.samples:  # its loss generates and scores them
+        return report.training.get("reward", math.nan)
+    means = {name: torch.tensor([report.rewards.get(name, math.nan)]) for name in session.reward_weights}
+    return float(compute_evaluation_scores(means, session.reward_weights, session.config.combine, base=base)["reward"])

@@ -20,7 +20,6 @@ from raftdiff.functional.validity import check_any_valid, check_finite
 from raftdiff.functional.verdict import compute_run_verdict
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.distributed import (
-    all_reduce_sum,
     detect_lost_peers,
     parallel_map,
     shared_temporary_directory,
@@ -43,25 +42,21 @@ from .references import record_nearest_examples, restore_baseline, set_baselines
 from .run import LoggingDisplay, Run, Session
 
 
-def evaluate(session: Session, round: int, earlier: Sequence[RoundReport]) -> tuple[Evaluation, ...]:
-    """Evaluate the policy if that is due, or if a few samples suggest harm.
-
-    Args:
-        session: the run in progress.
-        round: the round that was just trained.
-        earlier: the reports of the base model and of the earlier rounds.
-
-    Returns:
-        An evaluation for each guidance scale, or an empty tuple if none is due.
-    """
+def evaluate_if_due(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> RoundReport:
+    """Add an evaluation to the report of the round just trained, if one is due or the round's scores suggest harm."""
     config = session.config
-    round_passes = int(all_reduce_sum(session.run.accelerator, session.cost_tracker.passes))
-    total_passes = count_training_passes(earlier) + round_passes
-    is_last = round == config.rounds or total_passes >= (config.budget or math.inf)
-    is_due = round % config.evaluation.every == 0
-    if not (is_due or is_last or early_stopping.screen(session, earlier[0].evaluations[0])):
-        return ()
-    return _evaluate_all_scales(session, round, earlier[0].evaluations)
+    reports = [*earlier, report]
+    is_last = report.round == config.rounds or count_training_passes(reports) >= (config.budget or math.inf)
+    is_due = report.round % config.evaluation.every == 0
+    if is_due or is_last or early_stopping.have_scores_fallen(session, reports):
+        return _add_evaluations(session, report, earlier[0])
+    return report
+
+
+def _add_evaluations(session: Session, report: RoundReport, base: RoundReport) -> RoundReport:
+    with session.trainer.use_ema():
+        evaluations = _evaluate_all_scales(session, report.round, base.evaluations)
+    return replace(report, evaluations=evaluations, costs=(*report.costs, *session.collect_costs()))
 
 
 def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
@@ -143,9 +138,7 @@ def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> Ro
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
     restore_trainer(session, session.checkpoints.load(last.round))  # the policy may be some steps into the next round
-    with session.trainer.use_ema():
-        evaluations = _evaluate_all_scales(session, last.round, reports[0].evaluations)
-    report = replace(last, evaluations=evaluations, costs=(*last.costs, *session.collect_costs()))
+    report = _add_evaluations(session, last, reports[0])
     republish_round(session, report, reports[:-1])
     display_round(session.run, report, reports[:-1])
     return report

@@ -47,9 +47,8 @@ def summarize_round(
     moments: Mapping[str, Moments],
     examples: Sequence[Example],
     training: Mapping[str, float],
-    evaluations: tuple[Evaluation, ...],
 ) -> RoundReport:
-    """Build the report of a round from the results of its stages. All processes must call this.
+    """Build the report of a round from its stages up to training. All processes must call this.
 
     Args:
         session: the run in progress. Its costs since the last report are collected and reset.
@@ -59,7 +58,6 @@ def summarize_round(
         moments: the running statistics of each reward by its name.
         examples: the selected training examples.
         training: the mean training metrics.
-        evaluations: one for each guidance scale, or none if the round was not evaluated.
 
     Returns:
         The report, which becomes one line of metrics.jsonl.
@@ -81,7 +79,6 @@ def summarize_round(
         selected=len(examples),
         rewards=_compute_reward_means(groups, scored_samples),
         training=training,
-        evaluations=evaluations,
         costs=session.collect_costs(),
         phase=phase,
         moments=moments,
@@ -129,9 +126,8 @@ def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> Round
     Returns:
         The report of round 0.
     """
-    report = summarize_round(
-        session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, evaluations=evaluations
-    )
+    report = summarize_round(session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={})
+    report = replace(report, evaluations=evaluations)
     if session.is_main:
         append_metrics(session.paths.metrics, report)
         _log_to_tracker(session.run.tracker, report, session.open_evaluation_store())

@@ -75,9 +75,8 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = selection.select(session, round, phase, prompts, groups, reports)
         metrics = training.train(session, round, phase, examples, reports, first_step=first_step)
-        with session.trainer.use_ema():
-            evaluations = evaluation.evaluate(session, round, reports)
-        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics, evaluations)
+        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics)
+        report = evaluation.evaluate_if_due(session, report, reports)
         publishing.publish_round(session, report, reports)
         reports.append(report)
         if session.resume_step is not None:

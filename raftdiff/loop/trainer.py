@@ -19,7 +19,7 @@ from accelerate import Accelerator
 from torch.distributed.tensor import DTensor
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
-from raftdiff.config.open_settings import TARGET_DRIFTS
+from raftdiff.config.open_settings import FALLBACKS, TARGET_DRIFTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
@@ -131,7 +131,7 @@ class Trainer:
         Args:
             examples: the examples to train on.
             round: the round number, from 1.
-            learning_rate: a factor on the configured learning rate, or on the root of the target drift.
+            learning_rate: a factor on the configured learning rate, or on the controller's.
             first_step: the step to resume from, after `load_state`.
             after_step: called with the number of steps taken and the metrics of the last one.
             should_end: called with the number of steps taken, except after the last. True ends the round there.
@@ -156,7 +156,7 @@ class Trainer:
             self._measure_rounding([examples[index] for index in epoch_order(0)[:NUM_ROUNDING_EXAMPLES]])
         self.policy.cache_reference(self._iter_reference_batches(examples, size.num_rows))
         if first_step == 0:
-            self._start_round()
+            self._start_round(num_steps)
         elif self._keeps_old_weights and self._old is None:  # the learning rate has changed to `auto` in this round
             self._old = self._copy_parameters()
         controller = self.controller if num_steps else None
@@ -167,8 +167,7 @@ class Trainer:
 
         consecutive_skips = 0
         for step in range(first_step, num_steps):
-            rate_factor = learning_rate * self._get_schedule_factor(round, step / num_steps)
-            self._set_learning_rate(rate_factor)
+            self._set_learning_rate(learning_rate * self._get_schedule_factor(round, step / num_steps))
             indices = _get_batch_indices(epoch_order, len(examples), size, step)
             with self._seed_dropout(round, step):
                 metrics = self._step([examples[index] for index in indices], round, step)
@@ -184,7 +183,7 @@ class Trainer:
                     "lower training.learning_rate, or train in bf16 or fp32. The last checkpoint is intact"
                 )
             if controller is not None:
-                self._follow_drift(controller, probe, step + 1, num_steps, rate_factor)
+                self._follow_drift(controller, probe, step + 1, num_steps)
                 metrics["drift"] = controller.drift
             after_step(step + 1, metrics)
             if step + 1 < num_steps and should_end(step + 1):
@@ -201,22 +200,20 @@ class Trainer:
     def _keeps_old_weights(self) -> bool:
         return self.algorithm.baseline or self.algorithm.needs_log_ratio or self.controller is not None
 
-    def _start_round(self) -> None:
+    def _start_round(self, num_steps: int) -> None:
         self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
         self._old = self._copy_parameters() if self._keeps_old_weights else None
-        if self.controller is not None:
-            self.controller.start_round()
+        if self.controller is not None and num_steps:
+            self.controller.start_round(num_steps)
 
-    def _follow_drift(
-        self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int, rate_factor: float
-    ) -> None:
-        """Update the controller after a step. The schedule scales its target, as it would scale a fixed rate."""
+    def _follow_drift(self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int) -> None:
+        """Update the controller after a step."""
         target = self.config.target_drift or TARGET_DRIFTS[self.policy.modality]
 
         def measure_drift() -> float:  # averaged, so that all processes have the same rate despite rounding
             return all_reduce_mean(self.accelerator, probe.measure())
 
-        controller.step(step, num_steps, target * rate_factor**2, measure_drift)
+        controller.step(step, num_steps, self.optimizer.param_groups[0]["lr"], target, measure_drift)
 
     def use_old_policy(self) -> AbstractContextManager[None]:
         """Return a context manager that swaps in the weights from the start of the round, if they are kept."""
@@ -262,13 +259,18 @@ class Trainer:
     def _get_schedule_factor(self, round: int, progress_in_round: float) -> float:
         config = self.config
         progress = (round - 1 + progress_in_round) / self.rounds
-        schedule_factors = {"constant": 1.0, "linear": 1 - progress, "cosine": 0.5 * (1 + math.cos(math.pi * progress))}
+        schedule_factors = {
+            "constant": 1.0,
+            "linear": 1 - progress,
+            "cosine": 0.5 * (1 + math.cos(math.pi * progress)),
+            "inverse-sqrt": 1 / math.sqrt(round),
+        }
         warmup_factor = min(1.0, (self.steps_done + 1) / (config.warmup_steps + 1))
-        return schedule_factors[config.schedule] * warmup_factor
+        return schedule_factors[config.schedule or FALLBACKS["training.schedule"]] * warmup_factor
 
     def _set_learning_rate(self, factor: float) -> None:
-        if self.controller is not None:  # its target has the factor
-            rates = [self.controller.learning_rate] * 2
+        if self.controller is not None:
+            rates = [factor * self.controller.learning_rate] * 2
         else:
             peak_rate = get_initial_learning_rate(self.config)
             rates = [factor * peak_rate, factor * (self.config.text_encoder_learning_rate or peak_rate)]

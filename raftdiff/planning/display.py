@@ -96,7 +96,7 @@ def _describe_rounds(plan: Plan) -> str:
 
 def _describe_evaluations(plan: Plan) -> str:
     settings = plan.config.evaluation
-    count = sum("evaluate" in round_plan.work and not round_plan.is_screened for round_plan in plan.rounds)
+    count = sum("evaluate" in round_plan.work for round_plan in plan.rounds)
     line = f"evaluations: {count}, including the base model's, on {plan.held_out} prompts x {settings.seeds_per_prompt}"
     if settings.guidance_scales:
         line += ", at guidance " + ", ".join(f"{scale:g}" for scale in settings.guidance_scales)

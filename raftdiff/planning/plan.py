@@ -22,12 +22,10 @@ from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, S
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.loop.budget import (
     NUM_PROBE_SAMPLES,
-    NUM_SCREENING_SAMPLES,
     compute_round_size,
-    count_drift_measurements,
     count_full_size_ratio,
     get_stop_reason,
-    screens_rounds,
+    list_measured_steps,
 )
 from raftdiff.storage.checkpoints import CheckpointManager
 
@@ -59,8 +57,6 @@ class RoundPlan:
 
     work: dict[str, StageWork]
     report: RoundReport
-    is_screened: bool = False
-    """Whether its stage `evaluate` only checks a few images."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,7 +226,7 @@ class Plan:
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
             if config.training.follows_drift:
-                work["train"] += self._count_drift_probe(num_steps)
+                work["train"] += self._count_drift_probe(num_steps, earlier)
         if self.held_out_data and not algorithm.pairs:
             work["judge"] = self._count_work("judge", self.held_out_data)
 
@@ -241,10 +237,6 @@ class Plan:
             work["evaluate"] = self._count_evaluation(is_base_model=False)
             if self.held_out_data and algorithm.pairs:
                 work["judge"] = self._count_work("judge", self.held_out_data)
-        elif screens_rounds(config, algorithm, self.held_out * config.evaluation.seeds_per_prompt):
-            num_scorings = NUM_SCREENING_SAMPLES * len(config.rewards)
-            work["evaluate"] = self._count_work("evaluate", NUM_SCREENING_SAMPLES, scorings=num_scorings)
-            return RoundPlan(work=work, report=report, is_screened=True)
         return RoundPlan(work=work, report=report)
 
     def _count_full_size(self) -> StageWork:
@@ -253,10 +245,11 @@ class Plan:
         num_rewards = len(self.config.rewards) + len(self.config.evaluation.held_out_rewards)
         return self._count_work("evaluate", images, scorings=images * num_rewards)
 
-    def _count_drift_probe(self, num_steps: int) -> StageWork:
+    def _count_drift_probe(self, num_steps: int, earlier: Sequence[RoundPlan]) -> StageWork:
         """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
         modality = self.config.model.modality
-        num_measurements = 1 + count_drift_measurements(num_steps)
+        earlier_steps = sum(plan.work["train"].steps for plan in earlier if "train" in plan.work)
+        num_measurements = 1 + len(list_measured_steps(num_steps, earlier_steps))
         if modality == "image":  # an error, and two predictions in each
             prediction_rows = 2 if self.is_guided else 1
             passes: float = 1 + num_measurements * 2 * prediction_rows

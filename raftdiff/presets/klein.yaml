@@ -6,7 +6,6 @@ model:
   width: 512
   gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
-# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
 prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 algorithm: reward-gradient
@@ -18,6 +17,6 @@ sampling:
   guidance_scale: 1.0 # none: Black Forest Labs
 evaluation:
   prompts: packaged:held-out
-  every: 4 # other rounds are checked on 16 images
+  every: 4
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

@@ -6,8 +6,8 @@ model:
   width: 512
   gradient_checkpointing: true
   offload: components # its large text encoder runs layer by layer
-# Rounds of 24 x 4 images keep most of the gain of the default 32 x 8: docs/recipe.md#fewer-images
-prompts: {source: "packaged:train", per_round: 24}
+rounds: 24 # 3,072 images, as a hard task needs: docs/recipe.md#the-length-of-a-run
+prompts: packaged:train
 rewards: [{name: pickscore}]
 sampling:
   samples_per_prompt: 4
@@ -16,6 +16,6 @@ sampling:
   guidance_scale: 4.5
 evaluation:
   prompts: packaged:held-out
-  every: 4 # other rounds are checked on 16 images
+  every: 6
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

@@ -14,6 +14,7 @@ import pytest
 import torch
 from PIL import Image
 
+from benchmarks import recipe
 from raftdiff import plan_run
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.resolve import resolve
@@ -92,12 +93,13 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
 def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     preset = load_preset(name)
     default = RunConfig()
-    assert (preset.rounds, preset.adapter, preset.algorithm.options) == (default.rounds, default.adapter, {})
+    assert (preset.adapter, preset.algorithm.options) == (default.adapter, {})
     assert preset.training.model_copy(update={"micro_batch_size": None}) == default.training
-    measured = default if name == "demo" else load_preset("sdxl-taste")  # the cases `short` of benchmarks.recipe
-    assert preset.prompts.per_round == measured.prompts.per_round
+    measured = recipe.configure("counting", "raft", seed=0, output=Path())
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     assert preset.sampling.draft == measured.sampling.draft
+    if name != "demo" and preset.algorithm.name == "raft":
+        assert (preset.rounds, preset.prompts.per_round) == (measured.rounds, measured.prompts.per_round)
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -50,21 +51,45 @@ def configure(output: Path, algorithm: str = "raft", **settings: Any) -> RunConf
 # -- the step size ----------------------------------------------------------------------------------------------------
 
 
+def take_round(controller: DriftController, sensitivity: float, *, num_steps: int = 32, factor: float = 1.0) -> int:
+    """Follow a drift of 0.1 on a model whose change is linear in the rates. Return the number of measurements."""
+    measure_drift = Mock(side_effect=lambda: (sensitivity * controller.rate_sum) ** 2)
+    controller.start_round(num_steps)
+    for step in range(1, num_steps + 1):
+        controller.step(step, num_steps, factor * controller.learning_rate, 0.1, measure_drift)
+    return measure_drift.call_count
+
+
 @pytest.mark.parametrize("sensitivity", [1.0, 30.0, 1000.0])
 def test_controller_reaches_its_target_at_any_sensitivity(sensitivity):
     controller = DriftController()
-    for _ in range(2):
-        controller.start_round()
-        for step in range(1, 33):
-            controller.step(step, 32, 0.1, lambda: (sensitivity * controller.rate_sum) ** 2)
+    assert take_round(controller, sensitivity) == 6
+    assert take_round(controller, sensitivity) == 1
     assert controller.drift == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize(("changes", "expected"), [({"factor": 0.5}, 0.025), ({"num_steps": 128}, 0.1)])
+def test_settled_controller_needs_no_search_for_a_smaller_step_or_a_longer_round(changes, expected):
+    controller = DriftController()
+    take_round(controller, 30.0)
+    for _ in range(2):
+        take_round(controller, 30.0, **changes)
+        assert controller.drift == pytest.approx(expected)
 
 
 def test_controller_bounds_the_rate_if_nothing_moves():
     controller = DriftController()
-    for step in range(1, 33):
-        controller.step(step, 32, 0.1, lambda: 0.0)
+    take_round(controller, 0.0)
     assert controller.learning_rate == MAX_LEARNING_RATE
+
+
+def test_settled_rate_at_most_doubles_when_the_gradients_vanish():
+    controller = DriftController()
+    take_round(controller, 30.0)
+    settled_rate = controller.learning_rate
+    for _ in range(5):
+        take_round(controller, 0.1)
+    assert controller.learning_rate == 2 * settled_rate
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -146,13 +171,14 @@ class ScriptedReward(raftdiff.Reward):
     """A reward of each sample's seed, plus an offset for each round."""
 
     name = "redness"
+    noise = 0.01  # of the gains, per round
 
     def __init__(self, offsets: Sequence[float]):
         self.offsets = offsets
         self.round = 0
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        values = [sample.seed % 101 / 101 + 0.01 * (sample.seed % 7 - 3) * self.round for sample in samples]
+        values = [sample.seed % 101 / 101 + self.noise * (sample.seed % 7 - 3) * self.round for sample in samples]
         return torch.tensor(values) + self.offsets[self.round]
 
 
@@ -222,13 +248,23 @@ def test_offline_run_goes_back_if_its_reward_falls(tmp_path, monkeypatch):
 
 def test_run_without_signal_stops_and_finds_nothing(tmp_path):
     run, display = make_scripted_run(tmp_path, [0] * 7)
+    run.rewards[0].reward.noise = 0.001
     result = run_rounds(run)
     assert result.reports[-1].round == 3
     assert "no signal" in display.text
     assert "found nothing" in result.verdict.advice
 
 
-def test_round_between_evaluations_is_evaluated_if_a_few_images_got_worse(tmp_path):
+def test_gain_within_the_noise_does_not_stop_a_run(tmp_path):
+    run, _ = make_scripted_run(tmp_path, [0] * 6, training={"target_drift": 10.0})
+    run.rewards[0].reward.noise = 0.05
+    result = run_rounds(run)
+    assert result.reports[-1].round == 5
+    assert result.verdict.kind == "unimproved"
+    assert "resume --rounds 10" in result.verdict.advice
+
+
+def test_round_between_evaluations_is_evaluated_if_its_own_scores_fell(tmp_path):
     evaluation = {"every": 10, "seeds_per_prompt": 3}
     run, _ = make_scripted_run(tmp_path, [0, 1, -1, 1], evaluation=evaluation)
     assert [bool(report.evaluations) for report in run_rounds(run).reports] == [True, False, True, True]
@@ -260,9 +296,9 @@ def test_exported_round_is_evaluated_at_the_full_size(tmp_path):
     assert run_rounds(make_pipeline_run(config), resume=True).reports == result.reports
 
 
-def test_plan_counts_the_probe_the_screening_and_the_full_size(tmp_path):
+def test_plan_counts_the_probe_and_the_full_size(tmp_path):
     evaluation = {"every": 10, "seeds_per_prompt": 3, "full_size": {"height": 32, "width": 32}}
-    run, _ = make_scripted_run(tmp_path, [0, 1, 2], evaluation=evaluation, training={"steps": 5})
+    run, _ = make_scripted_run(tmp_path, [0, 1, 2, 3], evaluation=evaluation, training={"steps": 9})
     result = run_rounds(run)
     plan = build_static_plan(run.config, run.algorithm, counts=InputCounts(len(run.prompts), len(run.held_out), 0))
     assert plan.total_passes == sum(cost.passes for report in result.reports for cost in report.costs)

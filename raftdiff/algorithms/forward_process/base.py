@@ -13,8 +13,9 @@ from functools import cache
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.algorithms.recipes import choose_contrastive_settings
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, RunConfig
-from raftdiff.core.algorithm import CONTRASTIVE_IMAGE_RECIPE, Algorithm
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import DenoiserOutput, ImagePolicy
 from raftdiff.core.types import Batch, Example, Group, Phase
@@ -42,7 +43,7 @@ class ForwardProcessAlgorithm(Algorithm):
 
     def recipe(self, config: RunConfig) -> dict[str, object]:
         """Keep an EMA of the weights to sample from. See `Algorithm.recipe`."""
-        return {**CONTRASTIVE_IMAGE_RECIPE, "training.ema_decay": 0.9}
+        return {**choose_contrastive_settings(config), "training.ema_decay": 0.9}
 
     def validate(self, config: RunConfig) -> None:
         """Require an EMA of the weights to sample from. See `Algorithm.validate`."""

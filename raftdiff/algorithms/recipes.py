@@ -1,0 +1,28 @@
+"""The default settings that several algorithms for images share (docs/recipe.md)."""
+
+from __future__ import annotations
+
+from raftdiff.config.schema import MAX_DISTILLED_STEPS, RunConfig
+
+
+def choose_step_settings(config: RunConfig) -> dict[str, object]:
+    """Shrink the steps from round to round and average the weights, unless the run has a learning rate of its own.
+
+    The gradient of a hard task is mostly noise. With steps of a constant size, that noise adds up and outweighs the
+    gain.
+    """
+    if not config.training.follows_drift:
+        return {}
+    return {"training.schedule": "inverse-sqrt", "training.ema_decay": 0.97}
+
+
+def choose_contrastive_settings(config: RunConfig) -> dict[str, object]:
+    """Choose the settings of a loss that noises good and bad images, and learns from their difference."""
+    has_few_steps = config.sampling.num_inference_steps <= MAX_DISTILLED_STEPS
+    return choose_step_settings(config) | {
+        # The images of a prompt differ most in what is decided at high noise levels. A distilled model has only learned
+        # the timesteps that it samples at.
+        "training.timesteps": "sampler" if has_few_steps else "highest-noise",
+        # Guidance subtracts the unconditional prediction, so training it on winners would work against them.
+        "training.caption_dropout": 0.0,
+    }

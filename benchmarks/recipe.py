@@ -86,7 +86,7 @@ def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
             "samples_per_prompt": 4,
             "batch_size": 64,
         },
-        "evaluation": {"prompts": demo.evaluation.prompts, "every": 2, "held_out_rewards": ["shapes-oracle"]},
+        "evaluation": {"prompts": demo.evaluation.prompts, "every": 4, "held_out_rewards": ["shapes-oracle"]},
     }
 
 

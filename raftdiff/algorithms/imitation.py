@@ -17,7 +17,7 @@ from typing import NamedTuple, cast
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import RunConfig, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import DenoiserOutput, ImagePolicy, Policy
 from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
@@ -58,6 +58,9 @@ class Imitation(Algorithm):
     baseline: bool = False
     """Images only. Also train away from worse samples of the same prompt, so that selecting at random has no expected
     gradient. Runs on images turn it on unless they have a teacher or no sample to spare. `false` is the paper's."""
+    reference_weight: UnitInterval = 0.1
+    """With `baseline`, how strongly each round is drawn back towards the base model, from 0 to 1. What the rewards do
+    not keep asking for then fades, instead of adding up. Costs a forward pass of each loser."""
     keep_ties: bool = False
     """Also train on samples that are tied for the lowest reward, such as those of a prompt whose samples all score the
     same. Runs with a teacher turn it on. `true` is the paper's."""
@@ -84,8 +87,9 @@ class Imitation(Algorithm):
         return (ImagePolicy,) if self.baseline else ()
 
     def passes(self, steps: int) -> float:
-        """Count the passes of the policy, and of the old policy for the losers. See `Algorithm.passes`."""
-        return 3.5 if self.baseline else 3
+        """Count the passes of the policy, and those without gradients for the losers. See `Algorithm.passes`."""
+        loser_passes = 1 + int(self.reference_weight > 0) if self.baseline else 0
+        return 3 + loser_passes / 2
 
     def _drop_ties(
         self, selected: Sequence[ScoredSample], groups: Sequence[Group], round: int, key: Key = reward_key
@@ -129,21 +133,35 @@ class Imitation(Algorithm):
         if not self.baseline:
             return weighted_loss(policy.per_sample_loss(batch.samples, batch.noise), batch.weight_B)
         rows = Rows.from_batch(batch)
-        output, loss_N = denoise_with_baseline(cast(ImagePolicy, policy), batch, rows)
+        output, loss_N = self._denoise_with_baseline(cast(ImagePolicy, policy), batch, rows)
         loss_B = batch.weight_B * rows.sum_by_example(loss_N, batch)
         return loss_B, {"error": output.loss_B[: len(loss_B)].detach()}
 
+    def _denoise_with_baseline(
+        self, policy: ImagePolicy, batch: Batch, rows: Rows
+    ) -> tuple[DenoiserOutput, torch.Tensor]:
+        """Return the policy's output, and losses [N] that draw it to the winners and equally far from the losers."""
+        num_winners = len(batch.examples)
+        # Only the losers' targets are mirrored. A batch without any takes one row, as sharded weights need the passes.
+        start = min(num_winners, len(rows.samples) - 1)
+        center = self._predict_center(
+            policy, batch, rows.samples[start:], rows.noise.rows(range(start, len(rows.samples)))
+        )
+        output = policy.denoise(rows.samples, rows.noise)
+        center = torch.cat([output.target[:start], center])
+        sign_N = torch.ones_like(output.loss_B)
+        sign_N[num_winners:] = -1
+        error_N = signed_denoising_loss(output.prediction, center, output.target, sign_N)
+        return output, output.loss_weight_B * error_N
 
-def denoise_with_baseline(policy: ImagePolicy, batch: Batch, rows: Rows) -> tuple[DenoiserOutput, torch.Tensor]:
-    """Return the policy's output, and losses [N] that draw it to the winners and equally far away from the losers."""
-    num_winners = len(batch.examples)
-    # Only losers need the old prediction. A batch without any takes one row, as sharded weights need the same passes.
-    start = min(num_winners, len(rows.samples) - 1)
-    with torch.no_grad(), batch.use_old_policy():
-        old = policy.denoise(rows.samples[start:], rows.noise.rows(range(start, len(rows.samples))))
-    output = policy.denoise(rows.samples, rows.noise)
-    old_prediction = torch.cat([output.target[:start], old.prediction])
-    sign_N = torch.ones_like(output.loss_B)
-    sign_N[num_winners:] = -1
-    error_N = signed_denoising_loss(output.prediction, old_prediction, output.target, sign_N)
-    return output, output.loss_weight_B * error_N
+    @torch.no_grad()
+    def _predict_center(
+        self, policy: ImagePolicy, batch: Batch, samples: Sequence[Sample], noise: TrainingNoise
+    ) -> torch.Tensor:
+        """Return the prediction that the targets of these losers are mirrored at, [N, ...]."""
+        with batch.use_old_policy():
+            old_prediction = policy.denoise(samples, noise).prediction
+        if not self.reference_weight:
+            return old_prediction
+        with policy.reference():
+            return old_prediction.lerp(policy.denoise(samples, noise).prediction, self.reference_weight)

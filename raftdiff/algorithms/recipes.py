@@ -13,7 +13,7 @@ def choose_step_settings(config: RunConfig) -> dict[str, object]:
     """
     if not config.training.follows_drift:
         return {}
-    return {"training.schedule": "inverse-sqrt", "training.ema_decay": 0.97}
+    return {"training.schedule": "inverse-sqrt", "training.ema_decay": 0.95}
 
 
 def choose_contrastive_settings(config: RunConfig) -> dict[str, object]:

@@ -129,6 +129,7 @@ def _upgrade_from_0_3(values: dict[str, Any]) -> None:
         options.setdefault("keep", 1)
     if algorithm in ("raft", "rest", "rwr"):
         options.setdefault("baseline", False)
+        options.setdefault("reference_weight", 0.0)
         options.setdefault("keep_ties", True)
     elif algorithm == "ppo":
         options.setdefault("keep_ties", True)

@@ -193,7 +193,7 @@ def compute_signature(sample: Sample) -> Signature:
 
 def is_blank(signature: np.ndarray) -> bool:
     """Return whether an image has no edge, like a plain color or a smooth gradient."""
-    thumbnail = signature.reshape(3, THUMBNAIL_SIZE, -1)
+    thumbnail = signature.reshape(3, THUMBNAIL_SIZE, -1)[:, 2:-2, 2:-2]  # a VAE leaves artifacts at the border
     return all(np.abs(np.diff(thumbnail, axis=axis)).max() < MIN_EDGE_CONTRAST for axis in (1, 2))
 
 

@@ -32,6 +32,8 @@ MAX_ENTROPY_RISE = 1.0  # nats per token. Learning lowers the entropy, and gibbe
 # The prediction norm over the base model's; docs/log.md has runs on both sides of each
 HIGH_NORM_RATIO = 1.1
 MAX_NORM_RATIO = 1.3
+STRONG_PROMPT_EFFECT = 0.4  # in Jaccard distance. Translations have about 0.6, and free continuations 0
+MIN_COUNT_FOR_PROMPT_EFFECT = 24  # samples
 MANY_ANSWERS = 7  # more count as no more diverse. Half of it lies between three stock answers and a choice of four
 
 
@@ -49,7 +51,8 @@ def compute_change(evaluation: Evaluation, base: Evaluation) -> float:
 def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:
     """Return the fraction of the base model's diversity that is left, across prompts or within them if that is less.
 
-    The texts of one prompt do not count, because many tasks have one right answer. It is 1 if neither is measured.
+    The texts of one prompt do not count, because many tasks have one right answer. If prompts largely determine the
+    base model's texts, the diversity that is due to the prompts must remain too. It is 1 if nothing is measured.
     """
     ratios = []
     if count_samples(evaluation) >= MIN_COUNT:  # the distance of a few pairs halves by chance
@@ -58,7 +61,15 @@ def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:
         ratios.append(_count_answers(evaluation) / _count_answers(base))
     if evaluation.modality == "image":
         ratios.append(_divide(get_mean(evaluation, "diversity"), get_mean(base, "diversity")))
+    elif count_samples(base) >= MIN_COUNT_FOR_PROMPT_EFFECT and _compute_prompt_effect(base) >= STRONG_PROMPT_EFFECT:
+        ratios.append(_compute_prompt_effect(evaluation) / _compute_prompt_effect(base))
     return min((ratio for ratio in ratios if not math.isnan(ratio)), default=1.0)
+
+
+def _compute_prompt_effect(evaluation: Evaluation) -> float:
+    """Return by how much samples of two prompts differ more than those of one. 0 with one seed or one prompt."""
+    prompt_distance = evaluation.statistics.get(PROMPT_DISTANCE, 0.0)
+    return max(0.0, prompt_distance - evaluation.statistics.get(SEED_DISTANCE, prompt_distance))
 
 
 def _count_answers(evaluation: Evaluation) -> float:

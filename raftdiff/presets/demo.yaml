@@ -2,7 +2,7 @@
 name: demo
 model: {path: shapes}
 rounds: 3 # an easy task needs few images
-prompts: {source: shapes:open/144/11, per_round: 12}
+prompts: {source: shapes:open/144/11, per_round: 16}
 rewards:
   - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
   - {name: clip, weight: 3.0, options: {model: shapes}}

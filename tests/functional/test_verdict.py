@@ -196,6 +196,14 @@ def test_more_blank_images_break_a_model(base_blank, blank, kind):
     assert run.verdict.kind == kind
 
 
+@pytest.mark.parametrize(("follows_prompt", "kind"), [(True, "healthy"), (False, "collapsed")])
+def test_short_answers_must_still_depend_on_their_prompts(follows_prompt, kind):
+    run = SimulatedRun()
+    run.add([f"translation {index // 2}" for index in range(run.size)], clip=0)
+    labels = [f"a {(index // 2 if follows_prompt else index) % 4}" for index in range(run.size)]
+    assert run.add(labels, clip=3).verdict.kind == kind
+
+
 def test_images_collapse_within_prompts():
     run = SimulatedRun().add(clip=0)
     images = run.draw_images()

@@ -107,6 +107,8 @@ class Imitation(Algorithm):
     ) -> list[Example]:
         """Pair the best sample of each prompt with its worst, the second best with the second worst, and so on.
 
+        A close pair says little, so each is weighted by its gap, relative to that between the best and the worst.
+
         Args:
             examples: the selected samples. The user's own need no baseline, and are returned as they are.
             rankings: the samples of each prompt, best first.
@@ -120,8 +122,12 @@ class Imitation(Algorithm):
             winners = [scored for scored in generated if scored.sample.id in selected]
             losers = [scored for scored in reversed(generated) if scored.sample.id not in selected]
             for winner, loser in zip(winners, cycle(losers)):
-                if key is None or key(winner) > key(loser):
-                    pairs.append(replace(selected[winner.sample.id], others=(Example(sample=loser.sample),)))
+                pair = replace(selected[winner.sample.id], others=(Example(sample=loser.sample),))
+                if key is None:
+                    pairs.append(pair)
+                elif key(winner) > key(loser):
+                    relative_gap = (key(winner) - key(loser)) / (key(generated[0]) - key(generated[-1]))
+                    pairs.append(replace(pair, weight=relative_gap * pair.weight))
         kept = pairs + [example for example in examples if example.sample.is_user_data]
         if len(kept) < len(examples):
             message = "round %d: %d of %d selected samples are skipped, because their prompt has no worse one left"

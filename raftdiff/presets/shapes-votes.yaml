@@ -2,10 +2,9 @@
 name: shapes-votes
 rounds: 1
 model: {path: shapes}
-adapter: {rank: 16, targets: all}
-algorithm: {name: dpo, options: {source: offline, beta: 100}}
+algorithm: {name: dpo, options: {source: offline}}
 data: {path: preferences.parquet, eval_fraction: 0.2}
 rewards: []
 sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
-training: {learning_rate: 3.0e-4, batch_size: 8, epochs: 20, steps: 2000}
+training: {epochs: 20, steps: 500} # as in sdxl-votes
 prompts: {source: shapes:single/48/22}

@@ -18,14 +18,18 @@ from raftdiff.runtime.sharding import swap_parameters
 from support.tiny_runs import PROMPTS, Denoiser, make_pipeline_run, make_tiny_config
 
 
-def select_pairs(raft: Raft, rewards: Sequence[float | None], round: int = 1) -> list[tuple[int, int]]:
+def select(raft: Raft, rewards: Sequence[float | None], round: int = 1) -> list[Example]:
     prompt = Prompt(text="a red circle")
     scored = [
         ScoredSample(sample=Sample(id=str(k), prompt=prompt, seed=k), scores={}, reward=reward)
         for k, reward in enumerate(rewards)
     ]
     groups = [Group(prompt=prompt, samples=tuple(scored))]
-    examples = raft.select(groups, round=round, seed=0, phase=Phase(sampled_round=round))
+    return raft.select(groups, round=round, seed=0, phase=Phase(sampled_round=round))
+
+
+def select_pairs(raft: Raft, rewards: Sequence[float | None], round: int = 1) -> list[tuple[int, int]]:
+    examples = select(raft, rewards, round)
     return [(example.sample.seed, example.others[0].sample.seed) for example in examples]
 
 
@@ -44,6 +48,11 @@ def test_best_samples_are_paired_with_the_worst(keep, rewards, pairs):
     assert select_pairs(Raft(baseline=True, keep=keep), rewards) == pairs
 
 
+def test_pairs_are_weighted_by_their_gap():
+    examples = select(Raft(baseline=True, keep=2), [12.0, 18.0, 10.0, 14.0])
+    assert [example.weight for example in examples] == [1.0, 0.25]
+
+
 def test_random_pairs_do_not_depend_on_the_rewards():
     raft = Raft(baseline=True, selection="random")
     rising = [select_pairs(raft, [0, 1, 2, 3], round) for round in range(40)]
@@ -52,7 +61,8 @@ def test_random_pairs_do_not_depend_on_the_rewards():
     assert {loser for [(_, loser)] in rising} == {0, 1, 2, 3}
 
 
-def test_loss_matches_hand_computed_values():
+@pytest.mark.parametrize(("reference_weight", "loser_target"), [(0.0, -1.0), (0.25, -1.5)])
+def test_loss_matches_hand_computed_values(reference_weight, loser_target):
     policy = Denoiser()  # predicts its color, and its target is the sample
     policy.color.data.fill_(1.5)
     prompt = Prompt(text="a red circle")
@@ -64,9 +74,9 @@ def test_loss_matches_hand_computed_values():
         noise=policy.draw_noise([winner, winner], torch.Generator()),
         use_old_policy=partial(swap_parameters, policy.parameters(), [torch.ones(3)]),
     )
-    loss_B, _ = Raft(baseline=True).loss(policy, batch)
-    # The loser's target is 3 mirrored at the old prediction 1, which is -1. The user's example has no loser.
-    assert loss_B.tolist() == [2.5**2, 2 * (2.5**2 + 2.5**2)]
+    loss_B, _ = Raft(baseline=True, reference_weight=reference_weight).loss(policy, batch)
+    # The loser's target is 3 mirrored between the old prediction 1 and the base model's 0. The user's example has no loser.
+    assert loss_B.tolist() == [2.5**2, 2 * (2.5**2 + (1.5 - loser_target) ** 2)]
 
 
 @pytest.mark.parametrize("baseline", [True, False])
@@ -98,9 +108,23 @@ def test_baseline_is_the_default_for_images(settings, baseline):
     assert build_algorithm(RunConfig.model_validate(settings)).baseline is baseline
 
 
+@pytest.mark.parametrize(
+    ("sampling", "keep"), [({}, 4), ({"samples_per_prompt": 3}, 1), ({"draft": {"steps": 2, "keep": 4}}, 2)]
+)
+def test_better_half_is_kept_by_default(sampling, keep):
+    assert build_algorithm(RunConfig(sampling=sampling)).keep == keep
+
+
+@pytest.mark.parametrize("algorithm", ["raft", "rest", "rwr", "dpo", "nft", "ram"])
+@pytest.mark.parametrize(("steps", "timesteps"), [(1, "sampler"), (8, "sampler"), (20, "highest-noise")])
+def test_few_step_model_trains_at_its_own_timesteps(algorithm, steps, timesteps):
+    config = resolve(RunConfig(algorithm=algorithm, sampling={"num_inference_steps": steps}))
+    assert config.training.timesteps == timesteps
+
+
 def test_recipe_fills_only_the_settings_that_are_left_open():
     default = resolve(RunConfig())
-    assert (default.adapter.targets, default.training.epochs, default.training.caption_dropout) == ("linear", 8, 0)
+    assert (default.adapter.targets, default.training.epochs, default.training.caption_dropout) == ("linear", 4, 0)
     assert resolve(default) == default
 
     training = {"steps": 5, "timesteps": "uniform", "caption_dropout": 0.1}

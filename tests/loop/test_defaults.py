@@ -50,5 +50,5 @@ def test_defaults_of_ppo_improve_the_toy_language_model_in_two_objectives(tmp_pa
     "algorithm", ["raft", *(pytest.param(name, marks=pytest.mark.slow) for name in ("dpo", "rest", "rwr"))]
 )
 def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path, algorithm):
-    result = train(tmp_path, "guidance-5", algorithm, rounds=1)
+    result = train(tmp_path, "guidance-5", algorithm, rounds=2)
     assert result.aligned[0].gains["reward"].low > 0.3

@@ -119,6 +119,12 @@ def test_a_number_is_the_learning_rate(tmp_path):
     assert [report.training["learning_rate"] for report in result.reports[1:]] == pytest.approx([0.003, 0.003])
 
 
+def test_inverse_sqrt_schedule_divides_by_the_root_of_the_round(tmp_path):
+    config = configure(tmp_path, training={"learning_rate": 0.003, "schedule": "inverse-sqrt"})
+    reports = run_rounds(make_pipeline_run(config)).reports
+    assert [report.training["learning_rate"] for report in reports[1:]] == pytest.approx([0.003, 0.003 / 2**0.5])
+
+
 def test_rounding_errors_do_not_count_as_drift(tmp_path):
     config = configure(tmp_path, sampling={"guidance_scale": 7.5}, training={"precision": "bf16"})
     policy = make_pipeline_run(config).policy

@@ -256,6 +256,15 @@ def test_only_significant_gain_is_healthy(gain, kind):
     assert ("Do not use" in verdict.advice) == (gain < 0)
 
 
+@pytest.mark.parametrize(("noise", "is_too_early"), [(1.0, True), (0.05, False)])
+def test_run_is_worth_continuing_unless_a_useful_gain_is_excluded(noise, is_too_early):
+    run = SimulatedRun()
+    score_N = run.draw_scores(0)
+    run.add(clip=score_N).add(clip=score_N + run.draw_scores(0, noise))
+    assert run.verdict.kind == "unimproved"
+    assert ("resume --rounds 4" in run.verdict.advice) == is_too_early
+
+
 def test_random_votes_find_nothing():
     verdict = SimulatedRun({}).add(right_pairs=(8, 16)).add(right_pairs=(9, 16)).verdict
     assert verdict.kind == "unimproved"

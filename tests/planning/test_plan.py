@@ -57,19 +57,19 @@ def test_demo_counts_match_hand_computed_values():
     demo = load_preset("demo")
     evaluation = demo.evaluation.model_copy(update={"guidance_scales": [1.5, 1.0]})
     made = plan(demo.model_copy(update={"evaluation": evaluation}))
-    assert "evaluations: 3, including the base model's, on 48 prompts x 2, at guidance 1.5, 1" in format_plan_details(
+    assert "evaluations: 2, including the base model's, on 48 prompts x 2, at guidance 1.5, 1" in format_plan_details(
         made
     )
     base, first, _, third, last = (one.work for one in made.rounds)
     # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
     assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 384, passes=1920 + 960)
-    # 32 prompts x 8 samples, and two rewards
-    assert first["sample"] == StageWork(images=256, passes=5120)
-    assert first["score"] == StageWork(images=256, scorings=512)
-    # 8 epochs on 32 pairs, with the old policy; the drift of 8 samples x 2 noises at the start and after 6 steps
-    assert first["train"] == StageWork(images=512, steps=32, passes=512 * 4 + 8 + 7 * 16 * 2)
-    assert first["evaluate"].images == 16
-    assert first == third and list(first) == ["sample", "score", "train", "evaluate"]
+    # 16 prompts x 4 samples, and two rewards
+    assert first["sample"] == StageWork(images=64, passes=1280)
+    assert first["score"] == StageWork(images=64, scorings=128)
+    # 4 epochs on 32 pairs, and two more passes for a loser; the drift of 8 samples x 2 noises at the start and 5 times
+    assert first["train"] == StageWork(images=256, steps=16, passes=256 * 3 + 128 * 2 + 8 + 6 * 16 * 2)
+    assert third["train"].passes == first["train"].passes - 4 * 16 * 2  # the rate has settled
+    assert list(first) == ["sample", "score", "train"]
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -418,9 +418,9 @@ def test_byte_sizes_use_suitable_unit():
 
 def test_command_accepts_train_overrides(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    shown = run_cli("plan", "--preset", "demo", "--no-probe", "--rounds", "1", "--sampling.samples-per-prompt=4")
+    shown = run_cli("plan", "--preset", "demo", "--no-probe", "--rounds", "1", "--sampling.samples-per-prompt=8")
     assert shown.code == 0
-    assert "rounds: 1, each of 32 prompts x 4 = 128 images" in shown.out
+    assert "rounds: 1, each of 16 prompts x 8 = 128 images" in shown.out
     assert list(tmp_path.iterdir()) == []
     assert "give a file or a --preset, not both" in run_cli_failing(
         "plan", "run.yaml", "--preset", "demo", "--no-probe"

@@ -48,8 +48,8 @@ TRAINING_COST = 3  # per token, for the forward and the backward pass
 PROMPTS_PER_ROUND = 2  # for GRPO and PPO
 SAMPLES_PER_PROMPT = 8
 MAX_NEW_TOKENS = 24
-LORA_RANK = 16  # for trl; the default of raftdiff
-LEARNING_RATE = 1e-3  # for trl
+LORA_RANK = 16
+LEARNING_RATE = 1e-3  # as for trl. Searching for it would take much of this small budget
 WORD_PENALTY = 0.03
 
 
@@ -130,10 +130,16 @@ def build_config(output: str, seeds: Sequence[int]) -> CompareConfig:
     relevance = {"model": "cross-encoder/ms-marco-MiniLM-L6-v2"}
     base = {
         "model": {"modality": "text", "path": "HuggingFaceTB/SmolLM2-135M-Instruct", "dtype": "fp32"},
+        "adapter": {"rank": LORA_RANK, "targets": "linear"},
         "prompts": {"source": str(folder / "train.jsonl"), "per_round": PROMPTS_PER_ROUND},
         "rewards": ["short-and-correct", {"name": "correct", "weight": 0}],
+        "combine": "sum",
         "sampling": {"samples_per_prompt": SAMPLES_PER_PROMPT, "batch_size": 64, "max_new_tokens": MAX_NEW_TOKENS},
-        "training": {"precision": "fp32"},
+        "training": {
+            "learning_rate": LEARNING_RATE,
+            "batch_size": PROMPTS_PER_ROUND * SAMPLES_PER_PROMPT,
+            "precision": "fp32",
+        },
         "evaluation": {
             "prompts": str(folder / "held-out.jsonl"),
             "seeds_per_prompt": 4,
@@ -142,7 +148,14 @@ def build_config(output: str, seeds: Sequence[int]) -> CompareConfig:
         },
         "tracker": "none",
     }
-    methods = {"raft": {"prompts": {"per_round": 2 * PROMPTS_PER_ROUND}}, "ppo": {"algorithm": "ppo"}}
+    methods = {
+        "raft": {
+            "algorithm": {"options": {"min_reward": 0.01}},
+            "prompts": {"per_round": 2 * PROMPTS_PER_ROUND},
+            "training": {"batch_size": 2},
+        },
+        "ppo": {"algorithm": {"name": "ppo", "options": {"scale_rewards": True, "keep_ties": True}}},
+    }
     return CompareConfig(name=folder.name, output=output, budget=BUDGET, seeds=seeds, base=base, methods=methods)
 
 

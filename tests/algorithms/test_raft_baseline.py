@@ -75,7 +75,7 @@ def test_loss_matches_hand_computed_values(reference_weight, loser_target):
         use_old_policy=partial(swap_parameters, policy.parameters(), [torch.ones(3)]),
     )
     loss_B, _ = Raft(baseline=True, reference_weight=reference_weight).loss(policy, batch)
-    # The loser's target is 3 mirrored between the old prediction 1 and the base model's 0. The user's example has no loser.
+    # The loser's target is 3 mirrored between the old prediction 1 and the reference's 0. The first has no loser.
     assert loss_B.tolist() == [2.5**2, 2 * (2.5**2 + (1.5 - loser_target) ** 2)]
 
 

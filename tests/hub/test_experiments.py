@@ -103,8 +103,7 @@ def test_short_answers_experiment(download, run_example):
     download("HuggingFaceTB/SmolLM2-135M-Instruct"), download("cross-encoder/ms-marco-MiniLM-L6-v2")
     facts = {"What is the capital of {}?": "France Paris, Italy Rome, Japan Tokyo"}
     constants = {"FACTS": facts, "SAMPLES_PER_PROMPT": 2, "MAX_NEW_TOKENS": 10, "BUDGET": 1000}
-    equal_rounds = {"algorithm": {"name": "ppo", "options": {"keep_ties": True}}, "training": {"learning_rate": 1e-3}}
-    found = run_example("short_answers", constants, ["ppo"], rounds=10, **equal_rounds)
+    found = run_example("short_answers", constants, ["ppo"], rounds=10)
     for method in ("ppo", "trl-grpo"):
         tokens, rounds = (found[method]["costs"][cost] for cost in ("passes", "rounds"))
         assert rounds > 1 and tokens * (rounds - 1) / rounds < 1000 <= tokens

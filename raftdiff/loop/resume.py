@@ -98,9 +98,11 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if not resume:
         session.remote_copy.check_new()
         check_unused(folder)
-    elif session.is_main:
-        with wrap_os_errors(folder):
-            restore_replaced_folders(folder)
+    else:
+        session.remote_copy.check_not_ahead()
+        if session.is_main:
+            with wrap_os_errors(folder):
+                restore_replaced_folders(folder)
     session.wait_for_everyone()  # all processes must find the same checkpoints
 
     started = paths.has_run

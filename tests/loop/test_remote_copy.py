@@ -48,6 +48,10 @@ def test_resume_on_other_machine_is_exact(tmp_path):
     assert read_exported_adapter(result.folder) == read_exported_adapter(whole.folder)
     assert read_contents(tmp_path / "store" / config.name) == read_contents(folder)
 
+    with pytest.raises(ResumeError, match="more rounds"):  # the first machine's folder is now out of date
+        run_rounds(make_three_weights_run(config), resume=True)
+    assert read_contents(tmp_path / "store" / config.name) == read_contents(folder)
+
 
 def test_sync_is_incremental_and_deletes_removed_files(tmp_path):
     folder, store = tmp_path / "run", tmp_path / "store"

@@ -34,7 +34,9 @@ NUM_LIKELY_TOKENS = 1024  # whose probabilities are kept at each position; all o
 MIN_LOG_PROB = -50.0  # for tokens that a model excludes
 MAX_LEARNING_RATE = 3e-2
 MAX_GROWTH = 10  # of the learning rate at one measurement
-MAX_SETTLED_GROWTH = 2  # of the learning rate in all rounds after its search
+# Of the learning rate in all rounds after its search. As a language model becomes sure of its tokens, its drift falls
+# even while the rate rises, until one round breaks it (docs/log.md).
+MAX_SETTLED_GROWTH = {"image": 2.0, "text": 1.0}
 
 
 class DriftProbe(Protocol):
@@ -156,6 +158,7 @@ class DriftController:
     corrected only at the end of a round, and within a bound, because vanishing gradients put the target out of reach.
     """
 
+    max_settled_growth: float
     learning_rate: float = INITIAL_LEARNING_RATE
     """Before the schedule and the algorithm scale it."""
     max_learning_rate: float = MAX_LEARNING_RATE
@@ -200,4 +203,4 @@ class DriftController:
         self.earlier_steps += num_steps
         self.last_round_steps = num_steps
         if was_searching and self.earlier_steps >= NUM_SEARCH_STEPS:
-            self.max_learning_rate = min(MAX_SETTLED_GROWTH * self.learning_rate, MAX_LEARNING_RATE)
+            self.max_learning_rate = min(self.max_settled_growth * self.learning_rate, MAX_LEARNING_RATE)

@@ -43,7 +43,7 @@ from raftdiff.runtime.sharding import should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
 from .budget import RoundSize, compute_round_size
-from .drift import DriftController, DriftProbe
+from .drift import MAX_SETTLED_GROWTH, DriftController, DriftProbe
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
 MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many steps in a row without a finite loss and gradient
@@ -97,7 +97,7 @@ class Trainer:
         has_fp16_weights = any(weight.dtype == torch.float16 for weight in weights)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
-        self.controller = DriftController() if config.follows_drift else None
+        self.controller = DriftController(MAX_SETTLED_GROWTH[policy.modality]) if config.follows_drift else None
         self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
         self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0
@@ -507,7 +507,8 @@ class Trainer:
         self.rounding = float(counters.get(f"rounding.{self.config.precision}", 0.0))  # 0 means to measure it again
         self._round_totals = _read_counters(counters, "tally.")
         if self.controller is not None:
-            self.controller = DriftController(**_read_counters(counters, "controller."))
+            initial = DriftController(self.controller.max_settled_growth)
+            self.controller = replace(initial, **_read_counters(counters, "controller."))
         if self.scaler.is_enabled():
             scaler_state = self.scaler.state_dict()
             scaler_state["scale"] = float(counters["loss_scale"])

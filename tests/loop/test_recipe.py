@@ -23,7 +23,7 @@ from raftdiff.cli.main import main
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Moments, Prompt, Sample
-from raftdiff.loop.drift import MAX_LEARNING_RATE, DriftController, ImageDriftProbe
+from raftdiff.loop.drift import MAX_LEARNING_RATE, MAX_SETTLED_GROWTH, DriftController, ImageDriftProbe
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.planning.static_plan import build_static_plan
@@ -62,7 +62,7 @@ def take_round(controller: DriftController, sensitivity: float, *, num_steps: in
 
 @pytest.mark.parametrize("sensitivity", [1.0, 30.0, 1000.0])
 def test_controller_reaches_its_target_at_any_sensitivity(sensitivity):
-    controller = DriftController()
+    controller = DriftController(max_settled_growth=2)
     assert take_round(controller, sensitivity) == 6
     assert take_round(controller, sensitivity) == 1
     assert controller.drift == pytest.approx(0.1)
@@ -70,7 +70,7 @@ def test_controller_reaches_its_target_at_any_sensitivity(sensitivity):
 
 @pytest.mark.parametrize(("changes", "expected"), [({"factor": 0.5}, 0.025), ({"num_steps": 128}, 0.1)])
 def test_settled_controller_needs_no_search_for_a_smaller_step_or_a_longer_round(changes, expected):
-    controller = DriftController()
+    controller = DriftController(max_settled_growth=2)
     take_round(controller, 30.0)
     for _ in range(2):
         take_round(controller, 30.0, **changes)
@@ -78,18 +78,19 @@ def test_settled_controller_needs_no_search_for_a_smaller_step_or_a_longer_round
 
 
 def test_controller_bounds_the_rate_if_nothing_moves():
-    controller = DriftController()
+    controller = DriftController(max_settled_growth=2)
     take_round(controller, 0.0)
     assert controller.learning_rate == MAX_LEARNING_RATE
 
 
-def test_settled_rate_at_most_doubles_when_the_gradients_vanish():
-    controller = DriftController()
+@pytest.mark.parametrize(("modality", "growth"), [("image", 2), ("text", 1)])
+def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
+    controller = DriftController(MAX_SETTLED_GROWTH[modality])
     take_round(controller, 30.0)
     settled_rate = controller.learning_rate
     for _ in range(5):
         take_round(controller, 0.1)
-    assert controller.learning_rate == 2 * settled_rate
+    assert controller.learning_rate == growth * settled_rate
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)

@@ -81,6 +81,7 @@ nav:
           - Read a run folder with pandas: notebooks/run-folder.ipynb
   - Reference:
       - CLI, settings and Python API: reference.md
+      - Guarantees: guarantees.md
       - Extending: extending.md
   - For contributors:
       - Design: design.md

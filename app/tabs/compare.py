@@ -122,9 +122,8 @@ class CompareTab:
             elem_id="rd-prompts",
             max_length=20_000,
         )
-        with gr.Row():
-            self.seeds = gr.Textbox(label="Seeds", value="0, 1", elem_id="rd-seeds", min_width=100, max_length=200)
-            self.steps = gr.Slider(1, 150, defaults.steps, step=1, label="Steps", min_width=140, elem_id="rd-steps")
+        self.seeds = gr.Textbox(label="Seeds", value="0, 1", elem_id="rd-seeds", max_length=200)
+        self.steps = gr.Slider(1, 150, defaults.steps, step=1, label="Steps", elem_id="rd-steps")
         names = list(models.loras)
         self.loras = gr.CheckboxGroup(
             names,

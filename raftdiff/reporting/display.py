@@ -15,14 +15,13 @@ from rich.progress import (
     ProgressColumn,
     Task,
     TextColumn,
-    TimeElapsedColumn,
     TimeRemainingColumn,
 )
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import escape_control_characters
 from raftdiff.core.types import Evaluation, RoundReport
-from raftdiff.functional.evaluation import count_samples
+from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
 from raftdiff.runtime.terminal import Console, to_literal_text
 
 from .tables import format_duration, format_interval
@@ -45,48 +44,28 @@ def create_display(config: RunConfig) -> TerminalDisplay:
     return TerminalDisplay(console, config)
 
 
-def _describe_round(report: RoundReport) -> list[str]:
-    """Describe the evaluation metrics, training loss and selection of a round."""
-    parts = _describe_metrics(report.evaluations[0]) if report.evaluations else []
-    if report.training.get("steps"):
-        parts += [f"{name} {report.training[name]:.3g}" for name in ("loss", "accuracy") if name in report.training]
-        if "drift" in report.training:
-            parts += [f"rate {report.training['learning_rate']:.1e}", f"drift {report.training['drift']:.2g}"]
-    if report.requested:
-        parts.append(_describe_selection(report))
-    return parts
-
-
-def _describe_selection(report: RoundReport) -> str:
-    if report.selected > report.requested:  # a sample is in several pairs, or trains at several steps
-        text = f"{report.selected} rows from {report.requested} samples"
-    else:
-        text = f"{report.selected} of {report.requested} selected"
-    for label, count in (("failed", report.failed), ("skipped", report.skipped)):
-        if count:
-            text += f", {count} {label}"
-    return text
-
-
-def _describe_metrics(evaluation: Evaluation) -> list[str]:
-    """Describe the gain in the trained reward with its 95% interval, and the means of the other metrics."""
-    parts = []
-    for name, interval in evaluation.metrics.items():
-        if name == "reward" and name in evaluation.gains:
+def _describe_gain(evaluation: Evaluation) -> str:
+    """Describe the gain in the objective with its 95% interval, or without one, that in the first held-out reward."""
+    for name in ("reward", HELD_OUT_PAIRS, *evaluation.judges):
+        if name in evaluation.gains:
             gain, bounds = format_interval(evaluation.gains[name])
-            parts.append(f"reward {gain} ({bounds})")
-        else:
-            parts.append(f"{name} {round(interval.mean, 6) + 0.0:.3g}")  # avoids 1e-17 and -0.0
-    if evaluation.failed:
-        parts.append(f"{evaluation.failed} of {count_samples(evaluation)} held-out samples lack a score")
-    return parts
+            return f"{name} {gain} ({bounds})"
+    return "evaluated"
 
 
-def _format_training_metrics(metrics: Mapping[str, float] | None) -> str:
-    if not metrics:
-        return ""
-    names = ("loss", "learning_rate", "drift") if "drift" in metrics else ("loss", "gradient_norm")
-    return "  ".join(f"{name} {metrics[name]:.3g}" for name in names if name in metrics)
+def _list_problems(report: RoundReport) -> list[str]:
+    """Describe the samples that a round could not use."""
+    problems = []
+    if report.failed:
+        problems.append(f"{report.failed} of {report.requested} samples lack a score")
+    if report.skipped:
+        problems.append(f"{report.skipped} of {report.requested} samples are invalid")
+    if report.requested and not report.selected:
+        problems.append("nothing was selected to train on")
+    if report.evaluations and report.evaluations[0].failed:
+        evaluation = report.evaluations[0]
+        problems.append(f"{evaluation.failed} of {count_samples(evaluation)} held-out samples lack a score")
+    return problems
 
 
 class _PaceColumn(ProgressColumn):
@@ -110,9 +89,8 @@ class TerminalDisplay:
         self.console = console
         self._progress = Progress(
             TextColumn("{task.description:<24}", markup=False),
-            BarColumn(bar_width=30),
+            BarColumn(bar_width=12),
             MofNCompleteColumn(),
-            TimeElapsedColumn(),
             TimeRemainingColumn(),
             _PaceColumn(),
             TextColumn("{task.fields[metrics]}", markup=False),
@@ -137,23 +115,27 @@ class TerminalDisplay:
 
     def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
         """Advance the progress bar. See `Display.advance`."""
-        self._progress.update(self._task, advance=count, metrics=_format_training_metrics(metrics))
+        loss = f"loss {metrics['loss']:.3g}" if metrics and "loss" in metrics else ""
+        self._progress.update(self._task, advance=count, metrics=loss)
 
     def log(self, message: str) -> None:
         """Show a message above the progress bar."""
         self.console.print(to_literal_text(message), soft_wrap=True)
 
     def on_round_end(self, report: RoundReport) -> None:
-        """Log a one-line summary of a round, with an estimate of the remaining time."""
-        seconds = sum(cost.seconds for cost in report.costs)
-        timing = format_duration(seconds)
+        """Log the gain and the time left in a line for 80 columns, and each problem in a line below it."""
+        parts = [self._format_round(report.round)]
+        if report.evaluations:
+            parts.append(_describe_gain(report.evaluations[0]))
         if report.round:
-            self._round_seconds.append(seconds)
+            self._round_seconds.append(sum(cost.seconds for cost in report.costs))
             remaining_rounds = (self._rounds or 0) - report.round
             if remaining_rounds > 0:
                 mean_seconds = sum(self._round_seconds) / len(self._round_seconds)
-                timing += f", about {format_duration(remaining_rounds * mean_seconds)} left"
-        self.log(" · ".join([self._format_round(report.round), *_describe_round(report), timing]))
+                parts.append(f"{format_duration(remaining_rounds * mean_seconds)} left")
+        self.log(" · ".join(parts))
+        for problem in _list_problems(report):
+            self.log(f"  {problem}")
 
     def _format_round(self, round: int) -> str:
         if round == 0:

@@ -671,6 +671,14 @@ def test_pages_are_responsive_and_follow_color_scheme(app, visit, viewport, sche
 
 
 @pytest.mark.slow
+def test_steps_slider_is_not_clipped(app, visit):
+    page = visit(app)
+    for width in (390, 800, 1000, 1200, 1280):
+        page.set_viewport_size({"width": width, "height": 900})
+        assert page.locator("#rd-steps").evaluate("block => block.scrollWidth - block.clientWidth") == 0, width
+
+
+@pytest.mark.slow
 def test_empty_pages_show_instructions(runs, visit, tmp_path):
     with serve_app(tmp_path, base=str(runs.parent / "model")) as url:
         page = visit(url)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 import sys
 from html import unescape
@@ -14,6 +13,7 @@ import pytest
 
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.reporting.display import NotebookDisplay
+from raftdiff.reporting.tables import format_interval
 from raftdiff.storage.samples import open_evaluation_store
 from support.align import align
 from support.tiny_runs import PROMPTS, make_tiny_config, make_tiny_pipeline, redness
@@ -40,26 +40,11 @@ def result_and_output(tmp_path_factory):
 
 def test_progress_shows_gain_and_eta(result_and_output):
     base, first, second = [line for line in result_and_output[1].splitlines() if line.startswith(("base", "round"))]
-    assert re.fullmatch(r"base · reward 0 · redness \S+ · diversity \S+ · prediction_norm \S+ · \S+ s", base)
-    # A prompt whose samples have equal rewards gives no pair.
-    assert re.search(
-        r"round 1/2 · reward \S+ \(\S+ to \S+\) · .* · loss \S+ · [34] of 8 selected · \S+ s, about \S+ s left$", first
-    )
+    assert max(map(len, (base, first, second))) <= 80
+    gain = result_and_output[0].reports[1].evaluations[0].gains["reward"]
+    assert f"reward {format_interval(gain)[0]} " in first
+    assert first.endswith(" left")
     assert second.startswith("round 2/2") and "left" not in second
-
-
-def test_progress_does_not_show_pairs_as_fraction_of_samples(tmp_path, capsys):
-    settings = SETTINGS | {"rounds": 1, "algorithm": {"name": "dpo", "options": {"pairing": "all"}}}
-    settings["sampling"] = SETTINGS["sampling"] | {"samples_per_prompt": 4}
-    never_equal = itertools.count()
-    align(
-        make_tiny_pipeline(),
-        PROMPTS,
-        lambda images, _: [next(never_equal) for _ in images],
-        output=str(tmp_path),
-        **settings,
-    )
-    assert "· 24 rows from 16 samples ·" in capsys.readouterr().err  # 4 prompts with 6 pairs each
 
 
 def test_disabled_progress_is_silent(tmp_path, capfd):

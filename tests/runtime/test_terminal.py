@@ -81,7 +81,7 @@ def test_status_text_is_literal(text):
 @pytest.mark.parametrize("label", HOSTILE[:-2])
 def test_reward_labels_in_progress_are_literal(tmp_path, label):
     report = make_round_report(1)
-    named = [SimpleNamespace(metrics={label: e.metrics["reward"]}, gains={}, failed=0) for e in report.evaluations]
+    named = [SimpleNamespace(gains={label: e.gains["reward"]}, judges=[label], failed=0) for e in report.evaluations]
     for console in make_terminals(force_terminal=True, color_system=None):
         with TerminalDisplay(console, make_tiny_config(tmp_path)) as display:
             display.stage(1, f"score by {label}", 4)
@@ -90,8 +90,18 @@ def test_reward_labels_in_progress_are_literal(tmp_path, label):
             display.on_round_end(SimpleNamespace(**{**vars(report), "evaluations": named}))
             display.log(f"saved {label}")
         assert f"score by {escape_control_characters(label)}" in read_output(console)
-        assert re.search(rf" · {re.escape(escape_control_characters(label))} \d", read_output(console))
+        assert re.search(rf" · {re.escape(escape_control_characters(label))} \+\d", read_output(console))
         assert f"saved {escape_control_characters(label)}" in read_output(console)
+
+
+def test_progress_with_lost_samples_fits_80_columns(tmp_path):
+    console = Console(file=io.StringIO(), width=200)
+    TerminalDisplay(console, make_tiny_config(tmp_path, rounds=240)).on_round_end(make_round_report(120))
+    summary, failed, skipped = read_output(console).splitlines()
+    assert len(summary) <= 80
+    assert "3 h 1 min" in summary  # 120 rounds of 90.5 s
+    assert "1 of 16" in failed
+    assert "2 of 16" in skipped
 
 
 def test_unscored_held_out_samples_are_reported(tmp_path):

@@ -18,9 +18,12 @@ import transformers
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.pipelines.pipeline_utils import get_model_index_entries, read_model_index
+from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
 MIN_COMPILED_FP8_CAPABILITY = (8, 9)  # the lowest compute capability at which Triton kernels can read fp8
+INFERENCE_ONLY_METHODS = ("comfy", "bfl")
+"""The quantizers of diffusers whose fp8 and fp4 layers also quantize their inputs, which cuts the gradient."""
 
 
 def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
@@ -46,6 +49,18 @@ def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
         raise ConfigError(
             f"{setting} cannot be compiled for {torch.cuda.get_device_name(device)}, which has no fp8; set it to int8"
         )
+
+
+def check_quantizers_for_training(pipeline: diffusers.DiffusionPipeline) -> None:
+    """Raise ConfigError if a component of a loaded pipeline is quantized for inference only."""
+    for component in list_modules(pipeline):
+        quantizer = getattr(component, "hf_quantizer", None)
+        if quantizer is not None and quantizer.quantization_config.quant_method in INFERENCE_ONLY_METHODS:
+            raise ConfigError(
+                f"this {type(component).__name__} has a {type(quantizer.quantization_config).__name__}, which is for "
+                "inference only: call its dequantize() before you pass the pipeline, or load unquantized weights with "
+                "model.quantization"
+            )
 
 
 def build_quantization_config(model: ModelConfig, device: str, library: ModuleType) -> Any:

@@ -156,8 +156,8 @@ def _check_without_gradient(
         if change > NOISE_FACTOR * epsilon and _exceeds_noise(change, loss_B, measure_loss):
             raise ConfigError(
                 f"some trained layers get no gradient, although changing them changes the loss by {change:.2%}, so "
-                "they would never learn: usually a quantization library computes under torch.no_grad(); load the model "
-                "without it, for example with model.quantization"
+                "they would never learn: usually a quantization library computes under torch.no_grad(); call the "
+                "model's dequantize(), or load it without that library, for example with model.quantization"
             )
 
 
@@ -183,8 +183,8 @@ def _check_slope(
     if max(ratios) - min(ratios) < MAX_SLOPE_SPREAD * max(map(abs, ratios)):
         raise ConfigError(
             f"in the {position} half of the trained layers, the loss changes by {ratios[-1]:.2g} times what its "
-            "gradient predicts: usually a custom kernel or a quantization library has a wrong backward pass; load the "
-            "model without it"
+            "gradient predicts: usually a custom kernel or a quantization library has a wrong backward pass; call the "
+            "model's dequantize(), or load it without that library"
         )
 
 

@@ -11,6 +11,7 @@ import torch
 from diffusers import DiffusionPipeline
 
 from raftdiff.core.policy import LoraFormat
+from raftdiff.pipelines.quantization import check_quantizers_for_training
 
 from .files import hash_base_weights
 
@@ -32,6 +33,7 @@ class Adapter(ABC):
         self.pipeline = pipeline
         self.name = name
         self.denoiser = getattr(pipeline, name)
+        check_quantizers_for_training(pipeline)
         self.fingerprint = hash_base_weights(self.denoiser)
         self.can_merge = True
 

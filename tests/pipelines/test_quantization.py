@@ -6,10 +6,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import diffusers
 import pytest
 import torch
 import transformers
 from diffusers import DiffusionPipeline
+from diffusers.quantizers import DiffusersAutoQuantizer
 from diffusers.quantizers.bitsandbytes.bnb_quantizer import BnB4BitDiffusersQuantizer
 from PIL import Image
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
@@ -317,3 +319,13 @@ def test_preloaded_quantized_pipeline_rejects_unsupported_settings(save_model, b
         make_policy("flux", pipeline, method="full")
     with raises_one_line(r"model\.offload: the 4-bit weights of this T5EncoderModel cannot be moved layer by layer;.*"):
         configure_pipeline(pipeline, ModelConfig(offload="components"), torch.device("cuda"))
+
+
+@pytest.mark.parametrize("config_class", ["ComfyQuantizationConfig", "BFLQuantizationConfig"])
+def test_quantization_for_inference_is_rejected(config_class: str, tmp_path: Path):
+    if not hasattr(diffusers, config_class):
+        pytest.skip(f"this version of diffusers has no {config_class}")
+    pipeline = make_tiny_pipeline()
+    pipeline.unet.hf_quantizer = DiffusersAutoQuantizer.from_config(getattr(diffusers, config_class)())
+    with pytest.raises(ConfigError, match=rf"{config_class}.* dequantize\(\)"):
+        align(pipeline, ["a fox", "a boat"], redness, output=str(tmp_path))

@@ -39,6 +39,7 @@ OTHER_TASKS = re.compile(
     "Adapter|Animate|Audio|ControlNet|Decoder|Edit|Gemma|I2I|Img2Img|Kontext|Layered|LLaDA|Onnx|Pix2Pix|Prior|"
     "Refiner|ShapE|SuperResolution|Upscale|Video"
 )
+DEPRECATED_ALIASES = {"PH3ImageModularPipeline"}
 OTHER_INPUTS = {"control_image", "control_video", "frames", "mask_image", "num_frames", "strength", "video"}
 OTHER_INPUTS |= {"video_length", "audio_duration", "audio_duration_s", "audio_end_in_s", "audio_length_in_s"}
 OTHER_NOISE = {"SanaSprintPipeline": SCMScheduler(), "Cosmos2TextToImagePipeline": FlowMatchEulerDiscreteScheduler()}
@@ -99,6 +100,8 @@ def iter_modular_rows() -> Iterator[str]:
     tested = {inspect.signature(build).return_annotation for build in FAMILIES.values()} | set(BOTH_FORMS.values())
     for name in dir(diffusers):
         if not re.fullmatch(r"\w+ModularPipeline", name) or OTHER_TASKS.search(name):
+            continue
+        if name in DEPRECATED_ALIASES:
             continue
         pipeline = getattr(diffusers, name)()
         if "images" not in pipeline.blocks.intermediate_output_names:

@@ -44,6 +44,16 @@ ATTENTION_MODULES = (
 )
 """The attention projections of all known denoisers. They are no rows, because many pipelines share one denoiser."""
 
+FLUX_OUTER_MODULES = ("norm_out.linear", "guidance_embedder.linear_1", "guidance_embedder.linear_2")
+NON_PORTABLE_MODULES = {
+    # InvokeAI has no names, or wrong ones, for these.
+    "FluxTransformer2DModel": FLUX_OUTER_MODULES,
+    # The queries, keys and values of a double-stream block are one layer in the original model, so they have only
+    # diffusers' names. stable-diffusion.cpp needs the original names of other layers, and InvokeAI rejects a mix.
+    "Flux2Transformer2DModel": (*FLUX_OUTER_MODULES, "to_q", "to_k", "to_v", "add_q_proj", "add_k_proj", "add_v_proj"),
+}
+"""The name suffixes of the layers that `adapter.targets: linear` and `all` leave out, by the class of the denoiser."""
+
 AUTO_ADJUST_ARGUMENTS = (
     "use_resolution_binning",  # PixArt, Sana, Hunyuan-DiT, PRX
     "enable_prompt_rewrite",  # LongCat-Image

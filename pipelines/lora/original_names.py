@@ -8,6 +8,9 @@ from diffusers.utils.torch_utils import unwrap_module
 from raftdiff.pipelines.diffusion.families import get_family
 
 FLUX2_LAYERS = {
+    "x_embedder": "img_in",
+    "context_embedder": "txt_in",
+    "proj_out": "final_layer.linear",
     "time_guidance_embed.timestep_embedder.linear_1": "time_in.in_layer",
     "time_guidance_embed.timestep_embedder.linear_2": "time_in.out_layer",
     "time_guidance_embed.guidance_embedder.linear_1": "guidance_in.in_layer",
@@ -75,7 +78,7 @@ def get_original_names(pipeline: DiffusionPipeline) -> dict[str, str]:
     """Return the layers of the denoiser that have their original names in the kohya format.
 
     These are all layers of SDXL, as in kohya-ss/sd-scripts: InvokeAI rejects a file that mixes both kinds of names. Of
-    FLUX.2 they are those that ComfyUI or stable-diffusion.cpp knows by no other name, and of Anima all.
+    FLUX.2 they are those that have the same weight in the original model, and of Anima all.
 
     Returns:
         The original name by diffusers' name, both within the denoiser. It may list layers that this model lacks.

@@ -9,7 +9,7 @@ import torch
 from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import ConfigError, truncate
-from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
+from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES, NON_PORTABLE_MODULES
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ def find_target_modules(
     Args:
         denoiser: a denoiser, text encoder or language model.
         targets: `attention`, `linear`, `all` (linear and 2D convolution layers), or a list of name suffixes. `linear`
-            and `all` exclude the LM head and the layers that peft cannot adapt.
+            and `all` exclude the LM head, the layers that peft cannot adapt, and those that other programs cannot load.
         attention: the name suffixes that `attention` stands for.
 
     Returns:
@@ -44,11 +44,13 @@ def find_target_modules(
         # The weight of the LM head may be tied to the embeddings.
         get_lm_head = getattr(denoiser, "get_output_embeddings", None)
         lm_head = get_lm_head() if get_lm_head else None
-        return [name for name, module in layers.items() if module is not lm_head and name not in unsupported]
+        excluded = set(unsupported)
+        for base in type(denoiser).__mro__:
+            excluded.update(_match_suffixes(layers, NON_PORTABLE_MODULES.get(base.__name__, ())))
+        return [name for name, module in layers.items() if module is not lm_head and name not in excluded]
 
     suffixes = list(attention if targets == "attention" else targets)
-    dotted_suffixes = tuple(f".{suffix}" for suffix in suffixes)
-    matches = [name for name in layers if f".{name}".endswith(dotted_suffixes)]
+    matches = _match_suffixes(layers, suffixes)
     if not matches:
         linear_layers = [name for name, module in layers.items() if isinstance(module, LINEAR_CLASSES)]
         available = ", ".join(_list_short_names(linear_layers))
@@ -62,6 +64,11 @@ def find_target_modules(
     matches = [name for name in matches if name not in unsupported]
     _warn_missed_blocks(denoiser, matches)
     return matches
+
+
+def _match_suffixes(names: Iterable[str], suffixes: Sequence[str]) -> list[str]:
+    dotted_suffixes = tuple(f".{suffix}" for suffix in suffixes)
+    return [name for name in names if f".{name}".endswith(dotted_suffixes)]
 
 
 def _find_unsupported_layers(model: torch.nn.Module, layers: Mapping[str, torch.nn.Module]) -> dict[str, str]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from importlib import resources
 from pathlib import Path
 from typing import Any, TypeVar, get_args
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
+from safetensors import SafetensorError, safe_open
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
@@ -88,6 +90,7 @@ def _load_upgraded_config(path: Path) -> RunConfig:
             if "error_space" in training:  # only 0.2.0 saved this
                 _upgrade_from_0_2(values)
             _upgrade_from_0_3(values)
+            _keep_flux_layers(values, path.parent)
         except (KeyError, TypeError, AttributeError) as error:
             raise ConfigError(f"{path} is incomplete; copy the one from a checkpoint of the run") from error
     return parse_config(values, where=str(path))
@@ -140,6 +143,21 @@ def _upgrade_from_0_3(values: dict[str, Any]) -> None:
     followed_drift = algorithm == "reward-gradient" or (algorithm == "raft" and options["baseline"])
     if training["learning_rate"] == "auto" and training["optimizer"] != "prodigy" and not followed_drift:
         training["learning_rate"] = 1e-4
+
+
+def _keep_flux_layers(values: dict[str, Any], folder: Path) -> None:
+    """List the layers that a run on FLUX has trained, because `linear` and `all` stood for more of them up to 0.3.0."""
+    adapter = values["adapter"]
+    if adapter["targets"] not in ("linear", "all"):
+        return
+    for checkpoint in (folder, *RunPaths(folder).checkpoints.glob("round-*")):  # a checkpoint has a config.yaml too
+        file = checkpoint / "adapter.safetensors"
+        with suppress(SafetensorError, OSError), safe_open(file, framework="numpy") as weights:  # missing or corrupt
+            keys = weights.keys()
+            layers = [match[1] for key in keys if (match := re.fullmatch(r"transformer\.(.+)\.lora_A\.weight", key))]
+            if {"x_embedder", "context_embedder", "norm_out.linear"} <= set(layers):
+                adapter["targets"] = sorted({re.sub(r"^\w+_blocks\.\d+\.", "", layer) for layer in layers})
+            return
 
 
 def _read_mapping(path: Path | str) -> dict[str, object]:

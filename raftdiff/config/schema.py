@@ -221,7 +221,8 @@ class AdapterConfig(BaseConfig):
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
     every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`,
-    `all` for `sft` on example images, and otherwise `linear`."""
+    `all` for `sft` on example images, and otherwise `linear`. `linear` and `all` leave out some layers of FLUX
+    (docs/lora.md#layers-of-flux)."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""

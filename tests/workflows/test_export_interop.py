@@ -125,20 +125,16 @@ def test_anima_has_only_original_layer_names(lora_file: Path):
     assert_updates_match(policy.pipeline.lora_state_dict(load_file(lora_file)), "transformer", policy.denoiser)
 
 
-def test_flux2_has_original_names_except_for_fused_layers(lora_file: Path):
-    """stable-diffusion.cpp knows only those of diffusers' names that FLUX.1 has too."""
+def test_flux2_has_only_original_names(lora_file: Path):
+    """stable-diffusion.cpp knows only those of diffusers' names that FLUX.1 has too, and InvokeAI rejects a mix."""
     policy = make_trained_policy("flux2-klein", targets="linear")
     assert policy.export(lora_file, format="kohya") is None
     names = read_layer_names(lora_file, ".lora_A.weight")
-    assert {name.rpartition(".")[2] for name in names if "transformer_blocks" in name} == {
-        "to_q",
-        "to_k",
-        "to_v",
-        "add_q_proj",
-        "add_k_proj",
-        "add_v_proj",
-    }
+    assert {name.partition(".")[0] for name in names} == {"diffusion_model"}
     assert names >= {
+        "diffusion_model.img_in",
+        "diffusion_model.txt_in",
+        "diffusion_model.final_layer.linear",
         "diffusion_model.time_in.in_layer",
         "diffusion_model.double_stream_modulation_img.lin",
         "diffusion_model.double_blocks.0.txt_attn.proj",

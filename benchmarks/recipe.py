@@ -8,9 +8,10 @@ CIFAR-10 model, or replace the reward with noise. `counting` is a hard task, and
     python -m benchmarks.recipe
     python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
     python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student photos
+    python -m benchmarks.recipe --cases student student-high-noise --algorithms raft
     python -m benchmarks.recipe --cases counting --algorithms raft
-    python -m benchmarks.recipe --cases counting --algorithms policy-gradient nft --seeds 0 --budget 40000
-    python -m benchmarks.recipe --cases counting-examples --algorithms sft --seeds 0
+    python -m benchmarks.recipe --cases counting --algorithms policy-gradient nft --seeds 1 --budget 95000
+    python -m benchmarks.recipe --cases counting-examples --algorithms sft --seeds 1
     python -m benchmarks.recipe --cases rank-4 rank-64 alpha-4 alpha-64 noise --seeds 0
 """
 
@@ -48,6 +49,7 @@ TABLE = {
 """The algorithms of each case. Every algorithm has a row for each modality that it supports."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
+STUDENT_CASES = {"student": {}, "student-high-noise": {"timesteps": "high-noise"}}
 COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "judge", "diversity", "exported rounds", "passes"]
 FULLY_RIGHT = "fully-right"
 # In their own units. Other cases report the combined reward.
@@ -196,16 +198,18 @@ def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
             settings["model"] = {"path": "shapes", "scheduler": "DDIMScheduler"}
         return settings
     settings = describe_toy_model(5.0)
-    if case == "student":
+    if case in STUDENT_CASES:
         settings["model"] = str(find_student(output / "few-steps"))
         settings["sampling"] |= {"num_inference_steps": STUDENT_STEPS, "guidance_scale": 1.0}
+        settings["training"] = STUDENT_CASES[case]
     elif case == "noise":
         settings["evaluation"]["held_out_rewards"] += settings["rewards"]
         settings["rewards"] = [NoiseReward.name]
     elif case in ADAPTERS:
         settings["adapter"] = ADAPTERS[case]
     else:
-        cases = [*TABLE, "guidance-SCALE", "student", "photos", "noise", "counting", "counting-examples", *ADAPTERS]
+        cases = [*TABLE, "guidance-SCALE", "photos", "noise", "counting", "counting-examples"]
+        cases += [*STUDENT_CASES, *ADAPTERS]
         raise SystemExit(f"unknown case {case}; choose from {', '.join(cases)}")
     return settings
 

@@ -8,7 +8,7 @@ from os.path import expanduser
 from pathlib import Path
 
 from raftdiff.assembly.prompts import add_run_trigger, load_model_prompts
-from raftdiff.assembly.rewards import bind_references, build_reward
+from raftdiff.assembly.rewards import bind_to_run, build_reward
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
@@ -107,12 +107,14 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
     for file in files:
         loras.append(deduplicate_name(file, [lora.name for lora in loras]))
 
-    # Skip runs that were trained on votes: they have no rewards and few prompts.
-    run_configs = [run.config for run in source_runs[:MAX_LORAS] if run.config.rewards]
+    # Runs that were trained on votes have only a part of the arena's prompts, and some have no rewards.
+    scored_configs = [run.config for run in source_runs[:MAX_LORAS] if run.config.rewards]
+    vote_configs = [run_config for run_config in scored_configs if run_config.vote_reward]
+    run_configs = [run_config for run_config in scored_configs if not run_config.vote_reward]
     if not run_configs and model.path == DEFAULT_MODEL:
         run_configs = [load_preset("demo")]
     prompts = _choose_prompts(config.prompts, run_configs, model, warnings)
-    rewards = _build_rewards(config.rewards, run_configs, device, warnings)
+    rewards = _build_rewards(config.rewards, [*run_configs, *vote_configs], device, warnings)
 
     default_configs = [run.config for run in source_runs] or run_configs
     defaults = ComparisonSettings(
@@ -253,7 +255,7 @@ def _build_rewards(
             if config.reported_name in rewards:
                 continue
             try:
-                reward = build_image_reward(bind_references(run_config, config), device)
+                reward = build_image_reward(bind_to_run(run_config, config), device)
                 restore_baseline(reward, run_config.folder)
                 rewards[config.reported_name] = reward
             except RaftdiffError as error:

@@ -54,7 +54,7 @@ def write_votes(folder: Path) -> None:
         Image.fromarray(images[0]).save(folder / row["chosen"])
         Image.fromarray(images[1]).save(folder / row["rejected"])
         rows.append(row)
-    _write_table(folder, rows)
+    write_table(folder, rows)
 
 
 def write_renderings(folder: Path) -> None:
@@ -71,7 +71,7 @@ def write_renderings(folder: Path) -> None:
 def write_translations(folder: Path) -> None:
     """Write correct translations."""
     corpus = generate_corpus("translation", NUM_TEXTS, seed=21, noisy=False)
-    _write_table(folder, ({"prompt": text.prompt, "completion": f" {text.completion}"} for text in corpus))
+    write_table(folder, ({"prompt": text.prompt, "completion": f" {text.completion}"} for text in corpus))
 
 
 def write_translation_pairs(folder: Path) -> None:
@@ -82,8 +82,9 @@ def write_translation_pairs(folder: Path) -> None:
         rejected = str(mistranslate(parse_caption(text.completion), rng))
         if rejected != text.completion:
             rows.append({"prompt": text.prompt, "chosen": f" {text.completion}", "rejected": f" {rejected}"})
-    _write_table(folder, rows)
+    write_table(folder, rows)
 
 
-def _write_table(folder: Path, rows: Iterable[Mapping[str, str]]) -> None:
+def write_table(folder: Path, rows: Iterable[Mapping[str, str]]) -> None:
+    """Write the rows of a data set."""
     (folder / TABLE).write_text("".join(f"{json.dumps(row)}\n" for row in rows), encoding="utf-8")

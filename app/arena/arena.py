@@ -9,6 +9,7 @@ import secrets
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import combinations
 
 from raftdiff.app.comparison import make_progress_callback
@@ -18,13 +19,14 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.functional.preferences import choose_held_out_prompts
 
-from .leaderboard import compute_information_gain
+from .leaderboard import Standing, compute_information_gain, compute_standings
 from .votes import Pair, PairSide, VoteStore
 
 NUM_PREFETCHED = 2  # pairs
 SHARED_PAIR_PROBABILITY = 1 / 3  # that a named rater gets a pair that others have voted on
 TWO_MODEL_PROBABILITY = 1 / 3  # that a pair compares two models, if a LoRA is available
-HELD_OUT_FRACTION = 0.2  # of the prompts; their votes are excluded from training
+HELD_OUT_FRACTION = 0.2  # of the prompts; models are compared on them, and runs on the votes do not sample them
+NUM_BLIND_VOTES = 20  # on a new LoRA against the base model, before any other pair
 
 Sides = Sequence[tuple[ModelVariant, GeneratedImage]]
 """Two images, each with its model."""
@@ -46,14 +48,30 @@ class Arena:
         self.settings = settings
         self.current_model = BASE
         """The name of the model that generates single-model pairs."""
-        self._prompts = [prompt.text for prompt in prompts]
-        self.held_out_prompts = self._prompts
+        self.prompts = [prompt.text for prompt in prompts]
+        self.held_out_prompts = self.prompts
         if len(prompts) > 1:
             held_out_ids = choose_held_out_prompts([prompt.id for prompt in prompts], HELD_OUT_FRACTION)
-            self.held_out_prompts = [prompt.text for prompt in prompts if prompt.id in held_out_ids] or self._prompts
+            self.held_out_prompts = [prompt.text for prompt in prompts if prompt.id in held_out_ids] or self.prompts
         self._model_ids: dict[str, str] = {}
         self._prefetched: deque[Pair] = deque()
         self._rng = secrets.SystemRandom()
+
+    def switch_model(self, name: str) -> None:
+        """Make a LoRA the `current_model`. Pairs then compare it with the base model, up to `NUM_BLIND_VOTES` votes."""
+        if name != self.current_model:
+            self.current_model = name
+            self._prefetched.clear()
+
+    def compare_with_base(self) -> Standing | None:
+        """Rate `current_model` by the votes between it and the base model. Returns None if there are none."""
+        variants = {variant.name: variant for variant in self.models.variants()}
+        base = self._get_model_id(variants[BASE])
+        current = self._get_model_id(variants[self.current_model])
+        votes = [vote for vote in self.votes.all() if {vote.left, vote.right} == {base, current}]
+        if len(self.held_out_prompts) == 1:  # seeds then take the place of prompts, as in a run's evaluation
+            votes = [replace(vote, prompt=vote.token) for vote in votes]
+        return next((standing for standing in compute_standings(votes, base) if standing.model == current), None)
 
     def next_pair(self, rater: str = "") -> Pair | None:
         """Get a pair without generating images.
@@ -94,11 +112,14 @@ class Arena:
         """
         seeds = [self._rng.randrange(2**31) for _ in range(2)]
         variants = {variant.name: variant for variant in self.models.variants()}
-        if len(variants) > 1 and self._rng.random() < TWO_MODEL_PROBABILITY:
+        if self._needs_blind_votes():
+            prompt = self._rng.choice(self.held_out_prompts)
+            tasks = [(variants[name], seeds[:1]) for name in (BASE, self.current_model)]
+        elif len(variants) > 1 and self._rng.random() < TWO_MODEL_PROBABILITY:
             prompt = self._rng.choice(self.held_out_prompts)
             tasks = [(model, seeds[:1]) for model in self._choose_models(list(variants.values()))]
         else:
-            prompt = self._rng.choice(self._prompts)
+            prompt = self._rng.choice(self.prompts)
             tasks = [(variants[self.current_model], seeds)]
         sides: list[tuple[ModelVariant, GeneratedImage]] = []
         with self.models.device_queue.acquire(on_status):
@@ -111,6 +132,12 @@ class Arena:
     def add_pair(self, prompt: str, sides: Sides, settings: ImageSettings) -> None:
         """Queue two existing images as the next pair."""
         self._prefetched.appendleft(self._issue(prompt, sides, settings))
+
+    def _needs_blind_votes(self) -> bool:
+        if self.current_model == BASE:
+            return False
+        standing = self.compare_with_base()
+        return standing is None or standing.votes < NUM_BLIND_VOTES
 
     def _choose_models(self, variants: Sequence[ModelVariant]) -> tuple[ModelVariant, ModelVariant]:
         """Choose the two models for which a vote has the highest expected information gain."""

@@ -212,7 +212,7 @@ class VoteStore:
         return list(votes)
 
     def export(self, path: Path) -> int:
-        """Export the votes as a preference dataset for DPO, with the columns of Pick-a-Pic.
+        """Export the votes as a preference dataset, with the columns of Pick-a-Pic.
 
         Images are PNG, and `label_0` is 0.5 for "tie" and "both bad".
 

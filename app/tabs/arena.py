@@ -62,7 +62,7 @@ class ArenaTab:
         self.vote_result = create_html(id="rd-reveal")
         self.leaderboard = create_html(self._render_leaderboard(), id="rd-leaderboard")
         with gr.Row(equal_height=True):
-            export = gr.Button("Export votes as a DPO dataset", elem_id="rd-export")
+            export = gr.Button("Export votes as a dataset", elem_id="rd-export")
             self.file = gr.File(
                 label="Pass this file to raftdiff train as data.path",
                 interactive=False,

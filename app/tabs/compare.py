@@ -156,7 +156,11 @@ class CompareTab:
                 self.best_of = gr.Slider(1, 16, 1, step=1, label="Best of N", elem_id="rd-best-of")
                 self.rank_by = gr.Dropdown(rewards, value=next(iter(rewards), None), label="Rank by")
         with gr.Accordion("Score with another reward", open=False, elem_id="rd-score-with"):
-            labels = [label for label, reward in self.templates.rewards().items() if not reward.uses_run_references]
+            labels = [
+                label
+                for label, reward in self.templates.rewards().items()
+                if not (reward.uses_run_references or reward.uses_run_votes)
+            ]
             self.reward = gr.Dropdown(labels, label="Reward", elem_id="rd-reward")
             self.score_button = gr.Button("Score images", elem_id="rd-score")
         with gr.Row():

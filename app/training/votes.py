@@ -1,4 +1,4 @@
-"""Train a LoRA on the arena's votes with DPO, and switch the arena to it when it is ready."""
+"""Train a LoRA on the arena's votes, and have the arena compare it with the base model when it is ready."""
 
 from __future__ import annotations
 
@@ -6,25 +6,30 @@ import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from raftdiff.app.arena.arena import HELD_OUT_FRACTION, Arena
+from raftdiff.app.arena.arena import HELD_OUT_FRACTION, NUM_BLIND_VOTES, Arena
+from raftdiff.app.arena.leaderboard import Standing
 from raftdiff.app.arena.votes import Vote
 from raftdiff.app.state import add_new_loras
+from raftdiff.assembly.prompts import MAX_HELD_OUT
 from raftdiff.config.loading import load_preset
-from raftdiff.config.schema import RunConfig, TrainingConfig
-from raftdiff.core.errors import DataError
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import DataError, WeightsError
+from raftdiff.core.layout import RunPaths
+from raftdiff.data.prompts import serialize_source
+from raftdiff.reward_models.preferences.votes import MIN_VOTES, describe_vote_model
 
 from .form import ConfigTemplates, apply_overrides
 from .queue import TrainingQueue
 
 VOTES_FILE = "votes.parquet"  # in the run's queue folder
-NUM_PREVIEW_PROMPTS = 8  # for the before-and-after images
-MIN_STEPS = 100  # of training; with fewer, the model hardly changes
+MIN_ROUND_SAMPLES = 32  # with few prompts, each gets more seeds
+MIN_EVALUATION_SAMPLES = 16
 MAX_SAME_SIDE_FRACTION = 0.9  # of the votes; images are on random sides
-DEFAULT_PRESET = "sdxl-votes"  # for models without an offline DPO template
+DEFAULT_PRESET = "sdxl-votes"  # for models without a template that trains on votes
 
 
 class VoteTraining:
-    """Starts and monitors DPO runs. Each run trains a new LoRA on all votes so far.
+    """Starts and monitors runs on votes. Each run trains a new LoRA on all votes so far.
 
     Args:
         arena: provides the votes and the base model.
@@ -37,7 +42,6 @@ class VoteTraining:
         self.templates = templates
         self.queue = queue
         self._config = _choose_template(templates, arena.models.model.path)
-        self._min_votes = compute_min_votes(self._config.training)
 
     def start(self) -> str:
         """Export the votes and queue a run that trains on them.
@@ -50,24 +54,46 @@ class VoteTraining:
         """
         arena = self.arena
         votes = arena.votes
-        check_votes(votes.all(), self._min_votes, votes.count_for_other_models())
+        check_votes(votes.all(), MIN_VOTES, votes.count_for_other_models())
         name = self.queue.make_unique_name("votes")
         path = self.queue.folder / name / VOTES_FILE
         model = arena.models.model
         checkpointing = model.gradient_checkpointing or self._config.model.gradient_checkpointing
         overrides = {
             "model": model.model_copy(update={"gradient_checkpointing": checkpointing}),
-            "data": {"path": str(path), "eval_fraction": HELD_OUT_FRACTION},
-            "rewards": [],  # the run is evaluated on held-out votes instead
-            "prompts.source": arena.held_out_prompts[:NUM_PREVIEW_PROMPTS],
-            "evaluation.prompts": None,
+            "data": {"path": str(path), "uncaptioned": "empty"},  # an unconditional model has no captions
+            **self._choose_prompt_settings(),
             "sampling.num_inference_steps": arena.settings.steps,
             "sampling.guidance_scale": arena.settings.guidance,
         }
+        if self._config.vote_reward is None:  # held-out votes then judge the model
+            overrides |= {"data.eval_fraction": HELD_OUT_FRACTION, "rewards": []}
         config = apply_overrides(self._config, self.templates, name, overrides)
         votes.export(path)
         self.queue.add(config)
         return name
+
+    def _choose_prompt_settings(self) -> dict[str, object]:
+        """Return the settings with which a run samples the arena's prompts, and is evaluated on the held-out ones."""
+        held_out = self.arena.held_out_prompts
+        excluded = set(held_out)
+        training = [text for text in self.arena.prompts if text not in excluded] or held_out
+        min_samples = math.ceil(MIN_ROUND_SAMPLES / len(training))
+        min_seeds = math.ceil(MIN_EVALUATION_SAMPLES / len(held_out))
+        settings: dict[str, object] = {
+            "prompts.source": self._serialize_prompts(training),
+            "evaluation.prompts": None if training == held_out else self._serialize_prompts(held_out[:MAX_HELD_OUT]),
+            "sampling.samples_per_prompt": max(self._config.sampling.samples_per_prompt, min_samples),
+            "evaluation.seeds_per_prompt": max(self._config.evaluation.seeds_per_prompt, min_seeds),
+        }
+        if not any(training):  # there is no prompt for CLIP to compare with
+            judges = self._config.evaluation.held_out_rewards
+            settings["evaluation.held_out_rewards"] = [judge for judge in judges if judge.name != "clip"]
+        return settings
+
+    def _serialize_prompts(self, texts: Sequence[str]) -> str | list[str]:
+        prompts = [self.arena.models.build_prompt(text) for text in texts]
+        return serialize_source(prompts) if any(prompt.input_images for prompt in prompts) else list(texts)
 
     @property
     def active_run(self) -> str | None:
@@ -82,8 +108,8 @@ class VoteTraining:
         """
         num_votes = sum(vote.has_winner for vote in self.arena.votes.all())
         message = f"Votes with a winner: {num_votes}."
-        if num_votes < self._min_votes:
-            message += f" Training needs {self._min_votes - num_votes} more."
+        if num_votes < MIN_VOTES:
+            message += f" Training needs {MIN_VOTES - num_votes} more."
         return f"{message} {self._poll_latest_run()}".rstrip()
 
     def _poll_latest_run(self) -> str:
@@ -94,7 +120,7 @@ class VoteTraining:
         if queued_runs[name].state == "waiting":
             return f"Run {name!r} is waiting for a free device. You can keep voting."
         if queued_runs[name].device:
-            return f"Run {name!r} is training. You can keep voting."
+            return f"Run {name!r} is training. You can keep voting. {self._describe_reward(name)}"
 
         runs = self.templates.runs
         run = runs.open(name) if name in runs.names() else None
@@ -105,9 +131,18 @@ class VoteTraining:
         lora_name = self._find_lora_name(run.lora)
         if lora_name is None:  # the run used a different base model
             return ""
-        self.arena.current_model = lora_name
-        verdict = run.verdict.message if run.verdict else ""
-        return f"New pairs are generated with the LoRA {lora_name!r}. {verdict}"
+        self.arena.switch_model(lora_name)
+        sentences = [f"New pairs are generated with the LoRA {lora_name!r}."]
+        if run.verdict and run.verdict.kind != "inconclusive":  # the blind votes decide that case
+            sentences.append(run.verdict.message)
+        sentences += [describe_blind_votes(self.arena.compare_with_base()), self._describe_reward(name)]
+        return " ".join(sentences)
+
+    def _describe_reward(self, name: str) -> str:
+        try:
+            return describe_vote_model(RunPaths(self.templates.runs.folder / name).reward)
+        except WeightsError:  # the run fits none, or has not saved it yet
+            return ""
 
     def _find_lora_name(self, path: Path) -> str | None:
         """Return the name under which the LoRA at `path` is registered, or None."""
@@ -120,27 +155,26 @@ class VoteTraining:
 
 
 def _choose_template(templates: ConfigTemplates, model_path: str) -> RunConfig:
-    """Return the first offline DPO template for the model, or else `DEFAULT_PRESET`."""
-    for config in templates.all().values():
+    """Return the first file or preset that trains the model on votes, or else `DEFAULT_PRESET`."""
+    for config in templates.files_and_presets.values():
         is_offline_dpo = config.algorithm.name == "dpo" and config.algorithm.options.get("source") == "offline"
-        if is_offline_dpo and config.model.path == model_path:
+        if (config.vote_reward or is_offline_dpo) and config.model.path == model_path:
             return config
     return load_preset(DEFAULT_PRESET)
 
 
-def compute_min_votes(training: TrainingConfig) -> int:
-    """Compute how many votes are needed for `MIN_STEPS` optimizer steps.
-
-    Returns:
-        The number of votes with a winner, including those that are held out.
-
-    Example:
-        >>> compute_min_votes(TrainingConfig(batch_size=8, epochs=20))
-        50
-    """
-    num_training_votes = MIN_STEPS * training.max_batch_size / (training.epochs or 1)
-    num_votes = num_training_votes / (1 - HELD_OUT_FRACTION)
-    return math.ceil(round(num_votes, 6))  # so that floating-point error cannot add a vote
+def describe_blind_votes(standing: Standing | None) -> str:
+    """Describe the result of `Arena.compare_with_base`, or ask for the votes that it lacks."""
+    if standing is None or standing.votes < NUM_BLIND_VOTES:
+        num_missing = NUM_BLIND_VOTES - (standing.votes if standing else 0)
+        return f"To find out whether you prefer it to the base model, vote on {num_missing} more blind pairs."
+    if standing.low > 0:
+        conclusion = "you prefer the LoRA"
+    elif standing.high < 0:
+        conclusion = "you prefer the base model; vote on more pairs, and train again"
+    else:
+        conclusion = "this may be chance; keep voting"
+    return f"It won {standing.wins} and lost {standing.losses} blind votes against the base model: {conclusion}."
 
 
 def check_votes(votes: Sequence[Vote], min_votes: int, other_models: Mapping[str, int]) -> None:

@@ -6,14 +6,14 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.imitation import Imitation
-from raftdiff.config.schema import WEIGHT_SETTINGS, DataConfig, ModelConfig, RunConfig
+from raftdiff.config.schema import WEIGHT_SETTINGS, DataConfig, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
@@ -123,6 +123,12 @@ def build(
     writer = _build_prompt_writer(config, prompts, held_out, device)
 
     # The models.
+    vote_model = None
+    votes_fingerprint = ""
+    if config.vote_reward and trains:  # a run that is only evaluated has the model in its folder
+        from .vote_model import prepare_vote_model
+
+        vote_model, votes_fingerprint = prepare_vote_model(config, str(device), accelerator, display)
     pipeline, offloading = _prepare_pipeline(config, pipeline, device, sharded=sharded)
     cache = Cache(config.output)
     if accelerator.is_main_process:
@@ -141,7 +147,9 @@ def build(
     )  # the encoders are on their device now
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
-    scorers = _build_scorers(config, device, reward_objects, offloads=offloading is not None, allow_code=allow_code)
+    scorers = _build_scorers(
+        config, device, reward_objects, vote_model, offloads=offloading is not None, allow_code=allow_code
+    )
     if offloading is not None:
         _offload_scorers(offloading, scorers)
         if algorithm.needs_reward_gradients:
@@ -167,7 +175,8 @@ def build(
         held_out=held_out,
         data=data,
         held_out_data=held_out_data,
-        data_fingerprint=data_fingerprint,
+        data_fingerprint=data_fingerprint + votes_fingerprint,
+        vote_model=vote_model,
         teacher=teacher,
         writer=writer,
         cache=cache,
@@ -302,12 +311,23 @@ class _Scorers(NamedTuple):
 
 
 def _build_scorers(
-    config: RunConfig, device: torch.device, reward_objects: Mapping[str, Reward], *, offloads: bool, allow_code: bool
+    config: RunConfig,
+    device: torch.device,
+    reward_objects: Mapping[str, Reward],
+    vote_model: Path | None,
+    *,
+    offloads: bool,
+    allow_code: bool,
 ) -> _Scorers:
     """Load the rewards and the diversity metric onto the device."""
-    make_reward = partial(
-        build_reward, run_config=config, device=str(device), reward_objects=reward_objects, allow_code=allow_code
-    )
+
+    def make_reward(reward: RewardConfig) -> WeightedReward:
+        if vote_model and reward.uses_run_votes:
+            reward = reward.model_copy(update={"options": reward.options | {"path": str(vote_model)}})
+        return build_reward(
+            reward, run_config=config, device=str(device), reward_objects=reward_objects, allow_code=allow_code
+        )
+
     trained = [make_reward(reward) for reward in config.rewards]
     # open_clip moves a model to the GPU in fp32 and casts it there, so the other rewards make room meanwhile.
     while_loading = OffloadManager(device)

@@ -15,8 +15,8 @@ from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import DifferentiableReward, Reward
 from raftdiff.data.references import load_references
 
-from .resolve import create_algorithm, resolve, trains_on_references
-from .rewards import bind_references, resolve_reward_class
+from .resolve import create_algorithm, has_data_only_for_reward, resolve, trains_on_references
+from .rewards import bind_to_run, resolve_reward_class
 
 
 class InputCounts(NamedTuple):
@@ -49,7 +49,7 @@ def check_rewards(
         if reward.name in reward_objects:
             reward_class = type(reward_objects[reward.name])
         else:
-            reward_class, _ = resolve_reward_class(bind_references(config, reward), allow_code=allow_code)
+            reward_class, _ = resolve_reward_class(bind_to_run(config, reward), allow_code=allow_code)
         is_trained = reward in config.rewards and reward.weight != 0
         if needs_gradients and is_trained:
             if not issubclass(reward_class, DifferentiableReward):
@@ -123,7 +123,7 @@ def _check_references(config: RunConfig, reward_objects: Mapping[str, Reward]) -
     checked = set()
     for reward in (*config.rewards, *config.evaluation.held_out_rewards):
         if reward.name == REFERENCE_REWARD:
-            values = bind_references(config, reward).options["references"]
+            values = bind_to_run(config, reward).options["references"]
             references = validate_settings(ReferencesConfig, values, where=f"rewards: {reward.name}: references")
             if references not in checked:
                 load_references(references)
@@ -182,6 +182,11 @@ def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm
 def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
     """Raise ConfigError if one of the resolved settings is incompatible with the algorithm."""
     name = config.algorithm.name
+    if config.data and has_data_only_for_reward(config, algorithm):
+        if given := config.data.model_dump(include={"eval_fraction", "mix_ratio"}, exclude_defaults=True):
+            keys = " and ".join(f"data.{key}" for key in given)
+            raise ConfigError(f"with algorithm {name}, all votes train the reward and nothing else: remove {keys}")
+        config = config.model_copy(update={"data": None})
     unused = [key for key in INCOMPATIBLE_SETTINGS[algorithm.trains_on] if attrgetter(key)(config)]
     if unused:
         raise ConfigError(f"algorithm {name} trains only on {algorithm.trains_on}: remove {' and '.join(unused)}")

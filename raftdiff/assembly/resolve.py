@@ -77,11 +77,16 @@ def trains_on_references(config: RunConfig, algorithm: Algorithm) -> bool:
     return is_supervised and config.data is None and config.references is not None
 
 
+def has_data_only_for_reward(config: RunConfig, algorithm: Algorithm) -> bool:
+    """Return whether `data` holds votes that the model learns from only through the reward."""
+    return config.vote_reward is not None and algorithm.trains_on != "data"
+
+
 def resolve_data(config: RunConfig, algorithm: Algorithm) -> DataConfig | None:
     """Return the data set that a run trains on, if any. Raises DataError if its example images cannot be used."""
     if config.references and trains_on_references(config, algorithm):
         return ExampleData.from_references(config.references)
-    return config.data
+    return None if has_data_only_for_reward(config, algorithm) else config.data
 
 
 def _add_reference_rewards(config: RunConfig) -> RunConfig:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from raftdiff.config.schema import REFERENCE_REWARD, RewardConfig, RunConfig
+from raftdiff.config.schema import PREFERENCE_REWARD, REFERENCE_REWARD, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.registry import REWARDS, validate_options
@@ -45,6 +45,7 @@ def assign_reward_names(values: Sequence[object]) -> tuple[list[str], dict[str, 
         ConfigError: a value is neither a registered name, nor a callable, nor a Reward.
     """
     taken = {value for value in values if isinstance(value, str)}
+    taken.add(PREFERENCE_REWARD)  # with this name, a run would read its data as votes
     names: list[str] = []
     reward_objects: dict[str, Reward] = {}
     for value in values:
@@ -96,7 +97,7 @@ def build_reward(
 
     Args:
         reward: the name, weight and options of the reward.
-        run_config: the run that the reward belongs to, if any, which provides its example images.
+        run_config: the run that the reward belongs to, if any, which provides its example images and votes.
         device: the device for its models and for the images of a `DifferentiableFunction`, unless its options name
             another.
         reward_objects: existing Reward objects by name, used instead of registered ones. They are not modified.
@@ -119,7 +120,7 @@ def build_reward(
         instance = copy.copy(instance)  # a run sets its baseline
     if instance is None:
         if run_config is not None:
-            reward = bind_references(run_config, reward)
+            reward = bind_to_run(run_config, reward)
         reward_class, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
         reward_device = get_reward_device(reward)
         instance = reward_class(**options)
@@ -135,16 +136,20 @@ def build_reward(
     return WeightedReward(reward=instance, weight=reward.weight)
 
 
-def bind_references(config: RunConfig, reward: RewardConfig) -> RewardConfig:
-    """Give a reward the example images of a run, if it takes examples and has none of its own.
+def bind_to_run(config: RunConfig, reward: RewardConfig) -> RewardConfig:
+    """Give a reward the example images or the fitted preference model of a run, if it has none of its own.
 
     Args:
         config: the settings of the run.
         reward: one of `rewards` or `evaluation.held_out_rewards`.
 
     Raises:
-        ConfigError: the reward needs examples, and the run has none.
+        ConfigError: the reward needs examples or votes, and the run has none.
     """
+    if reward.uses_run_votes:
+        if config.data is None:
+            raise ConfigError(f"the reward {reward.name} needs the option 'path', or votes in data.path to learn from")
+        return reward.model_copy(update={"options": reward.options | {"path": str(config.paths.reward)}})
     if not reward.uses_run_references:
         return reward
     if config.references is None:
@@ -159,7 +164,7 @@ def bind_references(config: RunConfig, reward: RewardConfig) -> RewardConfig:
 
 def resolve_reward_class(
     reward: RewardConfig, *, device: str = "cpu", allow_code: bool = False
-) -> tuple[Any, dict[str, object]]:
+) -> tuple[Any, dict[str, Any]]:
     """Look up the class of a reward and validate its options, without loading weights.
 
     Args:

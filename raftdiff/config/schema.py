@@ -293,6 +293,11 @@ class RewardConfig(ShorthandConfig):
         """Whether it compares with example images and has none of its own, so that it needs those of a run."""
         return self.name == REFERENCE_REWARD and "references" not in self.options
 
+    @property
+    def uses_run_votes(self) -> bool:
+        """Whether it is a preference model without a folder, which a run fits to the pairs in its `data`."""
+        return self.name == PREFERENCE_REWARD and "path" not in self.options
+
 
 def _read_rewards(value: object) -> object:
     """Replace `{from: FILE}` with the list `rewards` of a YAML file."""
@@ -644,6 +649,7 @@ class ReferencesConfig(ShorthandConfig):
 
 
 REFERENCE_REWARD = "reference-similarity"
+PREFERENCE_REWARD = "preference"
 
 
 class RunConfig(BaseConfig):
@@ -680,7 +686,8 @@ class RunConfig(BaseConfig):
     training: TrainingConfig = TrainingConfig()
     evaluation: EvaluationConfig = EvaluationConfig()
     data: DataConfig | None = None
-    """Your own examples, mixed into each round's training set as an anchor."""
+    """Your own examples, mixed into each round's training set as an anchor. If the reward `preference` has no `path`,
+    they are the votes that it is fitted to instead (docs/sdxl-votes.md)."""
     remote_uri: str | None = None
     """A folder in an object store, such as `s3://bucket/runs`, to copy the run folder to after each round.
     `raftdiff resume s3://bucket/runs/NAME` continues the run on another machine."""
@@ -717,6 +724,12 @@ class RunConfig(BaseConfig):
     def trained_rewards(self) -> list[str]:
         """The reported names of the rewards that are trained on."""
         return [reward.reported_name for reward in self.rewards if reward.weight]
+
+    @property
+    def vote_reward(self) -> RewardConfig | None:
+        """The reward that the run fits to the preferences in `data`, if any."""
+        rewards = (*self.rewards, *self.evaluation.held_out_rewards) if self.data else ()
+        return next((reward for reward in rewards if reward.uses_run_votes), None)
 
     @property
     def trigger(self) -> str | None:
@@ -784,6 +797,8 @@ def find_reward_conflicts(config: RunConfig) -> Iterator[str]:
     gains_reward = references and not any(reward.uses_run_references for reward in config.rewards)
     if not config.trained_rewards and config.data is None and not gains_reward:
         yield NO_REWARD_MESSAGE
+    if sum(reward.uses_run_votes for reward in (*config.rewards, *config.evaluation.held_out_rewards)) > 1:
+        yield "rewards: a run fits only one `preference` to its votes; give the others the option `path`"
     has_judge = config.evaluation.held_out_rewards or (references and references.eval_fraction)
     if config.evaluation.on_reward_hacking == "rollback" and not has_judge:
         yield "evaluation.on_reward_hacking: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
@@ -815,6 +830,8 @@ def _find_modality_conflicts(config: RunConfig) -> Iterator[str]:
         yield f"{', '.join(changed_keys)}: not available for model.modality: {model.modality}; remove it"
     if config.references and model.modality == "text":
         yield "references: example images are for image models; remove it"
+    if config.vote_reward and model.modality == "text":
+        yield "rewards: `preference` is fitted only to votes on images; give it a `path`, or train with offline dpo"
     if model.offload == "components" and model.modality == "text":
         yield "model.offload: components is for text encoders and VAEs; set it to stages"
     if config.algorithm.is_served and model.modality == "image":
@@ -830,7 +847,7 @@ def _find_sample_source_conflicts(config: RunConfig) -> Iterator[str]:
         )
     if config.sampling.vllm and algorithm.teacher:
         yield "sampling.vllm samples from the model being trained; remove it, or algorithm.teacher"
-    if config.data and algorithm.replay + config.data.mix_ratio >= 1:
+    if config.data and not config.vote_reward and algorithm.replay + config.data.mix_ratio >= 1:
         yield "algorithm.replay + data.mix_ratio must be below 1 to leave room for the round's samples"
     if algorithm.replay and config.keep_samples == "none":
         yield "algorithm.replay trains on samples of earlier rounds; set keep_samples: selected"

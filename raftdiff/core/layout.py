@@ -71,6 +71,11 @@ class RunPaths:
         return self.folder / "lora"
 
     @property
+    def reward(self) -> Path:
+        """The preference model that the run has fitted to its votes."""
+        return self.folder / "reward"
+
+    @property
     def rounds(self) -> Path:
         """The LoRA of each round, which outlasts its checkpoint."""
         return self.folder / "rounds"
@@ -174,7 +179,7 @@ class RunPaths:
     def folders(self) -> list[Path]:
         """The folders."""
         samples = [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.full_size]
-        models = [self.lora, self.rounds, self.checkpoints, self.scheduler]
+        models = [self.lora, self.reward, self.rounds, self.checkpoints, self.scheduler]
         records = [self.tensorboard, self.prompts, self.nearest_examples]
         return [*samples, *models, *records]
 

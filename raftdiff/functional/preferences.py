@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache
 
 import numpy as np
 from scipy.optimize import minimize, minimize_scalar
@@ -19,6 +21,9 @@ from .intervals import prompt_interval, proportion_interval
 # Bounds of the calibration factor
 MIN_SCALE = 1e-3
 MAX_SCALE = 1e3
+
+RIDGE_PENALTY = 3.0  # for differences of features with a mean norm of 1
+MAX_VALIDATED_PAIRS = 2000  # they give the accuracy to about one point
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,6 +130,47 @@ def fit_calibration(difference_N: np.ndarray) -> float:
     bounds = (math.log(MIN_SCALE), math.log(MAX_SCALE))
     result = minimize_scalar(negative_log_likelihood, bounds=bounds, method="bounded")
     return math.exp(result.x)
+
+
+def fit_linear_preference(feature_MD: np.ndarray, pairs: Sequence[tuple[int, int]]) -> tuple[np.ndarray, float]:
+    """Fit a linear score by ridge regression, so that each winner scores 1 more than its loser.
+
+    Args:
+        feature_MD: float64 [M, D], the features of the samples.
+        pairs: the index of the winner and of the loser of each pair.
+
+    Returns:
+        The weights [D], and the accuracy in leave-one-out cross-validation, where a tie counts half. A pair is left out
+        together with all that share a sample with it, such as another person's vote on the same images.
+
+    Raises:
+        DataError: the pairs prefer nothing.
+    """
+    winner_N, loser_N = np.array(pairs).T
+    difference_ND = feature_MD[winner_N] - feature_MD[loser_N]
+    if np.allclose(difference_ND.sum(axis=0), 0):
+        raise DataError("the votes prefer nothing: they cancel out, or compare equal images; vote on other pairs")
+    penalty = RIDGE_PENALTY * np.linalg.norm(difference_ND, axis=1).mean() ** 2
+    inverse_DD = np.linalg.inv(difference_ND.T @ difference_ND + penalty * np.eye(feature_MD.shape[1]))
+    weight_D = inverse_DD @ difference_ND.sum(axis=0)
+
+    pairs_of_sample = defaultdict(set)
+    for index, pair in enumerate(pairs):
+        for sample in pair:
+            pairs_of_sample[sample].add(index)
+
+    @cache
+    def predict_unseen(winner: int, loser: int) -> float:
+        # The Woodbury identity removes the S pairs from the solution, which is much faster than solving again.
+        removed_SD = difference_ND[sorted(pairs_of_sample[winner] | pairs_of_sample[loser])]
+        influence_SD = removed_SD @ inverse_DD
+        residual_S = np.linalg.solve(np.eye(len(removed_SD)) - influence_SD @ removed_SD.T, 1 - removed_SD @ weight_D)
+        prediction = (feature_MD[winner] - feature_MD[loser]) @ (weight_D - residual_S @ influence_SD)
+        return round(float(prediction), 6)  # rounding errors must not decide a tie
+
+    stride = math.ceil(len(pairs) / MAX_VALIDATED_PAIRS)
+    sign_N = np.sign([predict_unseen(*pair) for pair in pairs[::stride]])
+    return weight_D, float(sign_N.mean() + 1) / 2
 
 
 @dataclass(frozen=True, kw_only=True)

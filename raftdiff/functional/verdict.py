@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal, NamedTuple
 
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import PREFERENCE_REWARD, RunConfig
 from raftdiff.core.types import Evaluation, RoundReport
 
 from .evaluation import HELD_OUT_PAIRS
@@ -193,6 +193,9 @@ def _classify(history: History, round: int) -> tuple[Kind, str, str]:
         finding = f"its reward differs from the base model's by {gain.mean:+.3g}"
     if gain.high < 0:
         return "unimproved", f"{finding}, which is significantly worse", FAULT_ADVICE["broken"]
+    if (gain.low > 0 or gain.count < MIN_COUNT) and _needs_blind_votes(history):
+        advice = "Vote blind on the LoRA and the base model in the Arena tab of `raftdiff app`."
+        return "inconclusive", f"{finding}, but a reward that was fitted to random votes would rise too", advice
     if gain.count < MIN_COUNT:
         unit = "pairs" if history.objective == HELD_OUT_PAIRS else "prompts (or seeds of a single prompt)"
         advice = f"Evaluate on at least {MIN_COUNT} {unit}, and better 48. Until then, compare samples in the report."
@@ -200,6 +203,15 @@ def _classify(history: History, round: int) -> tuple[Kind, str, str]:
     if gain.low > 0:
         return "healthy", f"{finding}, a significant gain", ""
     return "unimproved", f"{finding}, which may be chance", _advise_on_no_gain(history)
+
+
+def _needs_blind_votes(history: History) -> bool:
+    """Return whether the objective includes a model of the run's votes, or a saved head that no judge checks."""
+    config = history.config
+    heads = [reward for reward in config.rewards if reward.weight and reward.name == PREFERENCE_REWARD]
+    if not heads or config.model.modality != "image":
+        return False
+    return config.vote_reward in heads or not history.base.judges
 
 
 def _advise_on_no_gain(history: History) -> str:

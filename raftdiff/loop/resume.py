@@ -133,6 +133,9 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
                 write_file(paths.working_directory, os.fsencode(Path.cwd()))
             if run.scheduler_config:
                 write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
+            if run.vote_model and run.vote_model != paths.reward:
+                for file in run.vote_model.iterdir():  # its manifest reveals an interrupted copy
+                    write_file(paths.reward / file.name, file.read_bytes())
             _discard_later_samples(session.store, checkpoint.round if checkpoint else 0)
             if provisional is not None:
                 remove(provisional.folder)

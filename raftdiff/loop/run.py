@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from pathlib import Path
 from typing import Protocol
 
 from accelerate import Accelerator
@@ -113,7 +114,9 @@ class Run:
     held_out_data: Sequence[Example] = ()
     """Examples or preference pairs that are only used for evaluation."""
     data_fingerprint: str = ""
-    """A hash of `data` and `held_out_data`, so that a run cannot resume with other data."""
+    """A hash of `data`, `held_out_data` and the votes, so that a run cannot resume with other data."""
+    vote_model: Path | None = None
+    """The folder of the preference model that was fitted to the run's votes. The run keeps a copy."""
     teacher: Sampler | None = None
     """A model that generates the samples instead of the policy."""
     writer: Writer | None = None

@@ -1,6 +1,5 @@
-# Stable Diffusion XL with your votes, 100 or more, by Diffusion-DPO.
+# Stable Diffusion XL with your votes, 50 or more. They train a reward for RAFT; `--algorithm dpo` trains on the pairs.
 name: sdxl-votes
-rounds: 1
 model:
   path: stabilityai/stable-diffusion-xl-base-1.0
   variant: fp16
@@ -8,14 +7,12 @@ model:
   width: 1024
   gradient_checkpointing: true
   vae_slicing: true
-algorithm: {name: dpo, options: {source: offline}}
-data: {path: preferences.parquet, eval_fraction: 0.2} # the Arena tab of `raftdiff app` exports it
-training:
-  epochs: 20 # 250 updates on 100 votes
-  steps: 500 # enough from 200 votes on
-  save_every_steps: 100
-# The rest is for the evaluation alone.
-prompts: packaged:held-out
-rewards: [] # held-out votes judge the model
-sampling: {batch_size: 4, num_inference_steps: 20, guidance_scale: 5.0}
-evaluation: {seeds_per_prompt: 1}
+data: {path: preferences.parquet} # the Arena tab of `raftdiff app` exports it
+rewards: [{name: preference, label: votes}] # without a path, it is fitted to the data
+prompts: packaged:train
+sampling: {samples_per_prompt: 4, batch_size: 4, num_inference_steps: 20, guidance_scale: 5.0}
+evaluation:
+  prompts: packaged:held-out
+  every: 2
+  seeds_per_prompt: 1
+  held_out_rewards: [{name: clip}] # falls if the images ignore their prompts

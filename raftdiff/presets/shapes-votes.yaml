@@ -1,10 +1,8 @@
 # The toy model, aligned with votes: a file that the Arena tab of `raftdiff app` exports.
 name: shapes-votes
-rounds: 1
 model: {path: shapes}
-algorithm: {name: dpo, options: {source: offline}}
-data: {path: preferences.parquet, eval_fraction: 0.2}
-rewards: []
-sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
-training: {epochs: 20, steps: 500} # as in sdxl-votes
-prompts: {source: shapes:single/48/22}
+data: {path: preferences.parquet}
+rewards: [{name: preference, label: votes}] # without a path, it is fitted to the data
+prompts: {source: shapes:open/144/11, per_round: 8}
+sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
+evaluation: {every: 4, held_out_rewards: [{name: shapes-oracle}]}

@@ -6,6 +6,7 @@ import hashlib
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, cast, get_args
@@ -362,6 +363,11 @@ class VisionEncoder(ImageEncoder):
         return embedding.flatten(1)
 
 
+def is_dinov2(encoder: ImageEncoder) -> bool:
+    """Return whether an encoder's model is a DINOv2, which `StyleEncoder` needs."""
+    return isinstance(encoder, VisionEncoder) and encoder.model.config.model_type in STYLE_MODEL_TYPES
+
+
 class StyleEncoder(ImageEncoder):
     """The mean and standard deviation of each channel over the patches, in an early layer of a DINOv2.
 
@@ -381,7 +387,7 @@ class StyleEncoder(ImageEncoder):
             ConfigError: the model is not a DINOv2.
         """
         super().__init__(device, dtype)
-        if not isinstance(encoder, VisionEncoder) or encoder.model.config.model_type not in STYLE_MODEL_TYPES:
+        if not is_dinov2(encoder):
             raise ConfigError(
                 f"compare: style needs a DINOv2, and {encoder.weights_from} is none; set model: facebook/dinov2-small"
             )
@@ -389,10 +395,33 @@ class StyleEncoder(ImageEncoder):
         self.preprocess = encoder.preprocess
 
     def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
-        token_BTC = self.model(pixel_values=pixels, output_hidden_states=True).hidden_states[STYLE_LAYER]
+        return self._pool(self.model(pixel_values=pixels, output_hidden_states=True))
+
+    def _pool(self, output: Any) -> torch.Tensor:
+        token_BTC = output.hidden_states[STYLE_LAYER]
         num_special_tokens = 1 + getattr(self.model.config, "num_register_tokens", 0)
         std_BC, mean_BC = torch.std_mean(token_BTC[:, num_special_tokens:].float(), dim=1)
         return torch.cat([mean_BC, std_BC], dim=-1)
+
+
+class ContentStyleEncoder(StyleEncoder):
+    """The embedding of a DINOv2 beside its style statistics, for a taste that may concern either.
+
+    Images have half the usual side, which takes a quarter of the time.
+    """
+
+    def __init__(self, encoder: ImageEncoder, *, device: str, dtype: Dtype) -> None:
+        """Share the model of another encoder. See `StyleEncoder.__init__`."""
+        super().__init__(encoder, device=device, dtype=dtype)
+        self.models = encoder.models
+        full = encoder.preprocess
+        # Without a crop, because a voter has seen the whole image.
+        self.preprocess = replace(full, height=full.height // 2, width=full.width // 2, resize="squash", resize_to=None)
+
+    def _pool(self, output: Any) -> torch.Tensor:
+        content_BC = F.normalize(output.pooler_output.float(), dim=-1)
+        style_BC = F.normalize(super()._pool(output), dim=-1)
+        return torch.cat([content_BC, style_BC], dim=-1)
 
 
 def _get_preprocess_override(model: str, pretrained: str | None) -> dict[str, Any] | None:

@@ -127,9 +127,8 @@ def _train_image_model(
     train_feature_ND = stack_features(_list_unique_samples(train))
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(config.seed)
-        head = PreferenceHead(encoder.width, config.hidden)
-    head.mean = train_feature_ND.mean(dim=0)
-    head.deviation = train_feature_ND.std(dim=0).clamp(min=1e-6)
+        head = PreferenceHead(2 * encoder.width, config.hidden)
+    head.fit_statistics(train_feature_ND)
 
     def score(samples: Sequence[Sample]) -> torch.Tensor:
         return head(stack_features(samples))

@@ -33,7 +33,7 @@ from raftdiff.data.user_data import load_images
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from support.data import make_data_config
-from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, write_examples
+from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, save_tiny_dino, write_examples
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import (
     find_free_port,
@@ -395,41 +395,44 @@ def test_votes_are_blind_counted_and_exported(app, runs, visit, tmp_path):
 @pytest.mark.slow
 def test_votes_train_first_lora_for_next_pairs(runs, visit, tmp_path):
     model = runs.parent / "model"
-    votes_config = run_config(
+    votes_config = make_tiny_config(
         tmp_path,
-        "short",
-        model,
-        algorithm={"name": "dpo", "options": {"source": "offline"}},
-        data={"path": "votes.parquet"},
-        training={"learning_rate": 1e-3, "batch_size": 2, "epochs": 20, "steps": 100},
+        rounds=1,
+        model={"path": str(model)},
+        data="votes.parquet",
+        rewards=[{"name": "preference", "options": {"model": str(save_tiny_dino(tmp_path / "dino"))}}],
     )
+    (tmp_path / "prompts.txt").write_text("\n".join(f"picture {index}" for index in range(10)))
     (tmp_path / "short.yaml").write_text(dump_config(votes_config))
-    with serve_app(tmp_path, base=str(model), configs=[tmp_path / "short.yaml"]) as url:
+    with serve_app(
+        tmp_path, base=str(model), configs=[tmp_path / "short.yaml"], prompts=str(tmp_path / "prompts.txt")
+    ) as url:
         page = visit(url)
         open_tab(page, "Arena")
         learning = page.locator("#rd-learning-status")
-        expect(learning).to_contain_text("winner: 0. Training needs 13 more")
+        expect(learning).to_contain_text("winner: 0. Training needs 50 more")
         expect(page.locator("#rd-pair img")).to_have_count(2)
         page.click("#rd-left")
         expect(page.locator("#rd-reveal")).to_contain_text("Right was base")
         page.click("#rd-train-votes")
-        expect(page.get_by_test_id("toast-body")).to_contain_text("needs 12 more")
+        expect(page.get_by_test_id("toast-body")).to_contain_text("needs 49 more")
 
-        vote_for_red(VoteStore(tmp_path / "votes.sqlite", str(model)), 20)
-        expect(learning).to_contain_text("winner: 21.")
+        vote_for_red(VoteStore(tmp_path / "votes.sqlite", str(model)), 49)
+        expect(learning).to_contain_text("winner: 50.")
         page.click("#rd-train-votes")
         expect(learning).to_contain_text("with the LoRA 'votes'", timeout=300_000)
-        expect(learning).to_contain_text("held-out pairs")
-        revealed = page.locator("#rd-reveal")
-        for _ in range(20):
-            expect(page.locator("#rd-pair img")).to_have_count(2)
-            left = page.locator("#rd-pair img").first.get_attribute("src")
-            page.click("#rd-tie")
-            expect(page.locator("#rd-pair img").first).not_to_have_attribute("src", left)
-            if "Left was votes" in revealed.inner_text():
-                break
-        else:
-            raise AssertionError("no pair came from the new LoRA")
+        expect(learning).to_contain_text("The reward from 50 votes predicts")
+        expect(learning).to_contain_text("vote on 20 more blind pairs")
+        images = page.locator("#rd-pair img")
+        old_image = images.first.get_attribute("src")
+        page.click("#rd-tie")  # on the pair from before the training
+        expect(images.first).not_to_have_attribute("src", old_image)
+        expect(images).to_have_count(2)
+        assert images.first.get_attribute("src") != images.last.get_attribute("src")  # of one seed
+        page.click("#rd-left")
+        expect(page.locator("#rd-reveal")).to_contain_text("was votes")
+        expect(page.locator("#rd-reveal")).to_contain_text("was base")
+        expect(learning).to_contain_text("vote on 19 more blind pairs")
         page.close()
 
 

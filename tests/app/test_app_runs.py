@@ -179,10 +179,11 @@ def test_startup_without_runs_uses_toy_or_given_model(runs, tmp_path):
     assert load_state(tmp_path, base="stabilityai/stable-diffusion-xl-base-1.0").model.variant == "fp16"
 
 
-def test_vote_run_keeps_app_prompts_and_rewards(copied_runs):
+@pytest.mark.parametrize("rewards", [[], [RewardConfig(name="preference")]])
+def test_vote_run_keeps_app_prompts_and_rewards(copied_runs, rewards):
     path, model = copied_runs.folder / "first" / "config.yaml", copied_runs.folder.parent / "model"
     votes = {"algorithm": {"name": "dpo", "options": {"source": "offline"}}, "data": {"path": "votes.parquet"}}
-    config = run_config(copied_runs.folder, "first", model, **votes).model_copy(update={"rewards": []})
+    config = run_config(copied_runs.folder, "first", model, **votes).model_copy(update={"rewards": rewards})
     path.write_text(dump_config(config))
     app_state = load_state(copied_runs.folder, base=str(model))
     assert [lora.name for lora in app_state.loras] == ["first"] and len(app_state.prompts) > 200

@@ -31,7 +31,6 @@ from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import ExampleData, load_references
 from raftdiff.data.sources import find_source
-from raftdiff.loop.budget import compute_round_size
 from support.references import BLUE, RED, write_examples
 from support.tiny_app import save_model, vote_for_red
 from support.tiny_runs import make_tiny_pipeline
@@ -296,7 +295,7 @@ def training(tmp_path) -> VoteTraining:
     return VoteTraining(arena, ConfigTemplates(runs, [], model), TrainingQueue(runs.folder, ["cpu"]))
 
 
-def test_vote_run_length_follows_vote_count(training):
+def test_votes_start_raft_on_the_arena_prompts(training):
     votes, queue, model = training.arena.votes, training.queue, training.arena.models.model
     vote_for_red(votes, 30)
     assert training.poll() == "Votes with a winner: 30. Training needs 20 more."
@@ -305,11 +304,19 @@ def test_vote_run_length_follows_vote_count(training):
     vote_for_red(votes, 30)
     assert training.start() == "votes" and "'votes' is waiting" in training.poll()
     config = load_config(queue.folder / "votes" / "run.yaml")
-    assert config.algorithm.name == "dpo" and config.algorithm.options["source"] == "offline"
-    assert config.model.path == model.path and config.rewards == [] and config.data and config.data.eval_fraction == 0.2
+    assert (config.algorithm.name, config.model.path) == ("raft", model.path)
+    assert config.rewards == [config.vote_reward]
     assert (config.sampling.num_inference_steps, config.sampling.guidance_scale) == (3, 2.0)
-    assert compute_round_size(config.training, 48) == (120, 20 * 48, 8)
-    assert compute_round_size(config.training, 10**5).num_steps == config.training.steps
+    assert config.evaluation.prompts == training.arena.held_out_prompts
+    assert sorted([*config.prompts.source, *config.evaluation.prompts]) == sorted(training.arena.prompts)
+
+
+def test_votes_on_a_single_prompt_take_more_seeds(training):
+    arena = training.arena
+    training.arena = Arena(arena.models, arena.votes, [Prompt(text="a fox")], arena.settings)
+    vote_for_red(arena.votes, 50)
+    config = load_config(training.queue.folder / training.start() / "run.yaml")
+    assert (config.sampling.samples_per_prompt, config.evaluation.seeds_per_prompt) == (32, 16)
 
 
 def test_arena_reports_waiting_for_memory_during_training(training, sleeping_processes, monkeypatch, tmp_path):

@@ -26,7 +26,7 @@ from raftdiff.app.arena.leaderboard import (
 )
 from raftdiff.app.arena.votes import CHOICES, MAX_OPEN_PAIRS, InvalidVoteError, PairSide, Vote, VoteStore
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
-from raftdiff.app.training.votes import check_votes
+from raftdiff.app.training.votes import check_votes, describe_blind_votes
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import ModelConfig
@@ -349,7 +349,12 @@ def test_single_model_is_paired_with_itself(tmp_path, votes):
     assert not models._cache  # its seeds never come again, and would push out the images of comparisons
     write_lora(tmp_path / "lora", seed=0)
     models.add_lora(LoraFile(name="votes", path=tmp_path / "lora"))
-    arena.current_model = "votes"
+    arena.switch_model("votes")
+    for index in range(20):
+        assert f"vote on {20 - index} more" in describe_blind_votes(arena.compare_with_base())
+        pair = arena.generate_pair()
+        votes.record(pair.token, "left" if pair.left.model.startswith("votes") else "right")
+    assert "won 20 and lost 0" in describe_blind_votes(arena.compare_with_base())
     kinds = {True: 0, False: 0}
     while min(kinds.values()) < 3:
         pair = arena.generate_pair()

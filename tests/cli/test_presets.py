@@ -62,7 +62,7 @@ def load_with_examples(name: str, folder: Path) -> RunConfig:
     return RunConfig.model_validate(load_preset(name).model_dump() | {"references": references})
 
 
-SIZES = [(name, votes) for name in LARGE for votes in ((100, 2000) if name == "sdxl-votes" else (0,))]
+SIZES = [(name, votes) for name in LARGE for votes in ((100,) if name == "sdxl-votes" else (0,))]
 
 
 @pytest.mark.parametrize(("name", "votes"), SIZES)
@@ -85,11 +85,11 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
     if config.references:  # a few images are repeated often, and take less time than their evaluation
         return
     assert passes["evaluate"] <= sum(passes.values()) / 3
-    rows = [made.work["train"].images / (2 if votes else 1) for made in plan.rounds[1:]]
+    rows = [made.work["train"].images for made in plan.rounds[1:]]
     assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
 
 
-@pytest.mark.parametrize("name", ["demo", *(name for name in LARGE if name != "sdxl-votes")])
+@pytest.mark.parametrize("name", ["demo", *LARGE])
 def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     preset = load_preset(name)
     default = RunConfig()
@@ -98,7 +98,7 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     measured = recipe.configure("counting", "raft", seed=0, output=Path())
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     assert preset.sampling.draft == measured.sampling.draft
-    if name != "demo" and preset.algorithm.name == "raft":
+    if name not in ("demo", "sdxl-votes") and preset.algorithm.name == "raft":
         assert (preset.rounds, preset.prompts.per_round) == (measured.rounds, measured.prompts.per_round)
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size

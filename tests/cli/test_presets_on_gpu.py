@@ -23,6 +23,7 @@ def test_built_in_preset_trains_resumes_and_exports(name, tmp_path):
         options.append("--sampling.num_inference_steps=2")
     if config.data:
         options.append(f"--data.path={write_votes(tmp_path, 10)}")
+        options.append("--rewards.0.options.model=shapes")
     run_folder = tmp_path / name
     commands = [
         ["train", "--preset", name, f"--output={tmp_path}", *options],

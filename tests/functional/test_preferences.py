@@ -25,6 +25,7 @@ from raftdiff.functional.preferences import (
     Preference,
     cross_validate,
     fit_calibration,
+    fit_linear_preference,
     fit_objective_weights,
     pairwise_accuracy,
     split_by_prompt,
@@ -206,6 +207,25 @@ def test_weights_without_finite_optimum_are_rejected():
         fit_objective_weights(["a"], np.array([[1.0], [2.0], [0.5]]), make_distinct_prompts(3))
     with pytest.raises(DataError, match="b: all pairs have equal scores"):
         fit_objective_weights(["a", "b"], np.array([[1.0, 0.0], [-1.0, 0.0]]), make_distinct_prompts(2))
+
+
+def test_linear_preference_matches_refitting_without_shared_samples():
+    rng = np.random.default_rng(0)
+    feature_MD = rng.normal(size=(40, 30))
+    pairs = [tuple(rng.permutation(40)[:2]) for _ in range(40)] * 2  # two people vote alike
+    difference_ND = np.array([feature_MD[winner] - feature_MD[loser] for winner, loser in pairs])
+    penalty_DD = 3 * np.linalg.norm(difference_ND, axis=1).mean() ** 2 * np.eye(30)
+
+    def fit(rows_ND):
+        return np.linalg.solve(rows_ND.T @ rows_ND + penalty_DD, rows_ND.sum(axis=0))
+
+    is_right = []
+    for pair, difference_D in zip(pairs, difference_ND, strict=True):
+        is_unrelated = [set(pair).isdisjoint(other) for other in pairs]
+        is_right.append(difference_D @ fit(difference_ND[is_unrelated]) > 0)
+    weight_D, accuracy = fit_linear_preference(feature_MD, pairs)
+    assert weight_D == pytest.approx(fit(difference_ND))
+    assert accuracy == pytest.approx(np.mean(is_right))
 
 
 @pytest.fixture(scope="module")

@@ -265,6 +265,21 @@ def test_run_is_worth_continuing_unless_a_useful_gain_is_excluded(noise, is_too_
     assert ("resume --rounds 4" in run.verdict.advice) == is_too_early
 
 
+@pytest.mark.parametrize(
+    ("options", "judges", "kind"),
+    [
+        ({}, {"clip": 0}, "inconclusive"),
+        ({"path": "reward"}, {}, "inconclusive"),
+        ({"path": "reward"}, {"clip": 0}, "healthy"),
+    ],
+)
+def test_gain_in_a_fitted_head_is_no_evidence(options, judges, kind):
+    run = SimulatedRun({"preference": 1.0}).add(preference=0, **judges).add(preference=3, **judges)
+    run.config.rewards[0].options.update(options)
+    assert run.verdict.kind == kind
+    assert ("Arena" in run.verdict.advice) == (kind == "inconclusive")
+
+
 def test_random_votes_find_nothing():
     verdict = SimulatedRun({}).add(right_pairs=(8, 16)).add(right_pairs=(9, 16)).verdict
     assert verdict.kind == "unimproved"

@@ -14,7 +14,7 @@ import raftdiff
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.prompts import add_run_trigger
 from raftdiff.assembly.resolve import resolve
-from raftdiff.assembly.rewards import bind_references
+from raftdiff.assembly.rewards import bind_to_run
 from raftdiff.config.loading import dump_config, list_presets, load_preset
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
@@ -36,8 +36,8 @@ def test_references_add_reward_and_judge_once():
     config = resolve(RunConfig(model="owner/model", references="images"))
     [reward] = config.rewards
     [judge] = config.evaluation.held_out_rewards
-    assert bind_references(config, reward).options["split"] == "train"
-    assert bind_references(config, judge).options["split"] == "held-out"
+    assert bind_to_run(config, reward).options["split"] == "train"
+    assert bind_to_run(config, judge).options["split"] == "held-out"
     assert resolve(RunConfig.model_validate(yaml.safe_load(dump_config(config)))) == config
     assert resolve(override_config(config, references={"eval_fraction": 0})).evaluation.held_out_rewards == []
 

@@ -22,7 +22,7 @@ from tools.simulated_gpu.environment import Machine, build_environment
 from .usage import Usage
 
 NUM_EXAMPLE_IMAGES = 40  # with a fifth held out, one full batch of the encoder
-NUM_VOTES = 10  # with a fifth held out, one full batch
+NUM_VOTES = 10
 T4 = Machine(gpu_count=1, gpu_memory_gib=14.5, capability=7.5)  # error correction and the driver take the rest of 16
 
 
@@ -131,7 +131,7 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
     (folder / "held-out.txt").write_text("\n".join(held_out), encoding="utf-8")
     options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1"]
     if config.data is not None:
-        return [*options, f"--data.path={write_votes(folder, NUM_VOTES)}"]
+        options.append(f"--data.path={write_votes(folder, NUM_VOTES)}")
     if any(reward.uses_run_references for reward in config.rewards):
         options.append(f"--references={write_example_images(folder / 'examples')}")
     batch_size = config.training.max_batch_size

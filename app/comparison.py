@@ -267,7 +267,9 @@ def generate_comparison(
     rows: list[ComparisonRow] = []
     num_tasks = len(settings.prompts) * len(settings.variants)
     task_index = 0
-    for prompt in settings.prompts:
+    loras = [name for variant in settings.variants for name, weight in variant.weights if weight > 0]
+    for text in settings.prompts:
+        prompt = models.add_triggers(text, loras)
         columns = {}
         with models.device_queue.acquire(on_status):
             for variant in settings.variants:

@@ -59,6 +59,8 @@ def plan_grid(
     if len(x_values) * len(y_values) > MAX_CELLS:
         raise ConfigError(f"too many images ({len(x_values)} x {len(y_values)}, at most {MAX_CELLS}); use fewer values")
 
+    if prompt:
+        prompt = models.add_triggers(prompt, [lora] if lora else [])
     grid: Grid = {}
     for y_value in y_values:
         cells = {}

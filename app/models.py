@@ -17,10 +17,12 @@ import torch
 from diffusers.utils import set_adapter_layers, set_weights_and_activate_adapters
 from PIL import Image
 
+from raftdiff.assembly.triggers import read_base_triggers, read_lora_triggers
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.triggers import add_trigger
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
 from raftdiff.pipelines.diffusion.introspection import check_pipeline, get_size_multiple
@@ -163,6 +165,14 @@ class ModelManager:
     def variants(self) -> list[ModelVariant]:
         """Return the base model and each LoRA at scale 1."""
         return [ModelVariant(name=BASE), *(ModelVariant(name=name, weights=((name, 1.0),)) for name in self.loras)]
+
+    def add_triggers(self, prompt: str, loras: Sequence[str]) -> str:
+        """Add the triggers of some LoRAs and of the base model to a prompt that lacks them."""
+        if self.is_unconditional or prompt in self._prompts_with_images:  # their text identifies their images
+            return prompt
+        for name in loras:
+            prompt = add_trigger(prompt, read_lora_triggers(self.loras[name].path))
+        return add_trigger(prompt, read_base_triggers(self.model))
 
     def compute_id(self, variant: ModelVariant) -> str:
         """Compute the id under which votes are stored, which distinguishes LoRAs that have the same name.

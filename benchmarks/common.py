@@ -12,7 +12,8 @@ import numpy as np
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
-from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.resolve import create_algorithm, resolve
+from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.loading import dump_config, load_preset, load_saved_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import Reward
@@ -101,6 +102,7 @@ def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, 
 def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None) -> Result:
     """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
     config = resolve(config)
+    config = resolve_triggers(config, create_algorithm(config))
     config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)), reward_objects=rewards or {})
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may resume with a larger budget

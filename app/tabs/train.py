@@ -141,7 +141,7 @@ class TrainTab:
                 )
             self.trigger = gr.Textbox(
                 label="Trigger word (optional)",
-                info="It is put in front of each prompt and caption that lacks it.",
+                info="It is added to each prompt and caption that lacks it. If empty, the captions are searched.",
                 elem_id="rd-trigger",
                 max_length=100,
             )
@@ -199,7 +199,7 @@ class TrainTab:
             self.held_out: format_prompt_source(config.evaluation.prompts),
         }
         if not dropped_images:
-            updates[self.trigger] = config.trigger or ""
+            updates[self.trigger] = (config.references.trigger if config.references else None) or ""
         for box, (key, _, _) in zip(self.settings, FORM_FIELDS, strict=True):
             value = attrgetter(key)(config)
             updates[box] = 0 if value == "auto" else value

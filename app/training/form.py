@@ -143,6 +143,8 @@ def apply_form(
     examples.update(references or {})
     if examples:
         overrides["references"] = examples | {"trigger": trigger.strip() or None}
+        if config.data and config.has_only_example_images:
+            overrides["data.path"] = ""  # so that it follows the dropped images
     elif trigger.strip():
         raise ConfigError("a trigger word stands for example images: drop some, or remove it")
     if model != config.model.path:

@@ -61,15 +61,34 @@ class UserImageEncoder(OutputEncoder):
             ConfigError: the pipeline generates videos.
         """
         self._reject_video_pipeline()
-        sizes = make_aspect_ratio_buckets(self.sizes[0]) if data.aspect_ratio_buckets else self.sizes
+        is_automatic = data.aspect_ratio_buckets is None
+        has_fixed_sizes = bool(self._sizes) or self._is_pixel_space
+        has_buckets = not has_fixed_sizes if is_automatic else data.aspect_ratio_buckets
+        sizes = make_aspect_ratio_buckets(self.sizes[0]) if has_buckets else self.sizes
+
+        @functools.cache
+        def is_supported(size: Size) -> bool:
+            return not is_automatic or size in self.sizes or self._can_generate(size)
+
         if is_sharded(self._runner.denoiser) and not self._is_pixel_space:
             # Probing a layout calls the denoiser, which all processes must do together.
-            for size in sizes:
+            for size in filter(is_supported, sizes):
                 self._get_layout(size)
         input_images = self._runner.input_images
         required = [name for name in input_images.needed if name not in self._runner.call_kwargs]
         columns = InputImageColumns(input_images.names, required, input_image_folder)
-        return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=columns)
+        return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=columns, is_supported=is_supported)
+
+    def _can_generate(self, size: Size) -> bool:
+        """Measure whether the pipeline takes a size. Some reject it, and others choose another one themselves."""
+        try:
+            latent_size = self._get_layout(size).vae_shape[-2:]
+        except torch.OutOfMemoryError:
+            raise
+        except (ConfigError, RuntimeError):  # for example, from position embeddings of a fixed size
+            return False
+        factor = self.sizes[0][0] // self._get_layout().vae_shape[-2]
+        return tuple(factor * side for side in latent_size) == size
 
     def compute_hash(self) -> str:
         """Hash the pipeline class, the VAE and the image sizes. See `OutputEncoder.compute_hash`."""

@@ -84,7 +84,7 @@ class Adapter(ABC):
         Args:
             path: the output folder, or the output file for the format `kohya`.
             metadata: entries for the file's header, in addition to the base model's fingerprint. Keys get the prefix
-                `raftdiff.`, except those that start with `modelspec.`.
+                `raftdiff.`, except those that start with `modelspec.` or `ss_`.
             format: `diffusers` or `kohya`. `diffusers` means peft's format if diffusers has none for the model.
             dtype: the dtype of a LoRA's weights in the file.
 

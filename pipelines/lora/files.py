@@ -19,7 +19,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.storage.files import find_corruption
 
 METADATA_PREFIX = "raftdiff."  # of our keys in the header of a safetensors file
-MODELSPEC_PREFIX = "modelspec."  # of the keys that the model libraries of ComfyUI and other programs display
+SHARED_PREFIXES = ("modelspec.", "ss_")  # of the keys that ComfyUI and other programs display
 NUM_HASHED_VALUES = 16  # of each weight of a base model
 
 

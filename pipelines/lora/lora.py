@@ -35,7 +35,7 @@ from raftdiff.storage.tensor_files import TensorFile
 from .adapter import Adapter
 from .files import (
     METADATA_PREFIX,
-    MODELSPEC_PREFIX,
+    SHARED_PREFIXES,
     get_base_format,
     get_quantized_format,
     hash_lora_weights,
@@ -360,7 +360,7 @@ class Lora(Adapter):
         """Return the header entries that all formats have."""
         header = {"format": "pt"}
         for key, value in {**self.base_metadata, **metadata}.items():
-            prefix = "" if key.startswith(MODELSPEC_PREFIX) else METADATA_PREFIX
+            prefix = "" if key.startswith(SHARED_PREFIXES) else METADATA_PREFIX
             header[prefix + key] = value
         return header
 

@@ -13,13 +13,15 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.imitation import Imitation
-from raftdiff.config.schema import WEIGHT_SETTINGS, DataConfig, ModelConfig, RewardConfig, RunConfig
+from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import ExampleData, describe_references, load_references
+from raftdiff.data.captions import TrainingData
+from raftdiff.data.references import describe_references, load_references
+from raftdiff.data.user_data import describe_captions
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
@@ -42,8 +44,9 @@ from .devices import (
     resolve_dtypes,
 )
 from .prompts import build_prompts
-from .resolve import resolve, resolve_data
+from .resolve import resolve, resolve_data, resolve_held_out_examples, trains_on_references
 from .rewards import as_reward, build_reward
+from .triggers import describe_triggers, resolve_triggers
 from .user_data import find_user_data, read_user_data
 
 if TYPE_CHECKING:
@@ -107,6 +110,7 @@ def build(
     algorithm = check_run(
         config, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code
     )
+    config = resolve_triggers(config, algorithm)
     prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data")
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
@@ -115,6 +119,9 @@ def build(
     data_summary = None
     if user_data := resolve_data(config, algorithm):
         data_summary = find_user_data(user_data, config.model.modality, accelerator, pairs=algorithm.pairs)
+    held_out_summary = None
+    if held_out_examples := resolve_held_out_examples(config, algorithm):
+        held_out_summary = find_user_data(held_out_examples, "image", accelerator, pairs=False)
     num_examples = 0 if data_summary is None else data_summary.num_examples
     before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples))
     _log_inputs(config, algorithm, prompts, held_out, user_data, display)
@@ -159,10 +166,8 @@ def build(
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator
     )
-    if config.references and config.references.eval_fraction and isinstance(user_data, ExampleData):
-        held_out_examples = ExampleData.from_references(config.references, held_out=True)
-        summary = find_user_data(held_out_examples, "image", accelerator, pairs=False)
-        held_out_data, _, _ = read_user_data(summary, config, policy, algorithm, display, cache, accelerator)
+    if held_out_summary:
+        held_out_data, _, _ = read_user_data(held_out_summary, config, policy, algorithm, display, cache, accelerator)
     return Run(
         config=config,
         given_config=given_config,
@@ -203,7 +208,8 @@ def _configure_backends(config: RunConfig, device: torch.device, display: Displa
         display.log(f"on {gpu_name}: weights in {weight_format}, training in {config.training.precision}")
         torch.set_float32_matmul_precision("high")  # TF32 for what stays in fp32
         # cuDNN benchmarks its convolution algorithms once for each input size, which pays off if sizes repeat.
-        torch.backends.cudnn.benchmark = config.data is None or not config.data.aspect_ratio_buckets
+        has_buckets = config.data.aspect_ratio_buckets is not False if config.data else config.references is not None
+        torch.backends.cudnn.benchmark = not has_buckets
 
 
 def _log_inputs(
@@ -211,7 +217,7 @@ def _log_inputs(
     algorithm: Algorithm,
     prompts: Sequence[Prompt],
     held_out: Sequence[Prompt],
-    data: DataConfig | None,
+    data: TrainingData | None,
     display: Display,
 ) -> None:
     """Log how the run uses its prompts, its example images and the LoRA that it starts from."""
@@ -222,9 +228,14 @@ def _log_inputs(
     if algorithm.trains_on != "data" and per_round and per_round < len(prompts):
         display.log(f"each round takes {per_round} of the {len(prompts):,} prompts (prompts.per_round)")
     if config.references:
-        display.log(describe_references(load_references(config.references)))
-    if isinstance(data, ExampleData):
-        display.log(data.describe_captions())
+        is_trained_on = trains_on_references(config, algorithm)
+        display.log(describe_references(load_references(config.references), is_trained_on=is_trained_on))
+        if data and is_trained_on:
+            for line in describe_captions(data):
+                display.log(line)
+    if config.triggers:
+        texts = "prompts and captions" if data and data.shows_subject else "prompts"
+        display.log(f"{describe_triggers(config.triggers, texts)} (references.trigger, adapter.triggers)")
     if initial_lora := config.adapter.init_from:
         baseline = "it" if config.adapter.reference == "start" else "the base model without it"
         display.log(f"training starts from the LoRA {initial_lora}, and evaluations compare with {baseline}")
@@ -269,7 +280,7 @@ def _build_prompt_writer(
     from .prompt_writer import PromptWriter
 
     writer = PromptWriter(
-        config.prompts.writer, held_out=held_out, seed=config.seed, trigger=config.trigger, device=str(device)
+        config.prompts.writer, held_out=held_out, seed=config.seed, triggers=config.triggers, device=str(device)
     )
     writer.check(prefixes)
     return writer

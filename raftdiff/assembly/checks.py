@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from operator import attrgetter
+from pathlib import Path
 from typing import NamedTuple
 
 from raftdiff.config.loading import find_url_with_password, validate_settings
@@ -91,6 +92,7 @@ def check_run(
     _check_references(config, reward_objects or {})
     algorithm = create_algorithm(config, allow_code=allow_code)
     _check_algorithm(config, algorithm)
+    _check_example_data(config, algorithm)
     name = config.algorithm.name
     uses_reward_gradients = algorithm.needs_reward_gradients
     reward_check(config, reward_objects or {}, needs_gradients=uses_reward_gradients, allow_code=allow_code)
@@ -128,6 +130,25 @@ def _check_references(config: RunConfig, reward_objects: Mapping[str, Reward]) -
             if references not in checked:
                 load_references(references)
                 checked.add(references)
+
+
+def _check_example_data(config: RunConfig, algorithm: Algorithm) -> None:
+    """Reject a `data` section that does not fit the example images, or would train on the held-out ones."""
+    if config.data is None or config.references is None:
+        return
+    if trains_on_references(config, algorithm):
+        if config.data.eval_fraction:
+            raise ConfigError("data.eval_fraction: example images are held out by references.eval_fraction; set that")
+    elif not config.data.path:
+        raise ConfigError(f"algorithm {config.algorithm.name} takes preferences, not example images: set data.path")
+    elif config.references.eval_fraction and not algorithm.pairs and Path(config.data.path).exists():
+        data = Path(config.data.path).resolve()
+        examples = Path(config.references.path).resolve()
+        if data.is_relative_to(examples) or examples.is_relative_to(data):
+            raise ConfigError(
+                "data.path overlaps references.path, so held-out examples would be trained on: remove data.path, or "
+                "set references.eval_fraction to 0"
+            )
 
 
 def _check_user_pipeline(config: RunConfig, pipeline: object) -> None:

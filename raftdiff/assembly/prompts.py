@@ -13,7 +13,7 @@ from raftdiff.core.errors import ConfigError, DataError, truncate
 from raftdiff.core.types import Prompt
 from raftdiff.data.input_images import check_mask
 from raftdiff.data.prompts import PromptSource, load_prompts
-from raftdiff.data.references import add_trigger
+from raftdiff.data.triggers import add_trigger
 
 logger = logging.getLogger(__name__)
 
@@ -97,27 +97,32 @@ def build_prompts(
         return load_model_prompts(source, config.model, pipeline, inspect=inspect, require_variety=require_variety)
 
     if config.evaluation.prompts and not trains:
-        return [], add_run_trigger(load(config.evaluation.prompts), config)
+        return [], add_triggers(load(config.evaluation.prompts), config.triggers)
     prompts = load(config.prompts.source, require_variety=True)
     if config.prompts.writer is None:  # otherwise they are prefixes, and the writer adds the trigger
-        prompts = add_run_trigger(prompts, config)
+        prompts = add_triggers(prompts, config.triggers)
     if not config.evaluation.prompts:
         if config.evaluation.hold_out and trains_on_prompts:
             return _split_prompts(prompts)
         return prompts, prompts
-    held_out = add_run_trigger(load(config.evaluation.prompts), config)
+    given_held_out = load(config.evaluation.prompts)
+    held_out = add_triggers(given_held_out, config.triggers)
     held_out_ids = {prompt.id for prompt in held_out}
+    for trigger in config.triggers:  # a prompt is held out for all subjects
+        held_out_ids.update(prompt.id for prompt in add_triggers(given_held_out, [trigger]))
     prompts = [prompt for prompt in prompts if prompt.id not in held_out_ids]
     if not prompts:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
     return prompts, held_out
 
 
-def add_run_trigger(prompts: Sequence[Prompt], config: RunConfig) -> list[Prompt]:
-    """Add the trigger of a run, if it has one, to each prompt, and remove the duplicates that this creates."""
-    if config.trigger is None:
+def add_triggers(prompts: Sequence[Prompt], triggers: Sequence[str]) -> list[Prompt]:
+    """Give each prompt one of the triggers, if there are any, and remove the duplicates that this creates."""
+    if not triggers:
         return list(prompts)
-    triggered = [replace(prompt, text=add_trigger(prompt.text, config.trigger)) for prompt in prompts]
+    triggered = [
+        replace(prompt, text=add_trigger(prompt.text, triggers, index)) for index, prompt in enumerate(prompts)
+    ]
     return list({prompt.id: prompt for prompt in triggered}.values())
 
 

@@ -18,7 +18,8 @@ from raftdiff.config.schema import (
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS, validate_options
-from raftdiff.data.references import ExampleData
+from raftdiff.data.captions import TrainingData
+from raftdiff.data.references import load_references
 
 DEFAULTS: dict[str, object] = {
     "adapter.targets": "linear",
@@ -71,10 +72,17 @@ def create_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorith
     return algorithm_class(**options)
 
 
+def is_supervised(algorithm: Algorithm) -> bool:
+    """Return whether an algorithm trains on the user's examples alone."""
+    return algorithm.trains_on == "data" and not algorithm.pairs
+
+
 def trains_on_references(config: RunConfig, algorithm: Algorithm) -> bool:
-    """Return whether the example images are the run's data set, as in supervised training without `data`."""
-    is_supervised = algorithm.trains_on == "data" and not algorithm.pairs
-    return is_supervised and config.data is None and config.references is not None
+    """Return whether the example images are the run's data set."""
+    takes_data = is_supervised(algorithm) or (
+        config.data is not None and not algorithm.pairs and not config.vote_reward
+    )
+    return takes_data and config.has_only_example_images
 
 
 def has_data_only_for_reward(config: RunConfig, algorithm: Algorithm) -> bool:
@@ -82,11 +90,28 @@ def has_data_only_for_reward(config: RunConfig, algorithm: Algorithm) -> bool:
     return config.vote_reward is not None and algorithm.trains_on != "data"
 
 
-def resolve_data(config: RunConfig, algorithm: Algorithm) -> DataConfig | None:
+def resolve_data(config: RunConfig, algorithm: Algorithm) -> TrainingData | None:
     """Return the data set that a run trains on, if any. Raises DataError if its example images cannot be used."""
-    if config.references and trains_on_references(config, algorithm):
-        return ExampleData.from_references(config.references)
-    return None if has_data_only_for_reward(config, algorithm) else config.data
+    settings = (config.data or DataConfig()).model_dump()
+    references = config.references
+    given_trigger = references.trigger if references else None
+    settings["triggers"] = [given_trigger] if given_trigger else config.triggers
+    if references and trains_on_references(config, algorithm):
+        files = sorted(str(image.path) for image in load_references(references).train)
+        settings |= {"path": references.path, "uncaptioned": settings["uncaptioned"] or "empty"}
+        return TrainingData(**settings, files=files, shows_subject=True)
+    if config.data is None or has_data_only_for_reward(config, algorithm):
+        return None
+    return TrainingData(**settings, shows_subject=is_supervised(algorithm) and bool(config.triggers))
+
+
+def resolve_held_out_examples(config: RunConfig, algorithm: Algorithm) -> TrainingData | None:
+    """Return the example images on which supervised training measures its loss, if it holds out any."""
+    data = resolve_data(config, algorithm)
+    if not (config.references and data and data.files and is_supervised(algorithm)):
+        return None
+    files = sorted(str(image.path) for image in load_references(config.references).held_out)
+    return data.model_copy(update={"files": files, "uncaptioned": "empty", "limit": None}) if files else None
 
 
 def _add_reference_rewards(config: RunConfig) -> RunConfig:

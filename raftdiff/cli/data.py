@@ -20,7 +20,14 @@ from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import DataError, truncate
 from raftdiff.data.conversations import has_answered_messages
 from raftdiff.data.image_folders import count_unlisted_images
-from raftdiff.data.images import Size, decode_image, find_closest_bucket, make_aspect_ratio_buckets, read_image_size
+from raftdiff.data.images import (
+    Size,
+    compute_cropped_fraction,
+    decode_image,
+    find_closest_bucket,
+    make_aspect_ratio_buckets,
+    read_image_size,
+)
 from raftdiff.data.preference_pairs import SCHEMAS, find_schema
 from raftdiff.data.prompts import load_prompts
 from raftdiff.data.rows import CAPTION_COLUMNS, IMAGE_COLUMNS, LazyValue
@@ -272,7 +279,7 @@ def _describe_sizes(size_counts: Counter[tuple[Size, ...]], buckets: Sequence[Si
         bucket_height, bucket_width = bucket
         if any(height < bucket_height or width < bucket_width for height, width in sizes):
             num_enlarged += count
-        if any(_compute_cropped_fraction(size, bucket) > MAX_CROPPED_FRACTION for size in sizes):
+        if any(compute_cropped_fraction(size, bucket) > MAX_CROPPED_FRACTION for size in sizes):
             num_cropped += count
 
     by_area = sorted(original_sizes, key=math.prod)
@@ -283,7 +290,7 @@ def _describe_sizes(size_counts: Counter[tuple[Size, ...]], buckets: Sequence[Si
     if num_enlarged:
         lines["enlarged"] = f"{num_enlarged:,}, because they are smaller than that"
     if num_cropped:
-        advice = "; data.aspect_ratio_buckets keeps more" if len(bucket_counts) == 1 else ""
+        advice = "; data.aspect_ratio_buckets keeps more" if len(buckets) == 1 else ""
         lines["cropped"] = f"{num_cropped:,} lose more than {MAX_CROPPED_FRACTION:.0%}{advice}"
     return lines
 
@@ -310,13 +317,6 @@ def _make_thumbnail(image: Image.Image, bucket: Size) -> Image.Image:
     opacity = Image.new("L", image.size, CROPPED_OPACITY)
     opacity.paste(255, (left, top, left + width, top + height))
     return Image.composite(image, Image.new("RGB", image.size, "white"), opacity)
-
-
-def _compute_cropped_fraction(size: Size, bucket: Size) -> float:
-    height, width = size
-    bucket_height, bucket_width = bucket
-    ratio = height / width * bucket_width / bucket_height
-    return 1 - min(ratio, 1 / ratio)
 
 
 def _may_be_image(value: object) -> bool:

@@ -320,6 +320,7 @@ def add_sample_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--first-seed", type=seed, default=0, help="the seed of each prompt's first sample (default: 0)"
     )
+    parser.add_argument("--no-trigger", action="store_true", help="do not add the LoRA's trigger to the prompts")
     add_size_and_steps(parser)
     parser.add_argument("--guidance", type=float, help="images: guidance scale")
     parser.add_argument("--temperature", type=float, help="texts: temperature")
@@ -364,7 +365,10 @@ def add_data_options(parser: ArgumentParser) -> None:
         "--size", type=positive_int, default=1024, help="the model's resolution in pixels (default: 1024)"
     )
     parser.add_argument(
-        "--aspect-ratio-buckets", action="store_true", help="group images by aspect ratio (`data.aspect_ratio_buckets`)"
+        "--aspect-ratio-buckets",
+        action=BooleanOptionalAction,
+        default=True,
+        help="group images by aspect ratio (`data.aspect_ratio_buckets`)",
     )
     parser.add_argument(
         "--limit", type=positive_int, help="number of examples to inspect (default: all, or 100 if they are downloaded)"

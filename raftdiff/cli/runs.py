@@ -132,6 +132,8 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     console.print(f"cost    {work}")
     console.print(f"report  {result.report_path}")
     console.print(f"LoRA    {result.lora_path}")
+    if result.config.trigger:
+        console.print(f"trigger {result.config.trigger}")
     return result
 
 

@@ -17,8 +17,9 @@ from PIL import Image
 from raftdiff.assembly import best_of_n
 from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.devices import get_default_device
-from raftdiff.assembly.prompts import add_run_trigger, load_model_prompts
+from raftdiff.assembly.prompts import add_triggers, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.assembly.triggers import combine_triggers, describe_triggers, read_base_triggers, read_lora_triggers
 from raftdiff.config.loading import parse_config
 from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
@@ -52,9 +53,10 @@ def run(args: Namespace, console: Console) -> None:
         config = _build_config(args, saved.config if saved else RunConfig())
         lora = _find_lora(args, saved)
         prompts = _read_prompts(args.prompts, config.model)
-        if saved and saved.config.trigger:
-            prompts = add_run_trigger(prompts, saved.config)
-            console.print(f"the trigger {saved.config.trigger!r} is added to the prompts that lack it")
+        triggers = combine_triggers([read_lora_triggers(lora) if lora else [], read_base_triggers(config.model)])
+        if triggers and not args.no_trigger:
+            prompts = add_triggers(prompts, triggers)
+            console.print(describe_triggers(triggers))
         sampler = build_sampler(config, load_model(config.model, get_default_device()))
         if saved and config.model.quantization in (None, saved.config.model.quantization):
             saved.verify(sampler.pipeline)

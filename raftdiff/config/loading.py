@@ -140,6 +140,11 @@ def _upgrade_from_0_3(values: dict[str, Any]) -> None:
         options["beta"] = 2500.0 if values["model"]["modality"] == "image" else 0.1
     elif algorithm in ("nft", "ram") and training["timesteps"] == "auto":
         training["timesteps"] = "uniform"
+    is_image_sft = algorithm == "sft" and values["model"]["modality"] == "image"
+    if is_image_sft and not values["data"]:
+        values["data"] = {"aspect_ratio_buckets": False}
+    if is_image_sft or values["model"].get("loras") or values["adapter"]["init_from"]:
+        values["adapter"].setdefault("triggers", [] if values["model"]["modality"] == "image" else None)
     followed_drift = algorithm == "reward-gradient" or (algorithm == "raft" and options["baseline"])
     if training["learning_rate"] == "auto" and training["optimizer"] != "prodigy" and not followed_drift:
         training["learning_rate"] = 1e-4
@@ -392,6 +397,8 @@ MUTABLE_SETTINGS = (
     "model.channels_last",
     "model.compile",
     "model.revision",  # to return to a model that has changed on the Hub; resuming compares the weights
+    "adapter.triggers",  # resuming compares the prompts and captions
+    "data.aspect_ratio_buckets",  # its default has changed; resuming compares the cropped images
     "prompts.writer.batch_size",
     "references.path",  # the folders may move; resuming compares the images
     "references.disliked",

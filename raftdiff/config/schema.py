@@ -207,6 +207,10 @@ class AdapterConfig(BaseConfig):
     init_from: PathString | None = None
     """LoRA to continue from: a safetensors file in the format of diffusers, kohya or peft, a folder with one, or the
     folder of a finished run (docs/lora.md#continue-from-a-lora)."""
+    triggers: Annotated[OneOrMany[Phrase] | None, IMAGE_ONLY] = None
+    """The trigger of each subject of the LoRA. Prompts that have none get them in turn, and exports name them. If
+    absent, they come from `references.trigger` or the captions and folders of your images, and from `init_from` and
+    `model.loras`. `[]` turns this search off (docs/example-images.md#the-trigger)."""
     reference: Literal["start", "base"] = "start"
     """What evaluations, preference losses and KL penalties compare the model with: the model with the LoRA
     `init_from`, or the base model. They are the same without `init_from`."""
@@ -588,15 +592,16 @@ class EvaluationConfig(BaseConfig):
 class DataConfig(ShorthandConfig):
     """The user's own training data (`data`)."""
 
-    path: PathString
+    path: PathString = ""
     """Your own images with captions, preferences between images, or texts (docs/data.md): a folder, a .jsonl, .json,
     .csv, .parquet or .tar file, a dataset of the Hugging Face Hub (`owner/name`, or `owner/name:split`), or .parquet
-    files at a URI such as `s3://bucket/*.parquet`. `raftdiff data PATH` shows what is found there."""
+    files at a URI such as `s3://bucket/*.parquet`. `raftdiff data PATH` shows what is found there. If absent,
+    the data are the example images (`references`)."""
     columns: dict[DataColumn, str] = {}
     """Names of your data's columns, if they are not detected: `{image: jpg, caption: title}`."""
     uncaptioned: Annotated[Literal["skip", "empty"] | None, IMAGE_ONLY] = None
     """What to do with images that have no caption: skip them, or train on them with an empty prompt. If absent, the run
-    does not start."""
+    does not start, but example images are trained with their trigger."""
     limit: PositiveInt | None = None
     """Number of examples to use, from the first one on; all if absent."""
     eval_fraction: FractionBelowOne = 0.0
@@ -608,10 +613,10 @@ class DataConfig(ShorthandConfig):
     offline `dpo`) use all of it, and ReST selects from it as from generated samples."""
     background: Annotated[str, IMAGE_ONLY] = "white"
     """Color to show behind transparent parts, as the name of a CSS color or `#rrggbb`."""
-    aspect_ratio_buckets: Annotated[bool, IMAGE_ONLY] = False
+    aspect_ratio_buckets: Annotated[bool | None, IMAGE_ONLY] = None
     """Train on each image in the size closest to its own aspect ratio, with about as many pixels as the model
-    generates. Otherwise all images are cropped to the size that the model generates, or to the closest of
-    `sampling.sizes`."""
+    generates. With `false`, all images are cropped to the size that the model generates, or to the closest of
+    `sampling.sizes`. If absent, the buckets that the model supports are used, unless `sampling.sizes` is set."""
 
     @field_validator("background")
     @classmethod
@@ -645,7 +650,7 @@ class ReferencesConfig(ShorthandConfig):
     """Fraction of the images in `path` that are held out for evaluation."""
     trigger: Phrase | None = None
     """A word or phrase that stands for the examples. It is put in front of each prompt, and each caption of an example,
-    that lacks it."""
+    that lacks it, or in place of `[trigger]`. If absent, see `adapter.triggers`."""
 
 
 REFERENCE_REWARD = "reference-similarity"
@@ -732,9 +737,27 @@ class RunConfig(BaseConfig):
         return next((reward for reward in rewards if reward.uses_run_votes), None)
 
     @property
+    def triggers(self) -> list[str]:
+        """The trigger of each subject of the LoRA. Those that come from files are known once the run is built."""
+        triggers = self.adapter.triggers or []
+        given = self.references.trigger if self.references else None
+        if given is None or any(f"{trigger},".startswith(f"{given},") for trigger in triggers):
+            return triggers
+        return [given, *triggers]
+
+    @property
     def trigger(self) -> str | None:
-        """The trigger of the example images, if the run has one."""
-        return self.references.trigger if self.references else None
+        """All triggers as one text to show, or None if there are none."""
+        return ", ".join(self.triggers) or None
+
+    @property
+    def has_only_example_images(self) -> bool:
+        """Whether the run has example images, and `data.path` names nothing else."""
+        if self.references is None:
+            return False
+        if self.data is None or not self.data.path:
+            return True
+        return os.path.abspath(self.data.path) == os.path.abspath(self.references.path)
 
     @property
     def penalties(self) -> list[str]:
@@ -847,6 +870,8 @@ def _find_sample_source_conflicts(config: RunConfig) -> Iterator[str]:
         )
     if config.sampling.vllm and algorithm.teacher:
         yield "sampling.vllm samples from the model being trained; remove it, or algorithm.teacher"
+    if config.data and not config.data.path and not config.references:
+        yield "data.path: set it to your data, or give example images with references"
     if config.data and not config.vote_reward and algorithm.replay + config.data.mix_ratio >= 1:
         yield "algorithm.replay + data.mix_ratio must be below 1 to leave room for the round's samples"
     if algorithm.replay and config.keep_samples == "none":

@@ -150,6 +150,11 @@ class RunPaths:
         """The store of the base model's samples that rewards with example images subtract."""
         return self.evaluation / "baseline"
 
+    @property
+    def without_trigger(self) -> Path:
+        """The store of the samples of held-out prompts without their trigger."""
+        return self.evaluation / "without-trigger"
+
     def evaluation_at(self, guidance_scale: float) -> Path:
         """Return the store of the held-out samples at a guidance scale."""
         return self.evaluation / f"guidance-{guidance_scale:g}"

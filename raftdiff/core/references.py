@@ -11,6 +11,7 @@ from .reward import DifferentiableReward
 from .types import Sample
 
 NUM_BASELINE_SAMPLES = 16
+MAX_SAMPLES_WITHOUT_TRIGGER = 16  # in each evaluation
 
 
 @dataclass(frozen=True, kw_only=True)

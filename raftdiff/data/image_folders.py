@@ -9,7 +9,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 
 from raftdiff.core.errors import DataError, truncate
@@ -24,6 +24,10 @@ SYSTEM_FILES = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin"
 """Files and folders that Windows, macOS and network drives leave behind. Hidden ones need no entry."""
 TRAINER_EXTENSIONS = (".npz", ".npy", ".pt", ".safetensors", ".toml", ".yaml", ".json", ".jsonl", ".csv", ".log", ".md")
 """Extensions of the caches, settings and notes of other trainers."""
+SIDECAR_EXTENSIONS = (".aae", ".xmp")
+"""Extensions of the edits that phones and photo editors save beside a photo."""
+COMPANION_EXTENSIONS = (".heic", ".heif", ".dng", ".cr2", ".cr3", ".nef", ".arw", ".raf", ".mov", ".mp4")
+"""Beside an image of the same name, these are its original or the video of a live photo."""
 IMAGE_FOLDERS = {"images", "image", "img"}
 MASK_FOLDERS = {"mask", "masks", "_masks", "_controls", "conditioning_images"}
 """Folders with the masks or conditioning images of the training images next to them."""
@@ -133,7 +137,9 @@ def iter_directories(folder: Path) -> Iterator[Directory]:
         unknown = []
         for name in names:
             extension = PurePath(name).suffix.lower()
-            if is_system_file(name) or extension in TRAINER_EXTENSIONS or _is_mask(name, image_stems):
+            is_companion = extension in COMPANION_EXTENSIONS and normalize_filename(PurePath(name).stem) in image_stems
+            is_sidecar = is_companion or extension in (*TRAINER_EXTENSIONS, *SIDECAR_EXTENSIONS)
+            if is_system_file(name) or is_sidecar or _is_mask(name, image_stems):
                 ignored.append(name)
             elif extension in IMAGE_EXTENSIONS:
                 images.append(name)
@@ -232,8 +238,8 @@ RATINGS = {
 }
 MIN_GOOD_RATING = 4  # the lowest rating that supervised training uses
 
-# kohya's trainers name folders "10_red circle". A year is no count.
-_REPEATS_PREFIX = re.compile(r"^(?!(?:19|20)\d\d_)\d+_")
+# kohya's trainers name folders "10_red circle". A year or a date is no count.
+_REPEATS_PREFIX = re.compile(r"^(?!(?:19|20)\d\d_)(\d{1,4})_")
 
 
 def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
@@ -242,38 +248,29 @@ def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
     Args:
         folder: an image folder.
         class_folders: whether the captions are the names of the subfolders. Otherwise a caption is the text file with
-            the name of the image, or the prompt in the image's metadata.
+            the name of the image, the prompt in the image's metadata, or the name of a folder like `10_red circle`.
 
     Yields:
-        Rows with `file_name` and `caption` (None if there is none), in the order of their paths.
+        Rows with `file_name` and `caption` (a list of alternatives), in the order of their paths.
 
     Raises:
-        DataError: an image has two caption files, or cannot be read.
+        DataError: an image has two caption files or cannot be read, or a folder has 0 repeats.
     """
     for file, caption_files in _iter_images(folder):
-        if class_folders:
-            yield _make_row(file, _REPEATS_PREFIX.sub("", file.parent.name, count=1))
-        else:
-            yield _make_row(file, _read_caption(file, caption_files))
+        repeats, concept = _parse_concept_folder(file, folder)
+        captions = [concept or file.parent.name] if class_folders else _read_captions(file, caption_files)
+        row = _make_row(file, captions or [concept])
+        yield replace(row, repeats=repeats, concept=concept)
 
 
-def read_captions(folder: Path) -> dict[Path, str]:
-    """Read the captions of the images below a folder as kohya's trainers do.
-
-    Returns:
-        A plain text for each image: its caption as in `iter_image_rows`, or else the name of a folder such as
-        `10_red circle` without the number, or else an empty string.
-
-    Raises:
-        DataError: as in `iter_image_rows`.
-    """
-    captions = {}
-    for file, caption_files in _iter_images(folder):
-        caption = _read_caption(file, caption_files)
-        if caption is None and _REPEATS_PREFIX.match(file.parent.name):
-            caption = _REPEATS_PREFIX.sub("", file.parent.name, count=1)
-        captions[file] = _make_row(file, caption).caption
-    return captions
+def _parse_concept_folder(file: Path, root: Path) -> tuple[int, str]:
+    """Return the number and the text of the nearest folder like `10_red circle`, up to the root, or else 1 and ""."""
+    for name in reversed([root.absolute().name, *file.parent.relative_to(root).parts]):
+        if match := _REPEATS_PREFIX.match(name):
+            if not int(match[1]):
+                raise DataError(f"{file}: the name of the folder {name} means 0 repeats; rename it, or move it away")
+            return int(match[1]), name[match.end() :].strip()
+    return 1, ""
 
 
 def find_train_folder(folder: Path) -> tuple[Path, list[str]]:
@@ -311,7 +308,7 @@ def has_class_folders(folder: Path) -> bool:
     if first_image is None:
         return False
     looks_like_classes = len(classes) > 1 or any(map(_REPEATS_PREFIX.match, classes))
-    return looks_like_classes and _read_caption(first_image, ()) is None
+    return looks_like_classes and not _read_captions(first_image, ())
 
 
 def find_rating_folders(folder: Path) -> list[Path]:
@@ -363,7 +360,7 @@ def iter_rated_rows(folders: Sequence[Path], *, only_good: bool) -> Iterator[Dat
         if only_good and rating < MIN_GOOD_RATING:
             continue
         for file, caption_files in _iter_images(folder):
-            caption = _read_caption(file, caption_files) or ""
+            caption = tuple(_read_captions(file, caption_files))
             entries.append((caption, str(file), rating))
     if only_good and not entries:
         raise DataError(f"{folders[0].parent}: no image is rated 4, 5 or best, and only those are trained on; add some")
@@ -372,12 +369,12 @@ def iter_rated_rows(folders: Sequence[Path], *, only_good: bool) -> Iterator[Dat
         yield _make_row(Path(path), caption, rating=rating, rated_together=group_sizes[caption])
 
 
-def _make_row(file: Path, caption: str | None, **values: object) -> DataRow:
-    return DataRow(str(file), {"file_name": file, "caption": caption, **values})
+def _make_row(file: Path, captions: Sequence[str], **values: object) -> DataRow:
+    return DataRow(str(file), {"file_name": file, "caption": list(captions), **values})
 
 
-def _read_caption(file: Path, caption_files: Sequence[str]) -> str | None:
-    """Read the caption file of an image, or else the prompt in its metadata."""
+def _read_captions(file: Path, caption_files: Sequence[str]) -> list[str]:
+    """Read the lines of an image's caption file, or else the prompt in its metadata."""
     if len(caption_files) > 1:
         raise DataError(f"{file} has two captions, {' and '.join(caption_files)}; delete one of them")
     if caption_files:
@@ -386,6 +383,9 @@ def _read_caption(file: Path, caption_files: Sequence[str]) -> str | None:
             caption = path.read_bytes().decode("utf-8-sig", errors="surrogateescape")
         validate_text(caption, str(path))
         prompt = parse_webui_prompt(caption)
-        return " ".join(caption.split()) if prompt is None else prompt
-    with open_image(str(file), file) as image:
-        return extract_prompt(image)
+        if prompt is None:
+            return [" ".join(line.split()) for line in caption.splitlines() if line.strip()]
+    else:
+        with open_image(str(file), file) as image:
+            prompt = extract_prompt(image)
+    return [prompt] if prompt else []

@@ -77,7 +77,9 @@ def open_image(where: str, source: bytes | Path) -> Iterator[ImageFile.ImageFile
             Image.open(file, formats=FORMATS) as image,
         ):
             if image.width * image.height > MAX_PIXELS:
-                raise DataError(f"{image.width}x{image.height} pixels are too many (at most {MAX_PIXELS})")
+                raise DataError(
+                    f"{image.width}x{image.height} pixels are too many (at most {MAX_PIXELS}); scale it down"
+                )
             yield image
     except DataError as error:
         raise DataError(f"{where}: {error}") from None
@@ -255,8 +257,19 @@ def find_closest_bucket(size: Size, sizes: Sequence[Size]) -> Size:
     Returns:
         The bucket whose aspect ratio is closest on a log scale; the first in a tie.
     """
+    return sort_buckets(size, sizes)[0]
+
+
+def sort_buckets(size: Size, sizes: Sequence[Size]) -> list[Size]:
+    """Sort buckets by how close their aspect ratios are to that of an image."""
     ratio = size[0] / size[1]
-    return min(sizes, key=lambda bucket: abs(math.log(bucket[0] / bucket[1] / ratio)))
+    return sorted(sizes, key=lambda bucket: abs(math.log(bucket[0] / bucket[1] / ratio)))
+
+
+def compute_cropped_fraction(size: Size, bucket: Size) -> float:
+    """Return the fraction of an image that `resize_and_crop` removes."""
+    ratio = size[0] * bucket[1] / (size[1] * bucket[0])
+    return 1 - min(ratio, 1 / ratio)
 
 
 def resize_and_crop(image: Image.Image, size: Size) -> torch.Tensor:

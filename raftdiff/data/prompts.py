@@ -137,7 +137,13 @@ def _iter_source(source: PromptSource) -> Iterator[DataRow | Prompt]:
         name, _, rest = source.partition(":")
         yield from PROMPTS.load(name)(rest)
     elif isinstance(source, str | Path):
-        yield from find_source(DataConfig(path=str(source))).rows()
+        data_source = find_source(DataConfig(path=str(source)))
+        for data_row in data_source.rows():
+            captions = data_row.values.get("caption")
+            if data_source.folder and isinstance(captions, list):  # the lines of an image's caption file
+                yield from (replace(data_row, values={**data_row.values, "caption": text}) for text in captions)
+            else:
+                yield data_row
     else:
         for number, row in enumerate(_list_items(source), start=1):
             where = f"prompt {number} of the list"

@@ -3,31 +3,32 @@
 from __future__ import annotations
 
 import hashlib
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
 from PIL import Image, ImageOps
 
-from raftdiff.config.schema import DataConfig, ReferencesConfig
-from raftdiff.core.errors import DataError, short_repr
+from raftdiff.config.schema import ReferencesConfig
+from raftdiff.core.errors import DataError
 from raftdiff.core.references import ReferenceImage, ReferenceSet
 from raftdiff.storage.files import describe_file, wrap_read_errors
 
+from .captions import TrainingData, assign_concepts
 from .image_folders import (
     CAPTION_EXTENSIONS,
     MIN_GOOD_RATING,
     RATINGS,
     find_train_folder,
     iter_directories,
-    read_captions,
+    iter_image_rows,
 )
 from .images import FORMATS, decode_image
 from .readers import READERS, iter_file_rows
 from .rows import DataRow, find_file, validate_text
-from .webui_syntax import escape_brackets, strip_webui_syntax
+from .webui_syntax import escape_brackets
 
 # Names of subfolders whose images are not examples: kohya's images of the class, and those with low ratings.
 OTHER_FOLDERS = ("reg", *(name for name, rating in RATINGS.items() if rating < MIN_GOOD_RATING and name.isalpha()))
@@ -38,68 +39,28 @@ MAX_CACHED_IMAGES = 256  # a photograph takes 1.5 MB
 MAX_CACHED_DIGESTS = 65_536  # the app checks the folders after each edit of its form
 
 
-class ExampleData(DataConfig):
-    """Example images as the data of supervised training. A run derives this from `references`, and never saves it."""
+def iter_reference_rows(data: TrainingData, files: Collection[str] | None = None) -> Iterator[DataRow]:
+    """Read example images as the rows of an image folder. A metadata table gives captions, but selects no images.
 
-    captions: dict[str, str]
-    """The plain caption, or "", of each image file."""
-    trigger: str | None
-
-    @classmethod
-    def from_references(cls, config: ReferencesConfig, *, held_out: bool = False) -> ExampleData:
-        """Read the training or the held-out examples of a folder. Raises DataError like `load_references`."""
-        references = load_references(config)
-        files = sorted(str(image.path) for image in (references.held_out if held_out else references.train))
-        found = _read_example_captions(Path(config.path))
-        captions = {file: found[Path(file).resolve()] for file in files}
-        return cls(path=config.path, uncaptioned="empty", captions=captions, trigger=config.trigger)
-
-    def iter_rows(self) -> Iterator[DataRow]:
-        """Yield each image with the trigger and its caption."""
-        for file, caption in self.captions.items():
-            text = add_trigger(caption, self.trigger)
-            yield DataRow(file, {"file_name": Path(file), "caption": escape_brackets(text)})
-
-    def describe_captions(self) -> str:
-        """Return one line that shows a caption as it is trained with, and counts the images without one."""
-        captions = list(self.captions.values())
-        parts = []
-        if first := next(filter(None, captions), None):
-            example = short_repr(add_trigger(first, self.trigger))
-            parts.append(f"the examples are trained with captions such as {example}")
-        if num_missing := captions.count(""):
-            text = "the trigger alone"
-            if self.trigger is None:
-                text = "an empty prompt; if the model takes prompts, add captions or set references.trigger"
-            parts.append(f"{num_missing} of the {len(captions)} examples have no caption and are trained with {text}")
-        return "; ".join(parts)
-
-
-def _read_example_captions(folder: Path) -> dict[Path, str]:
-    """Return a plain text for each image, by its resolved path. A metadata table takes precedence."""
-    captions = {file.resolve(): caption for file, caption in read_captions(folder).items()}
+    Args:
+        data: the folder, the triggers, and the name of the table's caption column.
+        files: the images to read; all if None.
+    """
+    folder = Path(data.path)
+    listed = {}
     for table in sorted(path for path in folder.rglob("metadata.*") if path.suffix in READERS):
         for row in iter_file_rows(table):
-            name = row.values.get(row.image_column)
-            if isinstance(name, str) and row.caption:
+            mapped = row.map_columns(data.columns)
+            name = mapped.values.get(mapped.image_column)
+            if isinstance(name, str) and mapped.captions:
                 with suppress(OSError, RuntimeError):  # a name that is too long, or circular links
-                    captions[find_file(table.parent, validate_text(name, row.where)).resolve()] = row.caption
-    return captions
-
-
-def add_trigger(text: str, trigger: str | None) -> str:
-    """Put a trigger in front of a plain prompt or caption, unless it has these words already.
-
-    Example:
-        >>> add_trigger("on a desk", "sks"), add_trigger("a SKS dog", "sks"), add_trigger("two desks", "sks")
-        ('sks, on a desk', 'a SKS dog', 'sks, two desks')
-    """
-    if trigger is None:
-        return text
-    trigger = strip_webui_syntax(trigger)
-    if re.search(rf"(?<!\w){re.escape(trigger)}(?!\w)", text, re.IGNORECASE):
-        return text
-    return f"{trigger}, {text}" if text else trigger
+                    file = find_file(table.parent, validate_text(name, row.where)).resolve()
+                    listed[file] = [escape_brackets(caption) for caption in mapped.captions]
+    rows = []
+    for row in sorted(iter_image_rows(folder, class_folders=False), key=lambda row: row.where):
+        captions = listed.get(Path(row.where).resolve(), row.values["caption"])
+        rows.append(replace(row, values={**row.values, "caption": captions}))
+    return (row for row in assign_concepts(rows, data.triggers) if files is None or row.where in files)
 
 
 def load_references(config: ReferencesConfig) -> ReferenceSet:
@@ -132,9 +93,10 @@ def load_references(config: ReferencesConfig) -> ReferenceSet:
     return ReferenceSet(train=liked[num_held_out:], held_out=liked[:num_held_out], disliked=disliked)
 
 
-def describe_references(references: ReferenceSet) -> str:
+def describe_references(references: ReferenceSet, *, is_trained_on: bool) -> str:
     """Return one line with the numbers of examples, and a caution if there are few."""
-    line = f"example images: {len(references.train)} for training, {len(references.held_out)} held out"
+    purpose = "training" if is_trained_on else "the reward"
+    line = f"example images: {len(references.train)} for {purpose}, {len(references.held_out)} held out"
     if references.disliked:
         line += f", {len(references.disliked)} disliked"
     if len(references.liked) < MIN_RECOMMENDED_IMAGES:

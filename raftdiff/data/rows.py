@@ -7,13 +7,14 @@ import re
 import unicodedata
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from pathlib import Path
 from typing import Literal
 
+from raftdiff.config.schema import DataColumn
 from raftdiff.core.errors import DataError, short_repr, truncate
 from raftdiff.core.fields import convert_numeric
 from raftdiff.storage.files import wrap_read_errors
@@ -54,16 +55,26 @@ class DataRow:
     """The folder that file names are relative to."""
     outputs: tuple[ImageCell, ...] = ()
     """The training image, or the chosen and the rejected image of a pair."""
+    repeats: int = 1
+    """The number in the name of the image's folder, if that is like `10_sks dog`."""
+    concept: str = ""
+    """The rest of that name."""
+
+    @property
+    def captions(self) -> list[str]:
+        """The distinct alternative texts that belong to the images, without web UI syntax."""
+        for name in CAPTION_COLUMNS:
+            value = self.values.get(name)
+            texts = [text for text in (value if isinstance(value, list) else [value]) if isinstance(text, str)]
+            if texts:
+                plain_texts = [strip_webui_syntax(validate_text(text, self.where)).strip() for text in texts]
+                return list(dict.fromkeys(filter(None, plain_texts)))
+        return []
 
     @property
     def caption(self) -> str:
-        """The text that belongs to the images, without web UI syntax; empty if there is none."""
-        for name in CAPTION_COLUMNS:
-            text = self.values.get(name)
-            if isinstance(text, str):
-                validate_text(text, self.where)
-                return strip_webui_syntax(text).strip()
-        return ""
+        """The first of `captions`; empty if there is none."""
+        return next(iter(self.captions), "")
 
     def invalid_reason(self, uncaptioned: Uncaptioned) -> InvalidReason | None:
         """Return why the row cannot be trained on, or None if it can."""
@@ -100,6 +111,17 @@ class DataRow:
             validate_text(name, self.where)
             metadata[name] = as_json(value, locate_column(self.where, name))
         return metadata
+
+    def map_columns(self, columns: Mapping[DataColumn, str]) -> DataRow:
+        """Copy the columns that `data.columns` names to their standard names. Raises DataError if one is missing."""
+        if not columns:
+            return self
+        values = dict(self.values)
+        for standard_name, column in columns.items():
+            if column not in self.values:
+                raise self.missing_column_error(column)
+            values[standard_name] = self.values[column]
+        return replace(self, values=values)
 
     def missing_column_error(self, column: str) -> DataError:
         """Build the error for a required column that the row does not have."""

@@ -16,11 +16,12 @@ from raftdiff.core.errors import DataError, MissingExtraError, truncate
 from raftdiff.storage.files import wrap_read_errors
 
 from . import image_folders
+from .captions import TrainingData
 from .image_folders import MIN_GOOD_RATING, OTHER_SPLITS, RATINGS, TRAIN
 from .images import IMAGE_EXTENSIONS
 from .preference_pairs import iter_pairs
 from .readers import READERS, iter_file_rows
-from .references import ExampleData
+from .references import iter_reference_rows
 from .rows import DataRow, ImageCell
 
 TABLE_FORMATS = {
@@ -80,17 +81,16 @@ def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:
     Raises:
         DataError: the path does not exist, or has data in several formats.
     """
-    if isinstance(data, ExampleData):
-        source = DataSource("example images", data.iter_rows, Path(data.path))
-    else:
-        with wrap_read_errors(data.path):
-            source = _detect_source(data.path, pairs)
+    if isinstance(data, TrainingData) and data.files is not None:
+        return DataSource("example images", partial(iter_reference_rows, data, set(data.files)), Path(data.path))
+    with wrap_read_errors(data.path):
+        source = _detect_source(data.path, pairs)
 
     def rows() -> Iterator[DataRow]:
         row = None
         with wrap_read_errors(data.path):
             for row in source.rows():
-                yield _map_columns(row, data)
+                yield row.map_columns(data.columns)
         if row is None:
             raise DataError(
                 f"{data.path} contains no prompts or examples; docs/data.md shows the forms that your data can have"
@@ -106,18 +106,6 @@ def _with_target_image(row: DataRow) -> DataRow:
     if column == "image" and "target" in row.values and not isinstance(row.values["target"], int | float):
         column = "target"
     return replace(row, outputs=(ImageCell(row, column),))
-
-
-def _map_columns(row: DataRow, data: DataConfig) -> DataRow:
-    """Copy the columns that `data.columns` names to their standard names."""
-    if not data.columns:
-        return row
-    values = dict(row.values)
-    for standard_name, column in data.columns.items():
-        if column not in row.values:
-            raise row.missing_column_error(column)
-        values[standard_name] = row.values[column]
-    return replace(row, values=values)
 
 
 def _from_files(description: str, files: Sequence[str | Path], table_folder: Path | None = None) -> DataSource:

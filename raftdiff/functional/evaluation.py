@@ -31,6 +31,7 @@ from .objectives import compute_evaluation_scores, drop_nan
 TRUNCATED = "truncated"  # texts: the fraction that did not end within `sampling.max_new_tokens`
 KL = "kl"  # texts: log p(text) - log p_base(text) in nats, whose mean estimates the KL divergence
 PREDICTION_NORM = "prediction_norm"  # images: see `Sample.prediction_norm`
+CHANGE_WITHOUT_TRIGGER = "change without trigger"  # images: the RMS distance from those of the base model, 0 to 1
 HELD_OUT_PAIRS = "held-out pairs"  # the preference accuracy on the pairs that `data.eval_fraction` holds out
 
 # Names in `Evaluation.statistics`. Distances are means of `signature_distance`.

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 
+import numpy as np
 from accelerate import Accelerator
 
 from raftdiff.config.loading import load_saved_config
@@ -14,8 +15,15 @@ from raftdiff.core.errors import ResumeError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Evaluation, RoundReport, Sample
-from raftdiff.functional.diversity import Signature, compute_diversity, compute_signature, group_by_prompt
-from raftdiff.functional.evaluation import compute_statistics, summarize_evaluation
+from raftdiff.functional.diversity import (
+    Signature,
+    compute_diversity,
+    compute_signature,
+    group_by_prompt,
+    signature_distance,
+)
+from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER, compute_statistics, summarize_evaluation
+from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.validity import check_any_valid, check_finite
 from raftdiff.functional.verdict import compute_run_verdict
 from raftdiff.runtime.cost_tracker import count_training_passes
@@ -55,7 +63,7 @@ def evaluate_if_due(session: Session, report: RoundReport, earlier: Sequence[Rou
 
 def _add_evaluations(session: Session, report: RoundReport, base: RoundReport) -> RoundReport:
     with session.trainer.use_ema():
-        evaluations = _evaluate_all_scales(session, report.round, base.evaluations)
+        evaluations = _evaluate(session, report.round, base.evaluations)
     return replace(report, evaluations=evaluations, costs=(*report.costs, *session.collect_costs()))
 
 
@@ -70,7 +78,7 @@ def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
     """
     set_baselines(session)
     with session.run.policy.reference():
-        return _evaluate_all_scales(session, 0)
+        return _evaluate(session, 0)
 
 
 def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
@@ -121,7 +129,7 @@ def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], t
         config = run.config.model_copy(update={"output": scratch})
         session = Session(replace(run, config=config), stop)
         base = evaluate_base(session)
-        return base, _evaluate_all_scales(session, round, base)
+        return base, _evaluate(session, round, base)
 
 
 def complete_last_report(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
@@ -160,6 +168,33 @@ def _evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> Rou
     report = replace(last, full_size=(*base, *aligned), costs=(*last.costs, *session.collect_costs()))
     republish_round(session, report, reports[:-1])
     return report
+
+
+def _evaluate(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+    """Evaluate the policy at each guidance scale, and at the first also without its triggers."""
+    first, *others = _evaluate_all_scales(session, round, base)
+    is_comparable = not base or CHANGE_WITHOUT_TRIGGER in base[0].metrics  # 0.3.0 did not measure it
+    if is_comparable:
+        first = _add_change_without_trigger(session, round, first)
+    return first, *others
+
+
+def _add_change_without_trigger(session: Session, round: int, evaluation: Evaluation) -> Evaluation:
+    """Add the distance from the base model's images for held-out prompts without their triggers."""
+    run = session.run
+    jobs = sampling.make_jobs_without_trigger(run.config, run.held_out)
+    if not jobs:
+        return evaluation
+    store = SampleStore(session.paths.without_trigger)
+    scale = evaluation.guidance_scale
+    with session.stage(round, "evaluate", len(jobs)):
+        samples = sampling.run_jobs(run, jobs, store, round, stop=session.stop, guidance_scale=scale)
+        base_samples = _load_base_samples(run, jobs, store, scale, session.stop)
+        signatures = [_compute_signatures(side, run.accelerator) for side in (samples, base_samples)]
+    distance_N = np.array(list(map(signature_distance, *signatures)))
+    change = {CHANGE_WITHOUT_TRIGGER: paired_interval(distance_N, clusters=[job.prompt.id for job in jobs])}
+    gains = {**evaluation.gains, **change} if round else evaluation.gains
+    return replace(evaluation, metrics={**evaluation.metrics, **change}, gains=gains)
 
 
 def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:

@@ -32,9 +32,9 @@ def compute_held_out_loss(session: Session, round: int) -> float:
             noise = draw_fixed_noise(run.policy, sample, derive_sample_seed(run.config.seed, 0, HELD_OUT_LOSS, index))
             batches = torch.arange(len(noise.quantile_B)).split(batch_size)
             losses = [run.policy.per_sample_loss([sample] * len(rows), noise.rows(rows.tolist())) for rows in batches]
-            total += float(torch.cat(losses).mean())
+            total += example.weight * float(torch.cat(losses).mean())
             run.display.advance(1)
-    return all_reduce_mean(run.accelerator, total / len(run.held_out_data))
+    return all_reduce_mean(run.accelerator, total / sum(example.weight for example in run.held_out_data))
 
 
 def draw_fixed_noise(policy: Policy, sample: Sample, seed: int) -> TrainingNoise:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
-from raftdiff.core.types import Prompt
+from raftdiff.core.types import CAPTION_WITHOUT_TRIGGER, Prompt
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.runtime.distributed import rank_slice
 from raftdiff.runtime.memory import OffloadManager
 
 from .run import Run, Session
+from .sampling import make_jobs_without_trigger
 
 MAX_PROMPTS = 1024  # limits the wait for the first round; they take 4 GB of disk for FLUX.1
 
@@ -44,6 +46,7 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
     """Yield the prompts that the remaining rounds are known to use, with repetitions."""
     config = run.config
     yield from run.held_out
+    yield from (job.prompt for job in make_jobs_without_trigger(config, run.held_out))
     if run.algorithm.trains_on != "data" and run.writer is None:
         rounds = range(first_round - 1, config.rounds)
         for round in rounds[:MAX_PROMPTS]:  # a run with a budget may have any number of rounds
@@ -52,4 +55,7 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
             )
     for examples in (run.held_out_data, run.data):
         for example in examples:
-            yield example.sample.prompt
+            prompt = example.sample.prompt
+            yield prompt
+            if CAPTION_WITHOUT_TRIGGER in prompt.metadata:
+                yield replace(prompt, text=prompt.metadata[CAPTION_WITHOUT_TRIGGER])

@@ -309,7 +309,7 @@ def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
             "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
         )
     if checkpoint.meta["data"] != run.data_fingerprint:
-        data = run.config.data or run.config.references
+        data = run.config.references if run.config.has_only_example_images else run.config.data
         data_path = data.path if data else None
         raise ResumeError(
             f"the data in {data_path} changed since {checkpoint.folder} was written: restore them, or start a new run "
@@ -355,6 +355,7 @@ def _discard_later_samples(store: SampleStore, round: int) -> None:
     The training samples of the next round stay: they are still valid, because the checkpoint's model generated them.
     """
     _discard_rounds_after(store, round + 1)
+    _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
     for evaluation_folder in [*store.paths.list_evaluations(), *RunPaths(store.paths.full_size).list_evaluations()]:
         _discard_rounds_after(SampleStore(evaluation_folder), round)
 

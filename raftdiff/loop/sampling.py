@@ -20,10 +20,11 @@ from accelerate import Accelerator
 from raftdiff.config.schema import DraftConfig, ImageSize, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.policy import Sampler
-from raftdiff.core.references import NUM_BASELINE_SAMPLES
+from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Phase, Prompt, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
+from raftdiff.data.triggers import remove_triggers
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
 from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import group_indices
@@ -52,6 +53,17 @@ def make_held_out_jobs(
     return _make_jobs(
         prompts, samples_per_prompt, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes
     )
+
+
+def make_jobs_without_trigger(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
+    """List one sample for each of the first held-out prompts, with its trigger removed. Empty without triggers."""
+    if not config.triggers:
+        return []
+    jobs = []
+    for job in make_held_out_jobs(config, prompts[:MAX_SAMPLES_WITHOUT_TRIGGER], seeds_per_prompt=1):
+        if text := remove_triggers(job.prompt.text, config.triggers):
+            jobs.append(replace(job, prompt=replace(job.prompt, text=text)))
+    return jobs
 
 
 def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) -> list[Sample]:

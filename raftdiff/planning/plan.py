@@ -17,7 +17,7 @@ import torch
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.references import NUM_BASELINE_SAMPLES
+from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.loop.budget import (
@@ -285,6 +285,8 @@ class Plan:
         num_scorings = images * len(rewards)
         if is_base_model and self.config.references and not self.config.references.disliked:
             images += NUM_BASELINE_SAMPLES
+        if self.config.triggers:
+            images += min(self.held_out, MAX_SAMPLES_WITHOUT_TRIGGER)
         work = self._count_work("evaluate", images, scorings=num_scorings)
         if is_base_model and self.config.model.modality == "text" and not self.algorithm.value_head:
             return replace(work, passes=round(work.passes / 2))  # the base model needs no reference pass for the KL

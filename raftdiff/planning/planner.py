@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from raftdiff.assembly.checks import InputCounts, check_run
 from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
@@ -64,6 +65,7 @@ def plan_run(
         raise ConfigError("--probe measures this machine, so it cannot plan for --gpu; remove one of them")
     config = resolve(config, allow_code=allow_code)
     algorithm = check_run(config, allow_code=allow_code, reward_check=check_rewards_cached)
+    config = resolve_triggers(config, algorithm)
     if not probe:
         target_gpu = named_gpu or detect_local_gpu(config.model.device) or find_gpu(DEFAULT_GPU)
         plan = build_static_plan(config, algorithm, target_gpu)

@@ -11,11 +11,11 @@ import torch
 
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.resolve import resolve_data, trains_on_references
+from raftdiff.assembly.resolve import resolve_data, resolve_held_out_examples
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
-from raftdiff.data.references import load_references
+from raftdiff.data.user_data import count_images
 from raftdiff.loop.budget import NUM_NOISE_DRAWS
 
 from .cache import inspect_pipeline_cached
@@ -57,8 +57,8 @@ def build_static_plan(
             num_tokens = _count_tokens(config, [*prompts, *held_out])
     num_held_out_data = round(counts.data * config.data.eval_fraction) if config.data else 0
     num_training_data = counts.data - num_held_out_data
-    if config.references and trains_on_references(config, algorithm):
-        num_held_out_data = len(load_references(config.references).held_out)
+    if held_out_examples := resolve_held_out_examples(config, algorithm):
+        num_held_out_data = count_images(held_out_examples)
 
     guidance_scale = config.sampling.guidance_scale
     trajectory = None

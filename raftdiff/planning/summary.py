@@ -91,7 +91,7 @@ def list_warnings(plan: Plan) -> list[str]:
         )
     repeats = _count_repeats(plan)
     # A few examples of a subject are repeated often, and are still quick to learn. The evaluation looks for copies.
-    trains_on_references = plan.data > 0 and plan.config.data is None
+    trains_on_references = plan.data > 0 and plan.config.has_only_example_images
     if repeats > MAX_REPEATS and not trains_on_references:
         warnings.append(
             f"each row is trained on {repeats:.0f} times, and the model may memorize it: lower training.epochs or "

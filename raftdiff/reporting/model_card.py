@@ -9,6 +9,7 @@ import base64
 import io
 import json
 import re
+from collections import Counter
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -20,7 +21,8 @@ import jinja2
 from raftdiff import __version__
 from raftdiff.config.schema import RunConfig
 from raftdiff.config.yaml_io import dump_yaml
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Example, Sample
+from raftdiff.data.triggers import has_trigger, split_tags
 
 from .images import make_pair_grid, make_thumbnail, pair_samples
 from .pages import TEMPLATES, create_environment
@@ -34,16 +36,22 @@ PATH_PLACEHOLDER = "folder-or-repository"  # placeholder for the location of the
 MAX_PAIRS = 8  # prompts in the image
 MAX_TEXT_LENGTH = 400  # characters of a prompt or completion
 THUMBNAIL_SIZE = (256, 256)  # as ModelSpec recommends
+TAG_FREQUENCY = "ss_tag_frequency"  # the header entry from which web UIs suggest prompts
+MAX_TAGS = 100  # for each trigger
 TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generation")}
 
 
-def build_provenance(config: RunConfig) -> dict[str, str]:
+def build_provenance(config: RunConfig, data: Sequence[Example] = ()) -> dict[str, str]:
     """Describe a run for the safetensors header of an exported file.
+
+    Args:
+        config: the run's settings.
+        data: the user's examples. If the run has a trigger, the tags of their captions are counted.
 
     Returns:
         The header entries. `rewards` (weights by name) and `config` are JSON.
     """
-    return {
+    entries = {
         "version": __version__,
         "base_model": config.model.path,
         "base_revision": config.model.revision or "",
@@ -51,6 +59,24 @@ def build_provenance(config: RunConfig) -> dict[str, str]:
         "rewards": json.dumps({reward.reported_name: reward.weight for reward in config.rewards}),
         "config": json.dumps(redact_settings(config), sort_keys=True),
     }
+    if config.trigger:
+        entries["triggers"] = json.dumps(config.triggers)
+        entries["modelspec.trigger_phrase"] = config.trigger
+        entries[TAG_FREQUENCY] = json.dumps(_count_tags(config.triggers, data))
+    return entries
+
+
+def _count_tags(triggers: Sequence[str], data: Sequence[Example]) -> dict[str, dict[str, int]]:
+    """Count the tags of each subject's captions, in the form of kohya's trainers. The trigger comes first."""
+    all_captions = [example.sample.prompt.text for example in data]
+    counts_by_folder = {}
+    for trigger in triggers:
+        captions = [caption for caption in all_captions if has_trigger(caption, trigger)] or [trigger]
+        counts: Counter[str] = Counter()
+        for caption in captions:
+            counts.update(dict.fromkeys([*split_tags(trigger), *split_tags(caption)], 1))
+        counts_by_folder[f"1_{trigger}"] = dict(counts.most_common(MAX_TAGS))
+    return counts_by_folder
 
 
 def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, str]:
@@ -64,8 +90,6 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
     if config.trained_rewards:
         description += f" Rewards: {', '.join(config.trained_rewards)}."
     entries = {"modelspec.title": config.name, "modelspec.description": description}
-    if config.trigger:
-        entries["modelspec.trigger_phrase"] = config.trigger
     sample = next((sample for sample in samples if sample.image is not None and not sample.invalid_reason), None)
     if sample is not None:
         height, width = sample.size
@@ -145,6 +169,7 @@ def _build_front_matter(config: RunConfig) -> str:
         library_name=library,
         pipeline_tag=task,
         tags=[method_tag, task, "raftdiff"],
+        instance_prompt=config.trigger,  # the Hub shows it as the trigger words
     )
     return metadata.to_yaml()
 

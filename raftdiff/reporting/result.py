@@ -230,6 +230,8 @@ class Result:
             lines.append(self.full_size_message)
         lines += self.warnings
         lines.append(f"LoRA    {self.lora_path}")
+        if self.config.trigger:
+            lines.append(f"trigger {self.config.trigger}")
         lines.append(f"report  {self.report_path}")
         lines += self.notes
         if self.verdict.advice:

@@ -16,7 +16,8 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.resolve import create_algorithm, resolve
+from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.loading import (
     diff_configs,
     get_section_class,
@@ -25,6 +26,7 @@ from raftdiff.config.loading import (
     parse_config,
     validate_settings,
 )
+from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.schema import BaseConfig, PositiveInt, RunConfig, ShorthandConfig
 from raftdiff.config.yaml_io import read_yaml
 from raftdiff.core.errors import ConfigError, ResumeError
@@ -206,6 +208,7 @@ def compare_methods(
     if not isinstance(config, CompareConfig):
         config = load_compare_config(expand_path(config))
     runs = config.runs()
+    runs = _share_triggers(runs, allow_code=allow_code)
     _check_same_held_out([run_config for _, run_config in runs])
 
     outcomes: list[RunOutcome] = []
@@ -238,6 +241,15 @@ def compare_methods(
     write_results(config.folder, comparison.methods)
     _write_report(comparison)
     return comparison
+
+
+def _share_triggers(runs: Sequence[tuple[str, RunConfig]], *, allow_code: bool) -> list[tuple[str, RunConfig]]:
+    """Give all runs the triggers that any of them finds, so that they are evaluated on the same prompts."""
+    found = []
+    for _, config in runs:
+        found += resolve_triggers(config, create_algorithm(config, allow_code=allow_code)).adapter.triggers or []
+    shared = {"adapter.triggers": list(dict.fromkeys(found)) or None}
+    return [(method, fill_open_settings(config, shared)) for method, config in runs]
 
 
 def _check_same_held_out(configs: Sequence[RunConfig]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import logging
 import shutil
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from huggingface_hub import HfApi
 
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.devices import get_default_device
+from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, StorageError, WeightsError
@@ -24,6 +26,7 @@ from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
     PATH_PLACEHOLDER,
     PREVIEW_FILE,
+    TAG_FREQUENCY,
     build_modelspec,
     build_provenance,
     format_mismatch_warning,
@@ -124,6 +127,16 @@ def _format_suffix(round: int | None, strength: float) -> str:
     return suffix if strength == 1 else f"{suffix}-strength-{strength:g}"
 
 
+def _build_header(config: RunConfig, lora: Path) -> dict[str, str]:
+    """Describe the run, with the tags that its LoRA has, because the captions may be gone."""
+    from raftdiff.pipelines.lora.files import find_lora_file, read_header
+
+    header = build_provenance(config)
+    if config.triggers and (tags := read_header(find_lora_file(lora)).get(TAG_FREQUENCY)):
+        header[TAG_FREQUENCY] = tags
+    return header
+
+
 def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> str | None:
     """Write a LoRA as one file, and return how the reloaded file differs, if it does."""
     if target.suffix != ".safetensors":
@@ -133,7 +146,7 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
     policy = _load_policy(saved, lora, strength)
     guidance_scales = config.evaluation.guidance_scales or [policy.guidance_scale]
     samples = open_evaluation_store(config.folder, guidance_scales[0]).list_samples(read_meta(lora)["round"])
-    metadata = build_provenance(config) | build_modelspec(config, samples)
+    metadata = _build_header(config, lora) | build_modelspec(config, samples)
     with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
         file = Path(scratch) / target.name
         difference = policy.export(file, metadata, format="kohya", dtype=dtype)
@@ -155,7 +168,7 @@ def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dt
     _check_output_folder(target)
     policy = _load_policy(saved, lora, strength)
     with publish_folder(target, meta=read_meta(lora)) as staging:
-        difference = policy.export(staging, build_provenance(saved.config), dtype=dtype)
+        difference = policy.export(staging, _build_header(saved.config, lora), dtype=dtype)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
         for name in (MODEL_CARD_FILE, PREVIEW_FILE):
@@ -237,6 +250,8 @@ def export_merged(
     with publish_folder(target, meta=read_meta(lora)) as staging:
         if config.model.modality == "image":
             _save_diffusion_pipeline(merged, staging, target)
+            if triggers := combine_triggers([config.triggers, read_base_triggers(config.model)]):
+                (staging / TRIGGERS_FILE).write_text(json.dumps(triggers), encoding="utf-8")
         else:
             merged.save_pretrained(staging)
         saved_model = ModelConfig(modality=config.model.modality, path=str(staging), dtype=dtype)

@@ -567,6 +567,35 @@ def test_run_on_dropped_images(app, runs, visit, tmp_path):
         shutil.rmtree(TrainingQueue(runs, ["cpu"]).folder / "like", ignore_errors=True)
 
 
+def test_uploaded_photos_lead_to_new_images(runs, visit, tmp_path):
+    photos = tmp_path / "photos"
+    photos.mkdir()
+    for index, place in enumerate(["on a beach", "in a car", "at night", "in the snow", "on a sofa"]):
+        Image.new("RGB", (36, 64), (250, 40 * index, 0)).save(photos / f"IMG_{index}.JPG")
+        (photos / f"IMG_{index}.txt").write_text(f"photo of zwx dog {place}")
+    model = str(runs.parent / "model")
+    config = make_tiny_config(tmp_path, name="dog", model=model, algorithm="sft", rounds=1, **TOY_REFERENCE_REWARDS)
+    (tmp_path / "dog.yaml").write_text(dump_config(config))
+    with serve_app(tmp_path / "runs", base=model, configs=[tmp_path / "dog.yaml"]) as url:
+        page = visit(url)
+        open_tab(page, "Train")
+        expect(page.locator("#rd-name textarea, #rd-name input")).to_have_value("dog")
+        page.click("#rd-examples button")
+        page.locator("#rd-liked input[type=file]").set_input_files(sorted(photos.iterdir()))
+        expect(page.locator("#rd-liked tr")).to_have_count(10)
+        page.click("#rd-begin")
+        expect(page.locator("#rd-jobs .queue")).to_contain_text("ended")
+        assert read_metrics(tmp_path / "runs" / "dog" / "metrics.jsonl")[1].selected == 4
+
+        open_tab(page, "Compare")
+        page.get_by_role("checkbox", name="dog").check()
+        generate(page, "a red circle", seeds="0")
+        expect(page.locator("#rd-board")).to_contain_text("zwx dog, a red circle")
+        base, trained = (image.get_attribute("src") for image in page.locator("#rd-board img").all())
+        assert base != trained
+        page.close()
+
+
 @pytest.mark.slow
 def test_run_start_monitor_stop_and_resume(app, runs, visit, tmp_path):
     (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n")

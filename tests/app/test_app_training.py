@@ -29,9 +29,8 @@ from raftdiff.config.loading import dump_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import ExampleData, load_references
-from raftdiff.data.sources import find_source
-from support.references import BLUE, RED, write_examples
+from raftdiff.data.references import load_references
+from support.references import BLUE, RED, read_training_captions, write_examples
 from support.tiny_app import save_model, vote_for_red
 from support.tiny_runs import make_tiny_pipeline
 
@@ -160,8 +159,7 @@ def test_dropped_captions_and_trigger_reach_the_data(templates, tmp_path):
     files = [str(file) for file in folder.iterdir()]
     values[view.form.index(view.liked)] = files
     values[view.form.index(view.trigger)] = " sks "
-    rows = find_source(ExampleData.from_references(view._read_form(values).references)).rows()
-    assert [row.caption for row in rows] == ["sks, on a desk"] * 2  # one is held out
+    assert read_training_captions(view._read_form(values)) == ["sks, on a desk"] * 2  # one is held out
 
     values[view.form.index(view.liked)] = [*files, str(write_examples(tmp_path / "b", 1, BLUE) / "0.png")]
     with pytest.raises(DataError, match=r"0\.png"):

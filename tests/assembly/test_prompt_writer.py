@@ -151,7 +151,7 @@ def test_trigger_goes_to_written_prompts_instead_of_prefixes(tmp_path, prefixes,
     )
     loaded_prefixes, loaded_held_out = build_prompts(config)
     assert loaded_prefixes == prefixes
-    writer = PromptWriter(config.prompts.writer, held_out=loaded_held_out, seed=7, trigger=config.trigger)
+    writer = PromptWriter(config.prompts.writer, held_out=loaded_held_out, seed=7, triggers=config.triggers)
     written = {prompt.text for prompt in writer(prefixes, round=1)}
     assert f"sks, {others[0]}" in written
     assert f"sks, {held_out}" not in written

@@ -25,7 +25,7 @@ def photos(tmp_path):
 
 def test_summary_counts_rows_and_draws_contact_sheet(photos, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    result = run_cli("data", "photos", "--size", 64, "--uncaptioned", "skip")
+    result = run_cli("data", "photos", "--size", 64, "--uncaptioned", "skip", "--no-aspect-ratio-buckets")
     found = {line.split("  ")[0]: " ".join(line.split("  ")[1:]).strip() for line in result.out.splitlines()}
     assert found["images"] == "3 of 5"
     assert found["no caption"] == "1, the first: photos/3.jpg"
@@ -36,9 +36,7 @@ def test_summary_counts_rows_and_draws_contact_sheet(photos, tmp_path, monkeypat
     sheet = (tmp_path / "runs" / "contact-sheets" / "photos.html").read_text()
     assert sheet.count("<figure") == 3 and "photo number 2</figcaption>" in sheet
     (photos / "4.jpg").unlink()
-    result = run_cli(
-        "data", "photos", "--size=64", "--aspect-ratio-buckets", "--uncaptioned=empty", "--contact-sheet=sheet.html"
-    )
+    result = run_cli("data", "photos", "--size=64", "--uncaptioned=empty", "--contact-sheet=sheet.html")
     assert result.code == 0 and "64x64: 3, 80x48: 1" in result.out
     assert "(no caption)" in (tmp_path / "sheet.html").read_text()
     assert "set data.uncaptioned to skip or empty" in run_cli("data", "photos").err

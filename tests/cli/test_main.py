@@ -43,6 +43,7 @@ OPTIONS = {
         "--prompts",
         "--seeds",
         "--first-seed",
+        "--no-trigger",
         "--steps",
         "--guidance",
         "--batch-size",

@@ -67,11 +67,11 @@ def test_overrides_create_missing_sections(write_run_config):
         "mix_ratio": 0.5,
         "eval_fraction": 0.0,
         "background": "white",
-        "aspect_ratio_buckets": False,
+        "aspect_ratio_buckets": None,
         "columns": {},
         "uncaptioned": None,
     }
-    assert "data.path: Field required" in run_cli_failing("show-config", write_run_config(), "--data.mix-ratio", "0.5")
+    assert "data.path: set it" in run_cli_failing("show-config", write_run_config(), "--data.mix-ratio", "0.5")
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_rewards_load_from_other_file(tmp_path):
         # what a shell makes of {"clip_skip":1} without quotes around it
         (["--model.call-kwargs={clip_skip:1}"], "--model.call-kwargs: put it in quotes, with a space after each colon"),
         (["--rewards=[{name: clip, wait: 1}]"], "unknown key 'rewards.0.wait'; did you mean 'weight'?"),
-        (["--data={mix_ratio: 0.5}"], "data.path: Field required"),
+        (["--data={mix_ratio: 0.5}"], "data.path: set it"),
         (["--training.lr=1"], "there is no setting --training.lr; did you mean --training.learning-rate?"),
         (["--learning-rate=1"], "there is no setting --learning-rate; did you mean --training.learning-rate?"),
         (["--batch-size=1"], "did you mean --sampling.batch-size or --training.batch-size?"),

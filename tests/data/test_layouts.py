@@ -69,7 +69,7 @@ def write_text_files(folder: Path) -> Path:
         folder,
         {
             "a.png": make_image_bytes("red"),
-            "a.txt": "a red\nsquare\n",
+            "a.txt": "a red  square\n",
             "sub/b.jpg": make_image_bytes("blue", "JPEG"),
             "sub/b.caption": "blue",
         },

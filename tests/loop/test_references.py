@@ -12,7 +12,7 @@ from torchvision.transforms.v2.functional import to_pil_image
 
 import raftdiff
 from raftdiff.assembly.checks import check_run
-from raftdiff.assembly.prompts import add_run_trigger
+from raftdiff.assembly.prompts import add_triggers
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.rewards import bind_to_run
 from raftdiff.config.loading import dump_config, list_presets, load_preset
@@ -20,15 +20,14 @@ from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import DataError, ResumeError
 from raftdiff.core.types import Prompt
-from raftdiff.data.references import ExampleData, load_references
-from raftdiff.data.sources import find_source
+from raftdiff.data.references import load_references
 from raftdiff.loop.evaluation import evaluate_run
-from raftdiff.reporting.model_card import build_modelspec
+from raftdiff.reporting.model_card import build_provenance
 from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
 from raftdiff.storage.samples import SampleStore, open_baseline_store, open_evaluation_store
 from support.cli import run_cli, run_cli_failing
 from support.gpu import needs_gpu
-from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, save_tiny_dino, write_examples
+from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, read_training_captions, save_tiny_dino, write_examples
 from support.tiny_runs import Redness, copy_run, make_pipeline_run, make_tiny_config, make_tiny_pipeline
 
 
@@ -142,31 +141,29 @@ def test_sft_trains_on_examples_that_are_not_held_out(tmp_path):
     assert "aligned with a reward" not in card and "| trained |" not in card
     assert {row.metric: row.role for row in result.rows}["reference-similarity"] == "judged by"
     assert ">trained<" not in result.report_path.read_text()
-    assert build_modelspec(result.config, [])["modelspec.trigger_phrase"] == "star"
+    assert build_provenance(result.config)["modelspec.trigger_phrase"] == "star"
     split.train[0].path.with_suffix(".txt").write_text("another caption")
     with pytest.raises(ResumeError, match="images"):
         raftdiff.run_rounds(make_pipeline_run(config), resume=True)
 
 
 def read_captions(folder: Path, trigger: str | None = None) -> list[str]:
-    data = ExampleData.from_references(ReferencesConfig(path=folder, trigger=trigger, eval_fraction=0))
-    return [row.caption for row in find_source(data).rows()]
+    references = ReferencesConfig(path=folder, trigger=trigger, eval_fraction=0)
+    return read_training_captions(RunConfig(algorithm="sft", references=references))
 
 
 def test_captions_come_from_metadata_table(tmp_path):
     write_examples(tmp_path, 2, RED)
     (tmp_path / "metadata.jsonl").write_text('{"file_name": "1.png", "text": "on a desk"}\n')
     assert read_captions(tmp_path, "sks") == ["sks", "sks, on a desk"]
-    data = ExampleData.from_references(ReferencesConfig(path=tmp_path, trigger="sks", eval_fraction=0))
-    assert "'sks, on a desk'; 1 of the 2 examples have no caption" in data.describe_captions()
 
 
 def test_metadata_table_may_list_other_images_than_the_folder_has(tmp_path):
     write_examples(tmp_path, 2, RED)
-    (tmp_path / "0.txt").write_text("not listed")
+    (tmp_path / "0.txt").write_text("from a file")
     (tmp_path / "metadata.csv").write_text("file_name,text\n1.png,listed\ndeleted.png,gone\n")
     (tmp_path / "train_config.json").write_text("{}")
-    assert read_captions(tmp_path) == ["not listed", "listed"]
+    assert read_captions(tmp_path) == ["from a file", "listed"]
 
 
 @pytest.mark.parametrize("names", [("1", "2"), ("2024_05_01", "New folder")])
@@ -207,7 +204,7 @@ def test_trigger_with_parentheses_is_the_same_in_captions_and_prompts(tmp_path, 
     (tmp_path / "1.txt").write_text("a (red:1.2) coat")
     assert read_captions(tmp_path, trigger) == ["saber (fate), 1girl", "saber (fate), a red coat"]
     config = RunConfig(references={"path": tmp_path, "trigger": trigger})
-    assert add_run_trigger([Prompt(text="at sea")], config) == [Prompt(text="saber (fate), at sea")]
+    assert add_triggers([Prompt(text="at sea")], config.triggers) == [Prompt(text="saber (fate), at sea")]
 
 
 def test_trigger_option_is_not_read_as_yaml(tmp_path):

@@ -10,6 +10,12 @@ import torch
 from PIL import Image
 from transformers import BitImageProcessorPil, Dinov2Config, Dinov2Model
 
+from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.resolve import resolve_data
+from raftdiff.assembly.triggers import resolve_triggers
+from raftdiff.config.schema import RunConfig
+from raftdiff.data.user_data import load_images
+
 RED = (200, 50, 50)
 BLUE = (50, 50, 200)
 TOY_REFERENCE_REWARDS: dict[str, Any] = {
@@ -30,6 +36,14 @@ def write_examples(folder: Path, count: int, color: tuple[int, int, int]) -> Pat
         image = Image.fromarray(blocks.astype(np.uint8)).resize((32, 32), Image.Resampling.NEAREST)
         image.save(folder / f"{index}.png")
     return folder
+
+
+def read_training_captions(config: RunConfig) -> list[str]:
+    """Return the captions that a run trains on, without loading its model."""
+    algorithm = build_algorithm(config)
+    data = resolve_data(resolve_triggers(config, algorithm), algorithm)
+    assert data is not None
+    return [row[0].text for row in load_images(data, sizes=[(8, 8)])]
 
 
 def save_tiny_dino(folder: Path) -> Path:

@@ -1,0 +1,253 @@
+"""Folders of real photos: their shapes, captions and repeats, the trigger, and output preservation."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from PIL import Image
+from safetensors.torch import save_file
+
+import raftdiff
+from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.triggers import resolve_triggers
+from raftdiff.config.loading import load_saved_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import RaftdiffError
+from raftdiff.core.types import Batch, Prompt
+from raftdiff.data.images import ORIENTATION
+from raftdiff.data.prompts import load_prompts
+from raftdiff.functional.diversity import compute_signature, signature_distance
+from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER
+from raftdiff.pipelines.lora.files import find_lora_file, read_header
+from raftdiff.storage.sample_shards import read_examples
+from raftdiff.storage.samples import SampleStore
+from support.cli import run_cli
+from support.references import RED, TOY_REFERENCE_REWARDS, read_training_captions, write_examples
+from support.tiny_runs import PROMPTS, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline
+
+PRESERVING_SFT = {"name": "sft", "options": {"preservation_weight": 2.0}}
+
+
+def write_photos(root: Path, captions: dict[str, list[str]]) -> Path:
+    """Write an upright photo of 9:16, stored on its side as phones do, for each caption of each subfolder."""
+    exif = Image.Exif()
+    exif[ORIENTATION] = 6
+    for folder_index, (name, texts) in enumerate(captions.items()):
+        (root / name).mkdir(parents=True, exist_ok=True)
+        for index, text in enumerate(texts):
+            image = Image.new("RGB", (160, 90), (200, 25 * index, 80 * folder_index))
+            image.save(root / name / f"{index}.jpg", exif=exif)
+            if text:
+                (root / name / f"{index}.txt").write_text(text)
+    return root
+
+
+def configure(output: Path, **settings) -> RunConfig:
+    defaults = {"algorithm": "sft", "rounds": 1, "model": {"height": 32, "width": 32}, **TOY_REFERENCE_REWARDS}
+    return make_tiny_config(output, **defaults | settings)
+
+
+def find_triggers(**settings) -> list[str]:
+    config = RunConfig(**settings)
+    return resolve_triggers(config, build_algorithm(config)).triggers
+
+
+@pytest.mark.parametrize(
+    ("data", "size"),
+    [
+        (None, (40, 24)),
+        ({"aspect_ratio_buckets": False}, (32, 32)),
+        ({"path": "./photos/", "aspect_ratio_buckets": True}, (40, 24)),
+    ],
+)
+def test_data_settings_apply_to_example_images(tmp_path, monkeypatch, caplog, data, size):
+    caplog.set_level("INFO", "raftdiff")
+    monkeypatch.chdir(tmp_path)
+    references = {"path": write_photos(tmp_path / "photos", {".": [""] * 10}), "trigger": "sks"}
+    run = make_pipeline_run(configure(tmp_path, references=references, data=data))
+    assert [(example.sample.prompt.text, example.sample.size) for example in run.data] == [("sks", size)] * 8
+    assert [example.sample.size for example in run.held_out_data] == [size] * 2
+    assert f"8 cropped by up to {44 if size == (32, 32) else 6}%" in caplog.text
+    assert "8 of the 8 examples have no caption" in caplog.text
+
+
+def test_unsupported_buckets_fall_back_to_size_of_model(tmp_path):
+    def check_square(module, args):
+        if args[0].shape[-1] != args[0].shape[-2]:
+            raise ValueError("only squares")
+
+    pipeline = make_tiny_pipeline()
+    pipeline.unet.register_forward_pre_hook(check_square)
+    config = configure(tmp_path, references=write_photos(tmp_path / "photos", {".": ["", ""]}))
+    assert make_pipeline_run(config, pipeline=pipeline).data[0].sample.size == (32, 32)
+
+
+def test_every_change_to_a_photo_is_reported(tmp_path, caplog):
+    caplog.set_level("INFO", "raftdiff")
+    folder = write_examples(tmp_path / "photos", 1, RED)
+    Image.new("RGB", (800, 100), "blue").save(folder / "panorama.jpg")
+    Image.new("RGBA", (8, 8)).save(folder / "cutout.png")
+    Image.new("RGB", (32, 32)).save(folder / "clip.gif", append_images=[Image.new("RGB", (32, 32), "red")])
+    for name in ("panorama.HEIC", "panorama.MOV", "panorama.AAE"):
+        (folder / name).touch()
+    make_pipeline_run(configure(tmp_path, references={"path": folder, "eval_fraction": 0}))
+    for text in ("1 cropped by up to 50%", "1 enlarged up to 4 times", "become white", "first frame", "1 .heic"):
+        assert text in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("captions", "triggers"),
+    [
+        ({"img/10_zwx dog": ["", ""]}, ["zwx dog"]),
+        ({"10_zwx dog/day one": ["on a beach", "near a beach"]}, ["zwx dog"]),
+        ({"10_Rex": ["[trigger] on grass", "[name] eats grass"]}, ["Rex"]),
+        ({"10_images": ["1girl, saber (fate), sea", "1girl, saber (fate), hat"]}, ["saber (fate)"]),
+        ({".": ["A photo of zwx dog on a beach", "A photo of zwx dog in a car", ""]}, ["zwx dog"]),
+        ({".": ["sks dog runs"] * 2 + ["sks dog eats"] * 2 + ["a dog"]}, ["sks dog"]),
+        ({"3_sks cat": [""], "1_zwx dog": [""]}, ["sks cat", "zwx dog"]),
+        ({"a": ["sks cat runs", "sks cat eats"], "b": ["zwx dog runs", "a zwx dog"]}, ["sks cat", "zwx dog"]),
+        ({"20240501_trip": ["a photo of a lake", "a photo of a hill", ""]}, []),
+    ],
+)
+def test_triggers_are_found_in_captions_and_folders(tmp_path, captions, triggers):
+    assert find_triggers(algorithm="sft", references=write_photos(tmp_path, captions)) == triggers
+    assert find_triggers(algorithm="sft", references=tmp_path, adapter={"triggers": []}) == []
+
+
+def test_placeholder_is_replaced_in_each_line(tmp_path):
+    write_photos(tmp_path, {".": ["photo of [trigger] on a beach\r\n\r\nat sea\n", "[name] sleeps"]})
+    config = RunConfig(algorithm="sft", references={"path": tmp_path, "trigger": "sks dog", "eval_fraction": 0})
+    assert read_training_captions(config) == ["photo of sks dog on a beach", "sks dog, at sea", "sks dog sleeps"]
+    assert load_prompts(tmp_path)[1].text == "at sea"
+
+
+def test_image_without_caption_gets_trigger_of_its_folder(tmp_path):
+    write_photos(tmp_path, {"a": ["sks cat runs", "sks cat eats"], "b": ["zwx dog runs", "zwx dog eats", ""]})
+    config = RunConfig(algorithm="sft", references={"path": tmp_path, "eval_fraction": 0})
+    assert read_training_captions(config)[-1] == "zwx dog"
+
+
+@pytest.mark.parametrize("setting", ["references", "data"])
+def test_repeats_are_weights_that_alternative_captions_share(tmp_path, setting):
+    folder = write_photos(tmp_path / "photos", {"1_sks cat": [""], "5_zwx dog": ["at sea\n[trigger] runs"]})
+    settings = {setting: {"path": folder, "eval_fraction": 0}}
+    if setting == "references":
+        settings |= TOY_REFERENCE_REWARDS
+    run = make_pipeline_run(make_tiny_config(tmp_path, algorithm="sft", **settings))
+    weights = {example.sample.prompt.text: example.weight for example in run.data}
+    assert weights == {"sks cat": 0.5, "zwx dog, at sea": 1.25, "zwx dog runs": 1.25}
+    assert [prompt.text.split(",")[0] for prompt in run.held_out] == ["sks cat", "zwx dog"] * 2
+
+
+@pytest.mark.parametrize(
+    ("captions", "settings", "message"),
+    [
+        ({".": ["[trigger] runs", "[trigger] eats"]}, {}, "references.trigger"),
+        ({"0_dog": ["", ""]}, {}, "0 repeats"),
+        ({".": ["", ""]}, {"algorithm": PRESERVING_SFT}, "preservation_weight"),
+        ({".": ["", ""]}, {"data": {"eval_fraction": 0.5}}, "references.eval_fraction"),
+        ({"dog": ["a", "b"]}, {"data": "photos/dog"}, "data.path overlaps"),
+    ],
+)
+def test_bad_input_is_rejected_before_training(tmp_path, monkeypatch, captions, settings, message):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(RaftdiffError, match=message):
+        raftdiff.build(configure(tmp_path, references=write_photos(tmp_path / "photos", captions), **settings))
+
+
+@pytest.fixture(scope="module")
+def subject_run(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("photos")
+    make_tiny_pipeline().save_pretrained(folder / "model")
+    photos = write_photos(folder / "photos", {"10_zwx star": ["a zwx star, red", "a zwx star, blue"]})
+    Image.new("RGB", (90, 90)).save(photos / "10_zwx star" / "1.jpg")  # so that a batch has two shapes
+    model = {"path": folder / "model", "height": 32, "width": 32}
+    references = {"path": photos, "eval_fraction": 0}
+    return raftdiff.build(configure(folder, model=model, references=references, algorithm=PRESERVING_SFT))
+
+
+@pytest.fixture(scope="module")
+def subject(subject_run) -> raftdiff.Result:
+    return raftdiff.run_rounds(subject_run)
+
+
+def test_preservation_compares_predictions_without_trigger(subject_run, subject):
+    policy = subject_run.policy
+    [example] = read_examples([subject_run.data[0]])
+    noise = policy.draw_noise([example.sample], torch.Generator().manual_seed(0))
+    noise = replace(noise, dropped_B=torch.tensor([False]))
+    plain = [replace(example.sample, prompt=Prompt(text="a star, red"))]
+    with policy.reference():
+        reference = policy.denoise(plain, noise).prediction
+    expected = (policy.denoise(plain, noise).prediction - reference).square().mean().item()
+    loss_B, metrics = subject_run.algorithm.loss(policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise))
+    assert expected > 1e-3
+    assert (loss_B - metrics["error"]).item() == pytest.approx(2 * expected, rel=1e-3)
+
+
+def test_change_without_trigger_is_reported(subject):
+    store = SampleStore(subject.config.paths.without_trigger)
+    assert [sample.prompt.text for sample in store.list_samples(1)] == list(PROMPTS)
+    signatures = [map(compute_signature, store.read_samples(round)) for round in (0, 1)]
+    expected = sum(map(signature_distance, *signatures)) / len(PROMPTS)
+    assert expected > 0
+    for result in (subject, raftdiff.evaluate_lora(subject.folder)):
+        assert result.aligned[0].metrics[CHANGE_WITHOUT_TRIGGER].mean == pytest.approx(expected, rel=0.01)
+    for file in (subject.report_path, subject.lora_path / "README.md"):
+        assert CHANGE_WITHOUT_TRIGGER in file.read_text(encoding="utf-8")
+
+
+def test_every_export_has_the_trigger(subject, tmp_path):
+    kohya = raftdiff.export_lora(subject.folder, format="kohya", output=tmp_path / "star.safetensors")
+    half = raftdiff.export_lora(subject.folder, dtype="fp16", output=tmp_path / "half")
+    for path in (subject.lora_path, subject.config.paths.round_lora(1), kohya, half):
+        header = read_header(find_lora_file(path))
+        assert header["modelspec.trigger_phrase"] == "zwx star"
+        [tags] = json.loads(header["ss_tag_frequency"]).values()
+        assert tags == {"zwx star": 2, "a zwx star": 2, "red": 1, "blue": 1}
+        assert find_triggers(model={"loras": [path]}) == ["zwx star"]
+    assert "instance_prompt: zwx star" in (half / "README.md").read_text(encoding="utf-8")
+    assert find_triggers(model=raftdiff.export_merged(subject.folder, output=tmp_path / "merged")) == ["zwx star"]
+
+    command = ["sample", "--model", subject.config.model.path, "--lora", kohya, "--prompts=a circle", "--steps=1"]
+    for options, prompt in (([], "zwx star, a circle"), (["--no-trigger"], "a circle")):
+        run_cli(*command, *options, "--out", tmp_path / prompt)
+        assert f'"{prompt}"' in (tmp_path / prompt / "metadata.jsonl").read_text()
+
+
+def test_raft_keeps_trigger_of_initial_lora(subject, tmp_path):
+    config = make_tiny_config(tmp_path, rounds=1, model=subject.config.model, adapter={"init_from": subject.folder})
+    run = raftdiff.build(config, rewards={"redness": Redness()})
+    assert [prompt.text for prompt in run.prompts] == [f"zwx star, {text}" for text in PROMPTS]
+    result = raftdiff.run_rounds(run)
+    assert read_header(find_lora_file(result.lora_path))["modelspec.trigger_phrase"] == "zwx star"
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        ({"modelspec.trigger_phrase": "ink"}, "zwx star, ink"),
+        ({"raftdiff.config": '{"references": {"trigger": "ink"}}'}, "zwx star, ink"),
+        ({"ss_tag_frequency": '{"1_a": {"1girl": 9, " sks ink": 9, " hat": 2}}'}, "zwx star, sks ink"),
+        ({"ss_tag_frequency": '{"1_a": {"1girl": 9, " hat": 2}}'}, "zwx star"),
+        ({"ss_tag_frequency": "[1]"}, "zwx star"),
+    ],
+)
+def test_trigger_of_another_lora_is_combined(subject, tmp_path, header, expected):
+    save_file({}, tmp_path / "style.safetensors", header)
+    assert find_triggers(adapter={"init_from": subject.folder}, model={"loras": [tmp_path]}) == [expected]
+
+
+def test_run_of_0_3_keeps_its_prompts_and_crops(subject, tmp_path):
+    values = yaml.safe_load(subject.config.paths.config.read_text())
+    del values["training"]["target_drift"], values["adapter"]["triggers"]
+    values["algorithm"]["options"] = {}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
+    config = load_saved_config(tmp_path / "config.yaml")
+    assert find_triggers(**config.model_dump()) == []
+    assert config.data.aspect_ratio_buckets is False

@@ -22,7 +22,7 @@ def test_sdxl_time_ids_have_original_size_and_crop_of_each_image(tmp_path: Path)
     for name, width_and_height in {"a": (16, 48), "b": (64, 32)}.items():
         Image.new("RGB", width_and_height, "red").save(folder / f"{name}.png")
         (folder / f"{name}.txt").write_text("a red circle")
-    config = make_tiny_config(tmp_path, data={"path": str(folder)})
+    config = make_tiny_config(tmp_path, data={"path": str(folder), "aspect_ratio_buckets": False})
     run = make_pipeline_run(config, pipeline=make_pipeline("sdxl"))
     policy: Any = run.policy
     samples = read_tensors([example.sample for example in run.data], images=False) + policy.sample(PROMPTS[:1], [0])

@@ -17,7 +17,7 @@ import torch
 from diffusers.utils import set_adapter_layers, set_weights_and_activate_adapters
 from PIL import Image
 
-from raftdiff.assembly.triggers import read_base_triggers, read_lora_triggers
+from raftdiff.assembly.triggers import combine_triggers, read_base_triggers, read_lora_triggers
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.core.reward import Reward
@@ -166,13 +166,15 @@ class ModelManager:
         """Return the base model and each LoRA at scale 1."""
         return [ModelVariant(name=BASE), *(ModelVariant(name=name, weights=((name, 1.0),)) for name in self.loras)]
 
-    def add_triggers(self, prompt: str, loras: Sequence[str]) -> str:
-        """Add the triggers of some LoRAs and of the base model to a prompt that lacks them."""
-        if self.is_unconditional or prompt in self._prompts_with_images:  # their text identifies their images
+    def add_triggers(self, prompt: str, loras: Sequence[str], index: int = 0) -> str:
+        """Add the triggers of some LoRAs and of the base model to a prompt that lacks them. See `add_trigger`."""
+        if self.is_unconditional:
             return prompt
-        for name in loras:
-            prompt = add_trigger(prompt, read_lora_triggers(self.loras[name].path))
-        return add_trigger(prompt, read_base_triggers(self.model))
+        triggers = [read_lora_triggers(self.loras[name].path) for name in loras]
+        text = add_trigger(prompt, combine_triggers([*triggers, read_base_triggers(self.model)]), index)
+        if prompt in self._prompts_with_images:  # their text identifies their images
+            self._prompts_with_images.setdefault(text, self._prompts_with_images[prompt])
+        return text
 
     def compute_id(self, variant: ModelVariant) -> str:
         """Compute the id under which votes are stored, which distinguishes LoRAs that have the same name.

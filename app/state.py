@@ -7,9 +7,8 @@ from dataclasses import asdict, dataclass, field, replace
 from os.path import expanduser
 from pathlib import Path
 
-from raftdiff.assembly.prompts import add_triggers, load_model_prompts
+from raftdiff.assembly.prompts import load_model_prompts
 from raftdiff.assembly.rewards import bind_to_run, build_reward
-from raftdiff.assembly.triggers import combine_triggers, read_base_triggers, read_lora_triggers
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
@@ -115,7 +114,6 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
     if not run_configs and model.path == DEFAULT_MODEL:
         run_configs = [load_preset("demo")]
     prompts = _choose_prompts(config.prompts, run_configs, model, warnings)
-    prompts = add_triggers(prompts, _choose_triggers(loras, source_runs, model, warnings))
     rewards = _build_rewards(config.rewards, [*run_configs, *vote_configs], device, warnings)
 
     default_configs = [run.config for run in source_runs] or run_configs
@@ -211,17 +209,6 @@ def _uses_same_components(run: RunFolder, model: ModelConfig) -> bool:
     run_base = run.config.model.base.model_copy(update={"path": ""})
     app_base = model.base.model_copy(update={"path": ""})
     return run_base == app_base and _uses_base_path(run, model.path)
-
-
-def _choose_triggers(
-    loras: Sequence[LoraFile], runs: Sequence[RunFolder], model: ModelConfig, warnings: list[str]
-) -> list[str]:
-    """Return the triggers of the first LoRA, with those of the base model."""
-    run_triggers = {run.paths.lora: run.config.triggers for run in runs}
-    triggers = [run_triggers.get(lora.path) or read_lora_triggers(lora.path) for lora in loras]
-    if any(others != triggers[0] for others in triggers):
-        warnings.append(f"These LoRAs have different triggers, and the Arena uses only that of {loras[0].name}")
-    return combine_triggers([*triggers[:1], read_base_triggers(model)])
 
 
 def _choose_prompts(

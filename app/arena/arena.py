@@ -48,6 +48,7 @@ class Arena:
         self.settings = settings
         self.current_model = BASE
         """The name of the model that generates single-model pairs."""
+        prompts = list({prompt.text: prompt for prompt in prompts}.values())  # the app has one input image for a text
         self.prompts = [prompt.text for prompt in prompts]
         self.held_out_prompts = self.prompts
         if len(prompts) > 1:
@@ -105,7 +106,7 @@ class Arena:
 
         Returns:
             Two images from `current_model` with different seeds, or from two models with the same seed. Two models
-            are only compared on held-out prompts.
+            are only compared on held-out prompts. The prompt has the triggers of both.
 
         Raises:
             RaftdiffError: see `generate_comparison`.
@@ -121,6 +122,8 @@ class Arena:
         else:
             prompt = self._rng.choice(self.prompts)
             tasks = [(variants[self.current_model], seeds)]
+        loras = [name for model, _ in tasks for name, _ in model.weights]
+        prompt = self.models.add_triggers(prompt, sorted(loras), self.prompts.index(prompt))
         sides: list[tuple[ModelVariant, GeneratedImage]] = []
         with self.models.device_queue.acquire(on_status):
             for index, (model, model_seeds) in enumerate(tasks):

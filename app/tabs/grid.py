@@ -69,6 +69,7 @@ class GridTab:
     ) -> Iterator[Updates]:
         lora_name = None if lora == BASE else lora
         grid = plan_grid(self.models, prompt.strip(), lora_name, self.defaults, (x, x_values), (y, y_values))
+        [prompt] = {cell.prompts[0] for cells in grid.values() for cell in cells.values()}  # with its triggers
         rows: dict[str, dict[str, GeneratedImage]] = {}
         yield {self.status: ""}
         try:

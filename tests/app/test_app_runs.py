@@ -13,7 +13,6 @@ from typing import Any
 import gradio as gr
 import pytest
 import torch
-import yaml
 
 from raftdiff.app import grid
 from raftdiff.app.comparison import ComparisonSettings, fill_image_settings
@@ -30,7 +29,6 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
-from support.references import RED, write_examples
 from support.rounding import assert_different, assert_same
 from support.tiny_app import make_run, run_config, save_model
 
@@ -154,20 +152,6 @@ def test_startup_loads_finished_runs_of_base_model(runs):
     assert [reward.name for reward in app_state.rewards] == ["jpeg", "shapes-rating"]
     assert app_state.defaults.loras == ("first",) and app_state.defaults.steps == 2 and app_state.defaults.guidance == 1
     assert app_state.prompts[0].text == "a red circle" and app_state.warnings == []
-
-
-@pytest.mark.parametrize("has_own_prompts", [False, True])
-def test_startup_adds_trigger_of_run_to_prompts(runs, tmp_path, has_own_prompts):
-    copy = shutil.copytree(runs / "first", tmp_path / "runs" / "first")
-    settings = yaml.safe_load((copy / "config.yaml").read_text())
-    settings["references"] = {"path": str(write_examples(tmp_path / "images", 2, RED)), "trigger": "sks"}
-    (copy / "config.yaml").write_text(yaml.safe_dump(settings))
-    (tmp_path / "prompts.txt").write_text("a red circle")
-    prompts = str(tmp_path / "prompts.txt") if has_own_prompts else None
-    app_state = load_state(
-        copy.parent, base=str(runs.parent / "model"), prompts=prompts, rewards=[RewardConfig(name="jpeg")]
-    )
-    assert app_state.prompts[0].text == "sks, a red circle"
 
 
 def test_startup_without_runs_uses_toy_or_given_model(runs, tmp_path):

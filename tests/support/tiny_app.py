@@ -66,14 +66,14 @@ def make_png(color: str) -> bytes:
     return data.getvalue()
 
 
-def write_lora(folder: Path, seed: int) -> Path:
+def write_lora(folder: Path, seed: int, header: dict[str, str] | None = None) -> Path:
     """Export a random LoRA for the tiny pipeline, as a run does."""
     policy = DiffusionPolicy(make_tiny_pipeline(), AdapterConfig(rank=2), num_inference_steps=2)
     generator = torch.Generator().manual_seed(seed)
     state = policy.adapter_state()
     policy.load_adapter({name: torch.randn(t.shape, generator=generator) for name, t in state.items()})
     folder.mkdir(parents=True)
-    assert policy.export(folder) is None
+    assert policy.export(folder, header or {}) is None
     return folder
 
 

@@ -417,8 +417,14 @@ def summarize_methods(outcomes: Sequence[RunOutcome]) -> list[MethodResult]:
     return [_summarize_method(method, runs) for method, runs in group_by_method(outcomes).items()]
 
 
+def _get_paired_metrics(run: RunOutcome) -> dict[str, str]:
+    """Return the role of each metric that has a value for every held-out sample, which intervals over seeds need."""
+    roles = get_metric_roles(run.last, run.config.trained_rewards)
+    return {name: role for name, role in roles.items() if name in run.last.per_sample}
+
+
 def _summarize_method(method: str, runs: Sequence[RunOutcome]) -> MethodResult:
-    metrics = get_metric_roles(runs[0].last, runs[0].config.trained_rewards)
+    metrics = _get_paired_metrics(runs[0])
     before = []
     after = []
     for run in runs:
@@ -466,7 +472,7 @@ def _write_report(comparison: Comparison) -> None:
         budget=config.budget,
         seeds=len(config.seeds),
         note=format_interval_note(comparison.methods),
-        metrics=[*roles.items(), (DRIFT, "")],
+        metrics=[*_get_paired_metrics(first_run).items(), (DRIFT, "")],
         lines=comparison.methods,
         interval=format_interval,
         classify_gain=classify_gain,

@@ -147,7 +147,7 @@ def bind_to_run(config: RunConfig, reward: RewardConfig) -> RewardConfig:
         ConfigError: the reward needs examples or votes, and the run has none.
     """
     if reward.uses_run_votes:
-        if config.data is None:
+        if config.data is None or not config.data.path:
             raise ConfigError(f"the reward {reward.name} needs the option 'path', or votes in data.path to learn from")
         return reward.model_copy(update={"options": reward.options | {"path": str(config.paths.reward)}})
     if not reward.uses_run_references:

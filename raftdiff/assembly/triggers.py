@@ -19,7 +19,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.data.captions import detect_triggers
 from raftdiff.data.references import iter_reference_rows
 from raftdiff.data.sources import find_source
-from raftdiff.data.triggers import MAX_TRIGGER_WORDS, find_shared_phrase, is_made_up, split_tags
+from raftdiff.data.triggers import MAX_TRIGGER_WORDS, MIN_CAPTION_FRACTION, find_shared_phrase, is_made_up, split_tags
 
 from .resolve import is_supervised, resolve_data, trains_on_references
 
@@ -128,12 +128,23 @@ def _parse_header(header: Mapping[str, str]) -> list[str]:
         return TypeAdapter(list[Phrase]).validate_python(
             [json.loads(header["raftdiff.config"])["references"]["trigger"]]
         )
+    return _parse_tag_frequency(header)
+
+
+def _parse_tag_frequency(header: Mapping[str, str]) -> list[str]:
+    """Find the trigger of each folder that kohya's trainers list, except those of regularization images."""
+    parse = TypeAdapter(dict[str, dict[str, int]]).validate_json
+    folders = parse(header.get("ss_dataset_dirs", "{}"))
+    regularization_folders = parse(header.get("ss_reg_dataset_dirs", "{}")).keys() - folders.keys()
     triggers = []
-    for counts in TypeAdapter(dict[str, dict[str, int]]).validate_json(header["ss_tag_frequency"]).values():
+    for folder, counts in parse(header["ss_tag_frequency"]).items():
+        if folder in regularization_folders:
+            continue
         highest = max(counts.values(), default=0)
         tags = [tag.strip() for tag, count in counts.items() if count == highest and tag.strip()]
-        # Captions in sentences are counted as one tag each.
-        candidates = [find_shared_phrase(tags) or "", *(tag for tag in tags if len(tag.split()) <= MAX_TRIGGER_WORDS)]
+        candidates = [find_shared_phrase(tags) or ""]  # captions in sentences are counted as one tag each
+        if highest >= max(2, MIN_CAPTION_FRACTION * folders.get(folder, {}).get("img_count", 0)):
+            candidates += [tag for tag in tags if len(tag.split()) <= MAX_TRIGGER_WORDS]
         triggers += tags if len(counts) == 1 else list(filter(is_made_up, candidates))[:1]
     return list(dict.fromkeys(triggers))
 

@@ -733,7 +733,7 @@ class RunConfig(BaseConfig):
     @property
     def vote_reward(self) -> RewardConfig | None:
         """The reward that the run fits to the preferences in `data`, if any."""
-        rewards = (*self.rewards, *self.evaluation.held_out_rewards) if self.data else ()
+        rewards = (*self.rewards, *self.evaluation.held_out_rewards) if self.data and self.data.path else ()
         return next((reward for reward in rewards if reward.uses_run_votes), None)
 
     @property

@@ -30,8 +30,11 @@ def expand_captions(row: DataRow, data: DataConfig) -> Iterator[DataRow]:
     """Yield an example for each caption of an image. Together they weigh as much as the repeats of its folder.
 
     Raises:
-        DataError: a caption has a placeholder, and there is no trigger.
+        DataError: a caption has a placeholder, and there is no trigger, or the folder has 0 repeats.
     """
+    is_trained_on = isinstance(data, TrainingData)  # and not only scored
+    if is_trained_on and not row.repeats:
+        raise DataError(f"{row.where}: the name of its folder means 0 repeats; rename the folder, or move it away")
     triggers = data.triggers if isinstance(data, TrainingData) else []
     shows_subject = isinstance(data, TrainingData) and data.shows_subject
     index = triggers.index(row.concept) if row.concept in triggers else 0
@@ -40,7 +43,7 @@ def expand_captions(row: DataRow, data: DataConfig) -> Iterator[DataRow]:
         values = dict(row.values)
         text = caption
         if placeholder := PLACEHOLDER.search(caption):
-            if not triggers and row.outputs[0].is_file:  # in a web dataset, it is only text
+            if is_trained_on and not triggers and row.outputs[0].is_file:  # in a web dataset, it is only text
                 raise DataError(
                     f"{row.where}: the caption has {placeholder[0]}, but there is no trigger to put there; set "
                     "references.trigger, or for other data, adapter.triggers"
@@ -92,9 +95,9 @@ def _detect_concept_triggers(concept: str, captions: Sequence[str]) -> list[str]
     if several := _detect_several_subjects(captions):
         return several
     is_folder_meant = is_made_up(concept) or any(has_trigger(caption, concept) for caption in captions)
-    if shared is None or (concept and is_folder_meant):
+    if concept and is_folder_meant:
         return from_folder
-    return [shared]  # the folder may be called `10_images`
+    return [shared] if shared else []  # the folder may be called `10_images`
 
 
 def _detect_several_subjects(captions: Sequence[str]) -> list[str]:

@@ -18,6 +18,7 @@ from raftdiff.storage.files import wrap_read_errors
 from .images import IMAGE_EXTENSIONS, open_image
 from .prompt_metadata import extract_prompt, parse_webui_prompt
 from .rows import DataRow, normalize_filename, validate_text
+from .triggers import is_made_up
 
 CAPTION_EXTENSIONS = (".txt", ".caption")
 SYSTEM_FILES = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin", "system volume information"}
@@ -240,6 +241,8 @@ MIN_GOOD_RATING = 4  # the lowest rating that supervised training uses
 
 # kohya's trainers name folders "10_red circle". A year or a date is no count.
 _REPEATS_PREFIX = re.compile(r"^(?!(?:19|20)\d\d_)(\d{1,4})_")
+# Folders that are numbered for another reason: "01_beach", "12_05_2024", and a camera's "100_FUJI".
+_NUMBERED_FOLDER = re.compile(r"0\d+_.*|\d+_\d+([-_. ].*)?|\d{3}_(FUJI|PANA)")
 
 
 def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
@@ -254,11 +257,12 @@ def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
         Rows with `file_name` and `caption` (a list of alternatives), in the order of their paths.
 
     Raises:
-        DataError: an image has two caption files or cannot be read, or a folder has 0 repeats.
+        DataError: an image has two caption files, or cannot be read.
     """
     for file, caption_files in _iter_images(folder):
         repeats, concept = _parse_concept_folder(file, folder)
-        captions = [concept or file.parent.name] if class_folders else _read_captions(file, caption_files)
+        class_name = concept or _REPEATS_PREFIX.sub("", file.parent.name)
+        captions = [class_name] if class_folders else _read_captions(file, caption_files)
         row = _make_row(file, captions or [concept])
         yield replace(row, repeats=repeats, concept=concept)
 
@@ -266,9 +270,8 @@ def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
 def _parse_concept_folder(file: Path, root: Path) -> tuple[int, str]:
     """Return the number and the text of the nearest folder like `10_red circle`, up to the root, or else 1 and ""."""
     for name in reversed([root.absolute().name, *file.parent.relative_to(root).parts]):
-        if match := _REPEATS_PREFIX.match(name):
-            if not int(match[1]):
-                raise DataError(f"{file}: the name of the folder {name} means 0 repeats; rename it, or move it away")
+        match = _REPEATS_PREFIX.match(name)
+        if match and (is_made_up(name) or not _NUMBERED_FOLDER.fullmatch(name)):
             return int(match[1]), name[match.end() :].strip()
     return 1, ""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 
 from .webui_syntax import strip_webui_syntax
 
@@ -15,16 +16,21 @@ PLACEHOLDER = re.compile(r"\[(?:trigger|name)\]")  # as in ai-toolkit
 MIN_CAPTION_FRACTION = 0.8  # that have a made-up trigger; it may have been forgotten in the others
 MAX_TRIGGER_WORDS = 4
 
+_ARTICLE = re.compile(r"an?|the|ein(e[mnr]?)?|der|die|das|een|un[aeo]?|uma?|l[ae]|[ei]l", re.IGNORECASE)
 # Captions share these words whatever they show.
 _FILLER_WORD = re.compile(
-    r"an?|the|this|that|there|it|its|his|her|their|is|are|has|and|or|of|on|in|at|by|to|for|from|with|as|near|under"
+    rf"{_ARTICLE.pattern}|this|that|there|it|its|his|her|their|is|are|has|and|or"
+    r"|of|on|in|at|by|to|for|from|with|as|near|under"
     r"|photo|photograph|picture|image|portrait|shot|view|close-up|shows?|showing|background|wearing|sitting|standing"
-    r"|\d+|\d(girl|boy)s?|solo|masterpiece|best|high|quality|score_\w+|\d+(k|d|mm)|hdr?|dslr|raw|tv|n?sfw",
+    r"|\d+|\d(girl|boy)s?|solo|masterpiece|best|high|quality|score_\w+|\d+(k|d|mm)|hdr?|dslr|raw|tv|n?sfw"
+    r"|foto|jpg|png|rgb|lcd|crt|vhs|dvd|rpg|mrs",
     re.IGNORECASE,
 )
 # Such as sks, p3rson, [V], <cat-toy>, and two customary ones with a vowel.
 _MADE_UP_WORD = re.compile(r"[b-df-hj-np-tv-xz]{3,}|\w*[a-z]\d+[a-z]\w*|\[.+\]|<.+>|ohwx|tok", re.IGNORECASE)
-_TOKEN = re.compile(r"\[\w+\]|<[\w-]+>|\([\w ]+\)|\w+(?:[-']\w\w+)*|\S")
+# Chinese, Japanese and Korean put no space after a trigger, so their characters end a word.
+_LETTER = r"[^\W\u3040-\u9fff\uac00-\ud7af]"
+_TOKEN = re.compile(rf"\[\w+\]|<[\w-]+>|\([\w ]+\)|{_LETTER}+(?:[-']\w\w+)*|\S")
 
 
 def split_tags(text: str) -> list[str]:
@@ -37,7 +43,7 @@ def _list_phrases(trigger: str) -> list[str]:
 
 
 def _compile_phrase(phrase: str) -> re.Pattern[str]:
-    return re.compile(rf"(?<!\w){re.escape(phrase)}(?!\w)", re.IGNORECASE)
+    return re.compile(rf"(?<!{_LETTER}){re.escape(phrase)}(?!{_LETTER})", re.IGNORECASE)
 
 
 def has_trigger(text: str, trigger: str) -> bool:
@@ -90,14 +96,18 @@ def remove_triggers(text: str, triggers: Sequence[str]) -> str:
 
 def is_made_up(phrase: str) -> bool:
     """Return whether a phrase has a word that looks invented for a subject, such as `sks`."""
-    return any(_MADE_UP_WORD.fullmatch(word) for word in re.split(r"[\s_]", phrase))
+    return any(_MADE_UP_WORD.fullmatch(word) and _is_content(word) for word in re.split(r"[\s_]", phrase))
+
+
+def _is_content(token: str) -> bool:
+    return len(token) > 1 and not _FILLER_WORD.fullmatch(token)
 
 
 def find_shared_phrase(captions: Sequence[str]) -> str | None:
     """Find the phrase that stands for the subject of at least two captions.
 
     Returns:
-        A phrase with a made-up word that nearly all captions have, or else the first phrase that all have, or None.
+        A phrase with a made-up word that nearly all captions have, or else a name that all have, or None.
 
     Example:
         >>> find_shared_phrase(["a woman in zwx style", "photo of a woman at sea, zwx style"])
@@ -115,13 +125,28 @@ def find_shared_phrase(captions: Sequence[str]) -> str | None:
     made_up = [key for key in spellings if counts[key] >= MIN_CAPTION_FRACTION * len(captions) and is_made_up(key)]
     if made_up:
         return spellings[max(made_up, key=lambda key: counts[key])]
-    return next((phrase for key, phrase in spellings.items() if counts[key] == len(captions)), None)
+    names = {_find_leading_name(caption) for caption in captions}
+    if "" in names:
+        names.clear()
+    last_tags = {caption.rpartition(",")[2].strip().lower() for caption in captions}
+    if len(last_tags) == 1:
+        names |= last_tags
+    return next((phrase for key, phrase in spellings.items() if key in names and counts[key] == len(captions)), None)
+
+
+def _find_leading_name(caption: str) -> str:
+    """Return the first phrase of a caption in lowercase, or "" if an article shows that it is no name."""
+    tokens = _TOKEN.findall(caption.lower())
+    fillers = list(takewhile(lambda token: not _is_content(token), tokens))
+    if fillers and _ARTICLE.fullmatch(fillers[-1]):
+        return ""
+    return " ".join(takewhile(_is_content, tokens[len(fillers) :]))
 
 
 def _iter_phrases(caption: str) -> Iterator[str]:
     """Yield the runs of words without fillers and punctuation, from left to right, the longest first."""
     tokens = list(_TOKEN.finditer(caption))
-    is_content = [len(token[0]) > 1 and not _FILLER_WORD.fullmatch(token[0]) for token in tokens]
+    is_content = [_is_content(token[0]) for token in tokens]
     for start, first in enumerate(tokens):
         for stop in range(min(start + MAX_TRIGGER_WORDS, len(tokens)), start, -1):
             if all(is_content[start:stop]):

@@ -26,6 +26,7 @@ from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER
 from raftdiff.pipelines.lora.files import find_lora_file, read_header
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.storage.samples import SampleStore
+from raftdiff.workflows.compare import CompareConfig
 from support.cli import run_cli
 from support.references import RED, TOY_REFERENCE_REWARDS, read_training_captions, write_examples
 from support.tiny_runs import PROMPTS, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline
@@ -112,6 +113,16 @@ def test_every_change_to_a_photo_is_reported(tmp_path, caplog):
         ({"3_sks cat": [""], "1_zwx dog": [""]}, ["sks cat", "zwx dog"]),
         ({"a": ["sks cat runs", "sks cat eats"], "b": ["zwx dog runs", "a zwx dog"]}, ["sks cat", "zwx dog"]),
         ({"20240501_trip": ["a photo of a lake", "a photo of a hill", ""]}, []),
+        ({"2024_holiday": [""], "12_05_2024": [""], "100_FUJI": [""]}, []),
+        ({"00_beach": [""], "01_town": [""], "05_sks cat": [""]}, ["sks cat"]),
+        ({"10_images": ["a lake", "a hill"]}, []),
+        ({".": ["a woman in a white coat", "a white car and a woman"]}, []),
+        ({".": ["trees under a blue sky", "boats on blue water"]}, []),
+        ({".": ["ein Hund in der Stadt", "ein Hund am Meer"]}, []),
+        ({".": ["une photo de chien", "une photo de chat"]}, []),
+        ({".": ["一只sks狗在海边", "草地上的sks狗"]}, ["sks"]),
+        ({".": ["photo of Rex at sea", "Rex eats"]}, ["Rex"]),
+        ({".": ["a lake, inkpunk style", "a hill, inkpunk style"]}, ["inkpunk style"]),
     ],
 )
 def test_triggers_are_found_in_captions_and_folders(tmp_path, captions, triggers):
@@ -124,6 +135,17 @@ def test_placeholder_is_replaced_in_each_line(tmp_path):
     config = RunConfig(algorithm="sft", references={"path": tmp_path, "trigger": "sks dog", "eval_fraction": 0})
     assert read_training_captions(config) == ["photo of sks dog on a beach", "sks dog, at sea", "sks dog sleeps"]
     assert load_prompts(tmp_path)[1].text == "at sea"
+
+
+def test_trigger_is_recognized_without_spaces(tmp_path):
+    captions = ["一只sks狗在海边", "草地上的sks狗"]
+    references = {"path": write_photos(tmp_path, {".": captions}), "trigger": "sks", "eval_fraction": 0}
+    assert read_training_captions(RunConfig(algorithm="sft", references=references)) == captions
+
+
+def test_repeats_and_placeholders_matter_only_in_training(tmp_path):
+    write_photos(tmp_path, {"0_base": ["[trigger] at a lake"]})
+    assert run_cli("score", tmp_path / "0_base", "--reward=jpeg").code == 0
 
 
 def test_image_without_caption_gets_trigger_of_its_folder(tmp_path):
@@ -151,6 +173,7 @@ def test_repeats_are_weights_that_alternative_captions_share(tmp_path, setting):
         ({"0_dog": ["", ""]}, {}, "0 repeats"),
         ({".": ["", ""]}, {"algorithm": PRESERVING_SFT}, "preservation_weight"),
         ({".": ["", ""]}, {"data": {"eval_fraction": 0.5}}, "references.eval_fraction"),
+        ({".": ["", ""]}, {"data": {"background": "black"}, "rewards": ["preference"]}, "votes in data.path"),
         ({"dog": ["a", "b"]}, {"data": "photos/dog"}, "data.path overlaps"),
     ],
 )
@@ -228,6 +251,15 @@ def test_raft_keeps_trigger_of_initial_lora(subject, tmp_path):
     assert read_header(find_lora_file(result.lora_path))["modelspec.trigger_phrase"] == "zwx star"
 
 
+def test_compared_methods_share_the_trigger(subject, tmp_path):
+    config = configure(tmp_path, model=subject.config.model, references=subject.config.references)
+    base = config.model_dump(mode="json", exclude_unset=True, exclude={"name", "output", "seed", "algorithm"})
+    methods: dict[str, dict[str, object]] = {"sft": {"algorithm": "sft"}, "raft": {}}
+    settings = CompareConfig(output=str(tmp_path), budget=None, seeds=(0,), base=base, methods=methods)
+    raftdiff.compare_methods(settings)
+    assert [load_saved_config(run.paths.config).triggers for _, run in settings.runs()] == [["zwx star"]] * 2
+
+
 @pytest.mark.parametrize(
     ("header", "expected"),
     [
@@ -235,6 +267,13 @@ def test_raft_keeps_trigger_of_initial_lora(subject, tmp_path):
         ({"raftdiff.config": '{"references": {"trigger": "ink"}}'}, "zwx star, ink"),
         ({"ss_tag_frequency": '{"1_a": {"1girl": 9, " sks ink": 9, " hat": 2}}'}, "zwx star, sks ink"),
         ({"ss_tag_frequency": '{"1_a": {"1girl": 9, " hat": 2}}'}, "zwx star"),
+        ({"ss_tag_frequency": '{"1_a": {"dslr": 9, " hat": 2}}'}, "zwx star"),
+        ({"ss_tag_frequency": '{"1_a": {"a red BMW": 1, "a lake": 1}}'}, "zwx star"),
+        ({"ss_tag_frequency": '{"a": {"BMW": 3, "sea": 2}}', "ss_dataset_dirs": '{"a": {"img_count": 9}}'}, "zwx star"),
+        (
+            {"ss_tag_frequency": '{"a": {"sks": 5}, "b": {"dog": 9}}', "ss_reg_dataset_dirs": '{"b": {}}'},
+            "zwx star, sks",
+        ),
         ({"ss_tag_frequency": "[1]"}, "zwx star"),
     ],
 )

@@ -16,6 +16,7 @@ from torchvision.transforms.v2 import functional as transforms
 from raftdiff.core.errors import ConfigError
 
 Resize = Literal["shortest", "longest", "squash"]
+MIN_CONVNEXT_SQUASH_SIZE = 384
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,6 +93,11 @@ def read_processor(processor: Any, source: str) -> Preprocessing:
         processor = _convert_timm_config(processor.data_config)
     size = dict(processor.size)
     crop = dict(processor.crop_size) if processor.do_center_crop else size
+    if getattr(processor, "crop_pct", None) and "shortest_edge" in crop:
+        # The size of ConvNeXt's processor, which ResNet and RegNet share, is that after cropping.
+        length = crop["shortest_edge"]
+        crop = {"height": length, "width": length}
+        size = crop if length >= MIN_CONVNEXT_SQUASH_SIZE else {"shortest_edge": int(length / processor.crop_pct)}
     resize_length = size.get("shortest_edge") or size.get("height")
     crop_length = crop.get("height")
     resizes_to_one_length = set(size.values()) == {resize_length}

@@ -17,6 +17,7 @@ from sentencepiece import SentencePieceTrainer
 from timm.data import create_transform, resolve_model_data_config
 from transformers import (
     AutoProcessor,
+    ConvNextImageProcessor,
     DeiTConfig,
     DeiTForImageClassification,
     DeiTImageProcessor,
@@ -277,6 +278,14 @@ def test_model_without_pooled_embedding_is_rejected(tmp_path):
     save_classifier(tmp_path, ViTMAEModel(ViTMAEConfig(**VISION)), ViTImageProcessor(size={"height": 16, "width": 16}))
     with pytest.raises(ConfigError, match="is a vit_mae model, which has no embedding of the whole image"):
         InputSimilarityReward(tmp_path)
+
+
+@pytest.mark.parametrize("length", [224, 384])
+def test_preprocessing_matches_processor_of_resnet(length):
+    processor = ConvNextImageProcessor(size={"shortest_edge": length})
+    image = torch.randint(256, (3, 40, 60), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    [expected] = processor(image, return_tensors="pt").pixel_values
+    torch.testing.assert_close(read_processor(processor, "model")(image), expected)
 
 
 def test_processor_without_normalization_keeps_pixels_in_unit_range():

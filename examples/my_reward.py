@@ -65,8 +65,6 @@ def main() -> None:
         rounds=2,
         prompts_per_round=64,
         sampling={"batch_size": 64, "num_inference_steps": 12, "guidance_scale": 1.0},
-        training={"learning_rate": 1e-3, "batch_size": 32, "steps": 60},
-        adapter={"targets": "all"},
     )
     print(result.verdict.message)
     print(result.report_path)

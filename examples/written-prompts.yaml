@@ -3,14 +3,12 @@
 name: written-prompts
 rounds: 2
 model: {path: shapes}
-adapter: {rank: 16, targets: all}
 prompts:
   source: shapes-text:caption/512/41  # the prompt prefixes
   per_round: 32
   writer: {path: shapes, max_new_tokens: 24}  # add `lora: runs/prompt-writer/lora` for the LoRA of prompt-writer.yaml
 rewards: [{name: clip, options: {model: shapes}}]
 sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
-training: {learning_rate: 3.0e-4, batch_size: 32, steps: 48, ema_decay: 0.95}
 evaluation:
   every: 2
   prompts: shapes:all/48/42

@@ -8,7 +8,7 @@ CIFAR-10 model, or replace the reward with noise. `counting` is a hard task, and
     python -m benchmarks.recipe
     python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
     python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student photos
-    python -m benchmarks.recipe --cases student student-high-noise --algorithms raft
+    python -m benchmarks.recipe --cases student student-large-steps student-high-noise --algorithms raft
     python -m benchmarks.recipe --cases counting --algorithms raft
     python -m benchmarks.recipe --cases counting --algorithms policy-gradient nft --seeds 1 --budget 95000
     python -m benchmarks.recipe --cases counting-examples --algorithms sft --seeds 1
@@ -49,7 +49,11 @@ TABLE = {
 """The algorithms of each case. Every algorithm has a row for each modality that it supports."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
-STUDENT_CASES = {"student": {}, "student-high-noise": {"timesteps": "high-noise"}}
+STUDENT_CASES = {
+    "student": {},
+    "student-large-steps": {"target_drift": 0.1},
+    "student-high-noise": {"target_drift": 0.1, "timesteps": "high-noise"},
+}
 COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "judge", "diversity", "exported rounds", "passes"]
 FULLY_RIGHT = "fully-right"
 # In their own units. Other cases report the combined reward.

@@ -73,7 +73,7 @@ def describe_case(case: str) -> dict[str, Any]:
         "model": photos["model"],
         "prompts": photos["prompts"],
         "rounds": 2,
-        "sampling": {"num_inference_steps": 6, "samples_per_prompt": 16},
+        "sampling": {"num_inference_steps": 10, "samples_per_prompt": 16},
         "evaluation": {"every": 2, "seeds_per_prompt": 16, "held_out_rewards": [voter]},
     }
 

@@ -130,6 +130,8 @@ def _upgrade_from_0_3(values: dict[str, Any]) -> None:
     options = values["algorithm"]["options"]
     if algorithm == "raft":
         options.setdefault("keep", 1)
+        if values["model"]["modality"] == "image":
+            training["target_drift"] = 0.1
     if algorithm in ("raft", "rest", "rwr"):
         options.setdefault("baseline", False)
         options.setdefault("reference_weight", 0.0)

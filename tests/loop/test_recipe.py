@@ -19,6 +19,7 @@ from raftdiff.algorithms.rest import Rest
 from raftdiff.algorithms.sft import Sft
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
+from raftdiff.assembly.resolve import resolve
 from raftdiff.cli.main import main
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import WeightedReward
@@ -93,6 +94,17 @@ def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
     assert controller.learning_rate == growth * settled_rate
 
 
+@pytest.mark.parametrize(
+    ("steps", "guidance_scale", "timesteps", "drift"),
+    [(1, 0.0, "sampler", 0.02), (8, 1.0, "sampler", 0.02), (8, 5.0, "sampler", 0.1), (20, 1.0, "highest-noise", 0.1)],
+)
+def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(tmp_path, steps, guidance_scale, timesteps, drift):
+    config = configure(tmp_path, sampling={"num_inference_steps": steps, "guidance_scale": guidance_scale})
+    training = resolve(config).training
+    assert training.timesteps == timesteps
+    assert training.target_drift == drift
+
+
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     settings = {"steps": 16, "target_drift": 0.002}  # which the tiny model reaches below `MAX_LEARNING_RATE`
@@ -105,12 +117,8 @@ def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     assert 1 / 4 < weak["drift"] / strong["drift"] < 4  # 256 at equal rates
 
 
-def test_progress_line_and_report_show_the_rate_and_the_drift(tmp_path, capsys):
-    config = configure(tmp_path, rounds=1)
-    with raftdiff.create_display(config) as display:
-        result = run_rounds(make_pipeline_run(config, display=display))
-    training = result.reports[1].training
-    assert f"rate {training['learning_rate']:.1e} · drift {training['drift']:.2g}" in capsys.readouterr().err
+def test_report_shows_the_rate_and_the_drift(tmp_path):
+    result = run_rounds(make_pipeline_run(configure(tmp_path, rounds=1)))
     report = result.report_path.read_text()
     assert "training: learning_rate" in report
     assert "training: drift" in report

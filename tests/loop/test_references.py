@@ -233,6 +233,8 @@ def test_sft_takes_500_steps_on_examples():
 @pytest.mark.parametrize("name", [name for name in list_presets() if "/" in load_preset(name).model.path])
 def test_large_presets_take_sft_on_examples(tmp_path, name):
     changes = {"algorithm": "sft", "references": write_examples(tmp_path / "images", 2, RED), "data": None}
+    if load_preset(name).vote_reward:  # it is fitted to the data
+        changes["rewards"] = []
     assert check_run(resolve(RunConfig.model_validate(load_preset(name).model_dump() | changes))).trains_on == "data"
 
 

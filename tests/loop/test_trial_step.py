@@ -147,7 +147,7 @@ def test_remote_reward_is_not_called(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("family", "denoiser", "count"), [("sdxl", "unet", "20 of the 60"), ("flux", "transformer", "9 of the 33")]
+    ("family", "denoiser", "count"), [("sdxl", "unet", "20 of the 60"), ("flux", "transformer", "9 of the 30")]
 )
 def test_fused_projections_are_rejected_until_they_are_unfused(family: str, denoiser: str, count: str, tmp_path: Path):
     fused = make_pipeline(family)

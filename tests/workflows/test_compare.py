@@ -13,6 +13,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import yaml
+from PIL import Image
 
 from raftdiff.cli.compare import print_comparison
 from raftdiff.config.schema import RunConfig
@@ -273,6 +274,8 @@ def test_methods_with_same_settings_but_other_evaluation_prompts_are_rejected(tm
 
 def test_methods_that_would_hold_out_different_prompts_are_rejected_before_training(tmp_path):
     base = make_settings(tmp_path)["base"] | {"prompts": {"source": [f"circle {index}" for index in range(40)]}}
+    Image.new("RGB", (16, 16)).save(tmp_path / "0.png")
+    (tmp_path / "0.txt").write_text("a circle", encoding="utf-8")
     methods = {"raft": {}, "sft": {"algorithm": {"name": "sft", "options": {}}, "data": {"path": str(tmp_path)}}}
     built: list[str] = []
     with pytest.raises(ConfigError, match="evaluation.prompts"):

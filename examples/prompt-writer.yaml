@@ -3,7 +3,6 @@
 name: prompt-writer
 rounds: 5
 model: {modality: text, path: shapes}
-adapter: {rank: 16, targets: linear}
 prompts: {source: shapes-text:caption/512/41, per_round: 64}
 rewards:
   - name: generated-image  # CLIP measures how well the image fits the caption
@@ -15,7 +14,6 @@ rewards:
       rewards: [{name: clip, options: {model: shapes}}]
 combine: sum
 sampling: {samples_per_prompt: 8, batch_size: 64, max_new_tokens: 24}
-training: {learning_rate: 2.0e-3, batch_size: 32, epochs: 6}
 evaluation:
   every: 5
   prompts: shapes-text:caption/64/42

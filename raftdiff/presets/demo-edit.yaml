@@ -2,18 +2,15 @@
 name: demo-edit
 rounds: 2
 model: {path: shapes-edit}
-adapter: {rank: 16, targets: all}
 prompts: {source: shapes-edit:all/1024/11, per_round: 512}
 rewards:
   - {name: shapes-edit}
 # Many images with few samples each: with few images, the model memorizes them instead of learning instructions.
-algorithm: {options: {selection: global, baseline: false}}
 sampling: {samples_per_prompt: 2, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.0}
-training: {learning_rate: 2.0e-3, batch_size: 32, steps: 128, ema_decay: 0.98}
 evaluation:
   every: 2
   seeds_per_prompt: 2
-  # The settings above were chosen on other prompts, shapes-edit:all/48/12.
+  # The sampling settings were chosen on other prompts, shapes-edit:all/48/12.
   prompts: shapes-edit:all/128/13
   held_out_rewards:
     - {name: shapes-edit, label: edit-strict, options: {strict: true}}

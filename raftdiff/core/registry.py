@@ -15,9 +15,11 @@ import inspect
 import math
 import os
 import re
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
+from functools import cache
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
@@ -116,6 +118,12 @@ def validate_type(value: object, hint: type[_ValueT], where: str, *, show_locati
         return cast(_ValueT, value)
 
 
+@cache
+def _read_entry_points(group: str, search_path: tuple[str, ...]) -> metadata.EntryPoints:
+    """Read a group's entry points once for each value of `sys.path`, because that opens every installed package."""
+    return metadata.entry_points(group=group)
+
+
 class Registry:
     """A table of plugins that are imported by name.
 
@@ -205,7 +213,7 @@ class Registry:
         return ast.get_docstring(definitions[class_name])
 
     def _find_all_targets(self) -> dict[str, str]:
-        entry_points = metadata.entry_points(group=self._entry_point_group)
+        entry_points = _read_entry_points(self._entry_point_group, tuple(sys.path))
         external = {entry_point.name: entry_point.value for entry_point in entry_points}
         return external | self._targets
 

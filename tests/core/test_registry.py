@@ -6,8 +6,10 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib import metadata
 from pathlib import Path
 from typing import Literal
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -113,6 +115,14 @@ def test_custom_code_requires_flag(other_package: str):
         REWARDS.load(f"{other_package}:Loudness")
     assert other_package not in sys.modules
     assert REWARDS.load(f"{other_package}:Loudness", allow_code=True).__name__ == "Loudness"
+
+
+def test_installed_packages_are_read_once(other_package: str, monkeypatch: pytest.MonkeyPatch):
+    entry_points = Mock(wraps=metadata.entry_points)
+    monkeypatch.setattr(metadata, "entry_points", entry_points)
+    for _ in range(2):
+        assert "loudness" in REWARDS.names()
+    assert entry_points.call_count == 1
 
 
 def test_entry_points_do_not_shadow_built_in_names(other_package: str):

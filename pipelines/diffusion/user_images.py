@@ -199,12 +199,12 @@ class UserImageEncoder(OutputEncoder):
         if len(layout.vae_shape) == 4:  # a video VAE (Qwen-Image) needs a time axis
             pixels = pixels[:, :, None]
         if compute_dtype != storage_dtype:
-            vae.to(compute_dtype)
+            torch.nn.Module.to(vae, compute_dtype)  # diffusers' override logs a warning for every cast
         try:
             output = vae.encode(pixels)
         finally:  # the caller retries if the device runs out of memory
             if compute_dtype != storage_dtype:
-                vae.to(storage_dtype)
+                torch.nn.Module.to(vae, storage_dtype)
         # The autoencoders of Sana and Kandinsky 3 return latents instead of a distribution.
         means = output.latent_dist.mean if hasattr(output, "latent_dist") else output[0]
         if means.shape[1:] != layout.vae_shape:
@@ -239,7 +239,8 @@ class UserImageEncoder(OutputEncoder):
                 with use_scheduler(self._pipeline, scheduler), suppress(StopPipeline):
                     self._runner.call(arguments, steps=1, decode=capture_input)
             finally:
-                self._pipeline.vae.to(vae_dtype)  # undo an upcast, as the pipeline would have done after decoding
+                # Undo an upcast, as the pipeline would have done after decoding.
+                torch.nn.Module.to(self._pipeline.vae, vae_dtype)
         return scheduler.latent_shape, vae_inputs[0]
 
 

@@ -719,6 +719,16 @@ def test_user_image_is_encoded_in_decode_dtype():
     torch.testing.assert_close(sample.latents, expected.latents, atol=1e-2, rtol=0)
 
 
+def test_casting_the_vae_for_user_images_logs_no_warning(monkeypatch):
+    pipeline = build("sd-eps").to(torch.float16)
+    pipeline.vae.register_to_config(force_upcast=True)
+    policy = DiffusionPolicy(pipeline, call_kwargs=SIZE)
+    warnings = []
+    monkeypatch.setattr("diffusers.models.modeling_utils.logger.warning", warnings.append)
+    policy.output_encoder.encode(PROMPTS[:1], [torch.zeros(3, 16, 16, dtype=torch.uint8)])
+    assert warnings == []
+
+
 def test_image_encoding_is_batched_and_batch_invariant():
     policy, sizes = make_policy("sd-eps", batch_size=2), []
     policy.pipeline.vae.encoder.register_forward_pre_hook(lambda _, args: sizes.append(len(args[0])))

@@ -64,6 +64,7 @@ STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5}
 TOKEN_CLIP = 0.2
 WIDE_STEP_CLIP = 1e-2  # with `learning_rate: auto`, whose target drift the papers' range does not let a round reach
 IMAGES_PER_BATCH = 8  # the gradient of a single step is mostly noise, so a batch has as many steps as these images
+TARGET_DRIFT = 0.02  # of an image model. The usual one harms it on a hard task (docs/recipe.md)
 
 MAX_DRIFT = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
 MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens whose rounding error may exceed its bound
@@ -114,11 +115,16 @@ class PolicyGradient(Algorithm):
         return self.form == "divergence"
 
     def recipe(self, config: RunConfig) -> dict[str, object]:
-        """Leave the size of the updates to the drift, if an image model follows one. See `Algorithm.recipe`."""
+        """Take small, shrinking steps on large batches, if an image model follows a drift. See `Algorithm.recipe`."""
         if config.model.modality != "image" or not config.training.follows_drift or self.form == "score":
             return {}
         steps_per_sample = self.steps_per_sample or config.trajectory_length
-        return {"algorithm.options.clip": WIDE_STEP_CLIP, "training.batch_size": IMAGES_PER_BATCH * steps_per_sample}
+        return {
+            "algorithm.options.clip": WIDE_STEP_CLIP,
+            "training.batch_size": IMAGES_PER_BATCH * steps_per_sample,
+            "training.target_drift": TARGET_DRIFT,
+            "training.schedule": "inverse-sqrt",
+        }
 
     def validate(self, config: RunConfig) -> None:
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""

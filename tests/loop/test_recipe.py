@@ -105,6 +105,20 @@ def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(tmp_path, step
     assert training.target_drift == drift
 
 
+@pytest.mark.parametrize(
+    ("settings", "schedule", "drift"),
+    [
+        ({}, "inverse-sqrt", 0.02),
+        ({"training": {"learning_rate": 3e-4}}, "constant", 0.1),
+        ({"model": {"modality": "text"}}, "constant", 0.03),
+    ],
+)
+def test_policy_gradients_on_images_take_small_shrinking_steps(settings, schedule, drift):
+    training = resolve(RunConfig(algorithm="policy-gradient", **settings)).training
+    assert training.schedule == schedule
+    assert training.target_drift == drift
+
+
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     settings = {"steps": 16, "target_drift": 0.002}  # which the tiny model reaches below `MAX_LEARNING_RATE`

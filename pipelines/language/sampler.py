@@ -205,7 +205,8 @@ class LanguageSampler(PipelineSampler):
             The cache of the whole batch as an argument of `generate`. Empty if there is nothing to share.
         """
         unique_rows, inverse_B = torch.cat([input_ids, mask], 1).unique(dim=0, return_inverse=True)
-        if len(unique_rows) == len(input_ids) or input_ids.shape[1] == 1:
+        # Without its last token, a prompt of one token is only padding, which `generate` warns about in every batch.
+        if len(unique_rows) == len(input_ids) or mask.sum(1).min() == 1:
             return {}
         unique_ids, unique_mask = unique_rows.chunk(2, 1)
         with self._use_generation_config(max_new_tokens=1, return_dict_in_generate=True) as generation_config:

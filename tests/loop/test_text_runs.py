@@ -276,7 +276,11 @@ def test_compare_uses_equal_token_budget(tmp_path):
             "output": str(tmp_path),
             "budget": 300,
             "base": base | {"sampling": sampling, "tracker": "none"},
-            "methods": {"raft": {}, "rwr": {"algorithm": {"name": "rwr"}}},
+            # So few texts often all score 0, and a run that selects nothing ends before its budget.
+            "methods": {
+                "raft": {"algorithm": {"name": "raft", "options": {"keep_ties": True}}},
+                "rwr": {"algorithm": {"name": "rwr", "options": {"keep_ties": True}}},
+            },
         }
     )
 

@@ -43,6 +43,14 @@ def record_input_shapes(policy: LanguagePolicy, samples: list[Sample]) -> list[t
     return shapes
 
 
+def test_sampling_a_prompt_of_one_token_logs_no_warning(monkeypatch):
+    policy = make_trained_policy(make_tiny_language_model())
+    warnings = []
+    monkeypatch.setattr("transformers.generation.utils.logger.warning", warnings.append)
+    policy.sample([QUESTION, Prompt(text="c")] * 2, range(4))
+    assert warnings == []
+
+
 def test_packed_completions_attend_only_to_prompt_and_self():
     completions = [torch.tensor([1, 2, 8]), torch.tensor([3, 8]), torch.tensor([4, 8])]
     packed = pack([[5, 6], [5, 6], [9]], completions, ROOM, pad_token_id=0, device=CPU)

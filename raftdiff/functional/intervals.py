@@ -169,8 +169,8 @@ def seeds_interval(value_SN: np.ndarray, clusters: Sequence[str]) -> Interval:
         return paired_interval(value_SN[0], clusters)
 
     prompt_mean_P = np.nanmean(mean_SP, axis=0)
-    seed_mean_S = np.nanmean(mean_SP, axis=1)
-    seed_mean_S = seed_mean_S[~np.isnan(seed_mean_S)]
+    has_values_S = ~np.isnan(mean_SP).all(axis=1)
+    seed_mean_S = np.nanmean(mean_SP[has_values_S], axis=1)
     num_seeds = len(seed_mean_S)
     if num_seeds == 1:
         return paired_interval(prompt_mean_P)

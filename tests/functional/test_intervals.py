@@ -110,6 +110,11 @@ def test_method_comparison_holds_its_level_on_two_prompts():
     assert sum(seeds_interval(difference_SN, ["a", "b"]).excludes_zero for difference_SN in differences) <= 16
 
 
+def test_training_seed_without_values_is_left_out():
+    value_SN = np.array([[1.0, 2.0], [np.nan, np.nan], [2.0, 4.0]])
+    assert seeds_interval(value_SN, ["a", "b"]) == seeds_interval(value_SN[[0, 2]], ["a", "b"])
+
+
 def test_method_comparison_controls_false_positives():
     rng = np.random.default_rng(9)
     prompts = [f"p{i // 3}" for i in range(144)]

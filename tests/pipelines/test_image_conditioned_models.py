@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 
 import pytest
 import torch
@@ -111,7 +110,7 @@ def test_dpo_trains_on_pairs_of_edits(tmp_path):
     brought = {pair.sample.prompt.input_images["image"][0] for pair in run.data}
     assert [read_input_image(image)[:, 0, 0].tolist() for image in brought] == [[20, 20, 250]]
     result = run_rounds(run)
-    assert abs(result.reports[-1].training["loss"] - math.log(2)) > 1e-3  # it has left the base
+    assert result.reports[-1].training["margin"] > 0.1  # it is 0 for the base model
     assert result.report_path.read_text(encoding="utf-8").count("input") >= 3  # beside what each became
 
     (data / "metadata.jsonl").write_text(json.dumps({name: rows[0][name] for name in ("chosen", "rejected", "text")}))

@@ -172,14 +172,14 @@ def test_plan_counts_merged_lora():
 
 @pytest.mark.slow
 def test_memory_counts_pairs_and_guidance():
-    def train(algorithm: str, guidance_scale: float) -> float:
+    def train(algorithm: str | dict, guidance_scale: float) -> float:
         small = {"path": "stable-diffusion-v1-5/stable-diffusion-v1-5"}
         return compute_estimate(small, algorithm=algorithm, sampling={"guidance_scale": guidance_scale}).activations[
             "train"
         ]
 
-    row = train("rwr", 5.0)
-    assert [train(name, 5.0) for name in ("raft", "dpo", "policy-gradient")] == [2 * row] * 3
+    row = train({"name": "rwr", "options": {"baseline": False}}, 5.0)
+    assert [train(name, 5.0) for name in ("raft", "rwr", "dpo", "policy-gradient")] == [2 * row] * 4
     assert train("policy-gradient", 1.0) == row
 
 

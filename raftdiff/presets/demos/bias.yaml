@@ -3,22 +3,19 @@
 name: bias
 budget: null
 base:
-  # Each round moves the model towards the rarer class, however little rarer it is. A third one swings back.
+  # Each round moves the model towards the rarer class, however little rarer it is, so many rounds overshoot.
   rounds: 2
   model:
     path: google/ddpm-cifar10-32
     scheduler: DPMSolverMultistepScheduler
     call_kwargs: {timesteps: [999, 799, 599, 400, 220, 70]}
-  adapter: {rank: 16, targets: [to_q, to_k, to_v, to_out.0, time_emb_proj]}
   prompts: {source: []}
   rewards:
     - name: balance
       options: {model: google/siglip-base-patch16-224, classes: [a photo of an animal, a photo of a vehicle]}
   combine: sum
-  algorithm: {name: raft, options: {keep: 8, baseline: false, anchor_below: 0.3}}
   # Class fractions are computed per batch.
   sampling: {samples_per_prompt: 48, batch_size: 48, num_inference_steps: 6}
-  training: {learning_rate: 4.0e-3, batch_size: 6, steps: 28, timesteps: sampler, ema_decay: 0.8, caption_dropout: 0.0}
   evaluation:
     every: 2
     seeds_per_prompt: 48

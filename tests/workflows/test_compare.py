@@ -146,7 +146,7 @@ def test_unscored_held_out_samples_are_reported_in_all_tables(tmp_path, capsys):
     config = CompareConfig.model_validate(make_settings(tmp_path, seeds=[0, 1]))
     print_comparison(compare_with(config, build), Console())
     # 2 training seeds x 4 prompts x 2 samples
-    output = "For best, 4 of 16 held-out samples have no score after training and 0 before. The table leaves them out."
+    output = "For best, 4 of 16 held-out samples have no score after training and 0 before."
     assert output in " ".join(capsys.readouterr().out.split())
     assert output in (config.folder / "compare.html").read_text()
     best, random = json.loads((config.folder / "results.json").read_text())

@@ -101,11 +101,9 @@ def build_config(output: str, seeds: Sequence[int], models_dir: Path) -> Compare
     ]
     base = {
         "rounds": 2,
-        "adapter": {"targets": "all"},
         "prompts": TRAIN_PROMPTS,
         "rewards": rewards,
         "sampling": {"samples_per_prompt": 8, "batch_size": 48, "num_inference_steps": 10, "guidance_scale": 1.5},
-        "training": {"learning_rate": 2e-3, "batch_size": 16, "steps": 24},
         "evaluation": {
             "prompts": HELD_OUT_PROMPTS,
             "seeds_per_prompt": 8,

@@ -55,6 +55,7 @@ TEXT_RUN: dict[str, Any] = {
     "model": {"modality": "text"},
     "prompts": {"source": ["a b c", "one red"]},
     "rewards": [{"name": "repetition"}],
+    "algorithm": {"options": {"keep_ties": True}},  # such short texts all score the same
     "sampling": {"samples_per_prompt": 2, "max_new_tokens": 4},
 }
 

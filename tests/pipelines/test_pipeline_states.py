@@ -171,6 +171,8 @@ def test_supported_state_trains(state: str, algorithm: str, tmp_path: Path):
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("state", REJECTED_STATES)
 @pytest.mark.slow
+# The supported versions of diffusers before 0.44 need this argument of attention broadcast.
+@pytest.mark.filterwarnings("ignore:`current_timestep_callback` is deprecated:FutureWarning")
 def test_unsupported_state_is_rejected_before_first_round(state: str, algorithm: str, tmp_path: Path):
     family, apply_state, remedy = REJECTED_STATES[state]
     pipeline = make_pipeline(family).to(GPU)

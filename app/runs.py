@@ -18,7 +18,15 @@ from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Group, RoundReport, Sample, ScoredSample
 from raftdiff.functional.verdict import Verdict, compute_run_verdict
 from raftdiff.loop import stored_scores
-from raftdiff.reporting.charts import NOT_CHARTED, Chart, Curve, build_held_out_curves, draw_chart, draw_charts
+from raftdiff.reporting.charts import (
+    Chart,
+    Curve,
+    build_held_out_curves,
+    build_round_curves,
+    draw_chart,
+    draw_charts,
+    draw_round_chart,
+)
 from raftdiff.reporting.result import Result
 from raftdiff.storage.lock import is_locked
 from raftdiff.storage.metrics import is_finished, read_metrics
@@ -259,22 +267,15 @@ def draw_run_charts(runs: Sequence[RunFolder]) -> list[Chart]:
     trained = {name for run in runs for name in run.config.trained_rewards}
     held_out: dict[str, list[Curve]] = {}
     roles: dict[str, set[str]] = {}
-    logged: dict[str, dict[str, dict[int, float]]] = {}
+    logged: dict[str, list[Curve]] = {}
     for run in runs:
         for name, role, curves in build_held_out_curves(run.reports, trained):
             held_out.setdefault(name, []).append(replace(curves[0], label=run.name))
             roles.setdefault(name, set()).add(role)
-        for report in run.reports:
-            means = {f"training: {name}": mean for name, mean in report.training.items() if name not in NOT_CHARTED}
-            if "reward" in report.rewards:
-                means["samples generated for training"] = report.rewards["reward"]
-            for name, mean in means.items():
-                logged.setdefault(name, {}).setdefault(run.name, {})[report.round] = mean
+        for key, curve in build_round_curves(run.reports, trained).items():
+            logged.setdefault(key, []).append(replace(curve, label=run.name))
     charts = [draw_chart(name, " or ".join(sorted(roles[name])), curves) for name, curves in held_out.items()]
-    for name, means_by_run in logged.items():
-        curves = [Curve(label=run, xs=[*means], values=[*means.values()]) for run, means in means_by_run.items()]
-        charts.append(draw_chart(name, "", curves))
-    return charts
+    return charts + [draw_round_chart(key, curves) for key, curves in logged.items()]
 
 
 def _list_samples(store: SampleStore, round: int) -> list[Sample]:

@@ -28,7 +28,8 @@ logger = logging.getLogger(__name__)
 TEMPLATES = Path(__file__).parents[1] / "templates"
 CSS = TEMPLATES / "app.css"
 JS = TEMPLATES / "app.js"
-TRAINING_CHART_KEYS = ("held-out/diversity", "samples/reward", "training/drift", "training/loss")  # besides the rewards
+# How the keys of the Train tab's charts begin, besides those of the evaluated rewards.
+TRAINING_CHART_KEYS = ("held-out/diversity", "samples/", "training/drift", "training/loss")
 CHOICE_LABELS = {"left": "left is better", "right": "right is better", "tie": "a tie", "bad": "both are bad"}
 
 
@@ -139,9 +140,8 @@ def render_training(name: str, queue: Mapping[str, QueuedRun], run: RunFolder | 
     """
     caption, samples = run.latest_batch if run else ("", [])
     all_charts = draw_run_charts([run]) if run else []
-    charts = [
-        chart for chart in all_charts if chart.role in ("trained", "judged by") or chart.key in TRAINING_CHART_KEYS
-    ]
+    roles = ("trained", "judged by")
+    charts = [chart for chart in all_charts if chart.role in roles or chart.key.startswith(TRAINING_CHART_KEYS)]
     return render(
         "training",
         name=name,

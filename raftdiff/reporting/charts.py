@@ -194,8 +194,33 @@ def _build_interval_curve(label: str, intervals_by_round: Mapping[int, Interval]
     )
 
 
-def _build_curve(label: str, values_by_round: Mapping[int, float]) -> Curve:
-    return Curve(label=label, xs=list(values_by_round), values=list(values_by_round.values()))
+def build_round_curves(reports: Sequence[RoundReport], trained: Collection[str]) -> dict[str, Curve]:
+    """Collect the means that every round records, also those without an evaluation.
+
+    Args:
+        reports: the reports of the base model and of the finished rounds.
+        trained: the names of the rewards that the run trains on.
+
+    Returns:
+        The curves by their keys: `samples/<name>` for each trained reward on the training samples, and
+        `training/<name>` for each training metric. The combined reward has none, because it can be standardized
+        within each round, so that its mean is always 0.
+    """
+    means_by_key: dict[str, dict[int, float]] = {}
+    for report in reports:
+        means = {f"samples/{name}": mean for name, mean in report.rewards.items() if name in trained}
+        means |= {f"training/{name}": mean for name, mean in report.training.items() if name not in NOT_CHARTED}
+        for key, mean in means.items():
+            means_by_key.setdefault(key, {})[report.round] = mean
+    return {
+        key: Curve(label=key.partition("/")[2], xs=list(by_round), values=list(by_round.values()))
+        for key, by_round in means_by_key.items()
+    }
+
+
+def draw_round_chart(key: str, curves: Sequence[Curve]) -> Chart:
+    """Draw curves that have the same key in `build_round_curves`."""
+    return draw_chart(key.replace("/", ": ", 1), "", curves, key=key)
 
 
 def draw_charts(reports: Sequence[RoundReport], trained: Collection[str]) -> list[Chart]:
@@ -206,26 +231,12 @@ def draw_charts(reports: Sequence[RoundReport], trained: Collection[str]) -> lis
         trained: the names of the rewards that the run trains on.
 
     Returns:
-        A chart for each evaluation metric, one for the reward of the training samples, and one for each training
+        A chart for each evaluation metric, for each trained reward on the training samples, and for each training
         metric.
     """
     charts = []
     for name, role, curves in build_held_out_curves(reports, trained):
         charts.append(draw_chart(name, role, curves, key=f"held-out/{name}"))
-
-    reward_curves = []
-    for name, label in (("best_of_group", "best reward per prompt"), ("reward", "mean reward")):
-        values = {report.round: report.rewards[name] for report in reports if name in report.rewards}
-        if values:
-            reward_curves.append(_build_curve(label, values))
-    if reward_curves:
-        charts.append(draw_chart("samples generated for training", "", reward_curves, key="samples/reward"))
-
-    training_metrics: dict[str, dict[int, float]] = {}
-    for report in reports:
-        for name, value in report.training.items():
-            training_metrics.setdefault(name, {})[report.round] = value
-    for name, values in training_metrics.items():
-        if name not in NOT_CHARTED:
-            charts.append(draw_chart(f"training: {name}", "", [_build_curve(name, values)], key=f"training/{name}"))
+    for key, curve in build_round_curves(reports, trained).items():
+        charts.append(draw_round_chart(key, [curve]))
     return charts

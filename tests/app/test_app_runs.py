@@ -8,6 +8,7 @@ import shutil
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import gradio as gr
@@ -26,6 +27,7 @@ from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import ModelConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.charts import build_round_curves
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
@@ -64,6 +66,14 @@ def test_run_verdict_and_charts_match_report(runs, monkeypatch):
         assert chart.title in titles and [drawing.label for drawing in chart.drawings] == ["first", "second"]
 
 
+def test_training_samples_are_charted_by_their_raw_scores(runs):
+    run = RunIndex(runs).open("first")
+    curves = build_round_curves(run.reports, run.config.trained_rewards)
+    assert [key for key in curves if key.startswith("samples/")] == ["samples/jpeg"]
+    scores = [SampleStore(run.path).read_scores(round)["jpeg"].values() for round in (1, 2)]
+    assert curves["samples/jpeg"].values == pytest.approx([fmean(values) for values in scores])
+
+
 def test_metric_has_one_chart_whatever_its_roles(runs):
     run = RunIndex(runs).open("first")
     offline = RunIndex(runs).open("first")
@@ -79,7 +89,7 @@ def test_train_tab_charts_rewards_loss_and_drift(runs):
     run.reports[-1] = replace(run.reports[-1], training={"loss": 1.0, "drift": 0.1, "grad_norm": 2.0})
     html = pages.render_training("first", {}, run, "")
     titles = {title.strip() for title in re.findall(r'class="chart-title">([^<]+)', html)}
-    expected = {"reward", "jpeg", "samples generated for training", "training: loss", "training: drift"}
+    expected = {"reward", "jpeg", "samples: jpeg", "training: loss", "training: drift"}
     assert titles == expected
 
 

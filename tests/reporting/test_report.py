@@ -307,7 +307,7 @@ def test_report_has_all_sections(tmp_path):
         "Guidance scale 4",
         "a red circle",
         "a better answer",
-        "samples generated for training",
+        "samples: clip",
         "a fine cross reward 1.250 clip 27.123",
         "evaluate 9.0 s 5% 80 sample 2 min 2 s 64% 3,200",
         "All rounds 3 min 10 s 3,400",
@@ -317,7 +317,7 @@ def test_report_has_all_sections(tmp_path):
         "algorithm: name: raft",
     ):
         assert expected in text
-    # reward, oracle, diversity, the samples generated for training, and training's loss and gradient norm
+    # reward, oracle, diversity, clip on the training samples, and training's loss and gradient norm
     assert sum(tag == "svg" and "aria-label" in attributes for tag, attributes in page.tags) == 6
 
 

@@ -32,10 +32,9 @@ def test_resume_adds_rounds(write_run_config):
     assert len((folder / "metrics.jsonl").read_text().splitlines()) == 3
 
 
-def test_interrupted_resume_leaves_run_unfinished(write_run_config, tmp_path, caplog):
-    path = write_run_config()
-    folder = load_config(path).folder
-    assert run_cli("train", path).code == 0 and is_finished(folder)
+def test_interrupted_resume_leaves_run_unfinished(finished_run, tmp_path, caplog):
+    folder = shutil.copytree(finished_run, tmp_path / "copy")
+    assert is_finished(folder)
     shutil.copytree(folder / "lora", tmp_path / "earlier")
     assert run_cli("resume", folder, "--rounds", 2).code == 0
     shutil.copytree(tmp_path / "earlier", folder / "lora", dirs_exist_ok=True)  # as if stopped before the export
@@ -57,11 +56,13 @@ def test_full_disk_error_gives_working_resume_command(write_run_config):
     assert line.startswith("raftdiff: cannot write ") and "File too large" in line and "make room" in line
 
 
-def test_resume_after_moving_run_folder(write_run_config, tmp_path):
+def test_moved_run_resumes_with_more_rounds_but_not_with_fewer(write_run_config, tmp_path):
     path = write_run_config()
     assert run_cli("train", path).code == 0
-    load_config(path).folder.rename(tmp_path / "elsewhere")
-    assert run_cli("resume", tmp_path / "elsewhere", "--rounds", 2).code == 0
+    folder = load_config(path).folder.rename(tmp_path / "elsewhere")
+    assert run_cli("resume", folder, "--rounds", 2).code == 0
+    assert "has finished 2 rounds" in run_cli_failing("resume", folder, "--rounds", 1, code=1)
+    assert load_config(folder / "config.yaml").rounds == 2
 
 
 def test_evaluate_compares_lora_with_its_base_on_other_prompts(finished_run):
@@ -246,14 +247,6 @@ def test_evaluate_accepts_training_prompts(finished_run, tmp_path):
     (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n")
     result = run_cli("evaluate", finished_run, "--prompts", tmp_path / "prompts.txt")
     assert result.code == 0 and "jpeg" in result.out, result.err
-
-
-def test_resume_rejects_fewer_rounds_than_finished(write_run_config):
-    path = write_run_config(rounds=2)
-    folder = load_config(path).folder
-    assert run_cli("train", path).code == 0
-    assert "has finished 2 rounds" in run_cli_failing("resume", folder, "--rounds", 1, code=1)
-    assert load_config(folder / "config.yaml").rounds == 2
 
 
 @pytest.mark.parametrize("device", ["gpu", "cuda:99"])

@@ -49,6 +49,11 @@ def configure(output: Path, algorithm: str = "raft", **settings: Any) -> RunConf
     return make_tiny_config(output, algorithm=ALGORITHMS[algorithm], training=training, **settings)
 
 
+@pytest.fixture(scope="module")
+def plain_run(tmp_path_factory) -> raftdiff.Result:
+    return run_rounds(make_pipeline_run(configure(tmp_path_factory.mktemp("plain"))))
+
+
 # -- the step size ----------------------------------------------------------------------------------------------------
 
 
@@ -131,9 +136,8 @@ def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     assert 1 / 4 < weak["drift"] / strong["drift"] < 4  # 256 at equal rates
 
 
-def test_report_shows_the_rate_and_the_drift(tmp_path):
-    result = run_rounds(make_pipeline_run(configure(tmp_path, rounds=1)))
-    report = result.report_path.read_text()
+def test_report_shows_the_rate_and_the_drift(plain_run):
+    report = plain_run.report_path.read_text()
     assert "training: learning_rate" in report
     assert "training: drift" in report
 
@@ -311,7 +315,7 @@ def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, cap
 # -- the full size ----------------------------------------------------------------------------------------------------
 
 
-def test_exported_round_is_evaluated_at_the_full_size(tmp_path):
+def test_exported_round_is_evaluated_at_the_full_size(tmp_path, plain_run):
     config = configure(tmp_path, evaluation={"full_size": {"height": 32, "width": 48}})
     result = run_rounds(make_pipeline_run(config))
     base, aligned = result.reports[-1].full_size
@@ -320,8 +324,8 @@ def test_exported_round_is_evaluated_at_the_full_size(tmp_path):
     assert {sample.size for pair in result.list_full_size_pairs() for sample in pair} == {(32, 48)}
     assert "At 48x32 pixels" in result.report_path.read_text()
 
-    plain = run_rounds(make_pipeline_run(configure(tmp_path / "plain")))
-    assert_close(load(read_exported_adapter(config.folder)), load(read_exported_adapter(plain.folder)), rtol=0, atol=0)
+    expected = load(read_exported_adapter(plain_run.folder))
+    assert_close(load(read_exported_adapter(config.folder)), expected, rtol=0, atol=0)
     assert run_rounds(make_pipeline_run(config), resume=True).reports == result.reports
 
 

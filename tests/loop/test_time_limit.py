@@ -105,26 +105,26 @@ LONG_ROUNDS = {
 }
 
 
-@pytest.mark.parametrize("limit_again", [False, True])
 @pytest.mark.parametrize("case", LONG_ROUNDS)
-def test_rounds_that_were_cut_short_are_completed(train, case: str, limit_again: bool):
+def test_rounds_that_were_cut_short_are_completed(train, case: str):
     settings = {"rounds": 2, "training": {"steps": 40}} | LONG_ROUNDS[case]
     data = {"examples": [make_example(1.0), make_example(2.0)], "votes": [make_example(1.0, -1.0)]}.get(case, ())
     if data:
         settings["data"] = {"path": "unused"}
     whole, _, _ = train(None, name="whole", examples=data, **settings)
 
-    result, _, messages = train(60, examples=data, **settings)
-    assert result.reports[1].training["steps"] < 40
-    assert result.exported.round == 1
-    assert result.exported.evaluations
-    for _ in range(20):
-        if "raftdiff resume" not in messages:
-            break
-        result, _, messages = train(60 if limit_again else None, resume=True, examples=data, **settings)
-    assert [report.training["steps"] for report in result.reports[1:]] == [40, 40]
-    assert read_exported_adapter(result.config.folder) == read_exported_adapter(whole.config.folder)
-    assert [report.training for report in result.reports] == [report.training for report in whole.reports]
+    for name, next_limit in (("resumed-once", None), ("resumed-often", 60)):
+        result, _, messages = train(60, name=name, examples=data, **settings)
+        assert result.reports[1].training["steps"] < 40
+        assert result.exported.round == 1
+        assert result.exported.evaluations
+        for _ in range(20):
+            if "raftdiff resume" not in messages:
+                break
+            result, _, messages = train(next_limit, resume=True, name=name, examples=data, **settings)
+        assert [report.training["steps"] for report in result.reports[1:]] == [40, 40]
+        assert read_exported_adapter(result.config.folder) == read_exported_adapter(whole.config.folder)
+        assert [report.training for report in result.reports] == [report.training for report in whole.reports]
 
 
 def test_run_can_be_opened_while_its_last_round_is_being_completed(train, monkeypatch):

@@ -89,12 +89,18 @@ class History:
             The gain, which is NaN if either round lacks the metric.
 
         Raises:
-            DataError: the evaluations do not have `evaluation.seeds_per_prompt` samples for each prompt.
+            DataError: the evaluations differ in their number of samples, or do not have `evaluation.seeds_per_prompt`
+                for each prompt.
         """
         after = self.evaluations[round]
         before = self.evaluations[reference]
         level = bonferroni_level(len(self.rounds) * num_metrics)
         if name and name in after.per_sample and name in before.per_sample:
+            if len(after.per_sample[name]) != len(before.per_sample[name]):
+                raise DataError(
+                    f"metrics.jsonl is corrupt: rounds {reference} and {round} have different numbers of scores; "
+                    "`raftdiff resume` restores it from the newest checkpoint"
+                )
             gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
             return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
         if name and name in after.metrics and name in before.metrics:

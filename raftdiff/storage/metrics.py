@@ -42,7 +42,7 @@ def read_metrics(path: Path) -> list[RoundReport]:
         The reports in order, starting with the base model's (round 0). Empty if the file does not exist yet.
 
     Raises:
-        DataError: a line is not a round report, or the file cannot be read.
+        DataError: the file cannot be read, or `parse_metrics` fails.
     """
     return parse_metrics(_read_complete_lines(path), path)
 
@@ -54,7 +54,7 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
         One report per line, with NaN for null.
 
     Raises:
-        DataError: a line is not a round report of this version.
+        DataError: a line is not a round report of this version, a round is missing, or round 0 has no evaluation.
     """
     reports = []
     for number, line in enumerate(data.splitlines(), start=1):
@@ -64,6 +64,11 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
         except (ValueError, RecursionError) as error:  # pydantic's errors are ValueErrors
             reason = " ".join(str(error).split())[:200]
             raise DataError(f"{path}, line {number}: not a round report ({reason}); {_restore_hint(path)}") from error
+    for round, report in enumerate(reports):
+        if report.round != round:
+            raise DataError(f"{path}, line {round + 1}: not the report of round {round}; {_restore_hint(path)}")
+    if reports and not reports[0].evaluations:
+        raise DataError(f"{path}, line 1: the base model has no evaluation; {_restore_hint(path)}")
     return reports
 
 

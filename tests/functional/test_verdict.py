@@ -360,6 +360,13 @@ def test_other_number_of_seeds_is_rejected():
         compute_run_verdict(SimulatedRun(seeds=5).config, run.reports)
 
 
+def test_rounds_with_different_numbers_of_scores_are_rejected():
+    run = SimulatedRun().add(clip=0)
+    smaller_run = SimulatedRun(prompts=12).add(clip=0).add(clip=2)
+    with pytest.raises(DataError, match=r"metrics\.jsonl"):
+        compute_run_verdict(run.config, [run.reports[0], smaller_run.reports[1]])
+
+
 # ------------------------------------------------------------------------------------------------ what got worse?
 
 

@@ -59,7 +59,7 @@ ROUND_0 = RoundReport(
 
 def test_metrics_round_trip(tmp_path):
     path = tmp_path / "metrics.jsonl"
-    reports = [make_round_report(1), make_round_report(2, evaluated=False), make_round_report(3)]
+    reports = [make_round_report(0), make_round_report(1, evaluated=False), make_round_report(2)]
     for report in reports:
         append_metrics(path, report)
     assert read_metrics(path) == reports
@@ -67,7 +67,7 @@ def test_metrics_round_trip(tmp_path):
 
 def test_nonfinite_metrics_are_json_null(tmp_path):
     path = tmp_path / "metrics.jsonl"
-    append_metrics(path, dataclasses.replace(make_round_report(1), training={"b": math.nan, "a": math.inf}))
+    append_metrics(path, dataclasses.replace(make_round_report(0), training={"b": math.nan, "a": math.inf}))
     assert json.loads(path.read_text(), parse_constant=pytest.fail)["training"] == {"b": None, "a": None}
     assert all(math.isnan(value) for value in read_metrics(path)[0].training.values())
 
@@ -78,15 +78,15 @@ def test_missing_metrics_file_is_empty(tmp_path):
 
 def test_truncated_metrics_line_is_skipped_and_overwritten(tmp_path):
     whole = tmp_path / "whole.jsonl"
-    append_metrics(whole, make_round_report(1))
+    append_metrics(whole, make_round_report(0))
     first = whole.read_bytes()
-    append_metrics(whole, make_round_report(2, evaluated=False))
+    append_metrics(whole, make_round_report(1, evaluated=False))
     both = whole.read_bytes()
     path = tmp_path / "metrics.jsonl"
     for end in range(len(first), len(both)):
         path.write_bytes(both[:end])
-        assert read_metrics(path) == [make_round_report(1)]
-    append_metrics(path, make_round_report(2, evaluated=False))
+        assert read_metrics(path) == [make_round_report(0)]
+    append_metrics(path, make_round_report(1, evaluated=False))
     assert path.read_bytes() == both
 
 
@@ -98,6 +98,23 @@ def test_corrupt_metrics_line_is_reported(tmp_path):
         with pytest.raises(DataError, match=r"metrics\.jsonl, line 1: not a round report") as exc_info:
             read_metrics(path)
         assert "\n" not in str(exc_info.value) and len(str(exc_info.value)) < 600
+
+
+@pytest.mark.parametrize(("rounds", "line"), [([1, 2], 1), ([0, 2], 2), ([0, 1, 1], 3), ([2, 1, 0], 1)])
+def test_metrics_with_misplaced_round_raise(tmp_path, rounds, line):
+    path = tmp_path / "metrics.jsonl"
+    for round in rounds:
+        append_metrics(path, make_round_report(round))
+    with pytest.raises(DataError, match=rf"metrics\.jsonl, line {line}: .*raftdiff resume"):
+        read_metrics(path)
+
+
+def test_metrics_without_base_evaluation_raise(tmp_path):
+    path = tmp_path / "metrics.jsonl"
+    append_metrics(path, make_round_report(0, evaluated=False))
+    append_metrics(path, make_round_report(1))
+    with pytest.raises(DataError, match=r"metrics\.jsonl, line 1: .*raftdiff resume"):
+        read_metrics(path)
 
 
 def test_folder_at_metrics_path_raises(tmp_path):

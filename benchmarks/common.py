@@ -20,11 +20,12 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Interval
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.programs import configure_logging
 from raftdiff.runtime.terminal import Console, Table
 from raftdiff.workflows.compare import merge_settings
+
+from .timed_run import TimingDisplay
 
 console = Console(width=None if sys.stdout.isatty() else 180)  # tables in a log are not broken
 
@@ -109,7 +110,7 @@ def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None
     saved_config = resolve(load_saved_config(config.paths.config)) if begun else config
     if dump_config(saved_config.model_copy(update=unbounded)) != dump_config(config.model_copy(update=unbounded)):
         raise SystemExit(f"{config.folder} holds a run with other settings; remove it, or choose another --output")
-    with TerminalDisplay(console, config) as display:
+    with TimingDisplay(console, config) as display:
         display.log(f"{config.name}:")
         return run_rounds(build(config, rewards=rewards, display=display), resume=begun)
 

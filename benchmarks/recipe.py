@@ -1,28 +1,37 @@
-"""Do the default settings improve a model, with every algorithm and in every modality?
+"""Do the default settings improve a model, with every algorithm, in every modality, and on every kind of model?
 
-Each run states only its model, prompts, rewards or data, and how it samples. `TABLE` lists the cases and their
-algorithms. Other cases change the guidance scale or the LoRA of the toy model, take its distilled student or a public
-CIFAR-10 model, or replace the reward with noise. `counting` is a hard task, and also prints its curve. `sentiment`,
-`rings` and `photos` download models. Every run resumes from its folder in `--output`.
+Each run states only its model, prompts, rewards or data, and how it samples. A case such as `transformer-counting` is
+one of `benchmarks.models.MODELS` and one of `TASKS`, in the rounds of the presets. `TABLE` lists the cases that run by
+default, and their algorithms. Other cases change the guidance scale or the LoRA of the toy model, take its distilled
+student, or replace the reward with noise. `sentiment`, `rings` and the photos download models. Every run resumes from
+its folder in `--output`.
 
     python -m benchmarks.recipe
+    python -m benchmarks.recipe --cases unet-easy transformer-easy unet-counting --algorithms raft
+    python -m benchmarks.recipe --cases unet-easy transformer-easy --algorithms raft --seeds 0 --version 0.4.0
+    python -m benchmarks.recipe --cases unet-counting --images 8192
+    python -m benchmarks.recipe --cases photos-detail --set training.loss_weighting=plain
     python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
-    python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student photos
-    python -m benchmarks.recipe --cases student student-large-steps student-high-noise --algorithms raft
-    python -m benchmarks.recipe --cases counting --algorithms raft
-    python -m benchmarks.recipe --cases counting --algorithms policy-gradient nft --seeds 1 --budget 95000
+    python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student
     python -m benchmarks.recipe --cases counting-examples --algorithms sft --seeds 1
     python -m benchmarks.recipe --cases rank-4 rank-64 alpha-4 alpha-64 noise --seeds 0
 """
 
 from __future__ import annotations
 
+import math
+import os
+import subprocess
+import sys
+from argparse import Namespace
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
-from statistics import mean
+from statistics import mean, stdev
 from typing import Any
 
 import torch
+import yaml
 
 from raftdiff.config.loading import PRESETS_DIR, load_preset, parse_config
 from raftdiff.config.schema import RunConfig
@@ -31,14 +40,27 @@ from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.workflows.compare import load_compare_config
+from raftdiff.workflows.compare import load_compare_config, merge_settings
+from raftdiff.workflows.evaluate import evaluate_lora
+from raftdiff.workflows.report import rewrite_report
+from tools.shapes.flow import FLOW_DIR
 
-from . import datasets, subject
-from .common import parse_args, print_table, run_or_resume
+from . import datasets, subject, timed_run
+from .common import build_parser, print_table, run_or_resume
 from .few_steps import STUDENT_STEPS, find_student
+from .models import MODELS, describe_model
+from .time_to_gain import OLD_VERSION, install_old_version
 
+TASKS = {"easy": 448, "counting": 1536, "detail": 64, "car": 96}
+"""The number of training images of each task. The first two are for the toy models, and the others for the photos."""
 TABLE = {
-    "guidance-5": ["raft", "reward-gradient", "dpo", "rest", "rwr", "policy-gradient", "nft", "ram"],
+    "unet-easy": ["raft", "reward-gradient", "dpo", "rest", "rwr", "policy-gradient", "nft", "ram"],
+    "transformer-easy": ["raft", "reward-gradient", "dpo", "rest"],
+    "transformer-bf16-easy": ["raft"],
+    "transformer-nf4-easy": ["raft"],
+    "unet-counting": ["raft"],
+    "transformer-counting": ["raft"],
+    "photos-detail": ["raft"],
     "votes": ["dpo"],
     "rings": ["sft"],
     "translation": ["raft", "dpo", "rest", "rwr", "policy-gradient", "ppo"],
@@ -47,18 +69,30 @@ TABLE = {
     "sentiment": ["raft", "dpo", "rest", "ppo"],
 }
 """The algorithms of each case. Every algorithm has a row for each modality that it supports."""
+SHORT_CASES = ("unet", "transformer")
+"""The models of `configure_short_case`."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
+IMAGES_PER_ROUND = 32
+TOY_ROLLOUT_STEPS = 6  # large models keep the default
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
 STUDENT_CASES = {
     "student": {},
     "student-large-steps": {"target_drift": 0.1},
     "student-high-noise": {"target_drift": 0.1, "timesteps": "high-noise"},
 }
-COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "judge", "diversity", "exported rounds", "passes"]
+COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "in stds", "judge", "diversity", "verdicts"]
+COLUMNS += ["passes", "CPU seconds", "rounds near the target drift"]
 FULLY_RIGHT = "fully-right"
-# In their own units. Other cases report the combined reward.
-GAIN_METRICS = {"votes": "shapes-rating", "rings": "ring", "counting": FULLY_RIGHT, "counting-examples": FULLY_RIGHT}
-ROUNDS_PER_POINT = 4  # of the curve
+# By case or task, in their own units. Other cases report the combined reward.
+GAIN_METRICS = {
+    "easy": "shapes-rating",
+    "counting": FULLY_RIGHT,
+    "detail": "jpeg",
+    "votes": "shapes-rating",
+    "rings": "ring",
+    "counting-examples": FULLY_RIGHT,
+}
+SHARPNESS = {"name": "image-stats", "label": "sharpness", "options": {"metric": "sharpness"}}
 TOY_CLIP = {"name": "clip", "options": {"model": "shapes"}}
 OFFLINE_DPO = {"name": "dpo", "options": {"source": "offline"}}
 SST2 = {"model": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
@@ -96,24 +130,53 @@ def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
     }
 
 
-def describe_counting(case: str, output: Path) -> dict[str, Any]:
-    """Return the toy model with prompts for two or three objects. The oracle's fraction of checks is the reward."""
-    fully_right = {"name": "shapes-oracle", "label": FULLY_RIGHT, "weight": 0, "options": {"strict": True}}
-    settings = describe_toy_model(5.0) | {
-        "rounds": 24,
-        "prompts": datasets.COUNTING_PROMPTS,
-        "rewards": ["shapes-oracle", fully_right],
-        "evaluation": {
-            "prompts": datasets.HELD_OUT_COUNTING_PROMPTS,
-            "seeds_per_prompt": 4,
-            "every": 12,
-            "held_out_rewards": [TOY_CLIP],
-        },
-    }
-    if case == "counting-examples":
-        settings["rounds"] = 2
-        settings["data"] = str(datasets.find_dataset(output / case, datasets.write_renderings))
+def describe_task(task: str) -> dict[str, Any]:
+    """Return the prompts, rewards and sampling of a task. The toy models are evaluated as the presets are."""
+    if task == "car":
+        photos = describe_photos()
+        photos["evaluation"]["held_out_rewards"].insert(0, SHARPNESS)
+        return merge_settings(photos, {"sampling": {"num_inference_steps": 16}})
+    if task == "detail":  # an image with more fine detail has a larger file
+        return {
+            "prompts": {"source": []},
+            "rewards": [{"name": "jpeg", "options": {"sign": 1}}],
+            "sampling": {"num_inference_steps": 16, "samples_per_prompt": IMAGES_PER_ROUND},
+            "evaluation": {"seeds_per_prompt": 16, "held_out_rewards": [SHARPNESS]},
+        }
+    settings = describe_toy_model(5.0)
+    settings["sampling"]["num_inference_steps"] = 20
+    settings["evaluation"]["held_out_rewards"].append("shapes-rating")
+    if task == "counting":  # prompts for two or three objects, and the oracle's fraction of checks as the reward
+        fully_right = {"name": "shapes-oracle", "label": FULLY_RIGHT, "weight": 0, "options": {"strict": True}}
+        settings["prompts"] = datasets.COUNTING_PROMPTS
+        settings["rewards"] = ["shapes-oracle", fully_right]
+        prompts = datasets.HELD_OUT_COUNTING_PROMPTS
+        settings["evaluation"] = {"prompts": prompts, "seeds_per_prompt": 4, "held_out_rewards": [TOY_CLIP]}
+    if isinstance(settings["prompts"], str):
+        settings["prompts"] = {"source": settings["prompts"]}
     return settings
+
+
+def describe_cell(model: str, task: str, output: Path, images: int = 0, version: str = "current") -> dict[str, Any]:
+    """Return a model with a task, in the rounds of a version's presets. Only the last round is evaluated."""
+    settings = describe_task(task) | {"model": describe_model(model, output)}
+    images_per_round = IMAGES_PER_ROUND
+    if model != "photos" and version == OLD_VERSION:
+        images_per_round = 128
+    elif model != "photos":
+        settings["prompts"]["per_round"] = IMAGES_PER_ROUND // settings["sampling"]["samples_per_prompt"]
+        settings["sampling"]["rollout_steps"] = TOY_ROLLOUT_STEPS
+    settings["rounds"] = math.ceil((images or TASKS[task]) / images_per_round)
+    settings["evaluation"]["every"] = settings["rounds"]
+    return settings
+
+
+def configure_short_case(model: str, output: Path) -> RunConfig:
+    """Return a run of less than a minute on one core, in which RAFT improves a toy model on the easy task."""
+    settings = describe_cell(model, "easy", output, images=192)
+    changes = {"sampling": {"num_inference_steps": 10}, "evaluation": {"seeds_per_prompt": 1}}
+    name = f"short-{model}"
+    return parse_config(merge_settings(settings, changes, {"name": name, "output": str(output)}), where=name)
 
 
 def describe_photos() -> dict[str, Any]:
@@ -181,8 +244,19 @@ def describe_sentiment() -> dict[str, Any]:
     }
 
 
-def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
-    """Return the settings of a case."""
+def describe_case(case: str, algorithm: str, output: Path, images: int = 0, version: str = "current") -> dict[str, Any]:
+    """Return the settings of a case. `images` and `version` apply to those of a model and a task."""
+    model, _, task = case.rpartition("-")
+    if model in MODELS and task in TASKS:
+        settings = describe_cell(model, task, output, images, version)
+        if algorithm in ("policy-gradient", "reward-gradient"):  # they learn from the steps that they take
+            settings["sampling"].pop("rollout_steps", None)
+        if algorithm == "policy-gradient" and model == "unet":  # it needs a sampler with stochastic steps
+            settings["model"]["scheduler"] = "DDIMScheduler"
+        return settings
+    if case == "counting-examples":
+        data = datasets.find_dataset(output / case, datasets.write_renderings)
+        return describe_task("counting") | {"rounds": 2, "data": str(data)}
     if case == "votes":
         return describe_votes(output)
     if case == "rings":
@@ -191,16 +265,8 @@ def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
         return describe_translation(case, output)
     if case == "sentiment":
         return describe_sentiment()
-    if case == "photos":
-        return describe_photos()
-    if case.startswith(("guidance-", "counting")):
-        if case.startswith("counting"):
-            settings = describe_counting(case, output)
-        else:
-            settings = describe_toy_model(float(case.removeprefix("guidance-")))
-        if algorithm == "policy-gradient":  # it needs a sampler with stochastic steps
-            settings["model"] = {"path": "shapes", "scheduler": "DDIMScheduler"}
-        return settings
+    if case.startswith("guidance-"):
+        return describe_toy_model(float(case.removeprefix("guidance-")))
     settings = describe_toy_model(5.0)
     if case in STUDENT_CASES:
         settings["model"] = str(find_student(output / "few-steps"))
@@ -212,17 +278,20 @@ def describe_case(case: str, algorithm: str, output: Path) -> dict[str, Any]:
     elif case in ADAPTERS:
         settings["adapter"] = ADAPTERS[case]
     else:
-        cases = [*TABLE, "guidance-SCALE", "photos", "noise", "counting", "counting-examples"]
+        cases = [*TABLE, "MODEL-TASK", "guidance-SCALE", "noise", "counting-examples"]
         cases += [*STUDENT_CASES, *ADAPTERS]
         raise SystemExit(f"unknown case {case}; choose from {', '.join(cases)}")
     return settings
 
 
-def configure(case: str, algorithm: str, seed: int, output: Path, budget: int | None = None) -> RunConfig:
-    """Return the configuration of one run, which ends early after `budget` passes."""
+def configure(case: str, algorithm: str, seed: int, output: Path) -> RunConfig:
+    """Return the configuration of one run."""
     name = f"{case}-{algorithm}-{seed}"
-    settings = {"name": name, "output": str(output / "recipe"), "seed": seed, "algorithm": algorithm, "tracker": "none"}
-    return parse_config(settings | describe_case(case, algorithm, output) | {"budget": budget}, where=name)
+    return parse_config(_name_run(name, algorithm, seed, output) | describe_case(case, algorithm, output), where=name)
+
+
+def _name_run(name: str, algorithm: str, seed: int, output: Path) -> dict[str, Any]:
+    return {"name": name, "output": str(output / "recipe"), "seed": seed, "algorithm": algorithm, "tracker": "none"}
 
 
 def train(config: RunConfig) -> Result:
@@ -231,73 +300,112 @@ def train(config: RunConfig) -> Result:
     return run_or_resume(config, rewards={reward.name: reward for reward in rewards})
 
 
+def train_old_version(settings: dict[str, Any], output: Path) -> Result:
+    """Run or resume a case with `OLD_VERSION` in another process, and read its folder with this version."""
+    folder = Path(settings["output"], settings["name"])
+    if not (folder / "lora").exists():
+        environment = os.environ | {"PYTHONPATH": str(install_old_version(output))}
+        file = output / f"{settings['name']}.yaml"
+        file.write_text(yaml.safe_dump(settings), encoding="utf-8")
+        subprocess.run([sys.executable, "-P", timed_run.__file__, file], env=environment, check=True)
+    return rewrite_report(folder)
+
+
+def measure(case: str, algorithm: str, seed: int, args: Namespace) -> Result:
+    """Run or resume a case with the options of the command line."""
+    output = Path(args.output).absolute()
+    variant = [str(args.images)] * bool(args.images) + [args.version] * (args.version == OLD_VERSION)
+    name = "-".join([case, algorithm, *variant, *args.set, str(seed)]).replace("=", "-")
+    settings = _name_run(name, algorithm, seed, output) | describe_case(
+        case, algorithm, output, args.images, args.version
+    )
+    for assignment in args.set:
+        key, _, text = assignment.partition("=")
+        change = yaml.safe_load(text)
+        for section in reversed(key.split(".")):
+            change = {section: change}
+        settings = merge_settings(settings, change)
+    result = (
+        train_old_version(settings, output)
+        if args.version == OLD_VERSION
+        else train(parse_config(settings, where=name))
+    )
+    if "nf4" not in case:
+        return result
+    unquantized = evaluate_lora(result.folder, model=FLOW_DIR)
+    base_report = replace(result.reports[0], evaluations=tuple(unquantized.base))
+    return replace(result, reports=(base_report, *result.reports[1:]), aligned=tuple(unquantized.aligned))
+
+
+def get_gain_metric(case: str) -> str:
+    """Return the name of the metric whose gain a case reports."""
+    return GAIN_METRICS.get(case) or GAIN_METRICS.get(case.rpartition("-")[2], "reward")
+
+
 def compute_gain(case: str, result: Result) -> float:
     """Return the gain of the exported round. After training on noise, this is the gain in the demo's reward."""
     gains = result.aligned[0].gains
     if case != "noise":
-        return gains[GAIN_METRICS.get(case, "reward")].mean
+        return gains[get_gain_metric(case)].mean
     base = result.base[0].per_sample
     return sum(
-        reward.weight * gains[reward.name].mean / float(torch.tensor(base[reward.name]).std())
-        for reward in load_preset("demo").rewards
+        reward.weight * gains[reward.name].mean / stdev(base[reward.name]) for reward in load_preset("demo").rewards
     )
+
+
+def list_drift_ratios(result: Result) -> list[float]:
+    """Return the drift of each round over its target, which shrinks with the square of the rate's factor."""
+    training = result.config.training
+    ratios = []
+    for report in result.reports[1:]:
+        if "drift" in report.training and training.target_drift:
+            schedule_factor = 1 / report.round if training.schedule == "inverse-sqrt" else 1.0
+            target = training.target_drift * schedule_factor * report.phase.learning_rate**2
+            ratios.append(report.training["drift"] / target)
+    return ratios
 
 
 def summarize(case: str, results: Sequence[Result]) -> list[str]:
     """Return the cells of a table row for the seeds of one case and algorithm."""
     gains = [compute_gain(case, result) for result in results]
+    metric = get_gain_metric(case)
+    base_std = mean(stdev(result.base[0].per_sample[metric]) for result in results)
     judge = results[0].config.evaluation.held_out_rewards[0].reported_name
     judge_gain = mean(result.aligned[0].gains[judge].mean for result in results)
     diversity = mean(
         result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean for result in results
     )
-    passes = mean(sum(cost.passes for report in result.reports for cost in report.costs) for result in results)
+    ratios = [ratio for result in results for ratio in list_drift_ratios(result)]
     return [
         ", ".join(f"{gain:+.2f}" for gain in gains),
         f"{mean(gains):+.2f}",
+        f"{mean(gains) / base_std:+.2f}",
         f"{judge_gain:+.3f}",
         f"{diversity:.0%}",
-        ", ".join(f"{result.exported.round} ({result.verdict.kind})" for result in results),
-        f"{passes:,.0f}",
+        ", ".join(result.verdict.kind for result in results),
+        f"{mean(count_training_passes(result.reports) for result in results):,.0f}",
+        f"{mean(timed_run.read_cpu_seconds(result.folder) for result in results):.0f}",
+        f"{sum(0.5 <= ratio <= 2 for ratio in ratios)} of {len(ratios)}",
     ]
 
 
-def print_curve(algorithm: str, results: Sequence[Result]) -> None:
-    """Print the fraction of fully right images over the course of training, for each seed."""
-    last_round = min(result.reports[-1].round for result in results)
-    rows = []
-    for round in [*range(0, last_round, ROUNDS_PER_POINT), last_round]:
-        histories = [result.reports[: round + 1] for result in results]
-        training = []
-        held_out = []
-        for reports in histories:
-            if recent := [report.rewards[FULLY_RIGHT] for report in reports[1:][-ROUNDS_PER_POINT:]]:
-                training.append(f"{mean(recent):.0%}")
-            held_out += [f"{evaluation.metrics[FULLY_RIGHT].mean:.0%}" for evaluation in reports[-1].evaluations]
-        num_images = sum(report.requested for report in histories[0])
-        passes = mean(count_training_passes(reports) for reports in histories)
-        rows.append([f"{num_images:,}", f"{passes:,.0f}", ", ".join(training), ", ".join(held_out)])
-    columns = ["images", "passes", f"samples of the last {ROUNDS_PER_POINT} rounds", "held-out prompts"]
-    print_table(f"\nFully right images with {algorithm}", columns, rows)
-
-
 def main() -> None:
-    args = parse_args(__doc__ or "", cases=list(TABLE), algorithms=["all"], seeds=[0, 1, 2], budget=0)
+    parser = build_parser(__doc__ or "", cases=list(TABLE), algorithms=["all"], seeds=[0, 1, 2])
+    parser.add_argument("--images", type=int, default=0, help="training images of a task, instead of its own number")
+    parser.add_argument("--version", choices=["current", OLD_VERSION], default="current", help="of raftdiff")
+    parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")
+    args = parser.parse_args()
     rows = []
     for case in args.cases:
         for algorithm in TABLE.get(case, OTHER_ALGORITHMS) if args.algorithms == ["all"] else args.algorithms:
             try:
-                results = [
-                    train(configure(case, algorithm, seed, Path(args.output), args.budget or None))
-                    for seed in args.seeds
-                ]
+                results = [measure(case, algorithm, seed, args) for seed in args.seeds]
             except ConfigError as error:
                 rows.append([case, algorithm, f"rejected: {error}"])
             else:
                 rows.append([case, algorithm, *summarize(case, results)])
-                if case == "counting":
-                    print_curve(algorithm, results)
-    print_table("\nGains of the exported LoRA on held-out prompts. The judge is not trained on", COLUMNS, rows)
+    title = "Gains of the exported LoRA on held-out prompts. The judge is not trained on. Costs are without evaluations"
+    print_table(f"\n{title}", COLUMNS, rows)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""How long do the demos take, and what do they gain, side by side with those of version 0.3.0?
+"""How long do the demos take, and what do they gain, side by side with those of version 0.4.0?
 
 Each version runs its own presets, which have the same model, prompts, rewards and final evaluation. Each run is a new
 process with one thread. The old version comes from this repository's history. "Rounds" is the CPU time without the
@@ -26,8 +26,8 @@ from raftdiff.workflows.compare import merge_settings
 
 from .common import parse_args, print_table
 
-OLD_COMMIT = "636035a1"
-OLD_VERSION = "0.3.0"
+OLD_COMMIT = "e7f89d7c"
+OLD_VERSION = "0.4.0"
 REPOSITORY = Path(__file__).parents[1]
 METRICS = {"demo": ["reward", "shapes-rating", "shapes-oracle"], "photos": ["siglip", "vit-car-or-truck", "sharpness"]}
 

@@ -52,7 +52,7 @@ class Rollouts:
 
         def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
             backprop = TruncatedBackprop(
-                self._sampler.pipeline.scheduler, self._sampler.trajectory_steps, num_grad_steps_B
+                self._sampler.pipeline.scheduler, self._sampler.rollout_steps, num_grad_steps_B
             )
             generators = make_generators([sample.seed for sample in samples])
             output = self._call_pipeline(samples, generators, backprop, "pt")
@@ -72,7 +72,7 @@ class Rollouts:
             steps_differ = len(num_grad_steps_B.unique()) > 1
             backprop = TruncatedBackprop(
                 self._sampler.pipeline.scheduler,
-                self._sampler.trajectory_steps,
+                self._sampler.rollout_steps,
                 num_grad_steps_B,
                 record_only=steps_differ,
                 stop_early=True,
@@ -96,7 +96,7 @@ class Rollouts:
         def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
             generators = make_generators([sample.seed for sample in samples])
             backprop = TruncatedBackprop(
-                self._sampler.pipeline.scheduler, self._sampler.trajectory_steps, num_grad_steps_B, record_only=True
+                self._sampler.pipeline.scheduler, self._sampler.rollout_steps, num_grad_steps_B, record_only=True
             )
             self._call_pipeline(samples, generators, backprop, "latent")
             samples = _repeat_each(samples, noisings)
@@ -161,7 +161,7 @@ class Rollouts:
         ):
             return self._runner.call(
                 arguments,
-                steps=self._sampler.trajectory_steps,
+                steps=self._sampler.rollout_steps,
                 guidance_scale=self._sampler.guidance_scale,
                 differentiable=True,
             )

@@ -42,7 +42,7 @@ class DiffusionSampler(PipelineSampler):
         pipeline: any pipeline with `encode_prompt`, a `unet` or a `transformer`, and a `scheduler`, or one that
             `add_prompt_interface` accepts. It may have LoRAs loaded.
         num_inference_steps: the number of denoising steps.
-        trajectory_steps: the number of denoising steps when trajectories are recorded or images have gradients.
+        rollout_steps: the number of denoising steps when trajectories are recorded or images have gradients.
             Defaults to `num_inference_steps`.
         trajectory_sampler: how flow-matching models add noise in the steps of a trajectory.
         guidance_scale: g in u + g (c - u), for the conditional and unconditional predictions c and u, so 1 is no
@@ -68,7 +68,7 @@ class DiffusionSampler(PipelineSampler):
         pipeline: DiffusionPipeline,
         *,
         num_inference_steps: int = 25,
-        trajectory_steps: int | None = None,
+        rollout_steps: int | None = None,
         trajectory_sampler: TrajectorySampler = "sde",
         guidance_scale: float | None = None,
         batch_size: int = 8,
@@ -84,14 +84,14 @@ class DiffusionSampler(PipelineSampler):
         self.runner = PipelineRunner(self.pipeline, call_kwargs, self.precision, **runner_options)
         self.denoiser = self.runner.denoiser
         self.num_inference_steps = num_inference_steps
-        self.trajectory_steps = trajectory_steps or num_inference_steps
+        self.rollout_steps = rollout_steps or num_inference_steps
         self.trajectory_sampler = trajectory_sampler
         self.batch_size = batch_size
 
         custom_timesteps = call_kwargs.get("timesteps")
         if custom_timesteps is not None:
             count = len(custom_timesteps)
-            if self.num_inference_steps != count or self.trajectory_steps != count:
+            if self.num_inference_steps != count or self.rollout_steps != count:
                 raise ConfigError(
                     f"model.call_kwargs names {count} timesteps, and the pipeline would ignore another number of "
                     f"steps: take {count} steps, or remove the timesteps"
@@ -197,7 +197,7 @@ class DiffusionSampler(PipelineSampler):
         recorder = TrajectoryRecorder(
             self.runner.schedule, self.pipeline.scheduler, noise_level, self.trajectory_sampler, generators
         )
-        samples = self.runner.sample(prompts, seeds, generators, self.trajectory_steps, guidance_scale, recorder)
+        samples = self.runner.sample(prompts, seeds, generators, self.rollout_steps, guidance_scale, recorder)
         trajectories = recorder.get_trajectories(guidance_scale)
         return [
             replace(sample, trajectory=trajectory) for sample, trajectory in zip(samples, trajectories, strict=True)
@@ -233,7 +233,7 @@ def get_sampler_options(config: RunConfig, device: torch.device) -> Kwargs:
     sampling = config.sampling
     return {
         "num_inference_steps": sampling.num_inference_steps,
-        "trajectory_steps": sampling.trajectory_steps,
+        "rollout_steps": sampling.rollout_steps,
         "trajectory_sampler": sampling.trajectory_sampler,
         "guidance_scale": sampling.guidance_scale,
         "batch_size": sampling.batch_size,

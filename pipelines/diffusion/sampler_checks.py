@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 import torch
 
-from raftdiff.config.schema import MAX_DISTILLED_STEPS, RunConfig, SamplingConfig
+from raftdiff.config.schema import RunConfig, SamplingConfig
 from raftdiff.core.errors import ConfigError
 
 from .prompts.arguments import EMPTY_PROMPT
 from .runner import PipelineRunner
-from .schedule import MAX_DISTILLED_GUIDANCE, is_distilled, is_edm
+from .schedule import is_edm, is_marked_distilled
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +60,7 @@ def check_sampling_settings(runner: PipelineRunner, sampling: SamplingConfig, pr
     """Warn or raise ConfigError if the steps, the guidance or the drafts do not suit the model."""
     if probe is not None:
         _check_first_timestep(runner, probe.timesteps)
+        _check_rollout_steps(runner, sampling)
     _check_distilled_settings(runner, sampling)
     if sampling.draft:
         _check_drafts(runner, sampling.draft.steps)
@@ -112,7 +113,7 @@ def _check_scheduler(runner: PipelineRunner, config: RunConfig) -> SchedulerProb
             f"{pipeline_name} cannot sample ({reason}): check model.height, model.width and model.call_kwargs"
         ) from error
 
-    max_steps = max(steps, config.sampling.trajectory_steps or steps)
+    max_steps = max(steps, config.sampling.num_rollout_steps)
     if max_steps > runner.schedule.steps and not runner.schedule.is_flow_matching:
         raise ConfigError(f"sampling: {max_steps} steps are too many; set at most {runner.schedule.steps}")
     if probe.diverges:
@@ -143,12 +144,22 @@ def _check_first_timestep(runner: PipelineRunner, timesteps: torch.Tensor) -> No
         )
 
 
+def _check_rollout_steps(runner: PipelineRunner, sampling: SamplingConfig) -> None:
+    """Raise ConfigError if the scheduler fails in the fewer steps of training images."""
+    steps = sampling.num_rollout_steps
+    if steps < sampling.num_inference_steps and _probe_scheduler(runner, steps).diverges:
+        raise ConfigError(
+            f"{type(runner.pipeline.scheduler).__name__} fails in the {steps} steps of training images: set "
+            f"sampling.rollout_steps to {sampling.num_inference_steps}, or change model.scheduler"
+        )
+
+
 def _check_distilled_settings(runner: PipelineRunner, sampling: SamplingConfig) -> None:
     """Reject the default steps and guidance for a distilled model, and warn about explicit ones of that size."""
     steps = sampling.num_inference_steps
     guidance_scale = runner.guidance.default if sampling.guidance_scale is None else sampling.guidance_scale
-    fits_distilled = steps <= MAX_DISTILLED_STEPS and guidance_scale <= MAX_DISTILLED_GUIDANCE
-    if fits_distilled or not is_distilled(runner.pipeline, runner.schedule):
+    fits_distilled = sampling.model_copy(update={"guidance_scale": guidance_scale}).is_distilled
+    if fits_distilled or not is_marked_distilled(runner.pipeline, runner.schedule):
         return
     # No file of a model records its number of steps, so the user must choose.
     message = (

@@ -29,8 +29,9 @@ from raftdiff.runtime.memory import to_device
 SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
 NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise")
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
-# The most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with.
-MAX_DISTILLED_GUIDANCE = 2
+# Of alpha^2 and sigma^2 in the weight of a velocity. Stable Diffusion ends at an alpha^2 of 0.0047, but DDPM's schedule
+# at 0.00004, where the weight would magnify the model's smallest errors 25,000 times.
+MIN_VARIANCE = 0.004
 
 
 def is_edm(scheduler: SchedulerMixin) -> bool:
@@ -43,8 +44,8 @@ def is_edm(scheduler: SchedulerMixin) -> bool:
     return "sigma_data" in parameters and "sigma_max" in parameters
 
 
-def is_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
-    """Return whether a model was distilled to a few steps, judging by its configuration and its scheduler."""
+def is_marked_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
+    """Return whether a pipeline's configuration or scheduler shows that it is distilled. Many do not."""
     scheduler = pipeline.scheduler
     if type(scheduler).__name__ in ("LCMScheduler", "TCDScheduler"):
         return True
@@ -196,6 +197,27 @@ class NoiseSchedule:
         if self.prediction == "v_prediction":
             return alpha * x_t - sigma * prediction
         return (x_t - sigma * prediction) / alpha
+
+    def velocity_weight(self, t_B: torch.Tensor) -> torch.Tensor | float:
+        """Compute the factor from the squared error of a prediction to that of the velocity eps - x_0 that it implies.
+
+        At a given x_t, an error d in x_0 is one of alpha d / sigma in eps, of d / sigma in v, and of
+        (alpha + sigma) d / sigma in the velocity. Denominators are bounded by `MIN_VARIANCE`.
+
+        Args:
+            t_B: the timesteps, [B].
+
+        Returns:
+            The weights, float32 [B], or 1.0 for flow matching.
+        """
+        if self.is_flow_matching:
+            return 1.0
+        alpha_bar_B = self._alpha_bar(t_B)
+        v_weight_B = (alpha_bar_B.sqrt() + (1 - alpha_bar_B).sqrt()).square()
+        if self.prediction == "v_prediction":
+            return v_weight_B
+        variance_B = alpha_bar_B if self.prediction == "epsilon" else 1 - alpha_bar_B
+        return v_weight_B / variance_B.clamp(min=MIN_VARIANCE)
 
     def weight(self, t_B, snr_gamma: float | None) -> torch.Tensor | float:
         """Compute the Min-SNR loss weight (arXiv 2303.09556, eq. 5).

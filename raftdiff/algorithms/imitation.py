@@ -19,7 +19,7 @@ from pydantic.dataclasses import dataclass
 
 from raftdiff.config.schema import RunConfig, UnitInterval
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.policy import DenoiserOutput, ImagePolicy, Policy
+from raftdiff.core.policy import ImagePolicy, Policy
 from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
 from raftdiff.functional.selection import Key, find_tied_for_last, reward_key
@@ -138,15 +138,13 @@ class Imitation(Algorithm):
         """Compute the weighted negative log-likelihood, or the loss with a baseline. See `Algorithm.loss`."""
         if not self.baseline:
             return weighted_loss(policy.per_sample_loss(batch.samples, batch.noise), batch.weight_B)
-        rows = Rows.from_batch(batch)
-        output, loss_N = self._denoise_with_baseline(cast(ImagePolicy, policy), batch, rows)
-        loss_B = batch.weight_B * rows.sum_by_example(loss_N, batch)
-        return loss_B, {"error": output.loss_B[: len(loss_B)].detach()}
+        return self._compute_loss_with_baseline(cast(ImagePolicy, policy), batch)
 
-    def _denoise_with_baseline(
-        self, policy: ImagePolicy, batch: Batch, rows: Rows
-    ) -> tuple[DenoiserOutput, torch.Tensor]:
-        """Return the policy's output, and losses [N] that draw it to the winners and equally far from the losers."""
+    def _compute_loss_with_baseline(
+        self, policy: ImagePolicy, batch: Batch
+    ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        """Draw the policy's predictions to the winners, and equally far from the losers."""
+        rows = Rows.from_batch(batch)
         num_winners = len(batch.examples)
         # Only the losers' targets are mirrored. A batch without any takes one row, as sharded weights need the passes.
         start = min(num_winners, len(rows.samples) - 1)
@@ -158,7 +156,8 @@ class Imitation(Algorithm):
         sign_N = torch.ones_like(output.loss_B)
         sign_N[num_winners:] = -1
         error_N = signed_denoising_loss(output.prediction, center, output.target, sign_N)
-        return output, output.loss_weight_B * error_N
+        loss_B = batch.weight_B * rows.sum_by_example(output.loss_weight_B * error_N, batch)
+        return loss_B, {"error": output.loss_B[:num_winners].detach()}
 
     @torch.no_grad()
     def _predict_center(

@@ -118,7 +118,7 @@ class PolicyGradient(Algorithm):
         """Take small, shrinking steps on large batches, if an image model follows a drift. See `Algorithm.recipe`."""
         if config.model.modality != "image" or not config.training.follows_drift or self.form == "score":
             return {}
-        steps_per_sample = self.steps_per_sample or config.trajectory_length
+        steps_per_sample = self.steps_per_sample or config.sampling.num_rollout_steps
         return {
             "algorithm.options.clip": WIDE_STEP_CLIP,
             "training.batch_size": IMAGES_PER_BATCH * steps_per_sample,
@@ -128,7 +128,7 @@ class PolicyGradient(Algorithm):
 
     def validate(self, config: RunConfig) -> None:
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""
-        steps = config.trajectory_length
+        steps = config.sampling.num_rollout_steps
         problems = []
         if self._bounds_drift and self.kl_weight > 0:
             problems.append(f"kl_weight must be 0 with form: {self.form}")

@@ -67,7 +67,7 @@ class RewardGradient(Algorithm):
             "training.ema_decay": 0.95,  # the gradients of a reward are noisy
         }
         if self.variant == "refl":
-            recipe["algorithm.options.last_steps"] = math.ceil(config.trajectory_length / 3)
+            recipe["algorithm.options.last_steps"] = math.ceil(config.sampling.num_rollout_steps / 3)
         return recipe
 
     @property
@@ -77,7 +77,7 @@ class RewardGradient(Algorithm):
 
     def validate(self, config: RunConfig) -> None:
         """Reject an invalid `last_steps`. See `Algorithm.validate`."""
-        steps = config.trajectory_length
+        steps = config.sampling.num_rollout_steps
         problems = []
         if self.last_steps > steps:
             problems.append(f"last_steps must be at most the {steps} sampling steps")

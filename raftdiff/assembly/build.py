@@ -242,14 +242,12 @@ def _log_inputs(
 
 
 def _log_ignored_settings(config: RunConfig, algorithm: Algorithm, display: Display) -> None:
-    """Log the trajectory settings that have no effect, if the algorithm does not train on trajectories."""
-    if algorithm.noise_level is not None:
-        return
+    """Log the sampling settings that have no effect with this algorithm."""
     name = config.algorithm.name
-    steps = config.sampling.num_inference_steps
-    if config.trajectory_length != steps and not algorithm.needs_reward_gradients:
-        display.log(f"algorithm {name} ignores sampling.trajectory_steps: images take {steps} steps")
-    if config.sampling.trajectory_sampler != "sde":
+    sampling = config.sampling
+    if sampling.num_rollout_steps != sampling.num_inference_steps and algorithm.trains_on == "data":
+        display.log(f"algorithm {name} ignores sampling.rollout_steps: it trains on no generated images")
+    if sampling.trajectory_sampler != "sde" and algorithm.noise_level is None:
         display.log(f"algorithm {name} ignores sampling.trajectory_sampler, which is for policy-gradient")
 
 

@@ -27,6 +27,7 @@ MAX_REPORTED_ERRORS = 20  # in one message
 REMOVED_SETTINGS = {
     "sampling.pruning": "use sampling.draft: {steps, keep} to rank seeds by drafts",
     "sampling.tiny_vae": "the model's VAE decodes the drafts of sampling.draft",
+    "sampling.trajectory_steps": "it is now called sampling.rollout_steps",
     "sampling.audit_every": "to check sampling.draft, use `raftdiff compare` with and without it",
 }
 """What replaces each. They are ignored in the settings that a run has saved."""
@@ -79,6 +80,7 @@ def load_given_config(paths: RunPaths) -> RunConfig:
 
 def _load_upgraded_config(path: Path) -> RunConfig:
     values = _read_mapping(path)
+    _upgrade_from_0_4(values)
     for key in REMOVED_SETTINGS:
         section_name, name = key.split(".")
         section = values.get(section_name)
@@ -94,6 +96,25 @@ def _load_upgraded_config(path: Path) -> RunConfig:
         except (KeyError, TypeError, AttributeError) as error:
             raise ConfigError(f"{path} is incomplete; copy the one from a checkpoint of the run") from error
     return parse_config(values, where=str(path))
+
+
+def _upgrade_from_0_4(values: dict[str, Any]) -> None:
+    """Write out what 0.4.0 did where it had no setting, so that the run resumes with the method that it began with."""
+    match values:
+        case {
+            "sampling": {"trajectory_steps": steps} as sampling,  # later versions do not save this
+            "model": {"modality": modality},
+            "training": dict(training),
+            "algorithm": {"name": name, "options": dict(options)},
+        }:
+            for option in ("norm_weight", "anchor_below"):
+                if options.get(option) == 0:  # other values are left for validation to reject
+                    del options[option]
+            if modality == "image":
+                if name not in ("policy-gradient", "reward-gradient"):  # which alone used the setting
+                    steps = sampling.get("num_inference_steps")
+                sampling["rollout_steps"] = steps
+                training["loss_weighting"] = "plain"
 
 
 def _upgrade_from_0_2(values: dict[str, Any]) -> None:
@@ -373,7 +394,7 @@ IMMUTABLE_SETTINGS = (
     "algorithm",
     "data",
     "sampling.num_inference_steps",
-    "sampling.trajectory_steps",
+    "sampling.rollout_steps",
     "sampling.trajectory_sampler",
     "sampling.guidance_scale",
     "sampling.sizes",

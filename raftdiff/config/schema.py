@@ -403,7 +403,10 @@ class ImageSize(BaseConfig):
     """Fraction of the prompts that get this size, relative to the weights of the others."""
 
 
-MAX_DISTILLED_STEPS = 8  # the most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with
+# Turbo, Lightning, Hyper-SD and LCM models are sampled in 1 to 10 steps at a guidance scale of 1 to 2, and other models
+# in 20 steps or more. The limit lies in between, where few people sample.
+MAX_DISTILLED_STEPS = 12
+MAX_DISTILLED_GUIDANCE = 2
 
 
 class SamplingConfig(BaseConfig):
@@ -415,9 +418,10 @@ class SamplingConfig(BaseConfig):
     """Images denoised, or completions generated, at the same time."""
     num_inference_steps: Annotated[PositiveInt, IMAGE_ONLY] = 25
     """Number of denoising steps."""
-    trajectory_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
-    """Number of denoising steps while policy gradients and `reward-gradient` sample the images that they train on;
-    `num_inference_steps` if absent. Fewer steps save time (Flow-GRPO), but can cost the gain (docs/recipe.md)."""
+    rollout_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
+    """Number of denoising steps of the images that a run trains on. Evaluations take `num_inference_steps`. If absent,
+    losses that compare good and bad images take at most 10, unless the model is distilled, and all others take
+    `num_inference_steps` (docs/recipe.md#cheap-rounds)."""
     trajectory_sampler: Annotated[TrajectorySampler, IMAGE_ONLY] = "sde"
     """How flow-matching models add noise to the trajectories: `sde` as in Flow-GRPO, or `cps`, coefficients-preserving
     sampling (arXiv 2509.05952), which leaves none of the added noise in the images."""
@@ -442,6 +446,16 @@ class SamplingConfig(BaseConfig):
     """A vLLM server that samples, with each LoRA (docs/language-models.md#sampling-on-a-vllm-server)."""
 
     @property
+    def num_rollout_steps(self) -> int:
+        """The number of denoising steps of a training image."""
+        return self.rollout_steps or self.num_inference_steps
+
+    @property
+    def is_distilled(self) -> bool:
+        """Whether these are the settings of a distilled model: few steps, and little or no guidance."""
+        return self.num_inference_steps <= MAX_DISTILLED_STEPS and (self.guidance_scale or 1) <= MAX_DISTILLED_GUIDANCE
+
+    @property
     def group_size(self) -> int:
         """The number of each prompt's samples that a round stores, and that the algorithm selects from."""
         return self.draft.keep if self.draft else self.samples_per_prompt
@@ -455,7 +469,7 @@ class SamplingConfig(BaseConfig):
     def draft_cost_factor(self) -> float:
         """The denoising steps of a sample and its drafts, relative to those of the sample alone."""
         draft_steps = self.draft.steps if self.draft else 0
-        return 1 + self.drafts_per_sample * draft_steps / self.num_inference_steps
+        return 1 + self.drafts_per_sample * draft_steps / self.num_rollout_steps
 
 
 LearningRate = Annotated[
@@ -487,7 +501,7 @@ class TrainingConfig(BaseConfig):
     """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its rounds."""
     batch_size: PositiveInt | None = None
     """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run that
-    finds its own learning rate takes fewer if a round would otherwise have less than 16 steps."""
+    finds its own learning rate takes fewer if a round would otherwise have less than 4 steps, or 16 on texts."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
@@ -507,6 +521,10 @@ class TrainingConfig(BaseConfig):
     caption_dropout: Annotated[UnitInterval | None, IMAGE_ONLY] = None
     """Fraction of training examples that get an empty prompt, so that guidance keeps working. If absent, 0 for losses
     that compare good and bad images, and otherwise 0.1."""
+    loss_weighting: Annotated[Literal["plain", "velocity"] | None, IMAGE_ONLY] = None
+    """`plain` is the squared error of the model's own prediction. `velocity` is that of the flow-matching velocity that
+    the prediction implies, so it is the same whatever the model predicts (docs/recipe.md#the-loss). If absent,
+    `velocity` for losses that compare good and bad images, unless `snr_gamma` is set, and otherwise `plain`."""
     snr_gamma: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Min-SNR weighting (arXiv 2303.09556) of the loss of eps- and v-prediction models; 5 is common. Not available for
     flow-matching models."""
@@ -516,14 +534,14 @@ class TrainingConfig(BaseConfig):
     Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
     have the shift that sampling has at the image's size. `sampler` uses only the timesteps that sampling visits, each
     equally often; for a model distilled to a few steps, the plain loss at other timesteps would undo the distillation.
-    In the recipe for images (docs/recipe.md), `auto` is `sampler` for up to 8 denoising steps, and `highest-noise` for
-    more. Elsewhere it is `uniform`, or `sampler` if the pipeline marks its model as distilled. The pipelines of FLUX.1
-    schnell and Z-Image-Turbo do not (docs/models.md)."""
+    In the recipe for images (docs/recipe.md), `auto` is `sampler` for a distilled model, and `highest-noise` for
+    others. Elsewhere it is `uniform`, or `sampler` if the pipeline marks its model as distilled. The pipelines of
+    FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: UnitInterval | None = None
     """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
     instead of the latest weights; 0 for none. If absent, the algorithm chooses (docs/recipe.md)."""
     save_every_steps: PositiveInt | None = None
-    """Optimizer steps between checkpoints within a round. The end of each round always has one."""
+    """Optimizer steps between checkpoints within a round. With it, the end of each round has one too."""
 
     @property
     def follows_drift(self) -> bool:
@@ -765,11 +783,6 @@ class RunConfig(BaseConfig):
         """The reported names of the rewards with a negative weight, for which lower is better."""
         return [reward.reported_name for reward in self.rewards if reward.weight < 0]
 
-    @property
-    def trajectory_length(self) -> int:
-        """The number of denoising steps for algorithms that train on trajectories or rollouts."""
-        return self.sampling.trajectory_steps or self.sampling.num_inference_steps
-
 
 def check_folder_name(setting: str, name: str) -> None:
     """Check that a name can be used for a single folder: it is not a path, and needs no quotes in a shell.
@@ -889,8 +902,9 @@ def _find_size_conflicts(config: RunConfig) -> Iterator[str]:
 
 def _find_draft_conflicts(sampling: SamplingConfig) -> Iterator[str]:
     draft = sampling.draft
-    if draft and draft.steps >= sampling.num_inference_steps:
-        yield f"sampling.draft.steps must be below sampling.num_inference_steps, {sampling.num_inference_steps}"
+    if draft and draft.steps >= sampling.num_rollout_steps:
+        setting = "rollout_steps" if sampling.rollout_steps else "num_inference_steps"
+        yield f"sampling.draft.steps must be below sampling.{setting}, {sampling.num_rollout_steps}"
     if draft and draft.keep >= sampling.samples_per_prompt:
         yield f"sampling.draft.keep must be below sampling.samples_per_prompt, {sampling.samples_per_prompt}"
 
@@ -918,6 +932,8 @@ def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
     training = config.training
     if training.optimizer == "prodigy" and training.learning_rate != "auto" and training.learning_rate < 0.1:
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
+    if training.snr_gamma and training.loss_weighting == "velocity":
+        yield "training.snr_gamma weights the plain loss; remove it, or set training.loss_weighting: plain"
     if model.device == "cpu" and "fp16" in (model.dtype, training.precision):
         yield "fp16 needs a GPU; on the CPU, set model.dtype and training.precision to bf16 or fp32"
 

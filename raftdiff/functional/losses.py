@@ -407,20 +407,3 @@ def adjoint_matching_loss(
     corrected_target = base_prediction + weight * (target - old_prediction)
     loss_B = mean_square(prediction - corrected_target)
     return loss_B, {"moved": mean_square(prediction.detach() - old_prediction)}
-
-
-def norm_guard_penalty(prediction: torch.Tensor, base_prediction: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
-    """Compute NormGuard's penalty (arXiv 2606.27771) on predictions with a larger norm than the base model's.
-
-        max(0, mean f^2 / mean f_base^2 - 1)
-
-    Args:
-        prediction: f, the policy's prediction, [B, ...], with gradients.
-        base_prediction: f_base, the base model's prediction, [B, ...].
-
-    Returns:
-        The penalties [B], and the metric `norm_ratio`, |f| / |f_base|.
-    """
-    ratio_B = mean_square(prediction) / mean_square(base_prediction).clamp(min=1e-8)
-    penalty_B = (ratio_B - 1).clamp(min=0)
-    return penalty_B, {"norm_ratio": ratio_B.detach().sqrt()}

@@ -4,17 +4,46 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from fractions import Fraction
 from typing import NamedTuple
 
 from raftdiff.config.schema import ImageSize, RunConfig, TrainingConfig
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
-NUM_PROBE_SAMPLES = {"image": 8, "text": 16}  # on which the drift is measured
-MIN_STEPS_WITH_DRIFT = 16  # in a round: fewer and larger steps reach the same drift, but gain less (docs/log.md)
-NUM_SEARCH_STEPS = 16  # the learning rate has settled once finished rounds have taken this many
-MAX_EMPTY_ROUNDS = 2  # the run stops after this many consecutive rounds that select nothing
+NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
+# In a round. Fewer and larger steps reach the same drift, but gain less (docs/log.md).
+MIN_ROUND_STEPS = {"image": 4, "text": 16}
+NUM_SEARCH_STEPS = 4  # the drift is also measured within rounds, until finished ones have taken this many
+NUM_SETTLING_STEPS = 16  # the learning rate has settled once they have taken this many
+SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
+MIN_EMPTY_ROUNDS = 2  # in a row that select nothing, before the run stops
 HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
+
+
+def count_block_rounds(config: RunConfig) -> int:
+    """Count the rounds in a block: as many as have `SAMPLES_PER_BLOCK` images together, at least 1.
+
+    A small round is too little work to save, and too little evidence to judge. So a run does both for blocks of rounds.
+    """
+    if config.model.modality == "text" or config.prompts.per_round is None:
+        return 1
+    samples_per_round = config.prompts.per_round * config.sampling.samples_per_prompt
+    return max(1, min(SAMPLES_PER_BLOCK // samples_per_round, config.evaluation.every))
+
+
+def ends_block(config: RunConfig, round: int, is_evaluated: bool) -> bool:
+    """Return whether a round ends a block, so that its LoRA is saved. The first one does, to show results early."""
+    return is_evaluated or round == 1 or round % count_block_rounds(config) == 0
+
+
+def count_rounds_per_checkpoint(config: RunConfig, algorithm: Algorithm) -> int:
+    """Count the rounds between checkpoints. Those in between can be trained again from their stored samples."""
+    saves_within_rounds = config.minutes or config.training.save_every_steps
+    if saves_within_rounds or not algorithm.samples or algorithm.trains_on_sampling_steps:
+        return 1
+    return count_block_rounds(config)
 
 
 def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> str | None:
@@ -28,9 +57,10 @@ def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: in
     Returns:
         Why the run stops, or None if it continues.
     """
-    latest = reports[1:][-MAX_EMPTY_ROUNDS:]
-    if len(latest) == MAX_EMPTY_ROUNDS and not any(report.selected for report in latest):
-        return f"{MAX_EMPTY_ROUNDS} rounds in a row selected nothing to train on"
+    max_empty_rounds = max(MIN_EMPTY_ROUNDS, count_block_rounds(config))
+    latest = reports[1:][-max_empty_rounds:]
+    if len(latest) == max_empty_rounds and not any(report.selected for report in latest):
+        return f"{max_empty_rounds} rounds in a row selected nothing to train on"
     losses = [report.training[HELD_OUT_LOSS] for report in reports[-2:] if HELD_OUT_LOSS in report.training]
     if config.evaluation.early_stopping and len(losses) == 2 and losses[1] > losses[0]:
         return (
@@ -48,11 +78,11 @@ class RoundSize(NamedTuple):
     num_steps: int
     num_rows: int
     """In all batches together."""
-    batch_size: int
-    """The last batch may be smaller."""
+    batch_size: int | Fraction
+    """The last batch may be smaller. With a fraction, the sizes of the batches differ by one."""
 
 
-def compute_round_size(config: TrainingConfig, num_examples: int) -> RoundSize:
+def compute_round_size(config: TrainingConfig, num_examples: int, modality: str) -> RoundSize:
     """Divide the examples of a round into optimizer steps.
 
     A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
@@ -60,19 +90,21 @@ def compute_round_size(config: TrainingConfig, num_examples: int) -> RoundSize:
     Args:
         config: the training settings.
         num_examples: the number of examples in the round.
+        modality: `image` or `text`.
 
     Returns:
         The size of the round. It has no steps and no rows without examples.
     """
-    batch_size = config.max_batch_size
+    batch_size: int | Fraction = config.max_batch_size
     if not num_examples:
         return RoundSize(0, 0, batch_size)
     num_rows = (config.epochs or 1) * num_examples
     if config.steps:
-        max_rows = config.steps * batch_size
+        max_rows = config.steps * config.max_batch_size
         num_rows = min(num_rows, max_rows) if config.epochs else max_rows
     elif config.batch_size is None and config.follows_drift:
-        batch_size = min(batch_size, max(1, num_rows // MIN_STEPS_WITH_DRIFT))
+        num_steps = max(math.ceil(num_rows / batch_size), min(num_rows, MIN_ROUND_STEPS[modality]))
+        batch_size = Fraction(num_rows, num_steps)
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 

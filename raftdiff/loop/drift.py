@@ -1,12 +1,12 @@
 """Measure how far a round has moved a model, and find the learning rate that moves it by a given amount.
 
 For an image model, the drift is the squared change of the guided prediction since the start of the round, divided by
-the model's own squared error at the same input. For a language model, it is the KL divergence per token since the start
-of the round. Neither depends on the algorithm, the parameterization of the model, or the rank, alpha and layers of the
-LoRA, so one target serves models whose best learning rates differ tenfold (docs/recipe.md).
+the base model's squared error at the same input. For a language model, it is the KL divergence per token since the
+start of the round. Neither depends on the algorithm, the parameterization of the model, or the rank, alpha and
+layers of the LoRA, so one target serves models whose best learning rates differ tenfold (docs/recipe.md).
 
 In 16 bits, any change of the weights also changes the rounding errors, which can be as large as the drift of a whole
-round. Each input is therefore computed twice, with a small jitter. The true change is the same for both, but their
+round. Each input is then computed twice, with a small jitter. The true change is the same for both, but their
 rounding errors are independent, and cancel in the product of the changes.
 """
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import torch
@@ -22,11 +23,11 @@ import torch
 from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
-from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE
 from raftdiff.storage.sample_shards import read_tensors
 
-from .budget import NUM_SEARCH_STEPS, list_measured_steps
+from .budget import NUM_SEARCH_STEPS, NUM_SETTLING_STEPS, list_measured_steps
 
 JITTER = 0.05  # the standard deviation of the difference between the two noises of an image
 EMBEDDING_JITTER = 0.02  # relative; a few rounding steps of bf16
@@ -34,8 +35,10 @@ NUM_LIKELY_TOKENS = 1024  # whose probabilities are kept at each position; all o
 MIN_LOG_PROB = -50.0  # for tokens that a model excludes
 MAX_LEARNING_RATE = 3e-2
 MAX_GROWTH = 10  # of the learning rate at one measurement
-# Of the learning rate in all rounds after its search. As a language model becomes sure of its tokens, its drift falls
-# even while the rate rises, until one round breaks it (docs/log.md).
+MIN_SMOOTHING = 0.3  # the least weight of the last round in the logarithm of the learning rate
+MAX_OVERSHOOT = 4  # of the drift over its target; more is not noise, and is corrected at once
+# Of the learning rate in all rounds after it has settled. As a language model becomes sure of its tokens, its drift
+# falls even while the rate rises, until one round breaks it (docs/log.md).
 MAX_SETTLED_GROWTH = {"image": 2.0, "text": 1.0}
 
 
@@ -43,7 +46,11 @@ class DriftProbe(Protocol):
     """The outputs of a policy for some fixed inputs, which later outputs are compared with."""
 
     def measure(self) -> float:
-        """Return the drift under the policy's current weights, 0 or more."""
+        """Return the drift under the policy's current weights: 0 or more, or NaN if the policy outputs NaN."""
+        ...
+
+    def restart(self) -> None:
+        """Compare with the current weights from now on. They must not have changed since the last `measure`."""
         ...
 
 
@@ -53,49 +60,81 @@ class ImageDriftProbe(DriftProbe):
     Args:
         policy: the policy, with the weights to compare with.
         samples: N valid samples with latents. Their timesteps are spread evenly over the distribution of training.
-        batch_size: the number of samples in a forward pass.
+        batcher: splits the samples into forward passes.
     """
 
     @torch.no_grad()
-    def __init__(self, policy: ImagePolicy, samples: Sequence[Sample], batch_size: int):
+    def __init__(self, policy: ImagePolicy, samples: Sequence[Sample], batcher: AdaptiveBatcher):
         self._policy = policy
+        self._batcher = batcher
         self._batches: list[_ProbeBatch] = []
         generator = torch.Generator().manual_seed(0)
         quantile_N = (torch.arange(len(samples)) + 0.5) / len(samples)
-        for indices in group_indices([sample.size for sample in samples], batch_size):
+        for indices in group_indices([sample.size for sample in samples]):
             batch = read_tensors([samples[index] for index in indices])
             eps = torch.stack(list(policy.draw_noise(batch, generator).eps))
-            jittered = eps + JITTER * torch.randn(eps.shape, generator=generator)
+            jitter = torch.randn(eps.shape, generator=generator)
             none_dropped_B = torch.zeros(len(batch), dtype=torch.bool)
             noises = [
-                TrainingNoise(eps=value, quantile_B=quantile_N[indices], dropped_B=none_dropped_B)
-                for value in (eps, jittered)
+                TrainingNoise(eps=eps + scale * jitter, quantile_B=quantile_N[indices], dropped_B=none_dropped_B)
+                for scale in _list_jitters(policy, JITTER)
             ]
-            output = policy.denoise(batch, noises[0])
-            error_B = mean_square(output.prediction - output.target)
-            predictions = [policy.predict(batch, noise) for noise in noises]
-            self._batches.append(_ProbeBatch(batch, noises, predictions, error_B))
+            with policy.reference():
+                error_B = self._run_batched(partial(_compute_error, policy), batch, noises[0])
+            self._batches.append(_ProbeBatch(batch, noises, error_B))
+        self._start = self._predict()
+        self._latest = self._start
 
     @torch.no_grad()
     def measure(self) -> float:
-        """Return the median drift of the samples under the policy's current weights, 0 or more."""
+        """Return the drift of the samples under the policy's current weights. See `DriftProbe.measure`."""
+        self._latest = self._predict()
         drifts = []
-        for batch in self._batches:
-            first, second = (
-                self._policy.predict(batch.samples, noise) - prediction
-                for noise, prediction in zip(batch.noises, batch.predictions, strict=True)
-            )
-            drifts.append((first * second).flatten(1).mean(1) / batch.error_B)
-        return max(0.0, float(torch.cat(drifts).cpu().nanmedian()))
+        for batch, start, latest in zip(self._batches, self._start, self._latest, strict=True):
+            change = latest - start
+            drifts.append((change[0] * change[-1]).flatten(1).mean(1) / batch.error_B)
+        drift_N = torch.cat(drifts)
+        # The mean of the roots varies half as much as the median, and one sample cannot dominate it (docs/log.md).
+        root_N = drift_N.sign() * drift_N.abs().sqrt()
+        return float(root_N.nanmean().clamp(min=0).square())
+
+    def restart(self) -> None:
+        """Reuse the predictions of the last measurement. See `DriftProbe.restart`."""
+        self._start = self._latest
+
+    def _predict(self) -> list[torch.Tensor]:
+        """Return the predictions of each batch, [jitters, B, ...]."""
+        return [
+            torch.stack([self._run_batched(self._policy.predict, batch.samples, noise) for noise in batch.noises])
+            for batch in self._batches
+        ]
+
+    def _run_batched(
+        self,
+        compute: Callable[[Sequence[Sample], TrainingNoise], torch.Tensor],
+        samples: Sequence[Sample],
+        noise: TrainingNoise,
+    ) -> torch.Tensor:
+        """Return `compute(samples, noise)`, [B, ...], from batches that fit into memory."""
+        return torch.stack(self._batcher.run(len(samples), lambda rows: list(compute(samples[rows], noise.rows(rows)))))
+
+
+def _list_jitters(policy: ImagePolicy | TextPolicy, jitter: float) -> tuple[float, ...]:
+    """Return the jitter of each pass over an input. In fp32, one pass is enough."""
+    return (0.0,) if policy.log_prob_rounding <= FP32_ROUNDING else (0.0, jitter)
+
+
+def _compute_error(policy: ImagePolicy, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    output = policy.denoise(samples, noise)
+    return mean_square(output.prediction - output.target)
 
 
 @dataclass(frozen=True)
 class _ProbeBatch:
     samples: Sequence[Sample]
     noises: Sequence[TrainingNoise]
-    predictions: Sequence[torch.Tensor]
-    """One for each of `noises`, [B, ...]."""
     error_B: torch.Tensor
+    """The squared error of the reference model."""
 
 
 class TextDriftProbe(DriftProbe):
@@ -106,13 +145,18 @@ class TextDriftProbe(DriftProbe):
         samples: valid samples with completions. They run one at a time, because their logits are large.
     """
 
-    @torch.no_grad()
     def __init__(self, policy: TextPolicy, samples: Sequence[Sample]):
         self._policy = policy
-        jitters = (0.0,) if policy.log_prob_rounding <= FP32_ROUNDING else (0.0, EMBEDDING_JITTER)
+        self._samples = read_tensors(samples)
+        self.restart()
+
+    @torch.no_grad()
+    def restart(self) -> None:
+        """Compute the distributions again, because other tokens may now be the likely ones."""
+        jitters = _list_jitters(self._policy, EMBEDDING_JITTER)
         self._texts: list[_ProbeText] = []
-        for sample in read_tensors(samples):
-            distributions = [policy.next_token_log_prob(sample, jitter=jitter) for jitter in jitters]
+        for sample in self._samples:
+            distributions = [self._policy.next_token_log_prob(sample, jitter=jitter) for jitter in jitters]
             num_likely = min(NUM_LIKELY_TOKENS, distributions[0].shape[1] - 1)
             token_TK = distributions[0].topk(num_likely).indices
             log_probs = [_merge_unlikely_tokens(log_prob_TV, token_TK) for log_prob_TV in distributions]
@@ -131,7 +175,7 @@ class TextDriftProbe(DriftProbe):
                 term_TK = old_TK.exp() * kl_estimate(old_TK, new_TK)  # not negative, and their sum is the divergence
                 changes.append((new_TK - old_TK).sign() * term_TK.clamp(min=0).sqrt())
             divergences.append((changes[0] * changes[-1]).sum(1))
-        return max(0.0, float(torch.cat(divergences).mean()))
+        return float(torch.cat(divergences).mean().clamp(min=0))
 
 
 @dataclass(frozen=True)
@@ -154,8 +198,9 @@ def _merge_unlikely_tokens(log_prob_TV: torch.Tensor, token_TK: torch.Tensor) ->
 class DriftController:
     """A learning rate that follows a target for the drift of each round. It carries over from round to round.
 
-    The first round searches for the rate, and so do further ones if it is very short. The rate has then settled: it is
-    corrected only at the end of a round, and within a bound, because vanishing gradients put the target out of reach.
+    The first round searches for the rate, and so do further ones if it is very short. After that, the rate is corrected
+    only at the end of a round, and only in part, because rounds at the same rate differ by chance. Once it has settled,
+    it stays within a bound, because vanishing gradients put the target out of reach.
     """
 
     max_settled_growth: float
@@ -171,16 +216,13 @@ class DriftController:
     last_round_steps: float = math.inf
 
     def start_round(self, num_steps: int) -> None:
-        """Start a round of at least one step. If it is longer than the last, its steps are smaller."""
+        """Start a round of at least one step. If it is longer than the last, its steps are smaller, and vice versa."""
         self.rate_sum = 0.0
-        self.learning_rate *= min(1.0, self.last_round_steps / num_steps)
+        if self.earlier_steps:
+            self.learning_rate = min(self.learning_rate * self.last_round_steps / num_steps, self.max_learning_rate)
 
     def step(self, step: int, num_steps: int, rate: float, target: float, measure_drift: Callable[[], float]) -> None:
-        """Count a step. If a measurement of the drift is due, correct the rate.
-
-        The root of the drift grows about in proportion to the sum of the rates. The new rate is the constant one with
-        which the round would have reached its target. Correcting the current rate instead overshoots, because of the
-        optimizer's momentum (docs/log.md).
+        """Count a step. If a measurement of the drift is due, correct the rate. One that fails changes nothing.
 
         Args:
             step: the number of steps that the round has taken, from 1.
@@ -193,14 +235,31 @@ class DriftController:
         if step not in list_measured_steps(num_steps, self.earlier_steps):
             return
         self.drift = measure_drift()
-        ideal_rate = self.rate_sum / num_steps * math.sqrt(target / self.drift) if self.drift else math.inf
-        self.learning_rate = min(ideal_rate, MAX_GROWTH * self.learning_rate, self.max_learning_rate)
+        if math.isfinite(self.drift):
+            # The root of the drift grows about in proportion to the sum of the rates.
+            needed_sum = self.rate_sum * math.sqrt(target / self.drift) if self.drift else math.inf
+            new_rate = min(needed_sum / num_steps, MAX_GROWTH * self.learning_rate)
+            if step < num_steps:  # the remaining steps make up for the small ones that the search began with
+                spent_sum = self.rate_sum * self.learning_rate / rate
+                remaining_rate = (needed_sum - spent_sum) / (num_steps - step)
+                new_rate = min(max(new_rate, remaining_rate), MAX_GROWTH * self.learning_rate)
+            elif self.earlier_steps >= NUM_SEARCH_STEPS:
+                new_rate = self._smooth(new_rate, num_steps)
+            self.learning_rate = min(new_rate, self.max_learning_rate)
         if step == num_steps:
             self._end_round(num_steps)
 
+    def _smooth(self, ideal_rate: float, num_steps: int) -> float:
+        """Return a running geometric mean of the rates with which the rounds would have reached their target."""
+        ratio = ideal_rate / self.learning_rate
+        if ratio**2 < 1 / MAX_OVERSHOOT:
+            return ideal_rate
+        weight = max(MIN_SMOOTHING, num_steps / (self.earlier_steps + num_steps))
+        return self.learning_rate * ratio**weight
+
     def _end_round(self, num_steps: int) -> None:
-        was_searching = self.earlier_steps < NUM_SEARCH_STEPS
+        was_settling = self.earlier_steps < NUM_SETTLING_STEPS
         self.earlier_steps += num_steps
         self.last_round_steps = num_steps
-        if was_searching and self.earlier_steps >= NUM_SEARCH_STEPS:
+        if was_settling and self.earlier_steps >= NUM_SETTLING_STEPS:
             self.max_learning_rate = min(self.max_settled_growth * self.learning_rate, MAX_LEARNING_RATE)

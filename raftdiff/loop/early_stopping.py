@@ -20,7 +20,7 @@ from raftdiff.functional.objectives import compute_evaluation_scores, compute_sc
 from raftdiff.functional.verdict import find_fault, list_best_rounds, may_gain
 from raftdiff.runtime.cost_tracker import count_training_passes
 
-from .budget import get_stop_reason
+from .budget import count_block_rounds, get_stop_reason
 from .checkpointing import restore_trainer
 from .run import Run, Session
 
@@ -141,22 +141,24 @@ def _lacks_signal(history: History) -> bool:
 
 
 def have_scores_fallen(session: Session, reports: Sequence[RoundReport]) -> bool:
-    """Return whether the last round's own samples scored clearly below those of the earlier rounds.
+    """Return whether a block of rounds has ended whose own samples scored clearly below those of the earlier rounds.
 
     That costs no pass, but is only a hint at harm, because each round has other prompts.
     """
     run = session.run
-    if not run.config.evaluation.early_stopping or run.algorithm.trains_on == "data":
+    num_rounds = count_block_rounds(run.config)
+    if not run.config.evaluation.early_stopping or run.algorithm.trains_on == "data" or reports[-1].round % num_rounds:
         return False
     base = reports[0].evaluations[0]
-    *earlier, last = (_compute_round_reward(session, report, base) for report in reports[1:])
-    earlier = [reward for reward in earlier if not math.isnan(reward)]
-    if not earlier:
+    rewards = [_compute_round_reward(session, report, base) for report in reports[1:]]
+    earlier = [reward for reward in rewards[:-num_rounds] if not math.isnan(reward)]
+    latest = [reward for reward in rewards[-num_rounds:] if not math.isnan(reward)]
+    if not earlier or not latest:
         return False
     num_prompts = min(len(run.prompts), run.config.prompts.per_round or math.inf)
-    count = run.config.sampling.samples_per_prompt if num_prompts == 1 else num_prompts
-    standard_error = compute_scale(base.per_sample["reward"]).deviation / math.sqrt(count)
-    return last < fmean(earlier) - 2 * standard_error
+    count_per_round = run.config.sampling.samples_per_prompt if num_prompts == 1 else num_prompts
+    standard_error = compute_scale(base.per_sample["reward"]).deviation / math.sqrt(len(latest) * count_per_round)
+    return fmean(latest) < fmean(earlier) - 2 * standard_error
 
 
 def _compute_round_reward(session: Session, report: RoundReport, base: Evaluation) -> float:

@@ -45,7 +45,7 @@ from .budget import configure_full_size
 from .checkpointing import load_export_adapter, restore_trainer
 from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
-from .publishing import display_round, republish_round
+from .publishing import display_round, republish_round, save_round_lora
 from .references import record_nearest_examples, restore_baseline, set_baselines
 from .run import LoggingDisplay, Run, Session
 
@@ -147,6 +147,7 @@ def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> Ro
     last = reports[-1]
     restore_trainer(session, session.checkpoints.load(last.round))  # the policy may be some steps into the next round
     report = _add_evaluations(session, last, reports[0])
+    save_round_lora(session, last.round)
     republish_round(session, report, reports[:-1])
     display_round(session.run, report, reports[:-1])
     return report

@@ -27,10 +27,12 @@ from raftdiff.reporting.model_card import build_provenance, format_mismatch_warn
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import flatten_metrics
 from raftdiff.reporting.tracking import Tracker
+from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.files import publish_folder, sort_header, write_file
 from raftdiff.storage.metrics import append_metrics
 from raftdiff.storage.samples import SampleStore
 
+from .budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
 from .checkpointing import load_export_adapter, save_checkpoint
 from .report import write_run_report
 from .run import Run, Session
@@ -141,6 +143,7 @@ def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> Round
 def publish_round(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
     """Write the LoRA and the metrics of a round, then the checkpoint that commits it. All processes must call this.
 
+    A small round has a LoRA and a checkpoint only if it ends a block (`count_block_rounds`) or the run.
     report.html is updated too, within the time that `Session.report_budget` allows. `finish_run` always writes it.
 
     Args:
@@ -150,16 +153,21 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
     """
     run = session.run
     reports = [*earlier, report]
+    is_last = get_stop_reason(run.config, reports, count_training_passes(reports)) is not None
+    is_block_end = is_last or ends_block(run.config, report.round, bool(report.evaluations))
+    rounds_per_checkpoint = count_rounds_per_checkpoint(run.config, run.algorithm)
     with session.stop.deferred():
         if session.is_main:
             session.check_lock()
-            if run.config.adapter.method != "full":  # whole models are kept only in checkpoints
-                _save_round_lora(session, report.round)
+            if is_block_end:
+                save_round_lora(session, report.round)
             append_metrics(session.paths.metrics, report)
-        save_checkpoint(session, report.round, 0, reports)
+        if is_block_end or rounds_per_checkpoint == 1:
+            save_checkpoint(session, report.round, 0, reports)
 
     if session.is_main:
-        _discard_old_samples(run, session.store, reports, num_checkpoints=session.checkpoints.keep)
+        num_recent_rounds = session.checkpoints.keep * rounds_per_checkpoint
+        _discard_old_samples(run, session.store, reports, num_checkpoints=num_recent_rounds)
         if session.report_budget.is_available:
             with session.report_budget.spend(), _log_write_errors("the report", run.display.log):
                 write_run_report(_build_result(run, reports), session.store, warn=run.display.log)
@@ -174,8 +182,11 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
             run.display.log(f"round {report.round} is {fault.kind}: {fault.reason}")
 
 
-def _save_round_lora(session: Session, round: int) -> None:
+def save_round_lora(session: Session, round: int) -> None:
+    """Write the policy's LoRA as that of a round, in the main process. Whole models are kept only in checkpoints."""
     run = session.run
+    if not session.is_main or run.config.adapter.method == "full":
+        return
     meta = {"round": round, "fingerprint": run.policy.fingerprint()}
     with publish_folder(session.paths.round_lora(round), meta=meta) as staging, session.trainer.use_ema():
         run.policy.save(staging, build_provenance(run.config, run.data))

@@ -31,6 +31,7 @@ from raftdiff.storage.metrics import parse_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
+from .budget import count_rounds_per_checkpoint
 from .checkpointing import get_reward_sources, restore_trainer
 from .fingerprints import (
     check_fingerprints,
@@ -136,7 +137,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             if run.vote_model and run.vote_model != paths.reward:
                 for file in run.vote_model.iterdir():  # its manifest reveals an interrupted copy
                     write_file(paths.reward / file.name, file.read_bytes())
-            _discard_later_samples(session.store, checkpoint.round if checkpoint else 0)
+            _discard_later_samples(run, session.store, checkpoint.round if checkpoint else 0)
             if provisional is not None:
                 remove(provisional.folder)
             _restore_metrics(session.paths.metrics, checkpoint, run.display)
@@ -349,12 +350,12 @@ def _restore_metrics(metrics_path: Path, checkpoint: Checkpoint | None, display:
         write_file(metrics_path, saved)
 
 
-def _discard_later_samples(store: SampleStore, round: int) -> None:
+def _discard_later_samples(run: Run, store: SampleStore, round: int) -> None:
     """Discard the samples and evaluations of the rounds after `round`.
 
-    The training samples of the next round stay: they are still valid, because the checkpoint's model generated them.
+    The training samples up to the next checkpoint stay, because training on them again leads to the same models.
     """
-    _discard_rounds_after(store, round + 1)
+    _discard_rounds_after(store, round + count_rounds_per_checkpoint(run.config, run.algorithm))
     _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
     for evaluation_folder in [*store.paths.list_evaluations(), *RunPaths(store.paths.full_size).list_evaluations()]:
         _discard_rounds_after(SampleStore(evaluation_folder), round)

@@ -193,7 +193,7 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
             )
 
     sampler = run.teacher or run.policy
-    generate: GenerateFn = partial(sampler.sample, noise_level=run.algorithm.noise_level)
+    generate: GenerateFn = partial(_sample_rollouts, run, sampler)
     shard_size = run.config.sampling.batch_size
     if draft := run.config.sampling.draft:
         generate = partial(_sample_chosen_seeds, run, sampler, draft, round)
@@ -208,6 +208,15 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
     return samples
 
 
+def _sample_rollouts(run: Run, sampler: Sampler, prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
+    """Generate a batch to train on. Images take `sampling.rollout_steps`, as trajectories do by themselves."""
+    settings = run.config.sampling
+    noise_level = run.algorithm.noise_level
+    if noise_level is None and settings.num_rollout_steps != settings.num_inference_steps:
+        return sampler.sample_drafts(prompts, seeds, settings.num_rollout_steps)
+    return sampler.sample(prompts, seeds, noise_level=noise_level)
+
+
 def _sample_chosen_seeds(
     run: Run, sampler: Sampler, draft: DraftConfig, round: int, prompts: Sequence[Prompt], _job_seeds: Sequence[int]
 ) -> list[Sample]:
@@ -215,7 +224,7 @@ def _sample_chosen_seeds(
     seeds = []
     for prompt in prompts[:: draft.keep]:
         seeds += choose_seeds(run, sampler, draft, prompt, round)
-    return sampler.sample(prompts, seeds)
+    return _sample_rollouts(run, sampler, prompts, seeds)
 
 
 def run_jobs(

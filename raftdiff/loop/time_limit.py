@@ -86,11 +86,13 @@ def _count_prompts_in_time(
     jobs = make_round_jobs(run.config, prompts, round)
     stored_ids = find_stored_ids(jobs, session.store, round, run.accelerator)
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))
-    sample_s = broadcast(run.accelerator, _estimate_sample_seconds(reports)) * run.config.sampling.draft_cost_factor
+    settings = run.config.sampling
+    relative_cost = settings.draft_cost_factor * settings.num_rollout_steps / settings.num_inference_steps
+    sample_s = relative_cost * broadcast(run.accelerator, _estimate_sample_seconds(reports))
     missing = [index for index, job in enumerate(jobs) if job.id not in stored_ids]
     if len(missing) * sample_s <= available_s:
         return len(prompts)
-    group_size = run.config.sampling.group_size
+    group_size = settings.group_size
     first_job_too_late = missing[int(available_s / sample_s)]
     last_stored_job = max((index for index, job in enumerate(jobs) if job.id in stored_ids), default=0)
     last_required_job = max(last_stored_job, missing[0])

@@ -99,6 +99,7 @@ class Trainer:
         self.ema = self._copy_parameters() if config.ema_decay else None
         self.controller = DriftController(MAX_SETTLED_GROWTH[policy.modality]) if config.follows_drift else None
         self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
+        self._probe: DriftProbe | None = None  # between rounds, if its last measurement is of the current weights
         self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0
         self.rounding = 0.0
@@ -147,7 +148,7 @@ class Trainer:
             TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
             ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
         """
-        size = compute_round_size(self.config, len(examples))
+        size = compute_round_size(self.config, len(examples), self.policy.modality)
         num_steps = size.num_steps
         self._reward = reward
         # Two epochs are cached, because a batch can reach into the next one.
@@ -162,8 +163,7 @@ class Trainer:
         controller = self.controller if num_steps else None
         if controller is not None:
             assert make_probe is not None
-            with self.use_old_policy():
-                probe = make_probe()
+            probe = self._start_probe(make_probe)
 
         consecutive_skips = 0
         for step in range(first_step, num_steps):
@@ -188,6 +188,9 @@ class Trainer:
             after_step(step + 1, metrics)
             if step + 1 < num_steps and should_end(step + 1):
                 break
+        else:
+            if controller is not None:
+                self._probe = probe
         self._old = None
 
         counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
@@ -205,6 +208,16 @@ class Trainer:
         self._old = self._copy_parameters() if self._keeps_old_weights else None
         if self.controller is not None and num_steps:
             self.controller.start_round(num_steps)
+
+    def _start_probe(self, make_probe: Callable[[], DriftProbe]) -> DriftProbe:
+        """Return a probe that compares with the start of the round, which is that of the last round if possible."""
+        probe = self._probe
+        self._probe = None
+        if probe is None:
+            with self.use_old_policy():
+                return make_probe()
+        probe.restart()
+        return probe
 
     def _follow_drift(self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int) -> None:
         """Update the controller after a step."""
@@ -495,6 +508,7 @@ class Trainer:
                 raise WeightsError("the checkpoint has no EMA weights; set training.ema_decay to 0 to resume")
             self.policy.load_adapter(state["ema"])
             self.ema = self._copy_parameters()
+        self._probe = None
         self._old = None
         if "old" in state:
             self.policy.load_adapter(state["old"])
@@ -519,9 +533,10 @@ def _get_batch_indices(
     epoch_order: Callable[[int], Sequence[int]], num_examples: int, size: RoundSize, step: int
 ) -> list[int]:
     """Return the indices of a step's examples."""
-    start = step * size.batch_size
+    start = math.floor(step * size.batch_size)
+    end = min(math.floor((step + 1) * size.batch_size), size.num_rows)
     indices = []
-    for row in range(start, min(start + size.batch_size, size.num_rows)):
+    for row in range(start, end):
         epoch, position = divmod(row, num_examples)
         indices.append(epoch_order(epoch)[position])
     return indices

@@ -16,7 +16,7 @@ from raftdiff.runtime.distributed import (
 )
 
 from . import sampling, time_limit
-from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, compute_round_size
+from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, compute_round_size, count_rounds_per_checkpoint
 from .checkpointing import save_checkpoint
 from .drift import DriftProbe, ImageDriftProbe, TextDriftProbe
 from .held_out_loss import compute_held_out_loss
@@ -46,17 +46,19 @@ def train(
         The mean metrics of the round. See `Trainer.train`. With held-out examples, also their loss.
 
     Raises:
-        Interrupted: a process was asked to stop. A checkpoint is saved first.
+        Interrupted: a process was asked to stop. If each round has a checkpoint, one is saved first.
     """
     run = session.run
     trainer = session.trainer
     save_every = run.config.training.save_every_steps
+    # A checkpoint within a round needs the one from its start, in case the round must be repeated.
+    has_checkpoint_each_round = count_rounds_per_checkpoint(run.config, run.algorithm) == 1
 
     def after_step(step: int, metrics: Mapping[str, float]) -> None:
         run.display.advance(1, metrics)
         # All processes must agree to stop: one that continued alone would wait for the others forever.
         should_stop = any_process(run.accelerator, bool(session.stop))
-        if should_stop or (save_every and step % save_every == 0):
+        if (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
             save_checkpoint(session, round - 1, step, reports)
         if should_stop:
             session.wait_for_everyone()
@@ -69,7 +71,7 @@ def train(
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps = compute_round_size(run.config.training, len(examples)).num_steps
+    num_steps = compute_round_size(run.config.training, len(examples), run.policy.modality).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         metrics = trainer.train(
             examples,
@@ -87,7 +89,7 @@ def train(
 
 
 def _make_drift_probe(session: Session) -> DriftProbe:
-    """Build the probe of a round from held-out samples of the base model, which every run has."""
+    """Build the probe from held-out samples of the base model, which every run has."""
     run = replace(session.run, display=LoggingDisplay())
     policy = run.policy
     jobs = sampling.make_held_out_jobs(run.config, run.held_out)

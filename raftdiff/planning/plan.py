@@ -24,6 +24,8 @@ from raftdiff.loop.budget import (
     NUM_PROBE_SAMPLES,
     compute_round_size,
     count_full_size_ratio,
+    count_rounds_per_checkpoint,
+    ends_block,
     get_stop_reason,
     list_measured_steps,
 )
@@ -178,13 +180,17 @@ class Plan:
         """The peak disk space of the run. Requires `speed`."""
         assert self.speed is not None
         sizes = self.speed.disk
-        num_recent_rounds = CheckpointManager(self.config.folder).keep
+        num_recent_checkpoints = CheckpointManager(self.config.folder).keep
+        num_recent_rounds = num_recent_checkpoints * count_rounds_per_checkpoint(self.config, self.algorithm)
         sample_bytes = self._count_stored_samples(num_recent_rounds) * sizes["samples"]
         evaluation_bytes = self.stages["evaluate"].images * sizes["evaluation"]
-        num_checkpoints = min(len(self.rounds) - 1, num_recent_rounds + 1)  # the best round may be an older one
+        num_checkpoints = min(len(self.rounds) - 1, num_recent_checkpoints + 1)  # the best round may be an older one
         if self.config.training.save_every_steps:
             num_checkpoints += 1
-        num_loras = 1 if self.config.adapter.method == "full" else len(self.rounds)  # each round's, and the export
+        num_loras = 1  # the export
+        if self.config.adapter.method != "full":
+            rounds = self.rounds[1:]
+            num_loras += sum(ends_block(self.config, plan.report.round, "evaluate" in plan.work) for plan in rounds)
         return DiskUsage(
             samples=sample_bytes + evaluation_bytes,
             checkpoints=num_checkpoints * sizes["checkpoints"] + num_loras * sizes["lora"],
@@ -222,7 +228,7 @@ class Plan:
             work["log-ratio"] = self._count_work("log-ratio", self._samples_per_round)
 
         num_examples, samples_per_example = self._count_examples(number, phase)
-        num_steps, num_rows, _ = compute_round_size(config.training, num_examples)
+        num_steps, num_rows, _ = compute_round_size(config.training, num_examples, config.model.modality)
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
             if config.training.follows_drift:
@@ -249,14 +255,16 @@ class Plan:
         """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
         modality = self.config.model.modality
         earlier_steps = sum(plan.work["train"].steps for plan in earlier if "train" in plan.work)
-        num_measurements = 1 + len(list_measured_steps(num_steps, earlier_steps))
-        if modality == "image":  # an error, and two predictions in each
-            prediction_rows = 2 if self.is_guided else 1
-            passes: float = 1 + num_measurements * 2 * prediction_rows
+        num_measurements = len(list_measured_steps(num_steps, earlier_steps))
+        num_jitters = 2 if self.config.training.precision in ("bf16", "fp16") else 1
+        if modality == "image":
+            rows_per_measurement = num_jitters * (2 if self.is_guided else 1)
+            passes: float = num_measurements * rows_per_measurement
+            if not earlier_steps:  # the error and the start, which later rounds take from the one before
+                passes += 1 + rows_per_measurement
         else:
-            num_jitters = 2 if self.config.training.precision in ("bf16", "fp16") else 1
             num_tokens = self.passes.get("train", 0) / self.algorithm.passes(1)
-            passes = num_measurements * num_jitters * num_tokens
+            passes = (1 + num_measurements) * num_jitters * num_tokens
         return StageWork(passes=round(NUM_PROBE_SAMPLES[modality] * passes))
 
     def _count_examples(self, number: int, phase: Phase) -> tuple[int, int]:

@@ -138,11 +138,8 @@ def _count_text_passes(algorithm: Algorithm, num_tokens: int) -> dict[str, float
 
 def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale: float) -> dict[str, float]:
     """Count the denoiser passes for one image, by stage."""
-    trains_on_trajectories = algorithm.noise_level is not None
     sampling_rows = _count_guidance_rows(guidance_scale)
-
-    num_steps = config.trajectory_length if trains_on_trajectories else config.sampling.num_inference_steps
-    passes = {"sample": sampling_rows * num_steps * config.sampling.draft_cost_factor}
+    passes = {"sample": sampling_rows * config.sampling.num_rollout_steps * config.sampling.draft_cost_factor}
 
     evaluation_scales = config.evaluation.guidance_scales or [guidance_scale]
     evaluation_rows = fmean(_count_guidance_rows(scale) for scale in evaluation_scales)
@@ -150,7 +147,7 @@ def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale:
     passes["log-ratio"] = 2
     passes["judge"] = (4 if algorithm.pairs else 1) * NUM_NOISE_DRAWS  # both sides of a pair, with the reference too
 
-    passes["train"] = algorithm.passes(config.trajectory_length)
+    passes["train"] = algorithm.passes(config.sampling.num_rollout_steps)
     if algorithm.trains_on_sampling_steps:
         passes["train"] *= sampling_rows
     return passes
@@ -180,7 +177,7 @@ def make_dummy_trajectory(config: RunConfig, algorithm: Algorithm, scheduler: Sc
     """
     from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
 
-    steps = config.trajectory_length
+    steps = config.sampling.num_rollout_steps
     if algorithm.noise_level is None:
         return None
     schedule = NoiseSchedule(scheduler)

@@ -361,7 +361,7 @@ def test_toy_model_default_scheduler_is_rejected_early(tmp_path):
 @pytest.mark.parametrize(
     ("settings", "options", "words"),
     [
-        ({"sampling": {"trajectory_steps": 5}}, {"steps_per_sample": 6}, "at most the 5 sampling steps"),
+        ({"sampling": {"rollout_steps": 5}}, {"steps_per_sample": 6}, "at most the 5 sampling steps"),
         ({"sampling": {"trajectory_sampler": "cps"}}, {"last_step": True}, "last_step must be false"),
         ({"training": {"ema_decay": 0.9}}, {}, "ema_decay must be 0"),
         ({"adapter": {"dropout": 0.1}}, {}, "dropout must be 0"),

@@ -24,7 +24,7 @@ def make_bf16_config(tmp_path, options: dict[str, Any], **settings: Any):
         tmp_path,
         algorithm={"name": "policy-gradient", "options": options},
         prompts={"source": PROMPTS[:2]},
-        sampling={"trajectory_steps": 4, "guidance_scale": 1.0},
+        sampling={"rollout_steps": 4, "guidance_scale": 1.0},
         training={"precision": "bf16", "steps": 4, "batch_size": 4, "learning_rate": 3e-6},
         **{"rounds": 1} | settings,
     )

@@ -31,7 +31,7 @@ SAMPLES = [
 
 
 def make_perturbed_policy(
-    family: str, *, steps: int = 3, trajectory_steps: int | None = None, guidance: float = 2.0
+    family: str, *, steps: int = 3, rollout_steps: int | None = None, guidance: float = 2.0
 ) -> DiffusionPolicy:
     """A tiny pipeline with a LoRA that already changes its images."""
     policy = DiffusionPolicy(
@@ -39,7 +39,7 @@ def make_perturbed_policy(
         AdapterConfig(rank=2),
         call_kwargs={"height": 16, "width": 16},
         num_inference_steps=steps,
-        trajectory_steps=trajectory_steps,
+        rollout_steps=rollout_steps,
         guidance_scale=guidance,
     )
     policy.check_run(RewardGradient())
@@ -100,9 +100,9 @@ def test_rollout_matches_sampling_and_truncates_backprop_per_row(family: str):
 
 
 @pytest.mark.parametrize("way", ["rollout", "one_step_rollout"])
-def test_rollout_uses_trajectory_steps(way: str):
+def test_rollout_uses_rollout_steps(way: str):
     num_grad_steps_B = torch.tensor([1, 1])
-    fewer, _ = getattr(make_perturbed_policy("sd-eps", trajectory_steps=2), way)(SAMPLES, num_grad_steps_B)
+    fewer, _ = getattr(make_perturbed_policy("sd-eps", rollout_steps=2), way)(SAMPLES, num_grad_steps_B)
     as_many, _ = getattr(make_perturbed_policy("sd-eps", steps=2), way)(SAMPLES, num_grad_steps_B)
     default, _ = getattr(make_perturbed_policy("sd-eps"), way)(SAMPLES, num_grad_steps_B)
     torch.testing.assert_close(fewer, as_many, atol=1e-4, rtol=0)
@@ -260,7 +260,7 @@ def test_nondifferentiable_reward_is_rejected_early(tmp_path: Path):
     [
         ({"algorithm": {"options": {"last_steps": 26}}}, "at most the 25 sampling steps"),
         (
-            {"sampling": {"trajectory_steps": 5}, "algorithm": {"options": {"last_steps": 6}}},
+            {"sampling": {"rollout_steps": 5}, "algorithm": {"options": {"last_steps": 6}}},
             "at most the 5 sampling steps",
         ),
         ({"algorithm": {"options": {"last_steps": 2, "variant": "draft-lv"}}}, "must be 1 with variant: draft-lv"),

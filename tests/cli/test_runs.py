@@ -100,7 +100,7 @@ def test_report_regenerates_page(finished_run):
         ({"algorithm": {"options": {"selection": "locl"}}}, "'selection' is 'locl'; did you mean 'local'?"),
         ({"sampling": {"samples_per_prompt": 1}}, "samples_per_prompt"),
         ({"sampling": {"num_inference_steps": 1001}}, "1001 steps are too many; set at most 1000"),
-        ({"sampling": {"trajectory_steps": 2000}}, "2000 steps are too many; set at most 1000"),
+        ({"sampling": {"rollout_steps": 2000}}, "2000 steps are too many; set at most 1000"),
         ({"model": {"dtype": "fp16"}}, "fp16 needs a GPU"),
         ({"model": {"device": "gpu"}}, "model.device: 'gpu' cannot be used here ("),
         ({"model": {"device": "cuda:99"}}, "model.device: 'cuda:99' cannot be used here ("),

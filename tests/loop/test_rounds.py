@@ -223,13 +223,11 @@ def test_rounds_exhaust_prompts_before_repeating(tmp_path):
     ("algorithm", "steps", "message"),
     [("raft", 3, True), ("dpo", 3, True), ("raft", 2, False), ("raft", None, False), ("policy-gradient", 3, False)],
 )
-def test_ignored_trajectory_steps_are_reported(tmp_path, algorithm, steps, message):
+def test_ignored_rollout_steps_are_reported(tmp_path, algorithm, steps, message):
     display = RecordingDisplay()
-    config = make_tiny_config(tmp_path, algorithm={"name": algorithm}, sampling={"trajectory_steps": steps})
+    config = make_tiny_config(tmp_path, algorithm={"name": algorithm}, sampling={"rollout_steps": steps})
     make_pipeline_run(config, display=display)
-    assert (
-        f"algorithm {algorithm} ignores sampling.trajectory_steps: images take 2 steps" in display.messages
-    ) == message
+    assert (f"algorithm {algorithm} ignores sampling.rollout_steps: images take 2 steps" in display.messages) == message
 
 
 def test_ignored_trajectory_sampler_is_reported(tmp_path):

@@ -863,7 +863,7 @@ def test_distilled_model_is_detected_by_scheduler(scheduler, changes, timesteps:
     assert ("distilled" in caplog.text) == (timesteps == "sampler")
 
 
-@pytest.mark.parametrize("steps", [{"num_inference_steps": 3}, {"num_inference_steps": 2, "trajectory_steps": 1}])
+@pytest.mark.parametrize("steps", [{"num_inference_steps": 3}, {"num_inference_steps": 2, "rollout_steps": 1}])
 def test_steps_conflicting_with_explicit_timesteps_are_rejected(steps: dict[str, int]):
     call = {"timesteps": [900, 300]}
     DiffusionPolicy(build("sd-eps"), call_kwargs=call, num_inference_steps=2)

@@ -150,9 +150,9 @@ def test_policy_gradients_reject_guidance_interval():
         policy.log_prob(samples, [0])
 
 
-def test_flow_map_rejects_other_trajectory_steps():
-    with pytest.raises(ConfigError, match=r"sampling\.trajectory_steps"):
-        make_policy("flux3-klein-distilled", trajectory_steps=3)
+def test_flow_map_rejects_other_rollout_steps():
+    with pytest.raises(ConfigError, match=r"sampling\.rollout_steps"):
+        make_policy("flux3-klein-distilled", rollout_steps=3)
 
 
 # -- the Python API ----------------------------------------------------------------------------------------------------

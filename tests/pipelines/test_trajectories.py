@@ -336,7 +336,7 @@ def test_noiseless_trajectory_matches_deterministic_sampler(family: str):
 
 
 def test_trajectories_may_have_fewer_steps_than_other_samples():
-    policy = make_perturbed_policy("sd-eps", trajectory_steps=2)
+    policy = make_perturbed_policy("sd-eps", rollout_steps=2)
     [walked, *_] = generate_samples(policy, "sd-eps")
     assert walked.trajectory is not None and len(walked.trajectory.log_prob_T) == 2
     before = policy.passes

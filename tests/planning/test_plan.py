@@ -216,7 +216,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "data": write_captioned_images,
     },
     "policy-gradient": {
-        "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "trajectory_steps": 3},
+        "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "rollout_steps": 3},
         "training": ONE_EPOCH,
         "algorithm": {"options": {"steps_per_sample": 1, "kl_weight": 0.1}},
     },
@@ -225,7 +225,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "algorithm": {"options": {"norm_weight": 0.1}},
     },
     "reward-gradient": {
-        "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "trajectory_steps": 3},
+        "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "rollout_steps": 3},
         "algorithm": {"options": {"variant": "draft-lv", "kl_weight": 0.1}},
     },
     "ppo": {"training": ONE_EPOCH},

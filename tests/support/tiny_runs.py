@@ -39,7 +39,7 @@ ADAPTER_FILE = "pytorch_lora_weights.safetensors"
 
 POLICY_GRADIENT: dict[str, Any] = {
     "algorithm": {"name": "policy-gradient", "options": {"clip": 1e-2, "kl_weight": 0.01, "steps_per_sample": 2}},
-    "sampling": {"num_inference_steps": 2, "trajectory_steps": 3, "guidance_scale": 3.0},
+    "sampling": {"num_inference_steps": 2, "rollout_steps": 3, "guidance_scale": 3.0},
     "training": {"steps": None, "epochs": 1, "batch_size": 4, "learning_rate": 1e-3, "save_every_steps": 2},
 }
 

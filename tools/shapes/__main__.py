@@ -50,12 +50,12 @@ def build_parser() -> Parser:
     )
     train.add_argument(
         "--stage",
-        choices=["vae", "base", "edit", "clip", "aesthetic", "text", "all"],
+        choices=["vae", "base", "edit", "flow", "clip", "aesthetic", "text", "all"],
         default="all",
         help="train only this stage (default: all)",
     )
     train.add_argument(
-        "--compile", action="store_true", help="compile the UNet with torch.compile (needs a C++ compiler)"
+        "--compile", action="store_true", help="compile the denoiser with torch.compile (needs a C++ compiler)"
     )
     train.set_defaults(action=_train)
 

@@ -213,9 +213,11 @@ def train_base(
 
 def save_pipeline(pipeline, folder: Path) -> None:
     """Save the pipeline with float16 weights that load as float32."""
-    for component in (pipeline.vae, pipeline.unet, pipeline.text_encoder):
-        component.to(memory_format=torch.contiguous_format)
+    for component in pipeline.components.values():
+        if isinstance(component, nn.Module):
+            component.to(memory_format=torch.contiguous_format)  # type: ignore[call-overload]
     pipeline.to(dtype=torch.float16).save_pretrained(folder)
-    load_as_float32(folder / "text_encoder" / "config.json")
+    for path in folder.glob("text_encoder*/config.json"):
+        load_as_float32(path)
     for path in (folder / "model_index.json", *folder.glob("*/config.json")):
         remove_source(path)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from diffusers import StableDiffusionPipeline
+from diffusers import AutoencoderKL, StableDiffusionPipeline
 
 from raftdiff.shapes import WEIGHTS_DIR
 
 from .diffusion import save_pipeline, train_base, train_layout_vae, train_vae
 from .editing import train_edit
+from .flow import train_flow
 from .language import save_text, train_text
 from .scorers import save_clip, train_aesthetic, train_clip
 
@@ -19,9 +20,9 @@ def train(work: Path, out: Path, *, stage: str = "all", compile: bool = False) -
 
     Args:
         work: folder of the training state. Interrupted stages resume there, and finished ones are not repeated.
-        stage: `vae`, `base`, `edit`, `clip`, `aesthetic`, `text` or `all`. `edit` alone starts from the base in the
-            package.
-        compile: compile the UNet with `torch.compile`.
+        stage: `vae`, `base`, `edit`, `flow`, `clip`, `aesthetic`, `text` or `all`. `edit` or `flow` alone starts from
+            the base in the package.
+        compile: compile the denoiser with `torch.compile`.
     """
     work.mkdir(parents=True, exist_ok=True)
     if stage in ("vae", "base", "all"):
@@ -31,9 +32,13 @@ def train(work: Path, out: Path, *, stage: str = "all", compile: bool = False) -
             pipeline = train_base(work, layout_vae, compile=compile)
             pipeline.vae = vae
             save_pipeline(pipeline, out / "pipeline")
+    base_folder = (out if stage == "all" else WEIGHTS_DIR) / "pipeline"
     if stage in ("edit", "all"):
-        base = StableDiffusionPipeline.from_pretrained((WEIGHTS_DIR if stage == "edit" else out) / "pipeline")
+        base = StableDiffusionPipeline.from_pretrained(base_folder)
         save_pipeline(train_edit(work, base, compile=compile), out / "edit")
+    if stage in ("flow", "all"):
+        vae = AutoencoderKL.from_pretrained(base_folder / "vae")
+        save_pipeline(train_flow(work, vae, compile=compile), out / "flow")
     if stage in ("clip", "all"):
         save_clip(*train_clip(work), out / "clip")
     if stage in ("aesthetic", "all"):

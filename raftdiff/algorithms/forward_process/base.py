@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from functools import cache
 
 import torch
 from pydantic.dataclasses import dataclass
@@ -19,7 +18,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import DenoiserOutput, ImagePolicy
 from raftdiff.core.types import Batch, Example, Group, Phase
-from raftdiff.functional.losses import Metrics, norm_guard_penalty
+from raftdiff.functional.losses import Metrics
 from raftdiff.functional.selection import StdScope, group_relative_advantages
 
 
@@ -33,9 +32,6 @@ class ForwardProcessAlgorithm(Algorithm):
     """Normalize advantages by the std of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
     """Added to the std, so that a prompt with almost equal rewards does not get huge advantages."""
-    norm_weight: NonNegativeFloat = 0.0
-    """Weight of NormGuard's penalty (arXiv 2606.27771) on predictions with a larger norm than the base model's, which
-    counters oversharpening."""
 
     supported_policies = (ImagePolicy,)
     trains_on = "own samples"
@@ -64,10 +60,9 @@ class ForwardProcessAlgorithm(Algorithm):
         return examples
 
     def loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """Compute `compute_objective` plus the norm penalty. See `Algorithm.loss`."""
+        """Compute `compute_objective`. See `Algorithm.loss`."""
 
         # The policy, its EMA and the base model all get the same noise, timesteps and caption dropout.
-        @cache
         def predict_base() -> torch.Tensor:
             with torch.no_grad(), policy.reference():
                 return policy.denoise(batch.samples, batch.noise).prediction
@@ -75,11 +70,7 @@ class ForwardProcessAlgorithm(Algorithm):
         with torch.no_grad(), batch.use_ema():
             old_output = policy.denoise(batch.samples, batch.noise)
         output = policy.denoise(batch.samples, batch.noise)
-        loss_B, metrics = self.compute_objective(output, old_output, predict_base, batch.weight_B)
-        if not self.norm_weight:
-            return loss_B, metrics
-        penalty_B, penalty_metrics = norm_guard_penalty(output.prediction, predict_base())
-        return loss_B + self.norm_weight * penalty_B, metrics | penalty_metrics
+        return self.compute_objective(output, old_output, predict_base, batch.weight_B)
 
     @abstractmethod
     def compute_objective(
@@ -89,12 +80,12 @@ class ForwardProcessAlgorithm(Algorithm):
         predict_base: Callable[[], torch.Tensor],
         advantage_B: torch.Tensor,
     ) -> tuple[torch.Tensor, Metrics]:
-        """Compute the loss of each example, without the norm penalty.
+        """Compute the loss of each example.
 
         Args:
             output: the output of the policy, with gradients.
             old_output: the output of the old policy, which is the EMA.
-            predict_base: returns the base model's prediction, [B, ...]. The first call costs a forward pass.
+            predict_base: returns the base model's prediction, [B, ...]. A call costs a forward pass.
             advantage_B: the clipped advantages, [B].
 
         Returns:

@@ -17,9 +17,6 @@ mixing clean latents gives the same result. `ImagePolicy.denoise` converts predi
 
 Departures from the paper:
 - the EMA is updated after every optimizer step (`training.ema_decay`), not once a round;
-- the loss is linear in the error of the clean latents, so a timestep is weighted by how much a change of the prediction
-  changes these: by t for flow matching, as in the paper, by sigma_t for v, and by sigma_t / alpha_t for eps, which is
-  14.6 at the noisiest timestep of SD 1.5;
 - samples may use guidance. They are then better than samples of either model in the loss, and only the differences
   between samples give a learning signal;
 - rows with a dropped prompt (`training.caption_dropout`) are trained like all others.
@@ -51,8 +48,7 @@ class Nft(ForwardProcessAlgorithm):
 
     def passes(self, steps: int) -> int:
         """Count the passes of the policy, its EMA and, for a penalty, the base model. See `Algorithm.passes`."""
-        needs_base = self.kl_weight > 0 or self.norm_weight > 0
-        return 3 + 1 + int(needs_base)
+        return 3 + 1 + int(self.kl_weight > 0)
 
     def compute_objective(
         self,
@@ -72,5 +68,5 @@ class Nft(ForwardProcessAlgorithm):
         )
         if not self.kl_weight:
             return loss_B, metrics
-        kl_B = mean_square(output.prediction - predict_base())
+        kl_B = output.loss_weight_B * mean_square(output.prediction - predict_base())
         return loss_B + self.kl_weight * kl_B, metrics | {"kl": kl_B.detach()}

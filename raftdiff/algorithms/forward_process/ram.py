@@ -49,7 +49,7 @@ class Ram(ForwardProcessAlgorithm):
         advantage_B: torch.Tensor,
     ) -> tuple[torch.Tensor, Metrics]:
         """Compute the adjoint matching loss. See `ForwardProcessAlgorithm.compute_objective`."""
-        return adjoint_matching_loss(
+        loss_B, metrics = adjoint_matching_loss(
             output.prediction,
             old_output.prediction,
             predict_base(),
@@ -57,3 +57,4 @@ class Ram(ForwardProcessAlgorithm):
             advantage_B,
             multiplier=self.multiplier,
         )
+        return output.loss_weight_B * loss_B, metrics

@@ -1,0 +1,69 @@
+"""Train a run, and record the CPU time of its rounds. It runs with this version, and as a script with 0.4.0.
+
+python benchmarks/timed_run.py run.yaml
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import diffusers
+
+from raftdiff.assembly.build import build
+from raftdiff.config.loading import load_config
+from raftdiff.config.schema import RunConfig
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.display import TerminalDisplay
+from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.programs import configure_logging
+from raftdiff.runtime.terminal import Console
+
+CPU_SECONDS_FILE = "cpu-seconds.json"
+
+
+class TimingDisplay(TerminalDisplay):
+    """A display that adds up the CPU time from the first round on, apart from evaluations, and saves it in the run."""
+
+    def __init__(self, console: Console, config: RunConfig):
+        super().__init__(console, config)
+        self._path = config.folder / CPU_SECONDS_FILE
+        self._seconds = read_cpu_seconds(config.folder)
+        self._start: float | None = None
+
+    def stage(self, round: int, name: str, total: int) -> None:
+        super().stage(round, name, total)
+        if self._start is not None:
+            self._seconds += time.process_time() - self._start
+            self._path.write_text(json.dumps(self._seconds), encoding="utf-8")
+        self._start = time.process_time() if round and name != "evaluate" else None
+
+
+def read_cpu_seconds(folder: Path) -> float:
+    """Return the CPU time that the rounds of a run have taken."""
+    path = folder / CPU_SECONDS_FILE
+    return float(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else 0.0
+
+
+def load_without_t5(config: RunConfig) -> Any:
+    """Load the toy transformer, which 0.4.0 cannot do itself. Return None for other models."""
+    if not Path(config.model.path, "transformer").is_dir():
+        return None
+    absent = {"text_encoder_3": None, "tokenizer_3": None}
+    return diffusers.DiffusionPipeline.from_pretrained(
+        config.model.path, dtype=DTYPES.get(config.model.dtype), **absent
+    )
+
+
+def main() -> None:
+    configure_logging()
+    config = load_config(sys.argv[1])
+    with TimingDisplay(Console(), config) as display:
+        run_rounds(build(config, pipeline=load_without_t5(config), display=display), resume=config.paths.has_run)
+
+
+if __name__ == "__main__":
+    main()

@@ -46,6 +46,7 @@ TUNED_SETTINGS: dict[str, dict[str, Any]] = {
         "sampling": {"samples_per_prompt": 8, "guidance_scale": 1.5},
         "training": {
             "learning_rate": 6e-4,
+            "schedule": "constant",
             "batch_size": 32,
             "steps": 24,
             "ema_decay": 0.95,
@@ -58,7 +59,7 @@ TUNED_SETTINGS: dict[str, dict[str, Any]] = {
         "adapter": {"targets": "all"},
         "algorithm": {"replay": 0.3},
         "prompts": {"per_round": 96},
-        "training": {"learning_rate": 3e-4, "batch_size": 32, "steps": 80, "ema_decay": 0.98},
+        "training": {"learning_rate": 3e-4, "schedule": "constant", "batch_size": 32, "steps": 80, "ema_decay": 0.98},
     },
 }
 

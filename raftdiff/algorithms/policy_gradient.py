@@ -62,7 +62,7 @@ Form = Literal["clipped", "score", "divergence"]
 # Default clip ranges
 STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5}
 TOKEN_CLIP = 0.2
-WIDE_STEP_CLIP = 1e-2  # with `learning_rate: auto`, whose target drift the papers' range does not let a round reach
+WIDE_STEP_CLIP = 1e-2  # of the recipe, whose target drift the papers' range does not let a round reach
 IMAGES_PER_BATCH = 8  # the gradient of a single step is mostly noise, so a batch has as many steps as these images
 TARGET_DRIFT = 0.02  # of an image model. The usual one harms it on a hard task (docs/recipe.md)
 
@@ -83,9 +83,9 @@ class PolicyGradient(Algorithm):
     (Flow-DPPO)."""
     clip: PositiveFloat | None = None
     """Clip range: how far a ratio may move from 1, or a step diverge, before its gradient stops. Defaults to 0.2 for
-    tokens. For denoising steps, whose log-densities are means over dimensions, it defaults to 1e-4, or 1e-5 for
-    `divergence`, and to 1e-2 with `training.learning_rate: auto`. In 16-bit precision, a default below the rounding
-    error is widened, and an explicit value below it is an error."""
+    tokens. For denoising steps, whose log-densities are means over dimensions, the recipe sets 1e-2; `null` is the
+    papers' 1e-4, or 1e-5 for `divergence`. In 16-bit precision, `null` is widened if it is below the rounding error,
+    and a number below it is an error."""
     std: StdScope = "group"
     """Normalize advantages by the std of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
@@ -115,8 +115,8 @@ class PolicyGradient(Algorithm):
         return self.form == "divergence"
 
     def recipe(self, config: RunConfig) -> dict[str, object]:
-        """Take small, shrinking steps on large batches, if an image model follows a drift. See `Algorithm.recipe`."""
-        if config.model.modality != "image" or not config.training.follows_drift or self.form == "score":
+        """Take small, shrinking steps on large batches for an image model. See `Algorithm.recipe`."""
+        if config.model.modality != "image" or self.form == "score":
             return {}
         steps_per_sample = self.steps_per_sample or config.trajectory_length
         return {

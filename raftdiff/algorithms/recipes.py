@@ -8,22 +8,14 @@ from raftdiff.config.schema import MAX_DISTILLED_STEPS, RunConfig
 # their mean. At the usual target, the toy model's student takes steps that harm it (docs/recipe.md).
 DISTILLED_TARGET_DRIFT = 0.02
 
-
-def choose_step_settings(config: RunConfig) -> dict[str, object]:
-    """Shrink the steps from round to round and average the weights, unless the run has a learning rate of its own.
-
-    The gradient of a hard task is mostly noise. With steps of a constant size, that noise adds up and outweighs the
-    gain.
-    """
-    if not config.training.follows_drift:
-        return {}
-    return {"training.schedule": "inverse-sqrt", "training.ema_decay": 0.95}
+# The gradient of a hard task is mostly noise. With steps of a constant size, that noise adds up and outweighs the gain.
+STEP_SETTINGS: dict[str, object] = {"training.schedule": "inverse-sqrt", "training.ema_decay": 0.95}
 
 
 def choose_contrastive_settings(config: RunConfig) -> dict[str, object]:
     """Choose the settings of a loss that noises good and bad images, and learns from their difference."""
     has_few_steps = config.sampling.num_inference_steps <= MAX_DISTILLED_STEPS
-    settings = choose_step_settings(config)
+    settings = dict(STEP_SETTINGS)
     if has_few_steps and (config.sampling.guidance_scale or 1) <= 1:
         settings["training.target_drift"] = DISTILLED_TARGET_DRIFT
     return settings | {

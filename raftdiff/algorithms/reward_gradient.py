@@ -32,7 +32,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch
 
-from .recipes import choose_step_settings
+from .recipes import STEP_SETTINGS
 
 Variant = Literal["draft", "draft-lv", "alignprop", "refl"]
 
@@ -62,10 +62,7 @@ class RewardGradient(Algorithm):
 
     def recipe(self, config: RunConfig) -> dict[str, object]:
         """Average the weights, and take ReFL in the last third of the steps. See `Algorithm.recipe`."""
-        recipe = choose_step_settings(config) | {
-            "training.timesteps": "high-noise",  # where the drift is measured
-            "training.ema_decay": 0.95,  # the gradients of a reward are noisy
-        }
+        recipe = STEP_SETTINGS | {"training.timesteps": "high-noise"}  # where the drift is measured
         if self.variant == "refl":
             recipe["algorithm.options.last_steps"] = math.ceil(config.trajectory_length / 3)
         return recipe

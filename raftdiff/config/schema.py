@@ -486,8 +486,8 @@ class TrainingConfig(BaseConfig):
     steps: PositiveInt | None = None
     """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its rounds."""
     batch_size: PositiveInt | None = None
-    """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run that
-    finds its own learning rate takes fewer if a round would otherwise have less than 16 steps."""
+    """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run then
+    takes fewer if a round would otherwise have less than 16 steps."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
@@ -583,8 +583,8 @@ class EvaluationConfig(BaseConfig):
     one. If absent, 0.5, but 0 for `sft` on example images, because a model that has learned one subject rightly draws
     less varied images."""
     early_stopping: bool = True
-    """Stop a run that makes the model worse, or whose reward gives no signal. A run that finds its own learning rate
-    first goes back to its best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
+    """Stop a run that makes the model worse, or whose reward gives no signal. After harm, a run first goes back to its
+    best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
     plateau_rounds: PositiveInt | None = None
     """Stop after this many evaluations in which the trained reward does not rise beyond its confidence interval; 3 in
     the RAFT paper."""

@@ -71,7 +71,7 @@ def compute_round_size(config: TrainingConfig, num_examples: int) -> RoundSize:
     if config.steps:
         max_rows = config.steps * batch_size
         num_rows = min(num_rows, max_rows) if config.epochs else max_rows
-    elif config.batch_size is None and config.follows_drift:
+    elif config.batch_size is None:
         batch_size = min(batch_size, max(1, num_rows // MIN_STEPS_WITH_DRIFT))
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 

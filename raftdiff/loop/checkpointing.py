@@ -78,7 +78,7 @@ def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
     rounds = [compute_run_verdict(run.config, reports).round]
     if run.config.evaluation.on_reward_hacking == "rollback":
         rounds.append(find_best_held_out(history))
-    if run.can_go_back:
+    if run.config.evaluation.early_stopping:
         rounds.append(list_best_rounds(history)[-1])
     return rounds
 

@@ -19,6 +19,7 @@ from raftdiff.functional.history import History
 from raftdiff.functional.objectives import compute_evaluation_scores, compute_scale
 from raftdiff.functional.verdict import find_fault, list_best_rounds, may_gain
 from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.storage.checkpoints import CheckpointManager
 
 from .budget import get_stop_reason
 from .checkpointing import restore_trainer
@@ -55,9 +56,12 @@ def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | Non
         return f"{_name_objective(history)} has reached a plateau (evaluation.plateau_rounds)"
 
     harms = _find_harms(run, reports)
-    if reports[-1].round in harms and not (run.can_go_back and len(harms) <= MAX_SETBACKS):
-        return f"{harms[reports[-1].round].reason} (evaluation.early_stopping)"
-    if run.can_go_back and run.algorithm.trains_on != "data" and _lacks_signal(history):
+    if harm := harms.get(reports[-1].round):
+        # The base model has no checkpoint if the run began without early stopping, or with a fixed rate up to 0.4.0.
+        has_checkpoint = CheckpointManager(run.config.paths.checkpoints).path(harm.best_round).exists()
+        if len(harms) > MAX_SETBACKS or not has_checkpoint:
+            return f"{harm.reason} (evaluation.early_stopping)"
+    if settings.early_stopping and run.algorithm.trains_on != "data" and _lacks_signal(history):
         return (
             "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds "
             "(evaluation.early_stopping)"
@@ -78,7 +82,7 @@ def start_round(session: Session, round: int, reports: Sequence[RoundReport], *,
         The algorithm's phase, with a smaller step size for each time that the run has gone back.
     """
     run = session.run
-    harms = _find_harms(run, reports) if run.can_go_back else {}
+    harms = _find_harms(run, reports)
     factor = SETBACK_FACTOR ** len(harms)
     phase = run.algorithm.phase(round, _list_ancestors(reports, harms))
     if harm := harms.get(reports[-1].round):
@@ -107,8 +111,7 @@ def _find_harms(run: Run, reports: Sequence[RoundReport]) -> dict[int, Harm]:
     if not run.config.evaluation.early_stopping or _count_observations(history) < MIN_COUNT_TO_ACT:
         return {}
     harms = {}
-    # Going back costs a round, and stopping all that are left. So only a loss against the base model stops a run.
-    best_rounds = list_best_rounds(history) if run.can_go_back else [0] * len(history.evaluations)
+    best_rounds = list_best_rounds(history)
     for round, best_round in zip(history.rounds, best_rounds[:-1], strict=True):
         fault = find_fault(history, round)
         gain = history.until(round).compare(history.objective, round, best_round)

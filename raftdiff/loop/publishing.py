@@ -131,7 +131,7 @@ def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> Round
     if session.is_main:
         append_metrics(session.paths.metrics, report)
         _log_to_tracker(session.run.tracker, report, session.open_evaluation_store())
-    if session.run.can_go_back:
+    if session.config.evaluation.early_stopping:  # the run may go back to the base model
         with session.stop.deferred():
             save_checkpoint(session, 0, 0, [report])
     display_round(session.run, report)

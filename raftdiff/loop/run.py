@@ -162,11 +162,6 @@ class Run:
         return [reward for reward in rewards if isinstance(reward, ReferenceReward)]
 
     @property
-    def can_go_back(self) -> bool:
-        """Whether it answers a harmful round with smaller steps. A learning rate of the user's never changes."""
-        return self.config.evaluation.early_stopping and self.config.training.follows_drift
-
-    @property
     def resume_hint(self) -> str:
         """The command or the Python call that resumes the run."""
         if self.has_user_objects:

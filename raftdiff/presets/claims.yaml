@@ -8,7 +8,7 @@ rewards:
   - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
   - {name: clip, weight: 3.0, options: {model: shapes}}
 sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
-training: {learning_rate: 3.0e-4, batch_size: 32, steps: 64, ema_decay: 0.98}
+training: {learning_rate: 3.0e-4, schedule: constant, batch_size: 32, steps: 64, ema_decay: 0.98}
 evaluation:
   every: 2
   prompts: shapes:open/48/32

@@ -54,8 +54,8 @@ def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
 
 
 @pytest.mark.parametrize("form", ["clipped", "divergence"])
-def test_default_clip_range_is_widened_to_rounding(tmp_path, form, caplog):
-    config = make_bf16_config(tmp_path, {"form": form})
+def test_clip_range_of_the_papers_is_widened_to_rounding(tmp_path, form, caplog):
+    config = make_bf16_config(tmp_path, {"form": form, "clip": None})
     run = make_pipeline_run(config)
     generator = torch.Generator().manual_seed(0)
     for parameter in run.policy.parameters():  # updates of a LoRA of zeros would be rounded away
@@ -72,7 +72,7 @@ def test_default_clip_range_is_widened_to_rounding(tmp_path, form, caplog):
 
 
 def test_resumed_run_keeps_measured_rounding(tmp_path):
-    whole = run_rounds(make_pipeline_run(make_bf16_config(tmp_path / "whole", {}, rounds=2)))
+    whole = run_rounds(make_pipeline_run(make_bf16_config(tmp_path / "whole", {"clip": None}, rounds=2)))
     resumed = run_rounds(make_pipeline_run(copy_run(whole.config, tmp_path / "resumed", until=1)), resume=True)
 
     counters = [CheckpointManager(run.folder / "checkpoints").load(2).tensors("counters") for run in (whole, resumed)]
@@ -84,13 +84,13 @@ def test_clip_range_below_rounding_is_rejected_before_training(tmp_path):
     config = make_bf16_config(tmp_path, {"clip": 1e-5})
     with pytest.raises(ConfigError, match=r"algorithm\.options\.clip"):
         run_rounds(make_pipeline_run(config))
-    assert not (config.folder / "checkpoints").exists()
+    assert [path.name for path in config.paths.checkpoints.iterdir()] == ["round-0000-step-00000"]
     assert len(run_rounds(make_pipeline_run(make_bf16_config(tmp_path, {"clip": 0.1})), resume=True).reports) == 2
 
 
 def test_rounding_is_measured_again_in_another_precision(tmp_path):
-    run_rounds(make_pipeline_run(make_bf16_config(tmp_path, {})))
-    config = make_bf16_config(tmp_path, {}, rounds=2)
+    run_rounds(make_pipeline_run(make_bf16_config(tmp_path, {"clip": None})))
+    config = make_bf16_config(tmp_path, {"clip": None}, rounds=2)
     config = config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
     run_rounds(make_pipeline_run(config), resume=True)
     assert CheckpointManager(config.folder / "checkpoints").load(2).tensors("counters")["rounding.fp32"] == 0

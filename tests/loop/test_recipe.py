@@ -21,7 +21,9 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.cli.main import main
+from raftdiff.config.loading import diff_configs
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.registry import ALGORITHMS as ALGORITHM_REGISTRY
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Moments, Prompt, Sample
 from raftdiff.loop.drift import MAX_LEARNING_RATE, MAX_SETTLED_GROWTH, DriftController, ImageDriftProbe
@@ -114,7 +116,7 @@ def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(tmp_path, step
     ("settings", "schedule", "drift"),
     [
         ({}, "inverse-sqrt", 0.02),
-        ({"training": {"learning_rate": 3e-4}}, "constant", 0.1),
+        ({"training": {"learning_rate": 3e-4}}, "inverse-sqrt", 0.02),
         ({"model": {"modality": "text"}}, "constant", 0.03),
     ],
 )
@@ -142,13 +144,17 @@ def test_report_shows_the_rate_and_the_drift(plain_run):
     assert "training: drift" in report
 
 
-def test_a_number_is_the_learning_rate(tmp_path):
-    result = run_rounds(make_pipeline_run(configure(tmp_path, training={"learning_rate": 0.003})))
-    assert [report.training["learning_rate"] for report in result.reports[1:]] == pytest.approx([0.003, 0.003])
+@pytest.mark.parametrize("modality", ["image", "text"])
+@pytest.mark.parametrize("algorithm", ALGORITHM_REGISTRY.names())
+@pytest.mark.parametrize(("name", "value"), [("learning_rate", 1e-4), ("optimizer", "prodigy")])
+def test_step_size_of_the_user_changes_no_other_setting(modality, algorithm, name, value):
+    config = RunConfig(algorithm=algorithm, model={"modality": modality})
+    changed = config.model_copy(update={"training": config.training.model_copy(update={name: value})})
+    assert list(diff_configs(resolve(config), resolve(changed))) == [f"training.{name}"]
 
 
-def test_inverse_sqrt_schedule_divides_by_the_root_of_the_round(tmp_path):
-    config = configure(tmp_path, training={"learning_rate": 0.003, "schedule": "inverse-sqrt"})
+def test_fixed_rate_is_divided_by_the_root_of_the_round(tmp_path):
+    config = configure(tmp_path, training={"learning_rate": 0.003})
     reports = run_rounds(make_pipeline_run(config)).reports
     assert [report.training["learning_rate"] for report in reports[1:]] == pytest.approx([0.003, 0.003 / 2**0.5])
 
@@ -255,15 +261,22 @@ def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_
     assert "Load the adapter" not in report
 
 
-@pytest.mark.parametrize(("early_stopping", "last_round"), [(True, 1), (False, 3)])
-def test_run_with_a_fixed_rate_stops_at_the_first_harm(tmp_path, early_stopping, last_round):
+@pytest.mark.parametrize(("early_stopping", "factor"), [(True, 0.5), (False, 1.0)])
+def test_run_with_a_fixed_rate_goes_back_after_harm(tmp_path, early_stopping, factor):
     settings = {"training": {"learning_rate": 1e-3}, "evaluation": {"early_stopping": early_stopping}}
-    run, _ = make_scripted_run(tmp_path, [0, -1, -1, -1], **settings)
-    assert run_rounds(run).reports[-1].round == last_round
+    run, display = make_scripted_run(tmp_path, [0, -1, 1], **settings)
+    assert run_rounds(run).reports[2].training["learning_rate"] == pytest.approx(factor * 1e-3 / 2**0.5)
+    assert ("going back to the base model" in display.text) == early_stopping
 
 
-def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tmp_path, monkeypatch):
-    monkeypatch.setattr(Run, "can_go_back", True)
+def test_run_stops_after_harm_if_it_has_no_checkpoint_to_go_back_to(tmp_path):
+    run_rounds(make_scripted_run(tmp_path, [0, -1], evaluation={"early_stopping": False})[0])
+    run, display = make_scripted_run(tmp_path, [0, -1, 1])
+    assert run_rounds(run, resume=True).reports[-1].round == 1
+    assert "stopped after round 1" in display.text
+
+
+def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tmp_path):
     run, _ = make_scripted_run(tmp_path, [0, 2, -1, 1.99, 3, 4], training={"learning_rate": 1e-3})
     phases = [report.phase for report in run_rounds(replace(run, algorithm=Rest())).reports[1:]]
     # Round 3 is above the harmful round 2, but not above round 1, which it started from.
@@ -271,8 +284,7 @@ def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tm
     assert [phase.learning_rate for phase in phases] == [1, 0.5, 0.5, 0.5, 0.25]
 
 
-def test_offline_run_goes_back_if_its_reward_falls(tmp_path, monkeypatch):
-    monkeypatch.setattr(Run, "can_go_back", True)
+def test_offline_run_goes_back_if_its_reward_falls(tmp_path):
     run, display = make_scripted_run(tmp_path, [0, 1, -1, 2], training={"learning_rate": 1e-3})
     data = [Example(sample=sample) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))]
     result = run_rounds(replace(run, algorithm=Sft(), data=data))

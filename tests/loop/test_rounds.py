@@ -356,7 +356,7 @@ def test_sigterm_in_last_step_keeps_all_steps(tmp_path, reference_adapter):
     config = make_tiny_config(tmp_path)
     with pytest.raises(Interrupted):
         run_to_end(config, display=Last())
-    assert list_checkpoint_names(config.folder) == ["round-0000-step-00003"]
+    assert list_checkpoint_names(config.folder) == ["round-0000-step-00000", "round-0000-step-00003"]
     result = run_to_end(config, resume=True)
     assert read_exported_adapter(result.folder) == reference_adapter and result.reports[1].training["steps"] == 3
 

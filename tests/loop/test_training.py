@@ -260,7 +260,7 @@ def test_three_skipped_steps_stop_with_weights_unchanged():
     ],
 )
 def test_training_ends_at_step_or_epoch_limit(settings, num_examples, size):
-    assert compute_round_size(TrainingConfig(learning_rate=1e-4, **settings), num_examples) == size
+    assert compute_round_size(TrainingConfig(batch_size=8, **settings), num_examples) == size
 
 
 @pytest.mark.parametrize(
@@ -272,7 +272,7 @@ def test_training_ends_at_step_or_epoch_limit(settings, num_examples, size):
         ({}, 5, (5, 5, 1)),
         ({"batch_size": 8}, 32, (4, 32, 8)),
         ({"steps": 2}, 32, (2, 16, 8)),
-        ({"learning_rate": 1e-4}, 32, (4, 32, 8)),
+        ({"learning_rate": 1e-4}, 32, (16, 32, 2)),
     ],
 )
 def test_default_batch_size_leaves_16_steps_to_follow_the_drift(settings, num_examples, size):

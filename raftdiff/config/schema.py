@@ -58,6 +58,7 @@ CombineMethod = Literal[
 DataColumn = Literal["image", "caption", "chosen", "rejected", "prompt", "completion"]
 
 NO_REWARD_MESSAGE = "rewards: at least one reward needs a weight other than 0"
+MIN_PRODIGY_RATE = 0.1  # a lower `training.learning_rate` was probably meant for another optimizer
 BUILTIN_METRICS = ("reward", "diversity", "kl", "truncated", "prediction_norm", "best_of_group", "log_ratio", "drift")
 """Metrics that are reported next to the rewards, so that a reward cannot have one of their names."""
 
@@ -570,10 +571,12 @@ class EvaluationConfig(BaseConfig):
     """Folder with the published weights of LPIPS, which then measures diversity instead of pixels
     (docs/rewards.md#diversity)."""
     guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
-    """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best."""
+    """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best,
+    and the verdict reads all."""
     full_size: Annotated[FullSize | None, IMAGE_ONLY] = None
     """The size at which the LoRA will be used, if it is trained on smaller images, as in `{height: 1024, width: 1024}`.
-    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt."""
+    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt. The
+    verdict is `healthy` only if it gains there too."""
     on_reward_hacking: Literal["warn", "stop", "rollback", "off"] = "warn"
     """What to do if an evaluation shows that the reward is being hacked (docs/troubleshooting.md#reward-hacking):
     `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
@@ -916,7 +919,11 @@ def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
 def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
     model = config.model
     training = config.training
-    if training.optimizer == "prodigy" and training.learning_rate != "auto" and training.learning_rate < 0.1:
+    if (
+        training.optimizer == "prodigy"
+        and training.learning_rate != "auto"
+        and training.learning_rate < MIN_PRODIGY_RATE
+    ):
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
     if model.device == "cpu" and "fp16" in (model.dtype, training.precision):
         yield "fp16 needs a GPU; on the CPU, set model.dtype and training.precision to bf16 or fp32"

@@ -28,6 +28,7 @@ MAX_UNSCORED_RISE = 0.1
 MAX_BLANK_RISE = 0.1
 MAX_TRUNCATED_RISE = 0.25
 MAX_REPETITION_RISE = 0.25
+MIN_FINISHED_RATIO = 0.25  # texts that end within the token limit, over the base model's
 MAX_ENTROPY_RISE = 1.0  # nats per token. Learning lowers the entropy, and gibberish raises it (docs/log.md)
 # The prediction norm over the base model's; docs/log.md has runs on both sides of each
 HIGH_NORM_RATIO = 1.1
@@ -95,9 +96,11 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     if _has_risen(blank, base_blank, total, MAX_BLANK_RISE):
         defects.append(f"{blank} of {total} images are blank (base model: {base_blank})")
 
-    truncated, base_truncated = (int(sum(side.per_sample.get(TRUNCATED, ()))) for side in (evaluation, base))
-    if _has_risen(truncated, base_truncated, total, MAX_TRUNCATED_RISE):
-        defects.append(f"{truncated} of {total} texts are truncated (base model: {base_truncated})")
+    # Many rewards favor longer texts, so only a model that hardly ends any is broken.
+    num_finished, base_finished = (total - _count_truncated(side) for side in (evaluation, base))
+    truncation = describe_truncation(evaluation, base)
+    if truncation and num_finished < MIN_FINISHED_RATIO * base_finished:
+        defects.append(truncation)
 
     repetition, base_repetition = (side.statistics.get(REPETITION, math.nan) for side in (evaluation, base))
     if total >= MIN_COUNT and repetition - base_repetition > MAX_REPETITION_RISE:
@@ -113,6 +116,19 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     if norm_ratio >= MAX_NORM_RATIO:
         defects.append(f"the prediction norm is {norm_ratio:.2f} times the base model's")
     return defects
+
+
+def describe_truncation(evaluation: Evaluation, base: Evaluation) -> str | None:
+    """Return a clause for the user if far more texts reach the token limit than the base model's."""
+    total = count_samples(evaluation)
+    truncated, base_truncated = _count_truncated(evaluation), _count_truncated(base)
+    if not _has_risen(truncated, base_truncated, total, MAX_TRUNCATED_RISE):
+        return None
+    return f"{truncated} of {total} texts are truncated (base model: {base_truncated})"
+
+
+def _count_truncated(evaluation: Evaluation) -> int:
+    return int(sum(evaluation.per_sample.get(TRUNCATED, ())))
 
 
 def _has_risen(count: int, base_count: int, total: int, max_rise: float) -> bool:

@@ -28,6 +28,8 @@ class History:
     config: RunConfig
     evaluations: dict[int, Evaluation]
     """By round, in order. Round 0 is the base model."""
+    reports: Sequence[RoundReport] = ()
+    """The reports that they come from, which also say how the rounds were trained."""
 
     @classmethod
     def from_reports(
@@ -39,11 +41,13 @@ class History:
             for evaluation in report.evaluations:
                 if guidance_scale in (None, evaluation.guidance_scale):
                     evaluations.setdefault(report.round, evaluation)
-        return cls(config=config, evaluations=evaluations)
+        return cls(config=config, evaluations=evaluations, reports=reports)
 
     def until(self, round: int) -> History:
         """Return the history as it was after a round."""
-        return replace(self, evaluations={key: value for key, value in self.evaluations.items() if key <= round})
+        evaluations = {key: value for key, value in self.evaluations.items() if key <= round}
+        reports = [report for report in self.reports if report.round <= round]
+        return replace(self, evaluations=evaluations, reports=reports)
 
     @property
     def base(self) -> Evaluation:

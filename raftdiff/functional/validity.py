@@ -9,6 +9,8 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import SamplingError
 from raftdiff.core.types import NON_FINITE_LATENTS, NON_FINITE_LOG_PROBS, NON_FINITE_PIXELS, Sample
 
+from .advice import format_settings, scale_step_size
+
 NON_FINITE_REASONS = (NON_FINITE_LATENTS, NON_FINITE_PIXELS, NON_FINITE_LOG_PROBS)
 
 
@@ -65,7 +67,8 @@ def _uses_fp16(config: RunConfig) -> bool:
 
 
 def _suggest_training_fix(config: RunConfig) -> str:
-    remedy = "training has diverged; start a new run with a lower training.learning_rate"
+    settings = scale_step_size(config.training, config.model.modality)
+    remedy = f"training has diverged; start a new run with {format_settings(settings)}"
     if _uses_fp16(config):
         remedy += ", or with model.dtype and training.precision set to bf16 or fp32, since fp16 can overflow"
     return remedy

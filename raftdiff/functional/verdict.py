@@ -8,16 +8,31 @@ never chosen later, and its checkpoint can be deleted.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal, NamedTuple
 
 from raftdiff.config.schema import PREFERENCE_REWARD, RunConfig
-from raftdiff.core.types import Evaluation, RoundReport
+from raftdiff.core.types import Evaluation, Interval, RoundReport
 
-from .evaluation import HELD_OUT_PAIRS
-from .health import HIGH_NORM_RATIO, compute_change, compute_diversity_ratio, compute_norm_ratio, list_defects
+from .advice import (
+    format_settings,
+    suggest_higher_limits,
+    suggest_longer_texts,
+    suggest_more_training,
+    suggest_smaller_steps,
+    suggest_training_size,
+)
+from .evaluation import HELD_OUT_PAIRS, count_samples
+from .health import (
+    HIGH_NORM_RATIO,
+    compute_change,
+    compute_diversity_ratio,
+    compute_norm_ratio,
+    describe_truncation,
+    list_defects,
+)
 from .history import History
 from .intervals import MIN_COUNT
 from .objectives import compute_scale
@@ -25,18 +40,20 @@ from .objectives import compute_scale
 MIN_CHANGE = 0.1  # of the difference between two seeds; docs/log.md has runs on both sides
 SMALL_EFFECT = 0.2  # in stds. The least useful gain, which also shows a change that is too fine for thumbnails
 LARGE_EFFECT = 1.0  # in stds. No other reward makes up for one that falls this much
-
-TRAIN_LESS = "Train for fewer steps or at a lower learning rate, or try the LoRA at a lower strength."
-FAULT_ADVICE = {
-    "broken": "Do not use this LoRA. Train for fewer steps or at a lower learning rate.",
-    "collapsed": (
-        "Do not use this LoRA. Train less, or add a reward for following the prompt. If the task has only a few right "
-        "answers, lower evaluation.min_diversity."
-    ),
-    "over-optimized": f"Do not use this LoRA as it is. {TRAIN_LESS}",
-}
+GOOD_COUNT = 48  # of evaluation prompts, seeds or pairs (docs/troubleshooting.md#error-rates)
+MAX_EVAL_FRACTION = 0.5  # of the pairs; advice holds out no more
 
 Kind = Literal["unchanged", "broken", "collapsed", "over-optimized", "inconclusive", "unimproved", "healthy"]
+SEVERITY: dict[Kind, int] = {
+    "healthy": 0,
+    "inconclusive": 1,
+    "unimproved": 2,
+    "unchanged": 2,
+    "over-optimized": 3,
+    "collapsed": 4,
+    "broken": 5,
+}
+"""The most severe finding among the evaluations of a model is its verdict."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,8 +86,17 @@ class Fault(NamedTuple):
     """A clause for the user."""
 
 
+class Finding(NamedTuple):
+    """What one evaluation says about a model."""
+
+    kind: Kind
+    reason: str
+    """A clause for the user."""
+    advice: str = ""
+
+
 def compute_run_verdict(config: RunConfig, reports: Sequence[RoundReport]) -> Verdict:
-    """Choose the round to export, and judge it by its evaluation at the first guidance scale.
+    """Choose the round to export at the first guidance scale, and judge it at every scale and size that was evaluated.
 
     Args:
         config: the settings of the run.
@@ -86,9 +112,9 @@ def compute_run_verdict(config: RunConfig, reports: Sequence[RoundReport]) -> Ve
     last_round = history.rounds[-1]
     last_fault = find_fault(history, last_round)
     if last_fault and config.evaluation.on_reward_hacking == "rollback" and history.base.judges:
-        verdict = judge_round(history, find_best_held_out(history))
+        verdict = _judge_round(history, find_best_held_out(history))
     else:
-        verdict = judge_round(history, max(history.rounds, key=partial(_rank_round, history)))
+        verdict = _judge_round(history, max(history.rounds, key=partial(_rank_round, history)))
     if last_fault and verdict.round != last_round:
         note = f"Round {last_round} is {last_fault.kind}, and was not exported: {last_fault.reason}."
         return replace(verdict, message=f"{verdict.message} {note}")
@@ -159,50 +185,80 @@ def find_best_held_out(history: History) -> int:
 # ------------------------------------------------------------------------------------------------ the four questions
 
 
-def judge_round(history: History, round: int) -> Verdict:
-    """Judge the model of an evaluated round, with intervals that account for choosing it among all of them."""
-    kind, finding, advice = _classify(history, round)
-    sentences = [f"Round {round} is {kind}: {finding}."]
-    if kind != "unchanged":
-        risen, fallen = _list_changed_rewards(history, round)
-        sentences += _describe_rewards(history, round, risen, fallen)
-        sentences += _list_cautions(history, round, kind)
-        if fallen and kind == "healthy":
-            advice = f"Check in the report that the gain is worth the loss in {', '.join(fallen)}."
-        elif fallen and risen and kind in ("unimproved", "inconclusive"):
-            advice = f"It has traded {', '.join(fallen)} for {', '.join(risen)}. {TRAIN_LESS}"
-    return Verdict(kind=kind, round=round, message=" ".join(sentences), advice=advice)
+def _judge_round(history: History, round: int) -> Verdict:
+    """Judge the model of a round by all its evaluations, with intervals that account for choosing it among all."""
+    main = _classify(history, round)
+    findings = [(use, _classify_use(use, round)) for use in _list_other_uses(history, round)]
+    problems = [(use, finding) for use, finding in findings if finding]
+    problems.sort(key=lambda problem: -SEVERITY[problem[1].kind])
+
+    if problems and SEVERITY[problems[0][1].kind] > SEVERITY[main.kind]:
+        use, decisive = problems.pop(0)
+        sentences = [
+            f"Round {round} is {decisive.kind} at {use.name}: {decisive.reason}.",
+            f"At {use.main_name}, {main.reason}.",
+        ]
+    else:
+        decisive = main
+        sentences = [f"Round {round} is {main.kind}: {main.reason}."]
+    if main.kind != "unchanged":
+        sentences += _describe_rewards(history, round)
+        sentences += _list_cautions(history, round, decisive.kind)
+    sentences += [f"At {use.name}, {finding.reason}." for use, finding in problems]
+    if shortcuts := _list_shortcuts(history):
+        sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
+    return Verdict(kind=decisive.kind, round=round, message=" ".join(sentences), advice=decisive.advice)
 
 
-def _classify(history: History, round: int) -> tuple[Kind, str, str]:
-    """Return the kind of a verdict, the finding as a clause, and the advice."""
+def _classify(history: History, round: int) -> Finding:
+    """Judge a round by its evaluation at the training size and the first guidance scale."""
     if fault := find_fault(history, round):
-        return fault.kind, fault.reason, FAULT_ADVICE[fault.kind]
+        return Finding(fault.kind, fault.reason, f"Do not use this LoRA. {_advise_on_fault(history, round, fault)}")
     if not _has_changed(history.until(round), round):
         change = compute_change(history.evaluations[round], history.base)
-        finding = f"its samples differ from the base model's by only {change:.0%} of the difference between two seeds"
-        return "unchanged", finding, _advise_on_no_gain(history)
+        reason = f"its samples differ from the base model's by only {change:.0%} of the difference between two seeds"
+        return Finding("unchanged", reason, _advise_on_no_gain(history))
+
+    finding = _classify_gain(history, round)
+    risen, fallen = _list_changed_rewards(history, round)
+    if fallen and risen and finding.kind != "healthy":
+        advice = f"It has traded {', '.join(fallen)} for {', '.join(risen)}. {_advise_smaller_steps(history, round)}"
+        return finding._replace(advice=advice)
+    if finding.kind != "healthy":
+        return finding
+    remarks = []
+    if fallen:
+        remarks.append(f"Check in the report that the gain is worth the loss in {', '.join(fallen)}.")
+    if describe_truncation(history.evaluations[round], history.base):
+        remarks.append(_advise_on_truncation(history))
+    return finding._replace(advice=" ".join(remarks))
+
+
+def _classify_gain(history: History, round: int) -> Finding:
+    """Judge the objective of a model that has changed and has no fault."""
     if history.objective is None:
         advice = "Compare the samples in the report, or add a reward to judge them."
-        return "inconclusive", "no reward or held-out pair measures whether it is better", advice
-
+        return Finding("inconclusive", "no reward or held-out pair measures whether it is better", advice)
     gain = history.compare(history.objective, round)
-    if history.objective == HELD_OUT_PAIRS:
-        finding = f"it prefers the chosen sample in {0.5 + gain.mean:.0%} of {gain.count} held-out pairs"
-    else:
-        finding = f"its reward differs from the base model's by {gain.mean:+.3g}"
+    reason = _describe_gain(history, gain)
     if gain.high < 0:
-        return "unimproved", f"{finding}, which is significantly worse", FAULT_ADVICE["broken"]
+        advice = f"Do not use this LoRA. {_advise_smaller_steps(history, round)}"
+        return Finding("unimproved", f"{reason}, which is significantly worse", advice)
     if (gain.low > 0 or gain.count < MIN_COUNT) and _needs_blind_votes(history):
         advice = "Vote blind on the LoRA and the base model in the Arena tab of `raftdiff app`."
-        return "inconclusive", f"{finding}, but a reward that was fitted to random votes would rise too", advice
+        return Finding("inconclusive", f"{reason}, but a reward that was fitted to random votes would rise too", advice)
     if gain.count < MIN_COUNT:
-        unit = "pairs" if history.objective == HELD_OUT_PAIRS else "prompts (or seeds of a single prompt)"
-        advice = f"Evaluate on at least {MIN_COUNT} {unit}, and better 48. Until then, compare samples in the report."
-        return "inconclusive", f"{finding}, but a sample of {gain.count} is too small to tell", advice
+        advice = f"Compare the samples in the report. {_advise_larger_evaluation(history, gain.count)}"
+        return Finding("inconclusive", f"{reason}, but a sample of {gain.count} is too small to tell", advice)
     if gain.low > 0:
-        return "healthy", f"{finding}, a significant gain", ""
-    return "unimproved", f"{finding}, which may be chance", _advise_on_no_gain(history)
+        return Finding("healthy", f"{reason}, a significant gain")
+    return Finding("unimproved", f"{reason}, which may be chance", _advise_on_no_gain(history))
+
+
+def _describe_gain(history: History, gain: Interval) -> str:
+    if history.objective == HELD_OUT_PAIRS:
+        return f"it prefers the chosen sample in {0.5 + gain.mean:.0%} of {gain.count} held-out pairs"
+    return f"its reward differs from the base model's by {gain.mean:+.3g}"
 
 
 def _needs_blind_votes(history: History) -> bool:
@@ -212,25 +268,6 @@ def _needs_blind_votes(history: History) -> bool:
     if not heads or config.model.modality != "image":
         return False
     return config.vote_reward in heads or not history.base.judges
-
-
-def _advise_on_no_gain(history: History) -> str:
-    """Give advice that fits all rounds, because the best one may have changed least."""
-    if any(find_fault(history, round) for round in history.rounds):
-        remedy = "Some rounds did harm, so set a lower learning rate"
-    elif not any(_has_changed(history.until(round), round) for round in history.rounds):
-        remedy = "Train for more steps or at a higher learning rate"
-    elif history.base.is_offline or history.objective != "reward":
-        remedy = "Check that the data is consistent, and use more of it for training and evaluation"
-    elif may_gain(history, by_round=2 * history.rounds[-1]):
-        return (
-            "It is too early to tell whether this run learns, because a hard task can take thousands of samples. "
-            f"Continue it with `raftdiff resume --rounds {max(history.config.rounds, 2 * history.rounds[-1])}` "
-            "(docs/recipe.md#no-gain)."
-        )
-    else:
-        remedy = "Check with `raftdiff score` that the reward ranks samples as you would, and use more prompts"
-    return f"This run found nothing. {remedy} (docs/recipe.md#no-gain)."
 
 
 def may_gain(history: History, *, by_round: int) -> bool:
@@ -292,13 +329,16 @@ def _list_changed_rewards(history: History, round: int) -> tuple[list[str], list
     return risen, fallen
 
 
-def _describe_rewards(history: History, round: int, risen: Sequence[str], fallen: Sequence[str]) -> list[str]:
-    sentences = []
-    for label, names in (("Better", risen), ("Worse", fallen)):
-        changes = [f"{name} ({history.get_mean(name, 0):.3g} to {history.get_mean(name, round):.3g})" for name in names]
-        if changes:
-            sentences.append(f"{label}: {', '.join(changes)}.")
-    return sentences
+def _describe_rewards(history: History, round: int) -> list[str]:
+    risen, fallen = _list_changed_rewards(history, round)
+    groups = {"Better": risen, "Worse": fallen}
+    return [f"{label}: {_format_changes(history, round, names)}." for label, names in groups.items() if names]
+
+
+def _format_changes(history: History, round: int, names: Sequence[str]) -> str:
+    return ", ".join(
+        f"{name} ({history.get_mean(name, 0):.3g} to {history.get_mean(name, round):.3g})" for name in names
+    )
 
 
 def _list_cautions(history: History, round: int, kind: Kind) -> list[str]:
@@ -306,8 +346,176 @@ def _list_cautions(history: History, round: int, kind: Kind) -> list[str]:
     cautions = []
     if kind == "healthy" and not evaluation.judges:
         cautions.append("There is no held-out reward to confirm the gain.")
-    norm_ratio = compute_norm_ratio(evaluation, history.base)
-    if kind != "broken" and norm_ratio >= HIGH_NORM_RATIO:
-        advice = "check for oversharpened or oversaturated images"
-        cautions.append(f"The prediction norm is {norm_ratio:.2f} times the base model's, so {advice}.")
+    if kind != "broken":
+        cautions += [f"{clause[0].upper()}{clause[1:]}." for clause in _list_symptoms(evaluation, history.base)]
     return cautions
+
+
+def _list_symptoms(evaluation: Evaluation, base: Evaluation) -> list[str]:
+    """Describe each measure of health that is worth a look, as a clause for the user."""
+    symptoms = []
+    if truncation := describe_truncation(evaluation, base):
+        symptoms.append(truncation)
+    norm_ratio = compute_norm_ratio(evaluation, base)
+    if norm_ratio >= HIGH_NORM_RATIO:
+        advice = "check for oversharpened or oversaturated images"
+        symptoms.append(f"the prediction norm is {norm_ratio:.2f} times the base model's, so {advice}")
+    return symptoms
+
+
+# ------------------------------------------------------------------------------------------------ other sizes and scales
+
+
+class Use(NamedTuple):
+    """A size or guidance scale at which a model was evaluated, besides the one that chose its round."""
+
+    name: str
+    main_name: str
+    """The name of the size or scale that chose the round."""
+    history: History
+    settings: Mapping[str, object]
+    """The settings that would train at it."""
+    needs_gain: bool
+    """Whether the model is made for it, so that doing no harm is not enough."""
+
+
+def _list_other_uses(history: History, round: int) -> list[Use]:
+    config = history.config
+    uses = []
+    main_scale, *other_scales = (evaluation.guidance_scale for evaluation in history.reports[0].evaluations)
+    for scale in other_scales:
+        at_scale = History.from_reports(config, history.reports, scale)
+        settings = {"sampling.guidance_scale": scale, "evaluation.guidance_scales": f"[{scale:g}]"}
+        uses.append(Use(f"guidance scale {scale:g}", f"guidance scale {main_scale:g}", at_scale, settings, False))
+
+    size = config.evaluation.full_size
+    if size and history.reports[-1].full_size:
+        base, aligned = history.reports[-1].full_size
+        one_seed = config.model_copy(
+            update={"evaluation": config.evaluation.model_copy(update={"seeds_per_prompt": 1})}
+        )
+        at_size = History(config=one_seed, evaluations={0: base, round: aligned})
+        name = f"{size.width}x{size.height} pixels"
+        uses.append(Use(name, "the training size", at_size, suggest_training_size(config, size), True))
+    return uses
+
+
+def _classify_use(use: Use, round: int) -> Finding | None:
+    """Judge a round at another size or scale. A `healthy` finding is only a remark, and None means that all is well."""
+    history = use.history
+    retrain = f"To train for it, start a new run with {format_settings(use.settings)}."
+    rejection = f"Do not use this LoRA at {use.name}. {retrain}"
+    if fault := find_fault(history, round):
+        return Finding(fault.kind, fault.reason, rejection)
+
+    kind: Kind = "healthy"
+    advice = ""
+    clauses = []
+    gain = history.compare(history.objective, round)
+    if gain.high < 0:
+        kind, advice = "unimproved", rejection
+        clauses.append(f"{_describe_gain(history, gain)}, which is significantly worse")
+    elif gain.count and not gain.low > 0:
+        clauses.append(f"{_describe_gain(history, gain)}, which may be chance")
+        if use.needs_gain and gain.count >= MIN_COUNT:
+            kind = "inconclusive" if may_gain(history, by_round=round) else "unimproved"
+            advice = f"Compare the samples at {use.name} in the report. {retrain}"
+    if fallen := _list_changed_rewards(history, round)[1]:
+        clauses.append(f"it is worse in {_format_changes(history, round, fallen)}")
+    clauses += _list_symptoms(history.evaluations[round], history.base)
+    return Finding(kind, ", and ".join(clauses), advice) if clauses else None
+
+
+def _list_shortcuts(history: History) -> list[str]:
+    """Name what made training cheaper, if no evaluation has done without it."""
+    config = history.config
+    shortcuts = []
+    if quantization := config.model.quantization:
+        shortcuts.append(f"{4 if quantization == 'nf4' else 8}-bit weights (model.quantization: {quantization})")
+    if config.model.vae_tiling:
+        shortcuts.append("images decoded in tiles (model.vae_tiling)")
+    size = config.evaluation.full_size
+    if size and not history.reports[-1].full_size:
+        shortcuts.append(f"images of the training size instead of {size.width}x{size.height} pixels")
+    return shortcuts
+
+
+# ------------------------------------------------------------------------------------------------ advice
+
+
+def _advise_on_fault(history: History, round: int, fault: Fault) -> str:
+    if _has_gained_by_length(history, round):
+        return _advise_on_truncation(history)
+    advice = _advise_smaller_steps(history, round)
+    if fault.kind != "collapsed":
+        return advice
+    ratio = compute_diversity_ratio(history.evaluations[round], history.base)
+    setting = format_settings({"evaluation.min_diversity": ratio / 2})
+    return f"{advice} If the task has only a few right answers, set {setting} instead."
+
+
+def _advise_smaller_steps(history: History, round: int) -> str:
+    """Advise smaller steps than those of this round, and of any later one with a fault."""
+    last_harm = max([round, *(other for other in history.rounds if find_fault(history, other))])
+    settings = suggest_smaller_steps(history.config, history.until(last_harm).reports)
+    return f"For smaller steps, start a new run with {format_settings(settings)}."
+
+
+def _has_gained_by_length(history: History, round: int) -> bool:
+    """Return whether a round has raised the objective, and truncated texts are its only defect."""
+    evaluation = history.evaluations[round]
+    is_only_truncated = list_defects(evaluation, history.base) == [describe_truncation(evaluation, history.base)]
+    return is_only_truncated and history.compare(history.objective, round).low > 0
+
+
+def _advise_on_truncation(history: History) -> str:
+    setting = format_settings(suggest_longer_texts(history.config))
+    return f"To let its texts end, start a new run with {setting}, or add the reward `length` to keep them short."
+
+
+def _advise_larger_evaluation(history: History, count: int) -> str:
+    config = history.config
+    if history.objective == HELD_OUT_PAIRS:
+        fraction = config.data.eval_fraction if config.data else 0.0
+        if not 0 < fraction < MAX_EVAL_FRACTION:
+            return f"To measure the gain, add pairs to `data.path` until {GOOD_COUNT} are held out."
+        remedy = format_settings({"data.eval_fraction": min(MAX_EVAL_FRACTION, fraction * GOOD_COUNT / max(1, count))})
+    elif count_samples(history.base) == config.evaluation.seeds_per_prompt:  # a single prompt
+        remedy = format_settings({"evaluation.seeds_per_prompt": GOOD_COUNT})
+    else:
+        remedy = f"at least {MIN_COUNT} prompts in `evaluation.prompts`, and better {GOOD_COUNT}"
+    return f"To measure the gain, start a new run with {remedy}."
+
+
+def _advise_on_no_gain(history: History) -> str:
+    """Give advice that fits all rounds, because the best one may have changed least."""
+    config = history.config
+    last_round = history.rounds[-1]
+    faulty_rounds = [round for round in history.rounds if find_fault(history, round)]
+    for round in faulty_rounds:
+        if _has_gained_by_length(history, round):
+            gain = _describe_gain(history, history.compare(history.objective, round))
+            return f"In round {round}, {gain}, but most texts are truncated. {_advise_on_truncation(history)}"
+
+    if faulty_rounds:
+        remedy = f"Some rounds did harm. {_advise_smaller_steps(history, faulty_rounds[-1])}"
+    elif not any(_has_changed(history.until(round), round) for round in history.rounds):
+        settings = suggest_more_training(config, history.reports)
+        remedy = f"To change the model more, start a new run with {format_settings(settings)}."
+    elif history.base.is_offline or history.objective != "reward":
+        remedy = "Check that the data is consistent, and use more of it for training and evaluation."
+    elif may_gain(history, by_round=2 * last_round):
+        remedy = f"Continue it with `raftdiff resume --rounds {max(config.rounds, 2 * last_round)}`"
+        if limits := suggest_higher_limits(config):
+            remedy += f", after setting {format_settings(limits)} in its config.yaml"
+        return (
+            "It is too early to tell whether this run learns, because a hard task can take thousands of samples. "
+            f"{remedy}. See docs/recipe.md#no-gain."
+        )
+    else:
+        setting = format_settings({"sampling.samples_per_prompt": 2 * config.sampling.samples_per_prompt})
+        remedy = (
+            "Check with `raftdiff score` that the reward ranks samples as you would. If it does, start a new run with "
+            f"{setting}."
+        )
+    return f"This run found nothing. {remedy} See docs/recipe.md#no-gain."

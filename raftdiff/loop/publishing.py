@@ -19,6 +19,7 @@ from raftdiff.core.types import (
     Sample,
     ScoredSample,
 )
+from raftdiff.functional.advice import format_settings, suggest_longer_texts
 from raftdiff.functional.evaluation import TRUNCATED, is_truncated
 from raftdiff.functional.history import History
 from raftdiff.functional.selection import reward_key
@@ -209,7 +210,7 @@ def display_round(run: Run, report: RoundReport, earlier: Sequence[RoundReport] 
     if fraction > MAX_TRUNCATED_FRACTION and not has_warned:
         run.display.log(
             f"{fraction:.0%} of the texts were truncated at {run.config.sampling.max_new_tokens} tokens, so rewards "
-            "score incomplete texts: raise sampling.max_new_tokens, or ask for shorter texts"
+            f"score incomplete texts: set {format_settings(suggest_longer_texts(run.config))}, or ask for shorter texts"
         )
 
 

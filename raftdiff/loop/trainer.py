@@ -25,6 +25,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
+from raftdiff.functional.advice import format_settings, scale_step_size
 from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
 from raftdiff.runtime.distributed import (
     all_reduce_gradients,
@@ -178,9 +179,10 @@ class Trainer:
                 self._add_to_totals({"skipped_steps": 1.0})
                 consecutive_skips += 1
             if consecutive_skips >= MAX_CONSECUTIVE_SKIPS:
+                smaller_steps = format_settings(scale_step_size(self.config, self.policy.modality))
                 raise TrainingError(
                     f"round {round}, step {step}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a row; "
-                    "lower training.learning_rate, or train in bf16 or fp32. The last checkpoint is intact"
+                    f"set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
                 )
             if controller is not None:
                 self._follow_drift(controller, probe, step + 1, num_steps)

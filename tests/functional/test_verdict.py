@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -15,104 +13,8 @@ from benchmarks.error_rates import SCORES, measure_rates
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Completion, Evaluation, Interval, Prompt, RoundReport, Sample
-from raftdiff.functional.diversity import compute_diversity, compute_signature, group_by_prompt
-from raftdiff.functional.evaluation import HELD_OUT_PAIRS, compute_statistics, summarize_evaluation
-from raftdiff.functional.history import History
-from raftdiff.functional.preferences import pairwise_accuracy
-from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations, list_best_rounds
-
-
-class SimulatedRun:
-    """Builds the reports of a run from the outputs and scores of each model, starting with the base model's."""
-
-    def __init__(
-        self, weights: Mapping[str, float] | None = None, *, prompts: int = 24, seeds: int = 2, **settings: Any
-    ):
-        self.weights = {"clip": 1.0} if weights is None else weights
-        rewards = [{"name": name, "weight": weight} for name, weight in self.weights.items()]
-        self.config = RunConfig(rewards=rewards, data="pairs", evaluation={"seeds_per_prompt": seeds, **settings})
-        self.size = prompts * seeds
-        self.prompts = [Prompt(text=str(index // seeds)) for index in range(self.size)]
-        self.rng = np.random.default_rng(0)
-        self.reports: list[RoundReport] = []
-        self.base_signatures: list[Any] = []
-
-    def draw_images(self, contrast: float = 1.0) -> list[torch.Tensor]:
-        return list(torch.tensor(128 + contrast * self.rng.uniform(-100, 100, (self.size, 3, 4, 4))).to(torch.uint8))
-
-    def draw_scores(self, mean: float, std: float = 1.0) -> np.ndarray:
-        noise_N = self.rng.normal(size=self.size)
-        return mean + std * (noise_N - noise_N.mean()) / noise_N.std()
-
-    def add(
-        self,
-        outputs: Sequence[Any] | None = None,
-        *,
-        right_pairs: tuple[int, int] | None = None,
-        truncated: int = 0,
-        norm: float = 1.0,
-        entropy: float = 1.0,
-        **scores: Any,
-    ) -> SimulatedRun:
-        """Evaluate a model. A score is an array, or the mean of values with a std of 1. Empty texts are invalid."""
-        samples = []
-        for index, output in enumerate(outputs or self.draw_images()):
-            sample = Sample(id=str(index), prompt=self.prompts[index], seed=index)
-            if isinstance(output, str):
-                log_prob_T = torch.tensor([-entropy])
-                completion = Completion(tokens_T=torch.ones(1), log_prob_T=log_prob_T, finished=index >= truncated)
-                samples.append(
-                    replace(sample, text=output, completion=completion, invalid_reason=None if output else "empty")
-                )
-            else:
-                samples.append(replace(sample, image=output, prediction_norm=norm))
-        values = {
-            name: torch.tensor(self.draw_scores(value) if np.isscalar(value) else value)
-            for name, value in scores.items()
-        }
-        signatures = [compute_signature(sample) for sample in samples]
-        evaluation = summarize_evaluation(
-            samples,
-            values,
-            guidance_scale=1.0,
-            diversity={prompt: compute_diversity(group) for prompt, group in group_by_prompt(samples).items()},
-            weights=self.weights,
-            statistics=compute_statistics(samples, signatures, self.base_signatures),
-            judges=[name for name in scores if name not in self.weights],
-            base=self.reports[0].evaluations[0] if self.reports else None,
-        )
-        if right_pairs:
-            evaluation = replace(
-                evaluation, metrics={HELD_OUT_PAIRS: self._get_accuracy(*right_pairs), **evaluation.metrics}
-            )
-        self.base_signatures = self.base_signatures or signatures
-        counts = {"requested": 0, "scored": 0, "failed": 0, "skipped": 0, "selected": 0}
-        report = RoundReport(round=len(self.reports), rewards={}, training={}, evaluations=(evaluation,), **counts)
-        self.reports.append(report)
-        return self
-
-    def _get_accuracy(self, right: int, count: int) -> Interval:
-        if not self.reports:
-            return Interval(mean=0.5, low=0.5, high=0.5, count=count)
-        return pairwise_accuracy(np.where(np.arange(count) < right, 1.0, -1.0), [str(index) for index in range(count)])
-
-    def write_texts(self, prefix: str = "") -> list[str]:
-        """Return a different text for each sample."""
-        return [f"{prefix} one {index} two {index}" for index in range(self.size)]
-
-    @property
-    def verdict(self) -> Verdict:
-        return compute_run_verdict(self.config, self.reports)
-
-    @property
-    def history(self) -> History:
-        return History.from_reports(self.config, self.reports)
-
-    @property
-    def exported(self) -> Evaluation:
-        return get_export_evaluations(self.config, self.reports, self.verdict.round)[0]
-
+from raftdiff.functional.verdict import Verdict, compute_run_verdict, list_best_rounds
+from support.simulated_runs import SimulatedRun
 
 # ------------------------------------------------------------------------------------------------ did it change?
 
@@ -217,11 +119,28 @@ def test_learning_a_subject_is_no_collapse(algorithm, kind):
     assert run.add(run.draw_images(0.2), clip=2).verdict.kind == kind  # as the rings in docs/example-images.md
 
 
-@pytest.mark.parametrize(("truncated", "kind"), [(8, "healthy"), (24, "broken")])
-def test_truncated_texts_break_a_model(truncated, kind):
+@pytest.mark.parametrize(
+    ("truncated", "kind", "is_named"), [(16, "healthy", False), (26, "healthy", True), (44, "broken", True)]
+)
+def test_truncated_texts_are_named_with_the_gain(truncated, kind, is_named):
     run = SimulatedRun()
-    run.add(run.write_texts(), clip=0).add(run.write_texts("new"), clip=2, truncated=truncated)
-    assert run.verdict.kind == kind
+    run.add(run.write_texts(), clip=1, truncated=12).add(run.write_texts("new"), clip=3, truncated=truncated)
+    verdict = run.verdict
+    assert verdict.kind == kind
+    assert "Better: clip (1 to 3)" in verdict.message
+    assert (f"{truncated} of 48 texts are truncated" in verdict.message) == is_named
+    assert ("`sampling.max_new_tokens: 128`, or add the reward `length`" in verdict.advice) == is_named
+    assert "training." not in verdict.advice
+
+
+def test_gain_of_a_truncated_round_is_named_if_another_is_exported():
+    run = SimulatedRun()
+    run.add(run.write_texts(), clip=0).add(run.write_texts("new"), clip=0)
+    verdict = run.add(run.write_texts("long"), clip=2, truncated=48).verdict
+    assert verdict.round == 1
+    assert "+2" in verdict.advice
+    assert "sampling.max_new_tokens" in verdict.advice
+    assert "found nothing" not in verdict.advice
 
 
 @pytest.mark.parametrize(("entropy", "kind"), [(0.1, "healthy"), (1.7, "healthy"), (3.0, "broken")])
@@ -385,7 +304,7 @@ def test_subject_that_replaces_the_prompts_is_named_with_advice_to_train_less(li
     verdict = run.add(likeness=run.draw_scores(likeness, 0.05), clip=run.draw_scores(1, 1)).verdict
     assert verdict.kind == kind
     assert f"Better: likeness (0.18 to {likeness}). Worse: clip (50 to 1)." in verdict.message
-    assert "lower learning rate" in verdict.advice
+    assert "training.target_drift: 0.025" in verdict.advice
 
 
 def test_perfect_accuracy_does_not_excuse_a_judge_that_fell():
@@ -418,6 +337,88 @@ def test_chance_peak_of_a_held_out_reward_is_rarely_an_alarm():
     assert num_alarms <= 2
 
 
+# ------------------------------------------------------------------------------------------------ other sizes and scales
+
+OTHER_OUTCOMES = {
+    "gain": {"clip": 2, "oracle": 0},
+    "noise": {"clip": 0, "oracle": 0},
+    "loss": {"clip": -2, "oracle": 0},
+    "high norm": {"clip": 2, "oracle": 0, "norm": 2.0},
+    "hacked": {"clip": 2, "oracle": -2},
+}
+
+
+def judge_at_full_size(other: SimulatedRun) -> Verdict:
+    """Judge a run that gains in round 1, and has the two evaluations of `other` at its full size."""
+    run = SimulatedRun(full_size={"height": 768, "width": 1024})
+    *earlier, last = run.add(clip=0, oracle=0).add(clip=2, oracle=0).add(clip=1, oracle=0).reports
+    full_size = tuple(report.evaluations[0] for report in other.reports)
+    return compute_run_verdict(run.config, [*earlier, replace(last, full_size=full_size)])
+
+
+@pytest.mark.parametrize(
+    ("outcome", "kind"),
+    [
+        ("gain", "healthy"),
+        ("noise", "inconclusive"),
+        ("loss", "unimproved"),
+        ("high norm", "broken"),
+        ("hacked", "over-optimized"),
+    ],
+)
+def test_verdict_reads_the_full_size(outcome, kind):
+    verdict = judge_at_full_size(SimulatedRun(seeds=1).add(clip=0, oracle=0).add(**OTHER_OUTCOMES[outcome]))
+    assert (verdict.kind, verdict.round) == (kind, 1)
+    assert (f"{kind} at 1024x768 pixels" in verdict.message) == (kind != "healthy")
+    assert ("`model.height: 768` and `model.width: 1024`" in verdict.advice) == (kind != "healthy")
+    assert ("Do not use" in verdict.advice) == (kind not in ("healthy", "inconclusive"))
+
+
+def test_gain_that_vanishes_at_the_full_size_is_unimproved():
+    other = SimulatedRun(seeds=1)
+    score_N = other.draw_scores(0)
+    other.add(clip=score_N).add(clip=score_N + other.draw_scores(0, 0.05))
+    assert judge_at_full_size(other).kind == "unimproved"
+
+
+@pytest.mark.parametrize(
+    ("outcome", "kind"),
+    [
+        ("gain", "healthy"),
+        ("noise", "healthy"),
+        ("loss", "unimproved"),
+        ("high norm", "broken"),
+        ("hacked", "over-optimized"),
+    ],
+)
+def test_verdict_reads_every_guidance_scale(outcome, kind):
+    run = SimulatedRun().add(clip=0, oracle=0).add(clip=2, oracle=0)
+    for scale, scores in ((3.0, OTHER_OUTCOMES["gain"]), (7.5, OTHER_OUTCOMES[outcome])):
+        for index, report in enumerate(SimulatedRun().add(clip=0, oracle=0).add(**scores).reports):
+            evaluations = (*run.reports[index].evaluations, replace(report.evaluations[0], guidance_scale=scale))
+            run.reports[index] = replace(report, evaluations=evaluations)
+    assert run.verdict.kind == kind
+    assert ("guidance scale 7.5" in run.verdict.message) == (outcome != "gain")
+    assert ("`sampling.guidance_scale: 7.5`" in run.verdict.advice) == (kind != "healthy")
+
+
+@pytest.mark.parametrize(
+    ("model", "evaluation", "clause"),
+    [
+        ({"quantization": "nf4"}, {}, "only with 4-bit weights"),
+        ({"quantization": "fp8"}, {}, "only with 8-bit weights"),
+        ({"vae_tiling": True}, {}, "only with images decoded in tiles"),
+        ({}, {"full_size": {"height": 64, "width": 64}}, "instead of 64x64 pixels"),
+    ],
+)
+def test_verdict_names_shortcuts_that_no_evaluation_undid(model, evaluation, clause):
+    run = SimulatedRun().add(clip=0).add(clip=2)
+    assert "only with" not in run.verdict.message
+    verdict = compute_run_verdict(RunConfig(model=model, evaluation=evaluation), run.reports)
+    assert verdict.kind == "healthy"
+    assert clause in verdict.message
+
+
 # ------------------------------------------------------------------------------------------------ choice of the round
 
 
@@ -438,11 +439,11 @@ def test_least_affected_round_is_exported_if_all_have_a_fault():
     assert run.add(clip=3, oracle=-2).add(clip=4, oracle=-3).verdict.round == 4
 
 
-@pytest.mark.parametrize(("norm", "advice"), [(2.0, "lower learning rate"), (1.0, "raftdiff score")])
+@pytest.mark.parametrize(("norm", "advice"), [(2.0, "training.target_drift: 0.025"), (1.0, "raftdiff score")])
 def test_advice_for_unchanged_round_accounts_for_the_others(norm, advice):
     run = SimulatedRun()
     images = run.draw_images()
-    assert "higher learning rate" in run.add(images, clip=0).add(images, clip=0).verdict.advice
+    assert "training.target_drift: 0.4" in run.add(images, clip=0).add(images, clip=0).verdict.advice
     verdict = run.add(clip=-1, norm=norm).verdict
     assert (verdict.kind, verdict.round) == ("unchanged", 1)
     assert advice in verdict.advice

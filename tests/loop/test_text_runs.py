@@ -223,7 +223,7 @@ def test_frequent_truncation_warns_once(tmp_path):
     result = run_to_end(make_text_config(tmp_path, sampling={"max_new_tokens": 1}), display=display)
     assert result.base[0].metrics["truncated"].mean > 0.5 < result.reports[1].rewards["truncated"]
     [line] = [message for message in display.messages if "max_new_tokens" in message]
-    assert "truncated at 1 tokens" in line and "raise sampling.max_new_tokens" in line
+    assert "truncated at 1 tokens" in line and "sampling.max_new_tokens: 2" in line
     assert "truncated" in result.report_path.read_text(encoding="utf-8")
 
 

@@ -19,7 +19,7 @@ from raftdiff.core.types import Evaluation, Group, Moments, Sample, ScoredSample
 
 STD_FLOOR = 1e-4  # keeps a reward that hardly varies from counting as much as the others
 MAX_LINEAR_SCORE = 5.0  # stds from the base model's mean; beyond it, an evaluation counts a score logarithmically
-OUTLIER_DISTANCE = 3.0  # from the middle 80% of the base model's scores, in multiples of their range
+OUTLIER_DISTANCE = 3.0  # from the middle 80% of a reward's scores, in multiples of their range
 
 Scalarizer = Callable[[torch.Tensor], torch.Tensor]
 
@@ -131,7 +131,7 @@ def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torc
 
     Args:
         value_N: [N]. NaN marks a missing value.
-        reference: the mean and std to use. By default, those of the values that are not NaN.
+        reference: the mean and std to use. By default, those of `compute_moments`.
 
     Returns:
         The standardized values, float64 [N]. NaN stays NaN.
@@ -206,14 +206,9 @@ def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
 def compute_scale(base_values: Sequence[float]) -> Moments:
     """Compute the moments that standardize a reward in all evaluations, from the base model's scores.
 
-    Outliers are left out. A constant reward keeps its own unit, as in scikit-learn's `StandardScaler`.
+    A constant reward keeps its own unit, as in scikit-learn's `StandardScaler`.
     """
-    value_N = torch.tensor(base_values, dtype=torch.float64)
-    low, high = value_N.nanquantile(value_N.new_tensor([0.1, 0.9]))
-    if high > low:
-        margin = OUTLIER_DISTANCE * (high - low)
-        value_N = value_N[(value_N >= low - margin) & (value_N <= high + margin)]
-    moments = compute_moments(value_N)
+    moments = compute_moments(torch.tensor(base_values, dtype=torch.float64))
     is_constant = moments.deviation <= 1e-6 * abs(moments.mean)  # up to the rounding of float32
     return replace(moments, variance=1.0) if is_constant else moments
 
@@ -269,7 +264,9 @@ def _compress_extremes(z_N: torch.Tensor) -> torch.Tensor:
 
 
 def compute_moments(value_N: torch.Tensor) -> Moments:
-    """Compute the count, mean and population variance of values, in float64.
+    """Compute the count, mean and population variance of scores without their outliers, in float64.
+
+    A single extreme score would otherwise set the unit of its reward, and so take away its weight in all prompts.
 
     Args:
         value_N: [N]. NaN values are ignored.
@@ -281,7 +278,20 @@ def compute_moments(value_N: torch.Tensor) -> Moments:
     present = present[~present.isnan()]
     if not len(present):
         return Moments(count=0, mean=0.0, variance=0.0)
+    present = _drop_outliers(present)
     return Moments(count=len(present), mean=present.mean().item(), variance=present.var(correction=0).item())
+
+
+def _drop_outliers(value_N: torch.Tensor) -> torch.Tensor:
+    low, high = value_N.quantile(value_N.new_tensor([0.1, 0.9]))
+    spread = high - low
+    if spread == 0:  # most scores are equal, as with a rare success, so the others say what is usual
+        distance_N = (value_N - low).abs()
+        if not distance_N.any():
+            return value_N
+        spread = distance_N[distance_N > 0].median()
+    margin = OUTLIER_DISTANCE * spread
+    return value_N[(value_N >= low - margin) & (value_N <= high + margin)]
 
 
 def compute_base_moments(base: Evaluation, names: Iterable[str]) -> dict[str, Moments]:

@@ -12,6 +12,8 @@ from raftdiff.config.schema import CombineMethod
 from raftdiff.core.types import Group, Moments, Prompt, Sample, ScoredSample
 from raftdiff.functional.objectives import (
     SCALARIZERS,
+    RewardCombination,
+    combine_rewards,
     compare_objectives,
     compute_combined_reward,
     compute_moments,
@@ -157,3 +159,28 @@ def test_single_objective_has_no_multi_objective_metrics():
     )
     assert compare_objectives([Group(prompt=Prompt(text="x"), samples=(only,))]) is None
     assert compare_objectives([]) is None
+
+
+@pytest.mark.parametrize("method", get_args(CombineMethod))
+@pytest.mark.parametrize("outlier", [-100.0, 1e6])
+@pytest.mark.parametrize("is_rare", [False, True])
+def test_outlier_does_not_change_what_other_prompts_select(method, outlier, is_rare):
+    first_N, second_N = torch.rand(2, 256, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    if is_rare:
+        first_N = (first_N > 0.94).double()
+    samples = [Sample(id=str(index), prompt=Prompt(text=str(index // 8)), seed=index) for index in range(256)]
+
+    def select() -> list[int]:
+        values = {"first": first_N, "second": second_N}
+        moments = update_moments({}, values)
+        combination = RewardCombination(weights={"first": 1.0, "second": 1.0}, method=method, moments=moments)
+        reward_N = torch.tensor([scored.reward for scored in combine_rewards(samples, values, combination)])
+        return reward_N.view(32, 8).argmax(1).tolist()
+
+    before = select()
+    first_N[0] = outlier
+    assert select()[1:] == before[1:]
+
+
+def test_rare_successes_are_no_outliers():
+    assert compute_moments(torch.tensor([1.0] + [0.0] * 99)).mean == 0.01

@@ -10,13 +10,14 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import combinations
+from itertools import combinations, cycle
 
 from raftdiff.app.comparison import make_progress_callback
 from raftdiff.app.device import StatusFn, ignore_status
 from raftdiff.app.models import BASE, GeneratedImage, ImageSettings, ModelManager, ModelVariant
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
+from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.functional.preferences import choose_held_out_prompts
 
 from .leaderboard import Standing, compute_information_gain, compute_standings
@@ -25,7 +26,7 @@ from .votes import Pair, PairSide, VoteStore
 NUM_PREFETCHED = 2  # pairs
 SHARED_PAIR_PROBABILITY = 1 / 3  # that a named rater gets a pair that others have voted on
 TWO_MODEL_PROBABILITY = 1 / 3  # that a pair compares two models, if a LoRA is available
-HELD_OUT_FRACTION = 0.2  # of the prompts; models are compared on them, and runs on the votes do not sample them
+HELD_OUT_FRACTION = 0.2  # of the prompts; runs on the votes do not sample them
 NUM_BLIND_VOTES = 20  # on a new LoRA against the base model, before any other pair
 
 Sides = Sequence[tuple[ModelVariant, GeneratedImage]]
@@ -54,9 +55,13 @@ class Arena:
         if len(prompts) > 1:
             held_out_ids = choose_held_out_prompts([prompt.id for prompt in prompts], HELD_OUT_FRACTION)
             self.held_out_prompts = [prompt.text for prompt in prompts if prompt.id in held_out_ids] or self.prompts
+        self.comparison_prompts = self.held_out_prompts if len(self.held_out_prompts) >= MIN_COUNT else self.prompts
+        """The prompts on which two models are compared: the held-out ones, or all if those are too few to tell."""
         self._model_ids: dict[str, str] = {}
         self._prefetched: deque[Pair] = deque()
         self._rng = secrets.SystemRandom()
+        # In turns, because a comparison is as certain as the number of its prompts allows.
+        self._comparison_order = cycle(self._rng.sample(self.comparison_prompts, len(self.comparison_prompts)))
 
     def switch_model(self, name: str) -> None:
         """Make a LoRA the `current_model`. Pairs then compare it with the base model, up to `NUM_BLIND_VOTES` votes."""
@@ -70,7 +75,7 @@ class Arena:
         base = self._get_model_id(variants[BASE])
         current = self._get_model_id(variants[self.current_model])
         votes = [vote for vote in self.votes.all() if {vote.left, vote.right} == {base, current}]
-        if len(self.held_out_prompts) == 1:  # seeds then take the place of prompts, as in a run's evaluation
+        if len(self.prompts) == 1:  # seeds then take the place of prompts, as in a run's evaluation
             votes = [replace(vote, prompt=vote.token) for vote in votes]
         return next((standing for standing in compute_standings(votes, base) if standing.model == current), None)
 
@@ -106,7 +111,7 @@ class Arena:
 
         Returns:
             Two images from `current_model` with different seeds, or from two models with the same seed. Two models
-            are only compared on held-out prompts. The prompt has the triggers of both.
+            are only compared on `comparison_prompts`. The prompt has the triggers of both.
 
         Raises:
             RaftdiffError: see `generate_comparison`.
@@ -114,10 +119,10 @@ class Arena:
         seeds = [self._rng.randrange(2**31) for _ in range(2)]
         variants = {variant.name: variant for variant in self.models.variants()}
         if self._needs_blind_votes():
-            prompt = self._rng.choice(self.held_out_prompts)
+            prompt = next(self._comparison_order)
             tasks = [(variants[name], seeds[:1]) for name in (BASE, self.current_model)]
         elif len(variants) > 1 and self._rng.random() < TWO_MODEL_PROBABILITY:
-            prompt = self._rng.choice(self.held_out_prompts)
+            prompt = next(self._comparison_order)
             tasks = [(model, seeds[:1]) for model in self._choose_models(list(variants.values()))]
         else:
             prompt = self._rng.choice(self.prompts)
@@ -140,7 +145,8 @@ class Arena:
         if self.current_model == BASE:
             return False
         standing = self.compare_with_base()
-        return standing is None or standing.votes < NUM_BLIND_VOTES
+        min_prompts = min(MIN_COUNT, len(self.comparison_prompts))
+        return standing is None or standing.votes < NUM_BLIND_VOTES or standing.prompts < min_prompts
 
     def _choose_models(self, variants: Sequence[ModelVariant]) -> tuple[ModelVariant, ModelVariant]:
         """Choose the two models for which a vote has the highest expected information gain."""

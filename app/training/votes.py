@@ -16,6 +16,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.data.prompts import serialize_source
+from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.reward_models.preferences.votes import MIN_VOTES, describe_vote_model
 
 from .form import ConfigTemplates, apply_overrides
@@ -135,7 +136,10 @@ class VoteTraining:
         sentences = [f"New pairs are generated with the LoRA {lora_name!r}."]
         if run.verdict and run.verdict.kind != "inconclusive":  # the blind votes decide that case
             sentences.append(run.verdict.message)
-        sentences += [describe_blind_votes(self.arena.compare_with_base()), self._describe_reward(name)]
+        sentences.append(describe_blind_votes(self.arena.compare_with_base()))
+        if self.arena.comparison_prompts != self.arena.held_out_prompts:
+            sentences.append("Few prompts are held out, so the blind pairs also use the training prompts.")
+        sentences.append(self._describe_reward(name))
         return " ".join(sentences)
 
     def _describe_reward(self, name: str) -> str:
@@ -172,6 +176,10 @@ def describe_blind_votes(standing: Standing | None) -> str:
         conclusion = "you prefer the LoRA"
     elif standing.high < 0:
         conclusion = "you prefer the base model; vote on more pairs, and train again"
+    elif standing.prompts < MIN_COUNT:  # more votes on the same prompts would not narrow the interval
+        conclusion = (
+            f"{standing.prompts} prompts are too few to tell; vote on at least {MIN_COUNT} (`raftdiff app --prompts`)"
+        )
     else:
         conclusion = "this may be chance; keep voting"
     return f"It won {standing.wins} and lost {standing.losses} blind votes against the base model: {conclusion}."

@@ -363,8 +363,27 @@ def test_single_model_is_paired_with_itself(tmp_path, votes):
         kinds[compared] += 1
         assert sorted(names) == ["base", "votes"] if compared else names == ["votes", "votes"]
         assert compared == (pair.left.seed == pair.right.seed)
-        assert not compared or pair.prompt in arena.held_out_prompts
-    assert 0 < len(arena.held_out_prompts) < 10
+
+
+@pytest.mark.parametrize(
+    ("num_prompts", "conclusion"),
+    [(1, "you prefer the LoRA"), (2, "vote on at least 6"), (10, "you prefer the LoRA"), (60, "you prefer the LoRA")],
+)
+def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_prompts, conclusion):
+    prompts = [Prompt(text=f"picture {i}") for i in range(num_prompts)]
+    models = ModelManager(ModelConfig(path="tiny"), [], pipeline=make_tiny_pipeline())
+    arena = Arena(models, votes, prompts, ImageSettings(steps=1, guidance=1.0))
+    write_lora(tmp_path / "lora", seed=0)
+    models.add_lora(LoraFile(name="votes", path=tmp_path / "lora"))
+    arena.switch_model("votes")
+    for index in range(20):
+        pair = arena.generate_pair()
+        winner = "votes" if index else "base"
+        votes.record(pair.token, "left" if pair.left.model.startswith(winner) else "right")
+
+    assert conclusion in describe_blind_votes(arena.compare_with_base())
+    expected = arena.held_out_prompts if num_prompts == 60 else arena.prompts
+    assert {vote.prompt for vote in votes.all()} == set(expected)
 
 
 def test_votes_train_lora(votes, tmp_path):

@@ -31,6 +31,8 @@ NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise")
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
 # The most that Turbo, Lightning, Hyper-SD and LCM models are usually sampled with.
 MAX_DISTILLED_GUIDANCE = 2
+# Dividing by a smaller alpha or sigma would mostly amplify the model's error. Stable Diffusion's alpha ends at 0.068.
+MIN_VELOCITY_DIVISOR = 0.05
 
 
 def is_edm(scheduler: SchedulerMixin) -> bool:
@@ -409,6 +411,37 @@ def scale_model_input(scheduler: SchedulerMixin, sample: torch.Tensor, timestep:
     if hasattr(scheduler, "scale_model_input"):  # the FlowMatch schedulers (SD 3, Flux and others) have none
         return scheduler.scale_model_input(sample, timestep)
     return sample
+
+
+def convert_to_velocity(scheduler: SchedulerMixin, prediction: torch.Tensor, *step_args, **step_kwargs) -> torch.Tensor:
+    """Convert a prediction of the noise or of x_0 to v = alpha eps - sigma x_0 (arXiv 2202.00512).
+
+    The norm of predicted noise is about 1 whatever the image becomes, but that of v follows the image.
+
+    Args:
+        scheduler: the scheduler, before its step with this prediction.
+        prediction: the model output, [B, C, ...]. A learned variance may follow in C more channels.
+        *step_args: the other arguments of `scheduler.step`.
+        **step_kwargs: its keyword arguments.
+
+    Returns:
+        v, float32 [B, C, ...]. The outputs of v-prediction, flow-matching and EDM models are returned as they are.
+    """
+    prediction = prediction.float()
+    prediction_type = scheduler.config.get("prediction_type", "epsilon")
+    if prediction_type not in ("epsilon", "sample") or not hasattr(scheduler, "alphas_cumprod"):
+        return prediction
+    arguments = dict(zip(("timestep", "sample"), step_args, strict=False)) | step_kwargs
+    x_t = scale_model_input(scheduler, arguments["sample"], arguments["timestep"]).float()
+    prediction = prediction[:, : x_t.shape[1]]
+    alpha_bar_T = to_device(scheduler.alphas_cumprod, x_t.device)
+    t_B = to_device(torch.as_tensor(arguments["timestep"]), x_t.device).view(-1).float().round().long()
+    alpha_bar = append_dims(alpha_bar_T[t_B.clamp(0, len(alpha_bar_T) - 1)], x_t)
+    alpha = alpha_bar.sqrt()
+    sigma = (1 - alpha_bar).sqrt()
+    if prediction_type == "sample":
+        return (alpha * x_t - prediction) / sigma.clamp(min=MIN_VELOCITY_DIVISOR)
+    return (prediction - sigma * x_t) / alpha.clamp(min=MIN_VELOCITY_DIVISOR)
 
 
 def append_dims(value_B: torch.Tensor, x: torch.Tensor) -> torch.Tensor:

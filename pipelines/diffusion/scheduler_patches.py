@@ -37,7 +37,7 @@ from raftdiff.runtime.patching import patch_attribute
 
 from .modular import ModularWrapper
 from .patches import StopPipeline
-from .schedule import NoiseSchedule, append_dims, gaussian_log_prob, scale_model_input
+from .schedule import NoiseSchedule, append_dims, convert_to_velocity, gaussian_log_prob, scale_model_input
 
 
 class StepOutput(NamedTuple):
@@ -252,10 +252,10 @@ class StepLog:
 
     def __init__(self) -> None:
         self.mean_squares: list[torch.Tensor] = []
-        """The mean square of the prediction in each step, float32 [B]."""
+        """The mean square of the predicted velocity in each step, float32 [B]."""
 
     def prediction_norms(self) -> list[float]:
-        """Return the root mean square of each row's predictions over all steps."""
+        """Return the root mean square of each row's predicted velocities over all steps."""
         return torch.stack(self.mean_squares).mean(0).sqrt().tolist()
 
 
@@ -276,7 +276,7 @@ def record_steps(scheduler: SchedulerMixin, recorder: TrajectoryRecorder | None)
 
     @functools.wraps(original_step)  # pipelines inspect its signature to see whether it takes a generator
     def step(model_output, *args, **kwargs):
-        log.mean_squares.append(mean_square(model_output.float()))
+        log.mean_squares.append(mean_square(convert_to_velocity(scheduler, model_output, *args, **kwargs)))
         output = take_step(model_output, *args, **kwargs)
         log.latents = _get_prev_sample(output)
         return output

@@ -39,6 +39,7 @@ BASE_DISTANCE = "base_distance"  # from the base model's sample for the same pro
 SEED_DISTANCE = "seed_distance"  # between two samples of a prompt
 PROMPT_DISTANCE = "prompt_distance"  # between samples of different prompts, or of the only one
 BLANK = "blank"  # images: the number that are `is_blank`
+VELOCITY_NORM = "velocity_norm"  # images: the mean `Sample.prediction_norm`. Runs up to 0.4.0 lack it
 DUPLICATES = "duplicates"  # texts: see `compute_duplicate_fraction`
 REPETITION = "repetition"  # texts: see `compute_repetition`
 ENTROPY = "entropy"  # texts: the mean of -log p over the sampled tokens, in nats, under the model that sampled them
@@ -165,6 +166,8 @@ def compute_statistics(
         statistics[BASE_DISTANCE] = float(np.mean(list(map(signature_distance, signatures, base_signatures))))
     if thumbnails := [signature for signature in signatures if isinstance(signature, np.ndarray)]:
         statistics[BLANK] = sum(is_blank(thumbnail) for thumbnail in thumbnails)
+    if norms := [norm for index in valid if (norm := samples[index].prediction_norm)]:
+        statistics[VELOCITY_NORM] = float(np.mean(norms))
     texts = [samples[index].text or "" for index in valid]
     if any(texts):
         statistics[DUPLICATES] = compute_duplicate_fraction(texts, prompt_ids)

@@ -20,6 +20,7 @@ from raftdiff.core.errors import DataError, ResumeError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
+from raftdiff.functional.evaluation import VELOCITY_NORM
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.distributed import all_gather, broadcast
 from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
@@ -97,7 +98,8 @@ def hash_base_evaluation(run: Run, guidance_scale: float) -> str:
             "evaluation": {"seeds_per_prompt"},
         }
     )
-    return _hash([settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
+    # Samples that were cached up to 0.4.0 have another prediction norm.
+    return _hash([VELOCITY_NORM, settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
 
 
 def _changed_names(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:

@@ -165,6 +165,14 @@ def test_high_prediction_norm_is_a_caution_and_then_an_alarm(norm, kind, is_name
     assert ("prediction norm" in verdict.message) == is_named
 
 
+@pytest.mark.parametrize(("old_rounds", "kind"), [((0,), "healthy"), ((0, 1), "broken")])
+def test_norm_of_the_velocity_is_not_compared_with_that_of_the_raw_output(old_rounds, kind):
+    run = SimulatedRun().add(clip=0).add(clip=2, norm=1.4)
+    for round in old_rounds:
+        del run.reports[round].evaluations[0].statistics["velocity_norm"]
+    assert run.verdict.kind == kind
+
+
 # ------------------------------------------------------------------------------------------------ did it improve?
 
 

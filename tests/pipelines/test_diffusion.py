@@ -35,13 +35,14 @@ from transformers import CLIPConfig, CLIPImageProcessor, CLIPVisionConfig
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Sample, TrainingNoise
+from raftdiff.functional.health import MAX_NORM_RATIO
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.prompts.arguments import EMPTY_PROMPT, UnconditionalPrompt
 from raftdiff.pipelines.diffusion.prompts.ragged import RaggedBatchError, run_by_shape
 from raftdiff.pipelines.diffusion.prompts.record import PromptCache
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
-from raftdiff.pipelines.diffusion.scheduler_patches import SingleStepScheduler
+from raftdiff.pipelines.diffusion.scheduler_patches import SingleStepScheduler, record_steps
 from raftdiff.pipelines.diffusion.user_images import LatentLayout
 from raftdiff.pipelines.lora.apply import attach_lora, remove_policy_lora
 from raftdiff.pipelines.lora.lora import list_adapters
@@ -125,8 +126,39 @@ def test_sample_records_prediction_norm_over_all_steps(family: str):
     samples = policy.sample(PROMPTS, SEEDS, guidance_scale=3.0)
     steps = record_scheduler_inputs(build(family), **get_guidance_kwargs(family, 3.0), negative_prompt=["red"] * 3)
     outputs = torch.stack([output for output, _, _ in steps], 1)
+    if family == "sd-eps":
+        alpha_bar_T = policy.runner.pipeline.scheduler.alphas_cumprod
+        velocities = [
+            (eps - (1 - alpha_bar_T[int(t)]).sqrt() * x_t) / alpha_bar_T[int(t)].sqrt() for eps, t, x_t in steps
+        ]
+        outputs = torch.stack(velocities, 1)
     expected = outputs.flatten(1).square().mean(1).sqrt().tolist()
     assert [sample.prediction_norm for sample in samples] == pytest.approx(expected, rel=1e-4)
+
+
+@pytest.mark.parametrize("prediction_type", ["epsilon", "sample", "v_prediction"])
+@pytest.mark.parametrize("scheduler_class", [DDIMScheduler, EulerDiscreteScheduler, DPMSolverMultistepScheduler])
+def test_prediction_norm_follows_the_image_whatever_the_model_predicts(scheduler_class, prediction_type):
+    image, noise = torch.randn(2, 1, 4, 32, 32, generator=torch.Generator().manual_seed(0))
+
+    def measure_norm(x0: torch.Tensor, prediction_type: str) -> float:
+        """Sample with a model that always predicts this image."""
+        betas = {"beta_schedule": "scaled_linear", "beta_start": 0.00085, "beta_end": 0.012}
+        scheduler = scheduler_class.from_config({**betas, "prediction_type": prediction_type, "clip_sample": False})
+        scheduler.set_timesteps(10)
+        latents = noise * scheduler.init_noise_sigma
+        with record_steps(scheduler, None) as log:
+            for t in scheduler.timesteps:
+                alpha_bar = scheduler.alphas_cumprod[int(t)]
+                eps = (scheduler.scale_model_input(latents, t) - alpha_bar.sqrt() * x0) / (1 - alpha_bar).sqrt()
+                v = alpha_bar.sqrt() * eps - (1 - alpha_bar).sqrt() * x0
+                prediction = {"epsilon": eps, "sample": x0, "v_prediction": v}[prediction_type]
+                latents = scheduler.step(prediction, t, latents)[0]
+        return log.prediction_norms()[0]
+
+    norm = measure_norm(image, prediction_type)
+    assert norm == pytest.approx(measure_norm(image, "v_prediction"), rel=0.02)
+    assert measure_norm(1.6 * image, prediction_type) > MAX_NORM_RATIO * norm
 
 
 def test_proxy_scheduler_timesteps_are_on_execution_device():

@@ -58,6 +58,7 @@ CombineMethod = Literal[
 DataColumn = Literal["image", "caption", "chosen", "rejected", "prompt", "completion"]
 
 NO_REWARD_MESSAGE = "rewards: at least one reward needs a weight other than 0"
+MIN_PRODIGY_RATE = 0.1  # a lower `training.learning_rate` was probably meant for another optimizer
 BUILTIN_METRICS = ("reward", "diversity", "kl", "truncated", "prediction_norm", "best_of_group", "log_ratio", "drift")
 """Metrics that are reported next to the rewards, so that a reward cannot have one of their names."""
 
@@ -500,8 +501,8 @@ class TrainingConfig(BaseConfig):
     steps: PositiveInt | None = None
     """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its rounds."""
     batch_size: PositiveInt | None = None
-    """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run that
-    finds its own learning rate takes fewer if a round would otherwise have less than 4 steps, or 16 on texts."""
+    """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run then
+    takes fewer if a round would otherwise have less than 4 steps, or 16 on texts."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
@@ -588,10 +589,12 @@ class EvaluationConfig(BaseConfig):
     """Folder with the published weights of LPIPS, which then measures diversity instead of pixels
     (docs/rewards.md#diversity)."""
     guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
-    """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best."""
+    """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best,
+    and the verdict reads all."""
     full_size: Annotated[FullSize | None, IMAGE_ONLY] = None
     """The size at which the LoRA will be used, if it is trained on smaller images, as in `{height: 1024, width: 1024}`.
-    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt."""
+    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt. The
+    verdict is `healthy` only if it gains there too."""
     on_reward_hacking: Literal["warn", "stop", "rollback", "off"] = "warn"
     """What to do if an evaluation shows that the reward is being hacked (docs/troubleshooting.md#reward-hacking):
     `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
@@ -601,8 +604,8 @@ class EvaluationConfig(BaseConfig):
     one. If absent, 0.5, but 0 for `sft` on example images, because a model that has learned one subject rightly draws
     less varied images."""
     early_stopping: bool = True
-    """Stop a run that makes the model worse, or whose reward gives no signal. A run that finds its own learning rate
-    first goes back to its best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
+    """Stop a run that makes the model worse, or whose reward gives no signal. After harm, a run first goes back to its
+    best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
     plateau_rounds: PositiveInt | None = None
     """Stop after this many evaluations in which the trained reward does not rise beyond its confidence interval; 3 in
     the RAFT paper."""
@@ -930,7 +933,11 @@ def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
 def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
     model = config.model
     training = config.training
-    if training.optimizer == "prodigy" and training.learning_rate != "auto" and training.learning_rate < 0.1:
+    if (
+        training.optimizer == "prodigy"
+        and training.learning_rate != "auto"
+        and training.learning_rate < MIN_PRODIGY_RATE
+    ):
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
     if training.snr_gamma and training.loss_weighting == "velocity":
         yield "training.snr_gamma weights the plain loss; remove it, or set training.loss_weighting: plain"

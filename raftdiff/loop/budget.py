@@ -102,7 +102,7 @@ def compute_round_size(config: TrainingConfig, num_examples: int, modality: str)
     if config.steps:
         max_rows = config.steps * config.max_batch_size
         num_rows = min(num_rows, max_rows) if config.epochs else max_rows
-    elif config.batch_size is None and config.follows_drift:
+    elif config.batch_size is None:
         num_steps = max(math.ceil(num_rows / batch_size), min(num_rows, MIN_ROUND_STEPS[modality]))
         batch_size = Fraction(num_rows, num_steps)
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)

@@ -19,6 +19,7 @@ from raftdiff.core.types import (
     Sample,
     ScoredSample,
 )
+from raftdiff.functional.advice import format_settings, suggest_longer_texts
 from raftdiff.functional.evaluation import TRUNCATED, is_truncated
 from raftdiff.functional.history import History
 from raftdiff.functional.selection import reward_key
@@ -133,7 +134,7 @@ def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> Round
     if session.is_main:
         append_metrics(session.paths.metrics, report)
         _log_to_tracker(session.run.tracker, report, session.open_evaluation_store())
-    if session.run.can_go_back:
+    if session.config.evaluation.early_stopping:  # the run may go back to the base model
         with session.stop.deferred():
             save_checkpoint(session, 0, 0, [report])
     display_round(session.run, report)
@@ -220,7 +221,7 @@ def display_round(run: Run, report: RoundReport, earlier: Sequence[RoundReport] 
     if fraction > MAX_TRUNCATED_FRACTION and not has_warned:
         run.display.log(
             f"{fraction:.0%} of the texts were truncated at {run.config.sampling.max_new_tokens} tokens, so rewards "
-            "score incomplete texts: raise sampling.max_new_tokens, or ask for shorter texts"
+            f"score incomplete texts: set {format_settings(suggest_longer_texts(run.config))}, or ask for shorter texts"
         )
 
 

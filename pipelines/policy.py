@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -17,6 +18,7 @@ from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import truncate
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
@@ -29,6 +31,8 @@ from .verification import Verifier
 
 if TYPE_CHECKING:
     from raftdiff.core.algorithm import Algorithm
+
+logger = logging.getLogger(__name__)
 
 
 class PipelinePolicy(Policy):
@@ -196,7 +200,8 @@ class PipelinePolicy(Policy):
             dtype: the dtype of a LoRA in the file.
 
         Returns:
-            The reason why the file does not reproduce the trained model, or None if it does.
+            The reason why the file does not reproduce the trained model, or None if it does. Also None, with a
+            warning, if there is not enough memory to check that.
 
         Raises:
             ConfigError: the format does not exist for this model.
@@ -208,7 +213,9 @@ class PipelinePolicy(Policy):
             if missing_layers:
                 self._warn_missing_layers(path, missing_layers)
         except Exception as error:  # diffusers, peft and safetensors each raise their own types
-            return truncate(str(error)) or type(error).__name__
+            if not is_out_of_memory(error):
+                return truncate(str(error)) or type(error).__name__
+            logger.warning("out of memory while verifying the exported adapter; it is saved, but not verified")
         return None
 
     def save(self, path: Path, metadata: Mapping[str, str]) -> None:

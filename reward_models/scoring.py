@@ -14,7 +14,7 @@ import torch
 
 from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import ConfigError, EndpointError, OutageError, ScoringError
-from raftdiff.core.reward import DifferentiableReward, Reward, WeightedReward, convert_scores, split_frames
+from raftdiff.core.reward import DifferentiableReward, Features, Reward, WeightedReward, convert_scores, split_frames
 from raftdiff.core.types import Moments, Sample, ScoredSample
 from raftdiff.functional.objectives import (
     RewardCombination,
@@ -127,6 +127,23 @@ def make_batcher(reward: Reward, batch_size: int) -> AdaptiveBatcher:
         f"images for reward {reward.name!r} at once (sampling.batch_size)",
         "set `device: cpu` or a 16-bit `dtype` if the reward has these options",
     )
+
+
+class BatchedFeatures(Features):
+    """A feature extractor that calls another one in batches that fit into memory."""
+
+    def __init__(self, features: Features, batch_size: int):
+        self.metric = features.metric
+        self._features = features
+        self._batcher = AdaptiveBatcher(
+            batch_size,
+            "samples whose diversity is measured at once (sampling.batch_size)",
+            "remove evaluation.lpips, or set `device: cpu` for the reward that has the features",
+        )
+
+    def __call__(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Compute a feature vector for each sample. See `Features.__call__`."""
+        return torch.stack(self._batcher.map(lambda batch: list(self._features(batch)), samples))
 
 
 def score_valid_samples(

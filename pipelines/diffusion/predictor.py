@@ -17,6 +17,7 @@ from diffusers.utils import BaseOutput
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Prompt
+from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.isolation import fork_global_rngs
 
 from .patches import (
@@ -246,12 +247,18 @@ class Predictor:
 
     @torch.no_grad()
     def _needs_scalar_timestep(self, x_t: torch.Tensor, t_B: torch.Tensor, prompt: Prompt) -> bool:
-        """Return whether two copies of a row fail with a timestep for each, and succeed with one for both."""
+        """Return whether two copies of a row fail with a timestep for each, and succeed with one for both.
+
+        If they do not fit into memory, rows must run one by one as well.
+        """
+        fits = True
 
         def accepts(timesteps: torch.Tensor) -> bool:
+            nonlocal fits
             try:
                 self._run_single_step(torch.cat([x_t, x_t]), timesteps, [prompt, prompt], 1.0)
-            except (RuntimeError, TypeError, ValueError, RaggedBatchError):  # other causes recur in the prediction
+            except (RuntimeError, TypeError, ValueError, RaggedBatchError) as error:
+                fits = fits and not is_out_of_memory(error)  # other causes recur in the prediction
                 return False
             return True
 
@@ -262,6 +269,9 @@ class Predictor:
             torch.compiler.set_stance("force_eager"),
         ):
             needs_scalar = not accepts(torch.cat([t_B, t_B])) and accepts(t_B)
+        if not fits:
+            logger.warning("out of memory with 2 predictions at once; training runs row by row")
+            return True
         if needs_scalar:
             logger.info("%s takes one timestep at a time: training runs row by row", type(self._pipeline).__name__)
         return needs_scalar

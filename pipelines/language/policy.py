@@ -26,6 +26,7 @@ from raftdiff.core.types import Prompt, Sample, TrainingNoise, pad_rows
 from raftdiff.functional.losses import kl_estimate
 from raftdiff.pipelines.lora.lora import Lora, check_state
 from raftdiff.pipelines.policy import PipelinePolicy
+from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.sharding import is_sharded
 
@@ -373,7 +374,9 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         try:
             unpacked = compute_second_logits(PackingLimits())
             packed = compute_second_logits(PackingLimits(max_length=16, token_cost=16))
-        except Exception:  # models that reject the mask raise different types
+        except Exception as error:  # models that reject the mask raise different types
+            if is_out_of_memory(error):  # which says nothing about the model; the caller halves its batch
+                raise
             return True
         tolerance = self.machine_epsilon**0.5 * (unpacked - unpacked.mean()).norm()
         return not (packed - unpacked).norm() <= tolerance  # True for NaN

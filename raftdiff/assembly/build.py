@@ -24,6 +24,7 @@ from raftdiff.data.references import describe_references, load_references
 from raftdiff.data.user_data import describe_captions
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
+from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import OffloadManager
@@ -60,6 +61,7 @@ logger = logging.getLogger(__name__)
 MAX_GUIDANCE_TO_IMITATE = 2.0  # the toy model gains from its own samples at 1.5, and loses at 3
 
 
+@explain_out_of_memory()
 @block_hub_kernels()
 @detect_lost_peers()
 @default_torch_state()

@@ -96,6 +96,10 @@ class ConfigError(RaftdiffError, ValueError):
     exit_code = 2
 
 
+class DeviceMemoryError(ConfigError, RuntimeError):
+    """The device ran out of memory, and the batch cannot be made smaller."""
+
+
 class DataError(RaftdiffError, ValueError):
     """A prompt file, an image folder or a stored sample cannot be read."""
 

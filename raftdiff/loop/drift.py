@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import torch
@@ -22,7 +23,7 @@ import torch
 from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
-from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE
 from raftdiff.storage.sample_shards import read_tensors
 
@@ -53,16 +54,17 @@ class ImageDriftProbe(DriftProbe):
     Args:
         policy: the policy, with the weights to compare with.
         samples: N valid samples with latents. Their timesteps are spread evenly over the distribution of training.
-        batch_size: the number of samples in a forward pass.
+        batcher: splits the samples into forward passes.
     """
 
     @torch.no_grad()
-    def __init__(self, policy: ImagePolicy, samples: Sequence[Sample], batch_size: int):
+    def __init__(self, policy: ImagePolicy, samples: Sequence[Sample], batcher: AdaptiveBatcher):
         self._policy = policy
+        self._batcher = batcher
         self._batches: list[_ProbeBatch] = []
         generator = torch.Generator().manual_seed(0)
         quantile_N = (torch.arange(len(samples)) + 0.5) / len(samples)
-        for indices in group_indices([sample.size for sample in samples], batch_size):
+        for indices in group_indices([sample.size for sample in samples]):
             batch = read_tensors([samples[index] for index in indices])
             eps = torch.stack(list(policy.draw_noise(batch, generator).eps))
             jittered = eps + JITTER * torch.randn(eps.shape, generator=generator)
@@ -71,9 +73,8 @@ class ImageDriftProbe(DriftProbe):
                 TrainingNoise(eps=value, quantile_B=quantile_N[indices], dropped_B=none_dropped_B)
                 for value in (eps, jittered)
             ]
-            output = policy.denoise(batch, noises[0])
-            error_B = mean_square(output.prediction - output.target)
-            predictions = [policy.predict(batch, noise) for noise in noises]
+            error_B = self._run_batched(partial(_compute_error, policy), batch, noises[0])
+            predictions = [self._run_batched(policy.predict, batch, noise) for noise in noises]
             self._batches.append(_ProbeBatch(batch, noises, predictions, error_B))
 
     @torch.no_grad()
@@ -82,11 +83,25 @@ class ImageDriftProbe(DriftProbe):
         drifts = []
         for batch in self._batches:
             first, second = (
-                self._policy.predict(batch.samples, noise) - prediction
+                self._run_batched(self._policy.predict, batch.samples, noise) - prediction
                 for noise, prediction in zip(batch.noises, batch.predictions, strict=True)
             )
             drifts.append((first * second).flatten(1).mean(1) / batch.error_B)
         return max(0.0, float(torch.cat(drifts).cpu().nanmedian()))
+
+    def _run_batched(
+        self,
+        compute: Callable[[Sequence[Sample], TrainingNoise], torch.Tensor],
+        samples: Sequence[Sample],
+        noise: TrainingNoise,
+    ) -> torch.Tensor:
+        """Return `compute(samples, noise)`, [B, ...], from batches that fit into memory."""
+        return torch.stack(self._batcher.run(len(samples), lambda rows: list(compute(samples[rows], noise.rows(rows)))))
+
+
+def _compute_error(policy: ImagePolicy, samples: Sequence[Sample], noise: TrainingNoise) -> torch.Tensor:
+    output = policy.denoise(samples, noise)
+    return mean_square(output.prediction - output.target)
 
 
 @dataclass(frozen=True)

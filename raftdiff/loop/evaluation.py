@@ -26,6 +26,8 @@ from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER, compute_stati
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.validity import check_any_valid, check_finite
 from raftdiff.functional.verdict import compute_run_verdict
+from raftdiff.reward_models.scoring import BatchedFeatures
+from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.distributed import (
     detect_lost_peers,
@@ -108,6 +110,7 @@ def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, 
     return evaluate_policy(run, round)
 
 
+@explain_out_of_memory()
 @detect_lost_peers()
 @default_torch_state()
 def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
@@ -205,6 +208,8 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
     jobs = sampling.make_held_out_jobs(run.config, run.held_out)
     rewards = [*run.rewards, *run.held_out_rewards]
     features = run.features or _find_features(rewards)
+    if features is not None:
+        features = BatchedFeatures(features, run.config.sampling.batch_size)
     judges = _find_judges(rewards, weights)
     steps_per_scale = len(jobs) * (1 + len(rewards))  # each sample is generated, then scored by each reward
     run.display.stage(round, "evaluate", steps_per_scale * len(session.guidance_scales))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+from statistics import fmean
 
 import torch
 
@@ -23,18 +25,21 @@ def compute_held_out_loss(session: Session, round: int) -> float:
     All processes must call this, and each computes all examples, as sharded weights require.
     """
     run = session.run
-    batch_size = session.trainer.micro_batch_size
     total = 0.0
     with session.stage(round, "judge", len(run.held_out_data)), session.trainer.use_ema():
         for index, example in enumerate(run.held_out_data):
             session.stop.check()
             sample = read_examples([example])[0].sample
             noise = draw_fixed_noise(run.policy, sample, derive_sample_seed(run.config.seed, 0, HELD_OUT_LOSS, index))
-            batches = torch.arange(len(noise.quantile_B)).split(batch_size)
-            losses = [run.policy.per_sample_loss([sample] * len(rows), noise.rows(rows.tolist())) for rows in batches]
-            total += example.weight * float(torch.cat(losses).mean())
+            losses = run.batcher.run(len(noise.quantile_B), partial(_compute_losses, run.policy, sample, noise))
+            total += example.weight * fmean(losses)
             run.display.advance(1)
     return all_reduce_mean(run.accelerator, total / sum(example.weight for example in run.held_out_data))
+
+
+def _compute_losses(policy: Policy, sample: Sample, noise: TrainingNoise, rows: slice) -> list[float]:
+    noise = noise.rows(rows)
+    return policy.per_sample_loss([sample] * len(noise.quantile_B), noise).tolist()
 
 
 def draw_fixed_noise(policy: Policy, sample: Sample, seed: int) -> TrainingNoise:

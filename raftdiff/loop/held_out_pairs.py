@@ -15,7 +15,7 @@ from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_gather, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.sharding import count_padding_passes, should_shard
+from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.sample_shards import read_examples
 
 from .held_out_loss import draw_fixed_noise
@@ -57,18 +57,12 @@ def add_pair_accuracy(session: Session, round: int, evaluation: Evaluation) -> E
 def _compute_margins(run: Run, stop: StopRequest) -> np.ndarray:
     """Compute the margin h of each held-out pair, [N]. The pairs are split across processes."""
     pairs = run.held_out_data
-    batcher = AdaptiveBatcher(
-        run.config.sampling.batch_size,
-        "images at once (sampling.batch_size)",
-        "set a 16-bit model.dtype",
-        fixed=should_shard(run.accelerator),
-    )
 
     def compute_margin(index: int) -> float:
         stop.check()
         [pair] = read_examples([pairs[index]])
         seed = derive_sample_seed(run.config.seed, 0, HELD_OUT_PAIRS, index)
-        margin = _compute_margin(run.policy, pair, seed, batcher)
+        margin = _compute_margin(run.policy, pair, seed, run.batcher)
         run.display.advance(1)
         return margin
 

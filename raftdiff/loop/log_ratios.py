@@ -8,15 +8,14 @@ from dataclasses import replace
 from functools import partial
 
 import torch
-from accelerate import Accelerator
 
 from raftdiff.core.policy import Policy, TextPolicy
 from raftdiff.core.types import Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
-from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.distributed import all_gather, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.sharding import count_padding_passes, should_shard
+from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.sample_shards import read_tensors
 
 from .run import Run
@@ -53,7 +52,7 @@ def add_log_ratios(
         noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
         return partial(_estimate_log_ratios, run.policy, batch, noise)
 
-    log_ratios = _map_batches(samples, prepare_batch, run.config.sampling.batch_size, run.accelerator, stop)
+    log_ratios = _map_batches(run, samples, prepare_batch, stop)
     return [replace(scored, log_ratio=log_ratio) for scored, log_ratio in zip(scored_samples, log_ratios, strict=True)]
 
 
@@ -92,7 +91,7 @@ def compute_text_log_ratios(run: Run, samples: Sequence[Sample], *, is_base: boo
     def prepare_batch(indices: Sequence[int]) -> _SliceFn:
         return partial(_compute_exact_log_ratios, policy, [samples[index] for index in indices])
 
-    return _map_batches(samples, prepare_batch, run.config.sampling.batch_size, run.accelerator, stop)
+    return _map_batches(run, samples, prepare_batch, stop)
 
 
 def _compute_exact_log_ratios(policy: TextPolicy, samples: Sequence[Sample], rows: slice) -> list[float]:
@@ -104,30 +103,20 @@ def _compute_exact_log_ratios(policy: TextPolicy, samples: Sequence[Sample], row
 
 
 def _map_batches(
-    samples: Sequence[Sample],
-    prepare_batch: Callable[[Sequence[int]], _SliceFn],
-    batch_size: int,
-    accelerator: Accelerator,
-    stop: StopRequest,
+    run: Run, samples: Sequence[Sample], prepare_batch: Callable[[Sequence[int]], _SliceFn], stop: StopRequest
 ) -> list[float]:
     """Compute a value for each sample. The batches are split across processes, and all return all values."""
-    batcher = AdaptiveBatcher(
-        batch_size,
-        "samples at once (sampling.batch_size)",
-        "set a 16-bit model.dtype",
-        fixed=should_shard(accelerator),  # with sharded weights, no process can run smaller batches than the others
-    )
 
     def compute_batch(indices: Sequence[int]) -> dict[int, float]:
         stop.check()
-        batch_values = batcher.run(len(indices), prepare_batch(indices))
+        batch_values = run.batcher.run(len(indices), prepare_batch(indices))
         return dict(zip(indices, batch_values, strict=True))
 
-    batches = group_indices([sample.size for sample in samples], batch_size)
+    batches = group_indices([sample.size for sample in samples], run.config.sampling.batch_size)
     values: dict[int, float] = {}
-    for indices in rank_slice(accelerator, batches):
+    for indices in rank_slice(run.accelerator, batches):
         values.update(compute_batch(indices))
-    for _ in range(count_padding_passes(len(batches), accelerator)):
+    for _ in range(count_padding_passes(len(batches), run.accelerator)):
         compute_batch(batches[0])
     values = all_gather(values)
     return [values[index] for index in range(len(samples))]

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from raftdiff.core.errors import SamplingError, truncate
+from raftdiff.core.errors import DeviceMemoryError, SamplingError, truncate
 from raftdiff.core.types import (
     Evaluation,
     Example,
@@ -262,6 +262,21 @@ def export_if_sampling_fails(session: Session, reports: Sequence[RoundReport]) -
             raise
         result = finish_run(session, reports)
         raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
+
+
+@contextmanager
+def export_if_out_of_memory(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
+    """Context manager that exports the best round if the last evaluation does not fit, as at a larger image size."""
+    try:
+        yield
+    except DeviceMemoryError as error:
+        is_alone = session.run.accelerator.num_processes == 1  # other processes may still be evaluating
+        if not is_alone or not any(report.evaluations for report in reports[1:]):
+            raise
+        result = finish_run(session, reports)
+        raise DeviceMemoryError(
+            f"{error}. Round {result.exported.round} is exported to {result.lora_path}, without the last evaluation"
+        ) from error
 
 
 def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:

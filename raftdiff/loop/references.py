@@ -11,6 +11,7 @@ from raftdiff.core.reward import Reward, split_frames
 from raftdiff.core.types import Sample
 from raftdiff.data.references import open_reference
 from raftdiff.functional.validity import check_any_valid, check_finite
+from raftdiff.reward_models.scoring import make_batcher
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_baseline_store
@@ -70,12 +71,12 @@ def record_nearest_examples(session: Session, round: int, samples: Sequence[Samp
         return
     reward = session.run.reference_rewards[0]
     batch_size = session.config.sampling.batch_size
+    batcher = make_batcher(reward, batch_size)
     matches = {}
     for start in range(0, len(samples), batch_size):
         batch = _read_valid_images(samples[start : start + batch_size])
-        if batch:
-            for sample, match in zip(batch, reward.find_nearest(batch), strict=True):
-                matches[sample.id] = match
+        for sample, match in zip(batch, batcher.map(reward.find_nearest, batch), strict=True):
+            matches[sample.id] = match
 
     store = MatchStore(session.folder)
     if not round:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftdiff.core.types import RoundReport
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
@@ -14,6 +15,7 @@ from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
 
 
+@explain_out_of_memory()
 @block_hub_kernels()
 @default_torch_state()
 def run_rounds(run: Run, *, resume: bool = False) -> Result:
@@ -31,6 +33,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         RunLockedError: another process is writing to the folder.
         TrainingError: the trial step failed. See `run_trial_step` for its other errors.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
+        DeviceMemoryError: a single sample does not fit. If the last evaluation raises it, the best round is exported.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
         StorageError: a file cannot be written.
         OutageError: the object store of `remote_uri` stayed unreachable.
@@ -45,7 +48,8 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
                 reports.append(publishing.publish_base(session, evaluation.evaluate_base(session)))
             with publishing.export_if_sampling_fails(session, reports):
                 take_rounds(session, reports, first_step=first_step)
-                reports[-1] = evaluation.complete_last_report(session, reports)
+                with publishing.export_if_out_of_memory(session, reports):
+                    reports[-1] = evaluation.complete_last_report(session, reports)
             return publishing.finish_run(session, reports)
 
 

@@ -20,12 +20,14 @@ from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
 from raftdiff.reporting.tracking import Tracker
+from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.distributed import (
     all_reduce_sum,
     detect_lost_peers,
 )
 from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
+from raftdiff.runtime.sharding import should_shard
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
@@ -153,6 +155,16 @@ class Run:
         return (
             f"{len(seen)} of the {len(self.held_out)} evaluation prompts are also training prompts, so the gains may "
             "be smaller on new prompts. Set evaluation.prompts to others to measure that."
+        )
+
+    @cached_property
+    def batcher(self) -> AdaptiveBatcher:
+        """The batcher of the passes that measure the policy, such as the drift probe. All keep the size that fits."""
+        return AdaptiveBatcher(
+            self.config.sampling.batch_size,
+            "samples measured at once (sampling.batch_size)",
+            "set a 16-bit model.dtype, or use smaller images or shorter texts",
+            fixed=should_shard(self.accelerator),
         )
 
     @property

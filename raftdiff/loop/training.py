@@ -101,4 +101,4 @@ def _make_drift_probe(session: Session) -> DriftProbe:
     if isinstance(policy, TextPolicy):
         return TextDriftProbe(policy, chosen)
     assert isinstance(policy, ImagePolicy)
-    return ImageDriftProbe(policy, chosen, run.config.sampling.batch_size)
+    return ImageDriftProbe(policy, chosen, session.run.batcher)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -31,6 +32,7 @@ from raftdiff.reward_models.pretrained import (
     load_tokenizer,
     parse_dtype,
 )
+from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.downloads import check_download
 
 from .preprocessing import Preprocessing, Resize, read_processor
@@ -57,6 +59,7 @@ class ImageEncoder(Features):
         self._device = torch.device(device)
         self._dtype = parse_dtype(dtype)
         self._image_embeddings: dict[bytes, torch.Tensor] = {}
+        self._image_batcher = _make_batcher("images")
 
     @abstractmethod
     def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
@@ -87,7 +90,7 @@ class ImageEncoder(Features):
             return _normalize(self._encode_images(pixels.to(self._device, self._dtype)))
 
         keys = [_hash_image(image) for image in images]
-        return _embed_with_cache(self._image_embeddings, keys, encode, batch_size)
+        return _embed_with_cache(self._image_embeddings, keys, encode, batch_size, self._image_batcher)
 
     def __call__(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
         """Embed the images of samples. See `ImageEncoder.image_features`."""
@@ -114,6 +117,7 @@ class ClipEncoder(ImageEncoder):
         """Create empty caches for images and texts. See `ImageEncoder.__init__`."""
         super().__init__(device, dtype)
         self._text_embeddings: dict[str, torch.Tensor] = {}
+        self._text_batcher = _make_batcher("texts")
 
     @abstractmethod
     def _encode_texts(self, texts: list[str]) -> torch.Tensor:
@@ -145,7 +149,7 @@ class ClipEncoder(ImageEncoder):
         def encode(indices: Sequence[int]) -> torch.Tensor:
             return _normalize(self._encode_texts([texts[index] for index in indices]))
 
-        return _embed_with_cache(self._text_embeddings, texts, encode, batch_size)
+        return _embed_with_cache(self._text_embeddings, texts, encode, batch_size, self._text_batcher)
 
     def cosine(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
         """Compute the cosine similarity of each image and its prompt.
@@ -167,11 +171,18 @@ def _hash_image(image: torch.Tensor) -> bytes:
     return hashlib.blake2b(content).digest()
 
 
+def _make_batcher(inputs: str) -> AdaptiveBatcher:
+    """Return a batcher that limits the batch size of an encoder's callers only once memory has run out."""
+    description = f"{inputs} that a reward embeds at once (its option batch_size)"
+    return AdaptiveBatcher(sys.maxsize, description, "set `device: cpu` or a 16-bit `dtype` for the reward")
+
+
 def _embed_with_cache(
     cache: dict[Any, torch.Tensor],
     keys: Sequence[Any],
     encode: Callable[[Sequence[int]], torch.Tensor],
     batch_size: int,
+    batcher: AdaptiveBatcher,
 ) -> torch.Tensor:
     """Return the embedding of each key, [B, D], and update the cache.
 
@@ -184,8 +195,8 @@ def _embed_with_cache(
     missing_keys = [key for key in first_index if key not in cache]
     for start in range(0, len(missing_keys), batch_size):
         batch_keys = missing_keys[start : start + batch_size]
-        embedding_BD = encode([first_index[key] for key in batch_keys])
-        embeddings.update(zip(batch_keys, embedding_BD, strict=True))
+        batch_embeddings = batcher.map(lambda indices: list(encode(indices)), [first_index[key] for key in batch_keys])
+        embeddings.update(zip(batch_keys, batch_embeddings, strict=True))
 
     cache.update(embeddings)
     while len(cache) > MAX_CACHED_EMBEDDINGS:

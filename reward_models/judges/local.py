@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from PIL import Image
@@ -16,10 +16,12 @@ from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
-from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.chat_completions import THINK_START, split_thinking
 
 from .judge import Answer, ModelJudge, Question
+
+Row = TypeVar("Row")
 
 
 class LocalJudge(ModelJudge):
@@ -83,7 +85,11 @@ class LocalJudge(ModelJudge):
         if not overrides:
             max_image_size = getattr(loaded_image_processor, "max_image_size", None) or {}  # SmolVLM, Idefics 3
             self._tile_size = max_image_size.get("longest_edge", 0)
-        self._batch_size = batch_size
+        self._batcher = AdaptiveBatcher(
+            batch_size,
+            "questions to the judge at once (its option batch_size)",
+            "set a 16-bit `dtype` for the judge, or serve it and use the judge `endpoint`",
+        )
         self.pairs_per_call = max(1, batch_size // 2)
 
     @torch.no_grad()
@@ -95,17 +101,20 @@ class LocalJudge(ModelJudge):
                 the model cannot be kept from thinking.
             WeightsError: an answer is not a single token.
         """
-        results: list[Answer | None] = [None] * len(questions)
-        for indices, inputs in self._iterate_batches(questions):
-            # Unlike a plain forward pass, `generate` computes position ids that skip the padding.
-            output = self._generate(inputs, max_new_tokens=1, output_logits=True, return_dict_in_generate=True)
-            self._check_not_thinking(output.sequences)
-            log_prob_BV = output.logits[0].float().log_softmax(dim=-1).cpu()
-            for index, log_prob_V in zip(indices, log_prob_BV, strict=True):
-                log_probs = {}
-                for answer in questions[index].answers:
-                    log_probs[answer] = log_prob_V[self._get_token_ids(answer)].logsumexp(dim=0).item()
-                results[index] = log_probs
+        return self._map_batches(self._ask_batch, questions)
+
+    def _ask_batch(self, questions: Sequence[Question]) -> list[Answer | None]:
+        # Unlike a plain forward pass, `generate` computes position ids that skip the padding.
+        inputs = self._prepare_inputs(questions)
+        output = self._generate(inputs, max_new_tokens=1, output_logits=True, return_dict_in_generate=True)
+        self._check_not_thinking(output.sequences)
+        log_prob_BV = output.logits[0].float().log_softmax(dim=-1).cpu()
+        results: list[Answer | None] = []
+        for question, log_prob_V in zip(questions, log_prob_BV, strict=True):
+            log_probs = {}
+            for answer in question.answers:
+                log_probs[answer] = log_prob_V[self._get_token_ids(answer)].logsumexp(dim=0).item()
+            results.append(log_probs)
         return results
 
     @torch.no_grad()
@@ -115,14 +124,15 @@ class LocalJudge(ModelJudge):
         Raises:
             ConfigError: a question has images, but the model accepts only text or has no chat template.
         """
-        texts = [""] * len(questions)
-        for indices, inputs in self._iterate_batches(questions):
+
+        def write_batch(batch: Sequence[Question]) -> list[str]:
+            inputs = self._prepare_inputs(batch)
             tokens_BT = self._generate(inputs, max_new_tokens=max_new_tokens)
             completion_BT = tokens_BT[:, inputs["input_ids"].shape[1] :]
             completions = self._tokenizer.batch_decode(completion_BT, skip_special_tokens=True)
-            for index, completion in zip(indices, completions, strict=True):
-                texts[index] = split_thinking(completion).text
-        return texts
+            return [split_thinking(completion).text for completion in completions]
+
+        return self._map_batches(write_batch, questions)
 
     def _check_not_thinking(self, tokens_BT: torch.Tensor) -> None:
         """Raise ConfigError if the chat template or the generated token, which is the last, opens a `<think>` block."""
@@ -138,15 +148,21 @@ class LocalJudge(ModelJudge):
         pad_token_id = self._tokenizer.pad_token_id
         return self.model.generate(**inputs, do_sample=False, num_beams=1, pad_token_id=pad_token_id, **options)
 
-    def _iterate_batches(self, questions: Sequence[Question]) -> Iterator[tuple[list[int], dict[str, torch.Tensor]]]:
-        """Yield the indices of the questions in each batch, and the model's inputs for them."""
-        fits_one_tile = [self._fits_one_tile(question) for question in questions]
-        for indices in group_indices(fits_one_tile, self._batch_size):
-            inputs = {}
-            for name, tensor in self._encode([questions[index] for index in indices]).items():
-                dtype = self.model.dtype if tensor.is_floating_point() else None
-                inputs[name] = tensor.to(self.model.device, dtype)
-            yield indices, inputs
+    def _map_batches(self, call: Callable[[Sequence[Question]], list[Row]], questions: Sequence[Question]) -> list[Row]:
+        """Return the result of `call` for each question, from batches that fit into memory."""
+        results: dict[int, Row] = {}
+        for indices in group_indices(self._fits_one_tile(question) for question in questions):
+            group_results = self._batcher.map(call, [questions[index] for index in indices])
+            results.update(zip(indices, group_results, strict=True))
+        return [results[index] for index in range(len(questions))]
+
+    def _prepare_inputs(self, questions: Sequence[Question]) -> dict[str, torch.Tensor]:
+        """Return the model's inputs for a batch, on its device."""
+        inputs = {}
+        for name, tensor in self._encode(questions).items():
+            dtype = self.model.dtype if tensor.is_floating_point() else None
+            inputs[name] = tensor.to(self.model.device, dtype)
+        return inputs
 
     def _fits_one_tile(self, question: Question) -> bool:
         """Return True if the question's images are small enough to skip upscaling and splitting.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -21,7 +22,9 @@ from raftdiff.functional.preferences import Preference, fit_calibration, pairwis
 from raftdiff.principles import Principle
 from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.pretrained import load_pretrained, load_tokenizer
+from raftdiff.reward_models.scoring import make_batcher
 from raftdiff.reward_models.text.reward_model import RewardModel
+from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.storage.files import publish_folder
 
 from .config import PreferenceTrainingConfig
@@ -169,11 +172,16 @@ def _train_text_model(train: Sequence[Preference], config: PreferenceTrainingCon
         if config.lora_rank:
             reward.model = reward.model.merge_and_unload()
 
+    batcher = make_batcher(reward, config.batch_size)
+
+    def score(samples: Sequence[Sample]) -> torch.Tensor:
+        return torch.stack(batcher.map(lambda batch: list(reward.score(batch)), samples))
+
     def save(folder: Path) -> None:
         reward.model.save_pretrained(folder)
         tokenizer.save_pretrained(folder)
 
-    return _TrainedModel(score=reward.score, save=save, meta={})
+    return _TrainedModel(score=score, save=save, meta={})
 
 
 def optimize(
@@ -202,16 +210,26 @@ def optimize(
             batches.append([preferences[index] for index in indices.tolist()])
     lr_scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, max(1, len(batches)))
 
-    for batch in batches:
-        winner_B, loser_B = _score_pairs(score, batch)
-        margins = [pair.margin if config.margins else 0.0 for pair in batch]
+    batcher = AdaptiveBatcher(config.batch_size, "pairs at once (--batch-size)", "set --lora-rank or a smaller --model")
+
+    def add_gradients(num_pairs: int, pairs: Sequence[Preference]) -> Sequence[Preference]:
+        winner_B, loser_B = _score_pairs(score, pairs)
+        margins = [pair.margin if config.margins else 0.0 for pair in pairs]
         margin_B = torch.tensor(margins, device=winner_B.device)
         loss_B, _ = bradley_terry_loss(winner_B, loser_B, margin_B)
-        loss = loss_B.mean()
+        loss = loss_B.sum() / num_pairs
         if not loss.isfinite():
             raise TrainingError("the loss of a preference model is not finite; lower --learning-rate")
+        # Unlike `backward`, this leaves no partial gradients if memory runs out.
+        gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            if gradient is not None:
+                parameter.grad = gradient if parameter.grad is None else parameter.grad + gradient
+        return pairs
+
+    for batch in batches:
         optimizer.zero_grad()
-        loss.backward()
+        batcher.map(partial(add_gradients, len(batch)), batch)
         optimizer.step()
         lr_scheduler.step()
 

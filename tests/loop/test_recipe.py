@@ -155,10 +155,11 @@ def test_inverse_sqrt_schedule_divides_by_the_root_of_the_round(tmp_path):
 
 def test_rounding_errors_do_not_count_as_drift(tmp_path):
     config = configure(tmp_path, sampling={"guidance_scale": 7.5}, training={"precision": "bf16"})
-    policy = make_pipeline_run(config).policy
+    run = make_pipeline_run(config)
+    policy = run.policy
     samples = policy.sample([Prompt(text=text) for text in PROMPTS * 2], range(8))
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
-    probe = ImageDriftProbe(policy, samples, batch_size=8)
+    probe = ImageDriftProbe(policy, samples, run.batcher)
     with torch.no_grad():
         before = policy.predict(samples, noise)
         error = policy.per_sample_loss(samples, noise).mean()

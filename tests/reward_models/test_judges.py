@@ -734,6 +734,19 @@ def test_local_judge_reads_log_probs_of_answers(local_model):
     assert found.write([question, longer], 5)[0] == found.write([question], 5)[0]
 
 
+def test_local_judge_halves_batch_when_out_of_memory(local_model):
+    judge = LocalJudge(local_model)
+    samples = [make_text_sample("Fine."), make_text_sample("rude"), make_text_sample("rude rude")]
+    expected = judge.grade(samples, TOXICITY)
+
+    def memory_of_one(module, args):
+        if len(args[0]) > 1:
+            raise torch.OutOfMemoryError("no room")
+
+    judge.model.get_input_embeddings().register_forward_pre_hook(memory_of_one)
+    assert judge.grade(samples, TOXICITY) == pytest.approx(expected, abs=1e-4)
+
+
 def test_local_judge_disables_thinking(local_model):
     question = Question(system_prompt="", content=("rude",), answers=("A", "B"))
     template = local_model / "chat_template.jinja"

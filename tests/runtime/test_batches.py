@@ -13,12 +13,17 @@ import torch
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import ScoredSample
+from raftdiff.functional.preferences import Preference
 from raftdiff.loop.log_ratios import add_log_ratios
+from raftdiff.reward_models.encoders import load_image_encoder
+from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
+from raftdiff.reward_models.preferences.training import optimize
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.interrupts import StopRequest
 from support.data import make_samples
 from support.policies import PROMPTS, SEEDS, make_policy
+from support.references import save_tiny_dino
 from support.tiny_runs import make_three_weights_run, make_tiny_config
 
 
@@ -67,6 +72,49 @@ def test_oom_with_fixed_batch_size_raises():
             8, make_limited_work(3, calls)
         )
     assert calls == [4]
+
+
+def test_outer_batch_shrinks_if_inner_one_cannot():
+    outer = make_batcher(4)
+
+    def call(items):
+        return make_batcher(1).run(len(items), make_limited_work(2 // len(items), []))
+
+    assert outer.map(call, "abcd") == [0, 1, 0, 1]
+    assert outer.size == 2
+
+
+def test_image_encoder_recovers_outside_of_scoring(tmp_path):
+    encoder = load_image_encoder(str(save_tiny_dino(tmp_path / "dino")))
+    samples = make_samples(5)
+    expected = encoder.embed(torch.stack([sample.image for sample in samples]) / 255)
+
+    def memory_of_two(module, args):
+        if len(args[0]) > 2:
+            raise torch.OutOfMemoryError("no room")
+
+    with encoder.model.embeddings.register_forward_pre_hook(memory_of_two):
+        torch.testing.assert_close(encoder(samples), expected, atol=0.01, rtol=0)
+
+
+def test_preference_model_accumulates_gradients_after_oom():
+    samples = make_samples(12)
+    pairs = [Preference(winner=samples[index], loser=samples[index + 6]) for index in range(6)]
+    feature_ND = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
+    rows = {sample.id: index for index, sample in enumerate(samples)}
+
+    def train(max_rows: int) -> torch.Tensor:
+        weight_D = torch.nn.Parameter(torch.zeros(3))
+
+        def score(batch):
+            if len(batch) > max_rows:
+                raise torch.OutOfMemoryError("no room")
+            return feature_ND[[rows[sample.id] for sample in batch]] @ weight_D
+
+        optimize(score, [weight_D], pairs, PreferenceTrainingConfig(epochs=3, batch_size=5, learning_rate=0.1))
+        return weight_D
+
+    torch.testing.assert_close(train(4), train(12))
 
 
 def test_oom_frees_tensors_before_retry():

@@ -25,7 +25,8 @@ def main() -> None:
     for seed in args.seeds:
         for weight in args.weights:
             config = recipe.configure("rings", "sft", seed, Path(args.output))
-            config = override_config(config, algorithm={"options": {"preservation_weight": weight}})
+            algorithm = {"options": {"preservation_weight": weight}}
+            config = override_config(config, algorithm=algorithm, references={"trigger": "ring"})
             result = recipe.train(config.model_copy(update={"name": f"rings-preservation-{weight:g}-{seed}"}))
             for report in result.reports:
                 round = f"{report.round} (exported)" if report is result.exported else str(report.round)

@@ -12,8 +12,17 @@ from raftdiff.app.device import DeviceQueue, SessionRequests
 from raftdiff.app.runs import get_by_name
 from raftdiff.app.training.estimate import LiveEstimator, estimate_run
 from raftdiff.app.training.examples import ExampleUploads
-from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
+from raftdiff.app.training.form import (
+    FORM_FIELDS,
+    NO_TRIGGER,
+    ConfigTemplates,
+    apply_form,
+    describe_reward,
+    format_prompt_source,
+    format_trigger,
+)
 from raftdiff.app.training.queue import TrainingQueue
+from raftdiff.assembly.triggers import AmbiguousTriggerError
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import ALGORITHMS
@@ -91,12 +100,18 @@ class TrainTab:
         read_file = self.read_file.click(None, self.prompts, self.prompts, js=READ_FILE_JS)
         read_file.then(None, None, None, js="() => document.querySelector('#rd-train-prompts textarea').focus()")
         # Only the user's edits trigger this, so that opening the app does not start the worker.
-        edits = [component.input for component in self.fields]
+        uploads = []
         for box in (self.liked, self.disliked):
-            edits += [box.upload, box.delete, box.clear]
+            uploads += [box.upload, box.delete, box.clear]
+        edits = [*(component.input for component in self.fields), *uploads]
         gr.on(edits, self._update_estimate, self.form, self.plan, trigger_mode="always_last", **PRIVATE_EVENT)
-        for event in (choose_template, read_file):
+        choose_trigger = self.trigger_choice.input(
+            lambda choice: choice, self.trigger_choice, self.trigger, **PRIVATE_EVENT
+        )
+        for event in (choose_template, read_file, choose_trigger):
             event.then(self._update_estimate, self.form, self.plan, trigger_mode="always_last", **PRIVATE_EVENT)
+        for listen in (*uploads, self.algorithm.input, choose_template.then, self.start_button.click):
+            listen(self._offer_triggers, self.form, self.trigger_choice, trigger_mode="always_last", **PRIVATE_EVENT)
         self.estimate.click(self._estimate, self.form, self.plan, **progress_options(self.status))
         refresh_inputs = [self.selected_run, self.last_signature]
         refresh_outputs = [self.selected_run, self.view, self.last_signature]
@@ -141,9 +156,12 @@ class TrainTab:
                 )
             self.trigger = gr.Textbox(
                 label="Trigger word (optional)",
-                info="It is added to each prompt and caption that lacks it. If empty, the captions are searched.",
+                info="It is added to each prompt and caption that lacks it.",
                 elem_id="rd-trigger",
-                max_length=100,
+                max_length=1000,
+            )
+            self.trigger_choice = gr.Radio(
+                [], label="All captions have these. Which is the trigger?", visible=False, elem_id="rd-trigger-choice"
             )
         self.reward_rows = []
         self.rewards = []
@@ -199,7 +217,7 @@ class TrainTab:
             self.held_out: format_prompt_source(config.evaluation.prompts),
         }
         if not dropped_images:
-            updates[self.trigger] = (config.references.trigger if config.references else None) or ""
+            updates[self.trigger] = format_trigger(config)
         for box, (key, _, _) in zip(self.settings, FORM_FIELDS, strict=True):
             value = attrgetter(key)(config)
             updates[box] = 0 if value == "auto" else value
@@ -238,6 +256,18 @@ class TrainTab:
             references=self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], keep=keep_uploads),
             trigger=form[self.trigger],
         )
+
+    def _offer_triggers(self, *values: Value) -> gr.Radio:
+        """Show the tags that could be the trigger, if the run would have to ask for it."""
+        form = dict(zip(self.form, values, strict=True))
+        try:
+            self._read_form(list((form | {self.trigger: ""}).values()))
+        except AmbiguousTriggerError as error:
+            choices = [*error.candidates, NO_TRIGGER]
+            return gr.Radio(choices, value=form[self.trigger] if form[self.trigger] in choices else None, visible=True)
+        except RaftdiffError:  # the estimate shows it
+            pass
+        return gr.Radio([], value=None, visible=False)
 
     def _update_estimate(self, *values: Value) -> str:
         try:

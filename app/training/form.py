@@ -13,6 +13,7 @@ from raftdiff.app.runs import RunIndex, get_by_name
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.triggers import AmbiguousTriggerError, format_candidates, resolve_triggers
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, mask_passwords
@@ -28,6 +29,7 @@ FORM_FIELDS = (
     ("adapter.rank", "LoRA rank", True),
     ("seed", "Seed", True),
 )
+NO_TRIGGER = "(no trigger)"  # an empty field leaves the trigger open
 
 
 class ConfigTemplates:
@@ -89,6 +91,13 @@ def format_prompt_source(source: str | list[str] | None) -> str:
     return "\n".join(source) if isinstance(source, list) else mask_passwords(source or "")
 
 
+def format_trigger(config: RunConfig) -> str:
+    """Return the text box content for the trigger of a template."""
+    if config.references and config.references.trigger:
+        return config.references.trigger
+    return NO_TRIGGER if config.adapter.triggers == [] else ""
+
+
 def apply_form(
     templates: ConfigTemplates,
     template: str,
@@ -116,9 +125,10 @@ def apply_form(
         rewards: keys of `templates.rewards()`, with their weights.
         settings: a value for each key of `FORM_FIELDS`.
         references: the result of `ExampleUploads.make_folders`. If empty, the template's example images are kept.
-        trigger: the word that stands for the example images, or an empty string.
+        trigger: the word that stands for the example images, `NO_TRIGGER`, or an empty string.
 
     Raises:
+        AmbiguousTriggerError: the user has to choose the trigger.
         ConfigError: a setting is invalid.
         DataError: the prompts are invalid.
     """
@@ -141,17 +151,29 @@ def apply_form(
     }
     examples = config.references.model_dump() if config.references else {}
     examples.update(references or {})
+    trigger = trigger.strip()
+    if trigger == NO_TRIGGER:
+        trigger = ""
+        overrides["adapter.triggers"] = []
+    elif config.adapter.triggers == []:
+        overrides["adapter.triggers"] = None
     if examples:
-        overrides["references"] = examples | {"trigger": trigger.strip() or None}
+        overrides["references"] = examples | {"trigger": trigger or None}
         if config.data and config.has_only_example_images:
             overrides["data.path"] = ""  # so that it follows the dropped images
-    elif trigger.strip():
+    elif trigger and (config.data or config.adapter.init_from):
+        overrides["adapter.triggers"] = [trigger]
+    elif trigger:
         raise ConfigError("a trigger word stands for example images: drop some, or remove it")
     if model != config.model.path:
         overrides["model"] = get_by_name("model", model, templates.models())
     if algorithm != config.algorithm.name:
         overrides["algorithm"] = {"name": algorithm}
-    return apply_overrides(config, templates, name, overrides)
+    try:
+        return apply_overrides(config, templates, name, overrides)
+    except AmbiguousTriggerError as error:  # its message names options of the command line
+        message = f'the captions share {format_candidates(error.candidates)}: choose the trigger under "Example images"'
+        raise AmbiguousTriggerError(message, error.candidates) from None
 
 
 def apply_overrides(
@@ -176,7 +198,8 @@ def apply_overrides(
         parent = values[section] if section else values
         parent[field] = value
     new_config = parse_config(values, where="settings")
-    check_run(resolve(new_config))
+    resolved = resolve(new_config)
+    resolve_triggers(resolved, check_run(resolved))
     build_prompts(new_config)
     return new_config
 

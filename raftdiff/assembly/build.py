@@ -20,6 +20,7 @@ from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Prompt
 from raftdiff.data.captions import TrainingData
+from raftdiff.data.lora_headers import parse_tag_counts
 from raftdiff.data.references import describe_references, load_references
 from raftdiff.data.user_data import describe_captions
 from raftdiff.loop.run import Display, LoggingDisplay, Run
@@ -47,7 +48,7 @@ from .devices import (
 from .prompts import build_prompts
 from .resolve import resolve, resolve_data, resolve_held_out_examples, trains_on_references
 from .rewards import as_reward, build_reward
-from .triggers import describe_triggers, resolve_triggers
+from .triggers import describe_triggers, read_lora_header, resolve_triggers
 from .user_data import find_user_data, read_user_data
 
 if TYPE_CHECKING:
@@ -180,6 +181,7 @@ def build(
         features=scorers.features,
         prompts=prompts,
         held_out=held_out,
+        initial_tags=parse_tag_counts(read_lora_header(config.adapter.init_from)) if config.adapter.init_from else None,
         data=data,
         held_out_data=held_out_data,
         data_fingerprint=data_fingerprint + votes_fingerprint,

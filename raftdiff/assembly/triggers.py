@@ -1,75 +1,118 @@
-"""Find the triggers of a run: in its images' captions and folders, and in the LoRAs that it builds on."""
+"""Collect the triggers that the settings, images and LoRAs of a run state, and ask where they state none."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Mapping, Sequence
+import logging
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import islice, product
 from pathlib import Path
 
-from pydantic import TypeAdapter
-
 from raftdiff.algorithms.sft import Sft
+from raftdiff.config.open_settings import close_triggers, fill_open_settings
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.fields import Phrase
+from raftdiff.core.errors import ConfigError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
-from raftdiff.data.captions import detect_triggers
+from raftdiff.data.captions import FoundTriggers, find_data_triggers
+from raftdiff.data.lora_headers import find_header_triggers, parse_trigger_list
 from raftdiff.data.references import iter_reference_rows
-from raftdiff.data.sources import find_source
-from raftdiff.data.triggers import MAX_TRIGGER_WORDS, MIN_CAPTION_FRACTION, find_shared_phrase, is_made_up, split_tags
+from raftdiff.data.sources import find_source, is_remote
+from raftdiff.data.triggers import split_tags
 
-from .resolve import is_supervised, resolve_data, trains_on_references
+from .resolve import is_supervised, resolve_data
+
+logger = logging.getLogger(__name__)
 
 TRIGGERS_FILE = "triggers.json"  # in a merged export
-MAX_SUBJECT_IMAGES = 2000  # a larger data set is not searched for triggers
+MAX_TABLE_ROWS = 2000  # whose captions are compared; a table may have millions
+
+
+class AmbiguousTriggerError(ConfigError):
+    """No trigger is stated, but there are `candidates`, among which the user has to choose."""
+
+    def __init__(self, message: str, candidates: Sequence[str] = ()):
+        super().__init__(message)
+        self.candidates = list(candidates)
 
 
 def resolve_triggers(config: RunConfig, algorithm: Algorithm) -> RunConfig:
-    """Fill in `adapter.triggers` if it is absent and there are any.
+    """Fill in `adapter.triggers` if it is absent.
 
     Raises:
+        AmbiguousTriggerError: the captions, or those of `adapter.init_from`, share tags, and none is stated to be the
+            trigger.
         ConfigError: output preservation is requested, and there is no trigger.
         DataError: the images cannot be read.
     """
-    config = _fill_triggers(config, algorithm)
+    if config.adapter.triggers is None and config.model.modality == "image":
+        triggers = _collect_triggers(config, algorithm)
+        if triggers != config.triggers:
+            config = fill_open_settings(config, {"adapter.triggers": triggers})
+        config = close_triggers(config)
     if isinstance(algorithm, Sft) and algorithm.preservation_weight and not config.triggers:
         raise ConfigError("algorithm.options.preservation_weight needs a trigger; set references.trigger, or remove it")
     return config
 
 
-def _fill_triggers(config: RunConfig, algorithm: Algorithm) -> RunConfig:
-    if config.adapter.triggers is not None or config.model.modality != "image":
-        return config
-    inherited = read_lora_triggers(config.adapter.init_from) if config.adapter.init_from else []
+def _collect_triggers(config: RunConfig, algorithm: Algorithm) -> list[str]:
+    initial_lora = config.adapter.init_from
+    inherited = find_header_triggers(read_lora_header(initial_lora) if initial_lora else {})
     triggers = config.triggers
     if not triggers:
-        triggers = _detect_data_triggers(config, algorithm)
-        # An ordinary word is only a guess, which suits a new subject.
-        if inherited or not trains_on_references(config, algorithm):
-            triggers = [trigger for trigger in triggers if is_made_up(trigger)]
-    triggers = list(dict.fromkeys([*triggers, *inherited]))
-    # The user's images do not show the subjects of the base model's LoRAs.
-    if not is_supervised(algorithm) and (base_triggers := read_base_triggers(config.model)):
-        triggers = combine_triggers([triggers, base_triggers])
-    if triggers == config.triggers:
-        return config
-    return config.model_copy(update={"adapter": config.adapter.model_copy(update={"triggers": triggers})})
+        found = _find_data_triggers(config, algorithm, inherited.stated)
+        stated = [*found.stated, *inherited.stated]
+        if found.candidates:
+            raise _ask_for_trigger(config, "the captions and folders of your images", [*stated, *found.candidates])
+        if inherited.candidates and not stated:
+            raise _ask_for_trigger(config, f"the captions of the LoRA {initial_lora}", inherited.candidates)
+        triggers = found.stated
+    if initial_lora:
+        warn_if_trigger_is_unstated(initial_lora)
+    triggers = list(dict.fromkeys([*triggers, *inherited.stated]))
+    if is_supervised(algorithm):  # the user's images do not show the subjects of the base model's LoRAs
+        return triggers
+    for lora in config.model.loras:
+        warn_if_trigger_is_unstated(lora.path)
+    base_triggers = read_base_triggers(config.model)
+    return combine_triggers([triggers, base_triggers]) if base_triggers else triggers
 
 
-def _detect_data_triggers(config: RunConfig, algorithm: Algorithm) -> list[str]:
+def _find_data_triggers(config: RunConfig, algorithm: Algorithm, known: Sequence[str]) -> FoundTriggers:
     data = resolve_data(config, algorithm)
     if data and data.files:
-        return detect_triggers(iter_reference_rows(data))  # with the held-out images
-    if data is None or not is_supervised(algorithm) or not Path(data.path).is_dir():
-        return []
+        return find_data_triggers(iter_reference_rows(data), known)  # with the held-out images
+    if data is None or not is_supervised(algorithm) or is_remote(data.path):
+        return FoundTriggers([], [])
+    if not Path(data.path).exists():  # reading the data reports it
+        return FoundTriggers([], [])
     source = find_source(data)
-    if not source.folder and not source.table_folder:
-        return []
-    rows = list(islice(source.rows(), MAX_SUBJECT_IMAGES + 1))
-    return detect_triggers(rows) if len(rows) <= MAX_SUBJECT_IMAGES else []
+    return find_data_triggers(islice(source.rows(), data.limit if source.folder else MAX_TABLE_ROWS), known)
+
+
+def _ask_for_trigger(config: RunConfig, origin: str, candidates: Sequence[str]) -> AmbiguousTriggerError:
+    candidates = list(dict.fromkeys(candidates))
+    setting = "references.trigger" if config.references else "adapter.triggers"
+    return AmbiguousTriggerError(
+        f"{origin} share {format_candidates(candidates)}. Which is the trigger? Name it with --{setting}=..., several "
+        "with --adapter.triggers='[..., ...]', or none with --adapter.triggers='[]'",
+        candidates,
+    )
+
+
+def format_candidates(candidates: Sequence[str]) -> str:
+    """List possible triggers in one line."""
+    return truncate(", ".join(map(repr, candidates)), 1000)
+
+
+def warn_if_trigger_is_unstated(lora: str | Path) -> None:
+    """Warn if the captions of a LoRA share tags, and its header does not say which of them is the trigger."""
+    if candidates := find_header_triggers(read_lora_header(lora)).candidates:
+        logger.warning(
+            "%s does not state its trigger, and its captions share %s: if it needs one of them, put that in your prompts",
+            lora,
+            format_candidates(candidates),
+        )
 
 
 def describe_triggers(triggers: Sequence[str], texts: str = "prompts") -> str:
@@ -97,57 +140,28 @@ def read_base_triggers(model: ModelConfig) -> list[str]:
     """Return the triggers of the LoRAs that are part of a model: `model.loras`, and those of a merged export."""
     loras = [read_lora_triggers(lora.path) for lora in model.loras if lora.weight > 0]
     with suppress(OSError, ValueError):
-        loras.append(_parse_triggers(Path(model.path, TRIGGERS_FILE).read_text(encoding="utf-8")))
+        loras.append(parse_trigger_list(Path(model.path, TRIGGERS_FILE).read_text(encoding="utf-8")))
     return combine_triggers(loras)
 
 
 def read_lora_triggers(path: str | Path) -> list[str]:
-    """Read the triggers from the header of a LoRA of any trainer.
+    """Return the trigger of each subject that the header of a LoRA states. See `read_lora_header` for the path."""
+    return find_header_triggers(read_lora_header(path)).stated
+
+
+def read_lora_header(path: str | Path) -> dict[str, str]:
+    """Read the header of a LoRA of any trainer.
 
     Args:
         path: a safetensors file, a folder with one, or a run folder.
 
     Returns:
-        The trigger of each subject. Empty if the LoRA names none, or cannot be read, which loading it reports.
+        Its entries. Empty if the LoRA cannot be read, which loading it reports.
     """
     from raftdiff.pipelines.lora.files import list_weight_files, read_header
 
     paths = RunPaths(Path(path))
-    with suppress(WeightsError, OSError, ValueError, LookupError, TypeError, RecursionError):
+    with suppress(WeightsError, OSError, ValueError):
         [file] = list_weight_files(paths.lora if paths.has_run else Path(path))
-        return _parse_header(read_header(file))
-    return []
-
-
-def _parse_header(header: Mapping[str, str]) -> list[str]:
-    if "raftdiff.triggers" in header:
-        return _parse_triggers(header["raftdiff.triggers"])
-    if phrase := header.get("modelspec.trigger_phrase", "").strip():
-        return [phrase]
-    if "raftdiff.config" in header:  # up to 0.3.0
-        return TypeAdapter(list[Phrase]).validate_python(
-            [json.loads(header["raftdiff.config"])["references"]["trigger"]]
-        )
-    return _parse_tag_frequency(header)
-
-
-def _parse_tag_frequency(header: Mapping[str, str]) -> list[str]:
-    """Find the trigger of each folder that kohya's trainers list, except those of regularization images."""
-    parse = TypeAdapter(dict[str, dict[str, int]]).validate_json
-    folders = parse(header.get("ss_dataset_dirs", "{}"))
-    regularization_folders = parse(header.get("ss_reg_dataset_dirs", "{}")).keys() - folders.keys()
-    triggers = []
-    for folder, counts in parse(header["ss_tag_frequency"]).items():
-        if folder in regularization_folders:
-            continue
-        highest = max(counts.values(), default=0)
-        tags = [tag.strip() for tag, count in counts.items() if count == highest and tag.strip()]
-        candidates = [find_shared_phrase(tags) or ""]  # captions in sentences are counted as one tag each
-        if highest >= max(2, MIN_CAPTION_FRACTION * folders.get(folder, {}).get("img_count", 0)):
-            candidates += [tag for tag in tags if len(tag.split()) <= MAX_TRIGGER_WORDS]
-        triggers += tags if len(counts) == 1 else list(filter(is_made_up, candidates))[:1]
-    return list(dict.fromkeys(triggers))
-
-
-def _parse_triggers(text: str) -> list[str]:
-    return TypeAdapter(list[Phrase]).validate_json(text)
+        return read_header(file)
+    return {}

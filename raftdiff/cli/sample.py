@@ -19,7 +19,13 @@ from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import add_triggers, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.assembly.triggers import combine_triggers, describe_triggers, read_base_triggers, read_lora_triggers
+from raftdiff.assembly.triggers import (
+    combine_triggers,
+    describe_triggers,
+    read_base_triggers,
+    read_lora_triggers,
+    warn_if_trigger_is_unstated,
+)
 from raftdiff.config.loading import parse_config
 from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
@@ -54,6 +60,8 @@ def run(args: Namespace, console: Console) -> None:
         lora = _find_lora(args, saved)
         prompts = _read_prompts(args.prompts, config.model)
         triggers = combine_triggers([read_lora_triggers(lora) if lora else [], read_base_triggers(config.model)])
+        if lora and not args.no_trigger:
+            warn_if_trigger_is_unstated(lora)
         if triggers and not args.no_trigger:
             prompts = add_triggers(prompts, triggers)
             console.print(describe_triggers(triggers))

@@ -18,7 +18,7 @@ from raftdiff.core.fields import BaseConfig
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
-from .open_settings import FALLBACKS, complete_settings
+from .open_settings import FALLBACKS, close_triggers, complete_settings
 from .schema import RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
@@ -63,7 +63,7 @@ def load_saved_config(path: Path) -> RunConfig:
     Raises:
         ConfigError: as in `load_config`.
     """
-    return complete_settings(_load_upgraded_config(path), FALLBACKS)
+    return close_triggers(complete_settings(_load_upgraded_config(path), FALLBACKS))
 
 
 def load_given_config(paths: RunPaths) -> RunConfig:

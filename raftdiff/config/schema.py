@@ -210,8 +210,9 @@ class AdapterConfig(BaseConfig):
     folder of a finished run (docs/lora.md#continue-from-a-lora)."""
     triggers: Annotated[OneOrMany[Phrase] | None, IMAGE_ONLY] = None
     """The trigger of each subject of the LoRA. Prompts that have none get them in turn, and exports name them. If
-    absent, they come from `references.trigger` or the captions and folders of your images, and from `init_from` and
-    `model.loras`. `[]` turns this search off (docs/example-images.md#the-trigger)."""
+    absent, they come from `references.trigger` or folders such as `10_sks dog`, and from `init_from` and `model.loras`.
+    If these state none and all captions share some tags, the run asks. `[]` means none
+    (docs/example-images.md#the-trigger)."""
     reference: Literal["start", "base"] = "start"
     """What evaluations, preference losses and KL penalties compare the model with: the model with the LoRA
     `init_from`, or the base model. They are the same without `init_from`."""

@@ -6,13 +6,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import CAPTION_WITHOUT_TRIGGER, EXAMPLE_WEIGHT, FIRST_CAPTION
 
 from .rows import DataRow
-from .triggers import PLACEHOLDER, add_trigger, find_shared_phrase, has_trigger, is_made_up, remove_triggers
+from .triggers import PLACEHOLDER, add_trigger, has_trigger, list_shared_tags, match_folder_name, remove_triggers
 from .webui_syntax import escape_brackets
 
 
@@ -26,6 +27,15 @@ class TrainingData(DataConfig):
     """Whether every caption needs a trigger. Otherwise, only placeholders are filled in."""
 
 
+class FoundTriggers(NamedTuple):
+    """What images, or the header of a LoRA, say about their triggers."""
+
+    stated: list[str]
+    """The trigger of each subject that has one."""
+    candidates: list[str]
+    """For the other subjects, the tags that might be their trigger. Only the user can tell."""
+
+
 def expand_captions(row: DataRow, data: DataConfig) -> Iterator[DataRow]:
     """Yield an example for each caption of an image. Together they weigh as much as the repeats of its folder.
 
@@ -37,7 +47,8 @@ def expand_captions(row: DataRow, data: DataConfig) -> Iterator[DataRow]:
         raise DataError(f"{row.where}: the name of its folder means 0 repeats; rename the folder, or move it away")
     triggers = data.triggers if isinstance(data, TrainingData) else []
     shows_subject = isinstance(data, TrainingData) and data.shows_subject
-    index = triggers.index(row.concept) if row.concept in triggers else 0
+    trigger = _find_folder_trigger(row.concept, triggers)
+    index = triggers.index(trigger) if trigger else 0
     captions = row.captions or [""]
     for caption in captions:
         values = dict(row.values)
@@ -49,7 +60,7 @@ def expand_captions(row: DataRow, data: DataConfig) -> Iterator[DataRow]:
                     "references.trigger, or for other data, adapter.triggers"
                 )
             text = add_trigger(caption, triggers, index)
-        elif shows_subject or row.concept in triggers:
+        elif shows_subject or trigger:
             text = add_trigger(caption, triggers, index)
         if text != row.caption:
             values["caption"] = escape_brackets(text)
@@ -62,6 +73,14 @@ def expand_captions(row: DataRow, data: DataConfig) -> Iterator[DataRow]:
         yield replace(row, values=values)
 
 
+def _find_folder_trigger(concept: str, triggers: Sequence[str]) -> str | None:
+    """Return the trigger that the name of a folder stands for, such as `mirelle` for `10_mirelle woman`."""
+    if concept in triggers:
+        return concept
+    words = f"{concept} ".replace("_", " ")
+    return max((trigger for trigger in triggers if words.startswith(f"{trigger} ")), key=len, default=None)
+
+
 def assign_concepts(rows: Sequence[DataRow], triggers: Sequence[str]) -> Iterator[DataRow]:
     """Give each image file the trigger that most captions of its folder have, in case its own lacks one."""
     counts: defaultdict[Path, Counter[str]] = defaultdict(Counter)
@@ -72,39 +91,33 @@ def assign_concepts(rows: Sequence[DataRow], triggers: Sequence[str]) -> Iterato
         yield replace(row, concept=most_common[0][0]) if most_common and row.concept not in triggers else row
 
 
-def detect_triggers(rows: Iterable[DataRow]) -> list[str]:
-    """Find the trigger of each subject in the captions of images, or in folder names such as `10_sks dog`."""
-    captions_by_concept: dict[str, list[str]] = {}
+def find_data_triggers(rows: Iterable[DataRow], known: Sequence[str] = ()) -> FoundTriggers:
+    """Read the triggers from folder names such as `10_sks dog`, and list the tags that the other images share.
+
+    Args:
+        rows: the images.
+        known: triggers from elsewhere. Images whose captions use one of them need no other.
+    """
+    # For each concept and folder, one text for each image, with all its alternative captions.
+    captions: defaultdict[str, defaultdict[Path, list[str]]] = defaultdict(lambda: defaultdict(list))
     for row in rows:
-        captions_by_concept.setdefault(row.concept, []).extend(row.captions)
-    triggers = []
-    for concept, captions in sorted(captions_by_concept.items()):
-        triggers += _detect_concept_triggers(concept, captions)
-    return list(dict.fromkeys(triggers))
+        folder = Path(row.where).parent
+        texts = captions[row.concept][folder]
+        if row.captions and row.captions != [folder.name]:  # the name of a class is no caption that the user wrote
+            texts.append(", ".join(row.captions))
+    stated = []
+    candidates = []
+    for concept, by_folder in sorted(captions.items()):
+        texts = [text for folder_texts in by_folder.values() for text in folder_texts]
+        if concept and (trigger := match_folder_name(concept, texts)):
+            stated.append(trigger)
+            continue
+        for group in (texts, *by_folder.values()):  # subfolders may show different subjects
+            if not any(_uses_trigger(text, known) for text in group):
+                candidates += [concept] if concept else []
+                candidates += list_shared_tags(group)
+    return FoundTriggers(list(dict.fromkeys(stated)), list(dict.fromkeys(candidates)))
 
 
-def _detect_concept_triggers(concept: str, captions: Sequence[str]) -> list[str]:
-    from_folder = [concept] if concept else []
-    if any(PLACEHOLDER.search(caption) for caption in captions):
-        return from_folder
-    if is_made_up(concept) and any(has_trigger(caption, concept) for caption in captions):
-        return from_folder
-    shared = find_shared_phrase(captions)
-    if shared and is_made_up(shared):
-        return [shared]
-    if several := _detect_several_subjects(captions):
-        return several
-    is_folder_meant = is_made_up(concept) or any(has_trigger(caption, concept) for caption in captions)
-    if concept and is_folder_meant:
-        return from_folder
-    return [shared] if shared else []  # the folder may be called `10_images`
-
-
-def _detect_several_subjects(captions: Sequence[str]) -> list[str]:
-    """Return the triggers if each caption has a made-up word that it shares with another."""
-    captions_by_word: dict[str, list[str]] = {}
-    for caption in captions:
-        words = [word.strip(",.").lower() for word in caption.split()]
-        captions_by_word.setdefault(next(filter(is_made_up, words), ""), []).append(caption)
-    phrases = [find_shared_phrase(group) or "" for group in captions_by_word.values()]
-    return phrases if all(map(is_made_up, phrases)) else []
+def _uses_trigger(caption: str, triggers: Sequence[str]) -> bool:
+    return bool(PLACEHOLDER.search(caption)) or any(has_trigger(caption, trigger) for trigger in triggers)

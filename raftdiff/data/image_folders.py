@@ -18,7 +18,6 @@ from raftdiff.storage.files import wrap_read_errors
 from .images import IMAGE_EXTENSIONS, open_image
 from .prompt_metadata import extract_prompt, parse_webui_prompt
 from .rows import DataRow, normalize_filename, validate_text
-from .triggers import is_made_up
 
 CAPTION_EXTENSIONS = (".txt", ".caption")
 SYSTEM_FILES = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin", "system volume information"}
@@ -267,12 +266,19 @@ def iter_image_rows(folder: Path, *, class_folders: bool) -> Iterator[DataRow]:
         yield replace(row, repeats=repeats, concept=concept)
 
 
+def parse_kohya_folder(name: str) -> tuple[int, str] | None:
+    """Return the repeats and the text of a folder name like `10_red circle`, or None for other names."""
+    match = _REPEATS_PREFIX.match(name)
+    if match is None or _NUMBERED_FOLDER.fullmatch(name):
+        return None
+    return int(match[1]), name[match.end() :].strip()
+
+
 def _parse_concept_folder(file: Path, root: Path) -> tuple[int, str]:
     """Return the number and the text of the nearest folder like `10_red circle`, up to the root, or else 1 and ""."""
     for name in reversed([root.absolute().name, *file.parent.relative_to(root).parts]):
-        match = _REPEATS_PREFIX.match(name)
-        if match and (is_made_up(name) or not _NUMBERED_FOLDER.fullmatch(name)):
-            return int(match[1]), name[match.end() :].strip()
+        if parsed := parse_kohya_folder(name):
+            return parsed
     return 1, ""
 
 

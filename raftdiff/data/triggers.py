@@ -1,4 +1,4 @@
-"""Add, remove and detect triggers: the words that call up a subject of a LoRA.
+"""Add and remove triggers: the words that call up a subject of a LoRA.
 
 A LoRA has one trigger for each subject. A trigger with commas consists of several phrases, which are all needed.
 """
@@ -6,36 +6,21 @@ A LoRA has one trigger for each subject. A trigger with commas consists of sever
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from itertools import takewhile
+from collections.abc import Collection, Sequence
+from itertools import groupby
 
 from .webui_syntax import strip_webui_syntax
 
 PLACEHOLDER = re.compile(r"\[(?:trigger|name)\]")  # as in ai-toolkit
-MIN_CAPTION_FRACTION = 0.8  # that have a made-up trigger; it may have been forgotten in the others
-MAX_TRIGGER_WORDS = 4
-
-_ARTICLE = re.compile(r"an?|the|ein(e[mnr]?)?|der|die|das|een|un[aeo]?|uma?|l[ae]|[ei]l", re.IGNORECASE)
-# Captions share these words whatever they show.
-_FILLER_WORD = re.compile(
-    rf"{_ARTICLE.pattern}|this|that|there|it|its|his|her|their|is|are|has|and|or"
-    r"|of|on|in|at|by|to|for|from|with|as|near|under"
-    r"|photo|photograph|picture|image|portrait|shot|view|close-up|shows?|showing|background|wearing|sitting|standing"
-    r"|\d+|\d(girl|boy)s?|solo|masterpiece|best|high|quality|score_\w+|\d+(k|d|mm)|hdr?|dslr|raw|tv|n?sfw"
-    r"|foto|jpg|png|rgb|lcd|crt|vhs|dvd|rpg|mrs",
-    re.IGNORECASE,
-)
-# Such as sks, p3rson, [V], <cat-toy>, and two customary ones with a vowel.
-_MADE_UP_WORD = re.compile(r"[b-df-hj-np-tv-xz]{3,}|\w*[a-z]\d+[a-z]\w*|\[.+\]|<.+>|ohwx|tok", re.IGNORECASE)
 # Chinese, Japanese and Korean put no space after a trigger, so their characters end a word.
 _LETTER = r"[^\W\u3040-\u9fff\uac00-\ud7af]"
-_TOKEN = re.compile(rf"\[\w+\]|<[\w-]+>|\([\w ]+\)|{_LETTER}+(?:[-']\w\w+)*|\S")
+_WORD = re.compile(rf"{_LETTER}+")
+_COMMA = re.compile(r"[,\uff0c\u3001]")  # also those of Chinese and Japanese
 
 
 def split_tags(text: str) -> list[str]:
     """Return the parts of a text between its commas."""
-    return [tag.strip() for tag in text.split(",") if tag.strip()]
+    return [tag.strip() for tag in _COMMA.split(text) if tag.strip()]
 
 
 def _list_phrases(trigger: str) -> list[str]:
@@ -76,7 +61,10 @@ def add_trigger(text: str, triggers: Sequence[str], index: int = 0) -> str:
 
 
 def remove_triggers(text: str, triggers: Sequence[str]) -> str:
-    """Remove the triggers from a plain text. Where it needs a noun, the class that a trigger names stays.
+    """Remove the triggers from a plain text.
+
+    As in DreamBooth and kohya's folders, a phrase is an identifier followed by its class. Inside a sentence, which
+    needs the noun, the class stays.
 
     Example:
         >>> [remove_triggers(text, ["sks dog"]) for text in ("sks dog, a castle", "a sks dog at sea", "sks dog")]
@@ -88,66 +76,64 @@ def remove_triggers(text: str, triggers: Sequence[str]) -> str:
         if not pattern.search(text):
             continue
         text = ", ".join(tag for tag in split_tags(text) if not pattern.fullmatch(tag)) or text
-        class_words = [word for word in phrase.split() if not is_made_up(word)] if is_made_up(phrase) else []
-        text = " ".join(class_words).join(pattern.split(text))
+        class_name = phrase.partition(" ")[2]
+        text = class_name.join(pattern.split(text))
         text = " ".join(text.split())
     return text
 
 
-def is_made_up(phrase: str) -> bool:
-    """Return whether a phrase has a word that looks invented for a subject, such as `sks`."""
-    return any(_MADE_UP_WORD.fullmatch(word) and _is_content(word) for word in re.split(r"[\s_]", phrase))
+def match_folder_name(name: str, captions: Collection[str]) -> str | None:
+    """Return the trigger that a folder such as `10_sks dog` states, as its captions spell it.
 
+    kohya's trainers ignore the name if there are captions, so it may also be something like `10_images`.
 
-def _is_content(token: str) -> bool:
-    return len(token) > 1 and not _FILLER_WORD.fullmatch(token)
-
-
-def find_shared_phrase(captions: Sequence[str]) -> str | None:
-    """Find the phrase that stands for the subject of at least two captions.
+    Args:
+        name: the name of the folder after its number.
+        captions: those of the images in the folder.
 
     Returns:
-        A phrase with a made-up word that nearly all captions have, or else a name that all have, or None.
+        The name, or the words before its class if only these are a tag. None if no caption has either.
 
     Example:
-        >>> find_shared_phrase(["a woman in zwx style", "photo of a woman at sea, zwx style"])
-        'zwx style'
+        >>> [match_folder_name(name, ["mirelle, 1girl"]) for name in ("mirelle", "mirelle woman", "images")]
+        ['mirelle', 'mirelle', None]
+    """
+    if not captions or any(PLACEHOLDER.search(caption) for caption in captions):
+        return name
+    words = name.replace("_", " ").split()
+    for spelling in (name, " ".join(words)):
+        if any(has_trigger(caption, spelling) for caption in captions):
+            return spelling or None
+    tags = {tag.lower() for caption in captions for tag in split_tags(caption)}
+    prefixes = [" ".join(words[:count]) for count in range(len(words) - 1, 0, -1)]
+    return next((prefix for prefix in prefixes if prefix.lower() in tags), None)
+
+
+def list_shared_tags(captions: Sequence[str]) -> list[str]:
+    """Return the tags that all captions have, in any case. A single caption shares none.
+
+    Example:
+        >>> list_shared_tags(["1girl, Mirelle, hat", "mirelle, sea, 1girl"])
+        ['1girl', 'Mirelle']
     """
     if len(captions) < 2:
-        return None
-    counts: Counter[str] = Counter()
-    spellings: dict[str, str] = {}
-    for caption in captions:
-        phrases = list(_iter_phrases(caption))
-        counts.update({phrase.lower() for phrase in phrases})
-        for phrase in phrases:
-            spellings.setdefault(phrase.lower(), phrase)
-    made_up = [key for key in spellings if counts[key] >= MIN_CAPTION_FRACTION * len(captions) and is_made_up(key)]
-    if made_up:
-        return spellings[max(made_up, key=lambda key: counts[key])]
-    names = {_find_leading_name(caption) for caption in captions}
-    if "" in names:
-        names.clear()
-    last_tags = {caption.rpartition(",")[2].strip().lower() for caption in captions}
-    if len(last_tags) == 1:
-        names |= last_tags
-    return next((phrase for key, phrase in spellings.items() if key in names and counts[key] == len(captions)), None)
+        return []
+    shared = {tag.lower(): tag for tag in split_tags(captions[0])}
+    for caption in captions[1:]:
+        tags = {tag.lower() for tag in split_tags(caption)}
+        shared = {key: tag for key, tag in shared.items() if key in tags}
+    return list(shared.values())
 
 
-def _find_leading_name(caption: str) -> str:
-    """Return the first phrase of a caption in lowercase, or "" if an article shows that it is no name."""
-    tokens = _TOKEN.findall(caption.lower())
-    fillers = list(takewhile(lambda token: not _is_content(token), tokens))
-    if fillers and _ARTICLE.fullmatch(fillers[-1]):
-        return ""
-    return " ".join(takewhile(_is_content, tokens[len(fillers) :]))
+def list_shared_words(captions: Sequence[str]) -> list[str]:
+    """Return the runs of words in the first caption that all others have too. A single caption shares none.
 
-
-def _iter_phrases(caption: str) -> Iterator[str]:
-    """Yield the runs of words without fillers and punctuation, from left to right, the longest first."""
-    tokens = list(_TOKEN.finditer(caption))
-    is_content = [_is_content(token[0]) for token in tokens]
-    for start, first in enumerate(tokens):
-        for stop in range(min(start + MAX_TRIGGER_WORDS, len(tokens)), start, -1):
-            if all(is_content[start:stop]):
-                yield caption[first.start() : tokens[stop - 1].end()]
+    Example:
+        >>> list_shared_words(["ohwx man at sea", "photo of ohwx man"])
+        ['ohwx man']
+    """
+    if len(captions) < 2:
+        return []
+    shared = set.intersection(*(set(_WORD.findall(caption.lower())) for caption in captions))
+    runs = groupby(_WORD.findall(captions[0]), key=lambda word: word.lower() in shared)
+    return list(dict.fromkeys(" ".join(words) for is_shared, words in runs if is_shared))

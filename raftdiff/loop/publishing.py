@@ -190,7 +190,7 @@ def save_round_lora(session: Session, round: int) -> None:
         return
     meta = {"round": round, "fingerprint": run.policy.fingerprint()}
     with publish_folder(session.paths.round_lora(round), meta=meta) as staging, session.trainer.use_ema():
-        run.policy.save(staging, build_provenance(run.config, run.data))
+        run.policy.save(staging, build_provenance(run.config, run.data, run.initial_tags))
         for file in staging.rglob("*.safetensors"):
             sort_header(file)
 
@@ -342,7 +342,7 @@ def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore) -> 
     notes = []
     meta = {"round": result.exported.round, "rounds": result.reports[-1].round, "fingerprint": run.policy.fingerprint()}
     with publish_folder(result.lora_path, meta=meta) as staging:
-        difference = run.policy.export(staging, build_provenance(run.config, run.data))
+        difference = run.policy.export(staging, build_provenance(run.config, run.data, run.initial_tags))
         if difference:
             notes.append(
                 f"{format_mismatch_warning(result.lora_path, difference)}. After updating diffusers and peft, "

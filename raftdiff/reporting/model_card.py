@@ -22,6 +22,7 @@ from raftdiff import __version__
 from raftdiff.config.schema import RunConfig
 from raftdiff.config.yaml_io import dump_yaml
 from raftdiff.core.types import Example, Sample
+from raftdiff.data.lora_headers import TAG_FREQUENCY, TagCounts
 from raftdiff.data.triggers import has_trigger, split_tags
 
 from .images import make_pair_grid, make_thumbnail, pair_samples
@@ -36,17 +37,19 @@ PATH_PLACEHOLDER = "folder-or-repository"  # placeholder for the location of the
 MAX_PAIRS = 8  # prompts in the image
 MAX_TEXT_LENGTH = 400  # characters of a prompt or completion
 THUMBNAIL_SIZE = (256, 256)  # as ModelSpec recommends
-TAG_FREQUENCY = "ss_tag_frequency"  # the header entry from which web UIs suggest prompts
 MAX_TAGS = 100  # for each trigger
 TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generation")}
 
 
-def build_provenance(config: RunConfig, data: Sequence[Example] = ()) -> dict[str, str]:
+def build_provenance(
+    config: RunConfig, data: Sequence[Example] = (), initial_tags: TagCounts | None = None
+) -> dict[str, str]:
     """Describe a run for the safetensors header of an exported file.
 
     Args:
         config: the run's settings.
         data: the user's examples. If the run has a trigger, the tags of their captions are counted.
+        initial_tags: those of the LoRA that the run continues, which are kept.
 
     Returns:
         The header entries. `rewards` (weights by name) and `config` are JSON.
@@ -62,20 +65,26 @@ def build_provenance(config: RunConfig, data: Sequence[Example] = ()) -> dict[st
     if config.trigger:
         entries["triggers"] = json.dumps(config.triggers)
         entries["modelspec.trigger_phrase"] = config.trigger
-        entries[TAG_FREQUENCY] = json.dumps(_count_tags(config.triggers, data))
+    if tags := _count_tags(config.triggers, data, initial_tags or {}):
+        entries[TAG_FREQUENCY] = json.dumps(tags)
     return entries
 
 
-def _count_tags(triggers: Sequence[str], data: Sequence[Example]) -> dict[str, dict[str, int]]:
-    """Count the tags of each subject's captions, in the form of kohya's trainers. The trigger comes first."""
-    all_captions = [example.sample.prompt.text for example in data]
-    counts_by_folder = {}
+def _count_tags(triggers: Sequence[str], data: Sequence[Example], initial_tags: TagCounts) -> TagCounts:
+    """Add the tags of each subject's captions, in the form of kohya's trainers. The trigger comes first."""
+    all_captions = [example.sample.prompt.text for example in data] if triggers else []
+    known_tags = ", ".join(tag for tags in initial_tags.values() for tag in tags)
+    counts_by_folder = dict(initial_tags)
     for trigger in triggers:
-        captions = [caption for caption in all_captions if has_trigger(caption, trigger)] or [trigger]
+        captions = [caption for caption in all_captions if has_trigger(caption, trigger)]
+        if not captions and has_trigger(known_tags, trigger):
+            continue
         counts: Counter[str] = Counter()
-        for caption in captions:
+        for caption in captions or [trigger]:
             counts.update(dict.fromkeys([*split_tags(trigger), *split_tags(caption)], 1))
-        counts_by_folder[f"1_{trigger}"] = dict(counts.most_common(MAX_TAGS))
+        folder = f"1_{trigger}"
+        most_common = Counter(dict(counts.most_common(MAX_TAGS)))
+        counts_by_folder[folder] = dict(most_common + Counter(initial_tags.get(folder, {})))
     return counts_by_folder
 
 

@@ -26,7 +26,7 @@ from raftdiff.config.loading import (
     parse_config,
     validate_settings,
 )
-from raftdiff.config.open_settings import fill_open_settings
+from raftdiff.config.open_settings import close_triggers, fill_open_settings
 from raftdiff.config.schema import BaseConfig, PositiveInt, RunConfig, ShorthandConfig
 from raftdiff.config.yaml_io import read_yaml
 from raftdiff.core.errors import ConfigError, ResumeError
@@ -249,7 +249,7 @@ def _share_triggers(runs: Sequence[tuple[str, RunConfig]], *, allow_code: bool) 
     for _, config in runs:
         found += resolve_triggers(config, create_algorithm(config, allow_code=allow_code)).adapter.triggers or []
     shared = {"adapter.triggers": list(dict.fromkeys(found)) or None}
-    return [(method, fill_open_settings(config, shared)) for method, config in runs]
+    return [(method, close_triggers(fill_open_settings(config, shared))) for method, config in runs]
 
 
 def _check_same_held_out(configs: Sequence[RunConfig]) -> None:

@@ -16,17 +16,17 @@ from huggingface_hub import HfApi
 
 from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.devices import get_default_device
-from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers
+from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers, read_lora_header
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
+from raftdiff.data.lora_headers import TAG_FREQUENCY
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
     PATH_PLACEHOLDER,
     PREVIEW_FILE,
-    TAG_FREQUENCY,
     build_modelspec,
     build_provenance,
     format_mismatch_warning,
@@ -129,10 +129,8 @@ def _format_suffix(round: int | None, strength: float) -> str:
 
 def _build_header(config: RunConfig, lora: Path) -> dict[str, str]:
     """Describe the run, with the tags that its LoRA has, because the captions may be gone."""
-    from raftdiff.pipelines.lora.files import find_lora_file, read_header
-
     header = build_provenance(config)
-    if config.triggers and (tags := read_header(find_lora_file(lora)).get(TAG_FREQUENCY)):
+    if tags := read_lora_header(lora).get(TAG_FREQUENCY):
         header[TAG_FREQUENCY] = tags
     return header
 

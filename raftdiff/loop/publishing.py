@@ -35,6 +35,7 @@ from raftdiff.storage.samples import SampleStore
 
 from .budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
 from .checkpointing import load_export_adapter, save_checkpoint
+from .kept_samples import discard_old_samples, find_first_needed_round
 from .report import write_run_report
 from .run import Run, Session
 
@@ -167,8 +168,7 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
             save_checkpoint(session, report.round, 0, reports)
 
     if session.is_main:
-        num_recent_rounds = session.checkpoints.keep * rounds_per_checkpoint
-        _discard_old_samples(run, session.store, reports, num_checkpoints=num_recent_rounds)
+        discard_old_samples(session, reports, first_round=find_first_needed_round(session, earlier))
         if session.report_budget.is_available:
             with session.report_budget.spend(), _log_write_errors("the report", run.display.log):
                 write_run_report(_build_result(run, reports), session.store, warn=run.display.log)
@@ -228,27 +228,6 @@ def display_round(run: Run, report: RoundReport, earlier: Sequence[RoundReport] 
 def _get_truncated_fraction(report: RoundReport) -> float:
     metrics_by_scale = [evaluation.metrics for evaluation in report.evaluations]
     return max((metrics[TRUNCATED].mean for metrics in metrics_by_scale if TRUNCATED in metrics), default=0.0)
-
-
-def _discard_old_samples(run: Run, store: SampleStore, reports: Sequence[RoundReport], *, num_checkpoints: int) -> None:
-    """Delete the samples that no kept checkpoint needs any more, except those that `keep_samples` keeps."""
-    keep = run.config.keep_samples
-    if keep == "all" or not run.algorithm.samples:
-        return
-    previous_first_needed = _find_first_needed_round(reports[:-1], num_checkpoints)
-    first_needed = _find_first_needed_round(reports, num_checkpoints)
-    for sampled_round in range(previous_first_needed, first_needed):
-        selecting_rounds = [report.round for report in reports[1:] if report.phase.sampled_round == sampled_round]
-        if selecting_rounds:
-            store.discard_samples(sampled_round, selecting_rounds if keep == "selected" else ())
-
-
-def _find_first_needed_round(reports: Sequence[RoundReport], num_checkpoints: int) -> int:
-    """Return the first round whose samples are needed to resume from the oldest of the recent checkpoints."""
-    if len(reports) <= 1:
-        return 1
-    oldest_checkpoint_round = max(1, len(reports) - num_checkpoints)
-    return reports[oldest_checkpoint_round].phase.sampled_round
 
 
 def _log_to_tracker(tracker: Tracker, report: RoundReport, evaluation_store: SampleStore) -> None:

@@ -39,6 +39,7 @@ from .fingerprints import (
     compute_fingerprints,
     save_fingerprints,
 )
+from .kept_samples import discard_old_samples
 from .references import set_baselines
 from .run import Display, Run, Session
 from .sampling import choose_prompts, count_stored, make_round_jobs
@@ -129,6 +130,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     with wrap_os_errors(folder):
         if session.is_main:
             clean_staging(folder)
+            if checkpoint:  # before anything is written: `keep_samples` may have changed because the disk is full
+                discard_old_samples(session, parse_metrics(checkpoint.file(paths.metrics.name), paths.metrics))
             save_fingerprints(folder, fingerprints)
             if not started:
                 write_file(paths.working_directory, os.fsencode(Path.cwd()))
@@ -310,8 +313,8 @@ def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
             "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
         )
     if checkpoint.meta["data"] != run.data_fingerprint:
-        data = run.config.references if run.config.has_only_example_images else run.config.data
-        data_path = data.path if data else None
+        sections = (run.config.references, run.config.data)
+        data_path = " or ".join(dict.fromkeys(section.path for section in sections if section and section.path))
         raise ResumeError(
             f"the data in {data_path} changed since {checkpoint.folder} was written: restore them, or start a new run "
             "with another --name"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -67,6 +68,14 @@ def test_replay_and_resume_keep_required_samples(tmp_path):
         run_rounds(make_three_weights_run(config, display=Display()))
     resumed = run_rounds(make_three_weights_run(config), resume=True)
     assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
+
+
+@pytest.mark.parametrize(("keep", "num_kept"), [("none", 0), ("selected", 4)])
+def test_resuming_frees_the_samples_of_all_earlier_rounds(runs, tmp_path, keep, num_kept):
+    config = make_config(tmp_path, keep)
+    shutil.copytree(runs["all"].folder, config.folder)
+    run_rounds(make_three_weights_run(config), resume=True)
+    assert count_stored_samples(config.folder) == [num_kept] * 2 + [8] * 3
 
 
 def test_replay_requires_kept_samples():

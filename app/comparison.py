@@ -18,6 +18,7 @@ from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
+from raftdiff.data.webui_syntax import strip_webui_syntax
 from raftdiff.functional.best_of_n import find_best_in_groups
 from raftdiff.workflows.runs import resolve_run_config, resolve_run_folder
 
@@ -269,7 +270,7 @@ def generate_comparison(
     task_index = 0
     loras = [name for variant in settings.variants for name, weight in variant.weights if weight > 0]
     for text in settings.prompts:
-        prompt = models.add_triggers(text, loras)
+        prompt = models.add_triggers(strip_webui_syntax(text), loras)
         columns = {}
         with models.device_queue.acquire(on_status):
             for variant in settings.variants:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
+from raftdiff.data.webui_syntax import strip_webui_syntax
 
 from .comparison import ComparisonSettings, fill_image_settings, make_progress_callback, parse_integers
 from .device import StatusFn, ignore_status
@@ -60,7 +61,7 @@ def plan_grid(
         raise ConfigError(f"too many images ({len(x_values)} x {len(y_values)}, at most {MAX_CELLS}); use fewer values")
 
     if prompt:
-        prompt = models.add_triggers(prompt, [lora] if lora else [])
+        prompt = models.add_triggers(strip_webui_syntax(prompt), [lora] if lora else [])
     grid: Grid = {}
     for y_value in y_values:
         cells = {}

@@ -294,6 +294,7 @@ class ModelManager:
         if missing:
             sampler = self._build_sampler(settings, progress, num_images=len(missing))
             prompts = [self.build_prompt(prompt)] * len(missing)
+            sampler.check_prompts(prompts)
             with self._use_loras(variant):
                 samples = self.device_queue.run(partial(sampler.sample, prompts, missing))
             self._batch_size = sampler.batch_size  # smaller after an out-of-memory error

@@ -56,7 +56,9 @@ def configure_pipeline(
         _check_size(pipeline, denoiser, f"sampling.sizes[{index}]", size)
     _check_call_kwargs(pipeline, model.call_kwargs)
 
-    if model.call_kwargs.get("clip_skip") is not None:
+    clip_skip = model.call_kwargs.get("clip_skip")
+    if clip_skip is not None:
+        _explain_clip_skip(pipeline, clip_skip)
         _patch_clip_skip(pipeline)
     configure_scheduler(pipeline, model, num_inference_steps)
     apply_autocast_to_4bit_layers(denoiser)
@@ -106,6 +108,19 @@ def _check_call_kwargs(pipeline: DiffusionPipeline, call_kwargs: Mapping[str, ob
             raise ConfigError(
                 f"model.call_kwargs: {type(pipeline).__name__} has no argument {name!r}{suggest_name(name, parameters)}"
             )
+
+
+def _explain_clip_skip(pipeline: DiffusionPipeline, clip_skip: object) -> None:
+    """Warn that diffusers counts the skipped layers, while web UIs and model cards name the layer that is used."""
+    default_layer = 2 if hasattr(pipeline, "text_encoder_2") else 1  # from the end; SDXL and SD 3 skip one already
+    if isinstance(clip_skip, int) and clip_skip > 0:
+        logger.warning(
+            'model.call_kwargs: clip_skip: %d is what web UIs call "clip skip %d"; without it, this model has their '
+            '"clip skip %d" (docs/models.md#clip-skip)',
+            clip_skip,
+            clip_skip + default_layer,
+            default_layer,
+        )
 
 
 def _patch_clip_skip(pipeline: DiffusionPipeline) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import re
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -11,9 +13,11 @@ import torch
 from diffusers import DiffusionPipeline
 
 from raftdiff.config.schema import RunConfig, TrajectorySampler
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.rows import validate_text
+from raftdiff.data.webui_syntax import has_emphasis, strip_webui_syntax
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext, warn_truncated
 from raftdiff.runtime.batches import AdaptiveBatcher
@@ -34,6 +38,10 @@ from .runner import PipelineRunner
 from .sampler_checks import check_can_sample, check_sampling_settings
 from .scheduler_patches import TrajectoryRecorder
 
+logger = logging.getLogger(__name__)
+
+_PROMPT_ARGUMENT = re.compile(r"(negative_)?(prior_)?prompt(_\d)?")  # `prompt_2` is for the second text encoder
+
 
 class DiffusionSampler(PipelineSampler):
     """A sampler that generates images with a diffusers pipeline's own `__call__`, through a `PipelineRunner`.
@@ -48,7 +56,8 @@ class DiffusionSampler(PipelineSampler):
         guidance_scale: g in u + g (c - u), for the conditional and unconditional predictions c and u, so 1 is no
             guidance. Defaults to the pipeline's default.
         batch_size: the number of images generated at once.
-        call_kwargs: extra arguments for the pipeline's `__call__` (height, width, negative_prompt, ...).
+        call_kwargs: extra arguments for the pipeline's `__call__` (height, width, negative_prompt, ...). Those that
+            are prompts lose their web UI syntax, as all prompts do.
         precision: the compute dtype of trajectories and of training.
         sampling_context: see `PipelineSampler`.
         **runner_options: the other keyword arguments of `PipelineRunner`.
@@ -78,7 +87,14 @@ class DiffusionSampler(PipelineSampler):
         **runner_options: Any,
     ):
         super().__init__(sampling_context)
-        call_kwargs = call_kwargs or {}
+        call_kwargs = dict(call_kwargs or {})
+        self._given_texts = {
+            name: text
+            for name, text in call_kwargs.items()
+            if _PROMPT_ARGUMENT.fullmatch(name) and isinstance(text, str)
+        }
+        for name, text in self._given_texts.items():
+            call_kwargs[name] = strip_webui_syntax(validate_text(text, name))
         self.precision = DTYPES[precision]
         self.pipeline = add_prompt_interface(pipeline)
         self.runner = PipelineRunner(self.pipeline, call_kwargs, self.precision, **runner_options)
@@ -142,6 +158,21 @@ class DiffusionSampler(PipelineSampler):
             self.pipeline.encode_prompt([prompt.text for prompt in unique_prompts])
         num_truncated, max_tokens = self.count_truncated(unique_prompts)
         warn_truncated("prompts", num_truncated, len(unique_prompts), max_tokens)
+        self._check_shared_texts()
+
+    def _check_shared_texts(self) -> None:
+        """Warn about what the model does not read of the negative prompt, and of other prompts in `call_kwargs`."""
+        for name, given_text in self._given_texts.items():
+            text = self.runner.call_kwargs[name]
+            if has_emphasis(given_text):
+                logger.warning("%s: weights are not used; it is read as %s", name, short_repr(text))
+            num_truncated, max_tokens = self.count_truncated([Prompt(text=text)])
+            if num_truncated:
+                logger.warning(
+                    "%s is longer than the %d tokens that the model reads: it ignores the rest", name, max_tokens
+                )
+            if text and name.startswith("negative_") and self.guidance_scale == 1:
+                logger.warning("%s has no effect without guidance; raise sampling.guidance_scale above 1", name)
 
     def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
         """Count the prompts that exceed the text encoders' token limit. See `PipelineSampler.count_truncated`."""

@@ -15,6 +15,7 @@ from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Modality, Prompt, Sample
+from raftdiff.data.webui_syntax import strip_webui_syntax
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.reward_models.outputs import get_text
 from raftdiff.reward_models.scoring import score_samples
@@ -105,7 +106,7 @@ class GeneratedImageReward(Reward):
         seeds = []
         for sample in samples:
             for index in range(self._images_per_text):
-                prompts.append(Prompt(text=get_text(sample).strip()))
+                prompts.append(Prompt(text=strip_webui_syntax(get_text(sample)).strip()))
                 seeds.append(derive_sample_seed(0, 0, sample.id, index))
         images = self._sampler.sample(prompts, seeds)
         scored_images = score_samples(images, self._rewards, combine="sum", max_failed=1.0)

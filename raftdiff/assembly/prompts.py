@@ -20,6 +20,9 @@ logger = logging.getLogger(__name__)
 # Columns with which other programs configure a single image. Their inline options begin with `--`.
 PER_PROMPT_SETTINGS = (
     "negative_prompt",
+    "negative_prompt_2",
+    "prompt_2",
+    "clip_skip",
     "width",
     "height",
     "seed",

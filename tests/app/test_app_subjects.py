@@ -65,13 +65,13 @@ def test_arena_adds_the_triggers_of_the_models_in_a_pair(lora, tmp_path):
     assert arena.generate_pair().prompt == "zwx dog, at sea"
 
 
-def test_grid_shows_the_prompt_with_its_trigger(lora):
+def test_grid_shows_the_prompt_with_its_trigger_and_without_weights(lora):
     models = ModelManager(ModelConfig(path="tiny"), [lora], pipeline=make_tiny_pipeline())
     gallery: Any = SimpleNamespace(add=lambda images: None)
     view = GridTab(models, ComparisonSettings(prompts=("at sea",), steps=2), gallery)
     with gr.Blocks() as page, gr.Tab() as tab:
         view.build(page, tab)
-    updates = list(view._generate("at sea", lora.name, STEPS, "2", SEED, "0", gr.Request(session_hash="a")))
+    updates = list(view._generate("at (sea:1.2)", lora.name, STEPS, "2", SEED, "0", gr.Request(session_hash="a")))
     assert ">zwx dog, at sea<" in str(updates[1][view.results])
 
 

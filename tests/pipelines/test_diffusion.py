@@ -422,6 +422,26 @@ def test_prompts_and_negative_prompts_are_cached(family: str, negative: str | No
         assert empty <= (1 if negative else 2)  # as a prompt and, beside it, as the default negative prompt
 
 
+@pytest.mark.parametrize(("family", "name"), [("sd-eps", "negative_prompt"), ("sdxl", "negative_prompt_2")])
+def test_negative_prompt_loses_webui_syntax(family: str, name: str, caplog):
+    weighted = make_policy(family, guidance_scale=3.0, call_kwargs={name: "(gray, small:1.4)"})
+    plain = make_policy(family, guidance_scale=3.0, call_kwargs={name: "gray, small"})
+    assert torch.equal(weighted.sample(PROMPTS, SEEDS)[0].latents, plain.sample(PROMPTS, SEEDS)[0].latents)
+    assert weighted.runner.call_kwargs[name] == "gray, small"
+    weighted.sampler.check_prompts(PROMPTS)
+    assert f"{name}: weights are not used" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "scale", "warning"),
+    [("red " * 200, 3.0, "is longer than"), ("red", 1.0, "has no effect")],
+    ids=["long", "unguided"],
+)
+def test_unread_negative_prompt_is_reported(text: str, scale: float, warning: str, caplog):
+    make_policy("sd-eps", guidance_scale=scale, call_kwargs={"negative_prompt": text}).sampler.check_prompts(PROMPTS)
+    assert f"negative_prompt {warning}" in caplog.text
+
+
 def test_negative_prompt_and_guidance_change_image():
     plain = make_policy("sd-eps", guidance_scale=5.0).sample(PROMPTS, SEEDS)
     policy = make_policy("sd-eps", guidance_scale=5.0, call_kwargs={"negative_prompt": "a blue circle"})

@@ -719,6 +719,12 @@ def test_clip_skip_takes_earlier_layer_of_text_encoder():
     assert set(skipping.text_encoder.state_dict()) == before
 
 
+@pytest.mark.parametrize(("family", "layer"), [("sd-eps", 3), ("sdxl", 4)])
+def test_clip_skip_is_explained_in_the_terms_of_web_uis(family, layer, caplog):
+    configure_pipeline(make_pipeline(family), ModelConfig(call_kwargs={"clip_skip": 2}))
+    assert f'call "clip skip {layer}"' in caplog.text
+
+
 def test_unknown_call_argument_is_rejected():
     with raises_one_line(r"model\.call_kwargs: FluxPipeline has no argument 'clip_skip'.*"):
         configure_pipeline(build("flux"), ModelConfig(call_kwargs={"clip_skip": 1}))

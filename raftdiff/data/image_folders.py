@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
+from typing import NamedTuple
 
 from raftdiff.core.errors import DataError, truncate
 from raftdiff.storage.files import wrap_read_errors
@@ -349,6 +350,16 @@ def find_rating_folders(folder: Path) -> list[Path]:
     return rated
 
 
+class _RatedFile(NamedTuple):
+    """An image in a rating folder. Those that are compared with each other have the same first two fields."""
+
+    captions: tuple[str, ...]
+    name: str
+    """Its path inside the rating folder, without the extension. Empty if only the captions count."""
+    path: str
+    rating: int
+
+
 def iter_rated_rows(folders: Sequence[Path], *, only_good: bool) -> Iterator[DataRow]:
     """Read the images of rating folders as rows. All captions and file names are held in memory to sort them.
 
@@ -357,8 +368,8 @@ def iter_rated_rows(folders: Sequence[Path], *, only_good: bool) -> Iterator[Dat
         only_good: whether to skip the images with a rating below `MIN_GOOD_RATING`.
 
     Yields:
-        Rows sorted by caption, with `file_name`, `caption`, `rating` (1 to 5) and `rated_together`, the number of rows
-        with the same caption.
+        Rows sorted by caption, with `file_name`, `caption`, `rating` (1 to 5) and `rated_together`, the number of
+        consecutive rows that are compared, see `_group_by_name`.
 
     Raises:
         DataError: `only_good` leaves no image, or a caption cannot be read.
@@ -370,12 +381,36 @@ def iter_rated_rows(folders: Sequence[Path], *, only_good: bool) -> Iterator[Dat
             continue
         for file, caption_files in _iter_images(folder):
             caption = tuple(_read_captions(file, caption_files))
-            entries.append((caption, str(file), rating))
+            name = normalize_filename(file.relative_to(folder).with_suffix("").as_posix())
+            entries.append(_RatedFile(caption, name, str(file), rating))
     if only_good and not entries:
         raise DataError(f"{folders[0].parent}: no image is rated 4, 5 or best, and only those are trained on; add some")
-    group_sizes = Counter(caption for caption, _, _ in entries)
-    for caption, path, rating in sorted(entries):
-        yield _make_row(Path(path), caption, rating=rating, rated_together=group_sizes[caption])
+    entries = [entry._replace(name="") for entry in entries] if only_good else _group_by_name(entries)
+    group_sizes = Counter((entry.captions, entry.name) for entry in entries)
+    for captions, name, path, rating in sorted(entries):
+        yield _make_row(Path(path), captions, rating=rating, rated_together=group_sizes[captions, name])
+
+
+def _group_by_name(entries: Sequence[_RatedFile]) -> list[_RatedFile]:
+    """Keep the names by which images are compared, and clear the others.
+
+    Files of one name with different ratings belong together, unless their captions differ; one caption serves all.
+    If that holds for no more than half of the images, equal names are a coincidence, and only the captions count.
+    """
+    by_name: dict[str, list[_RatedFile]] = {}
+    for entry in entries:
+        by_name.setdefault(entry.name, []).append(entry)
+    matched = []
+    unmatched = []
+    for group in by_name.values():
+        captions = {entry.captions for entry in group if entry.captions}
+        if len({entry.rating for entry in group}) > 1 and len(captions) <= 1:
+            matched += [entry._replace(captions=next(iter(captions), ())) for entry in group]
+        else:
+            unmatched += [entry._replace(name="") for entry in group]
+    if len(matched) > len(unmatched):
+        return [*matched, *unmatched]
+    return [entry._replace(name="") for entry in entries]
 
 
 def _make_row(file: Path, captions: Sequence[str], **values: object) -> DataRow:

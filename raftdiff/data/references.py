@@ -137,7 +137,7 @@ def _check_no_other_images(folder: Path, images: Sequence[ReferenceImage]) -> No
         if is_other_top or any(name.lower() in OTHER_FOLDERS for name in names):
             raise DataError(
                 f"references.path: the images in {folder.joinpath(*names)} do not look like examples; give the "
-                "subfolder that has the examples, or move these away"
+                "subfolder that has the examples, or move these away; for sft, regularization images go in data.path"
             )
 
 

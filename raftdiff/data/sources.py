@@ -49,6 +49,8 @@ class DataSource:
     """The folder, if it has images with a metadata table."""
     pairs: bool = False
     """Whether images are compared with each other."""
+    unused_folders: Sequence[str] = ()
+    """The names of the folders beside the one that is read, such as `test` or `reg`."""
 
     def examples(self) -> Iterator[DataRow]:
         """Iterate over the training images or pairs, without reading any image.
@@ -187,7 +189,8 @@ def _find_images(folder: Path, pairs: bool) -> DataSource:
     if train_folder != folder:
         source = _find_in_folder(train_folder, pairs)
         note = f" (not {', '.join(siblings)})" if siblings else ""
-        return replace(source, description=f"{source.description}, of the folder {train_folder.name}{note}")
+        description = f"{source.description}, of the folder {train_folder.name}{note}"
+        return replace(source, description=description, unused_folders=siblings)
     if any((folder / "data").glob("*.parquet")):  # a downloaded Hub dataset
         return _find_in_folder(folder / "data", pairs)
 

@@ -219,3 +219,51 @@ def test_repeats_come_only_from_folder_name_prefix(tmp_path):
         "2024_summer",
         "b52_bomber",
     ]
+
+
+def write_named_pairs(folder: Path, *, rejected_captions: bool = True) -> Path:
+    """Write 12 pairs for 3 prompts. The green value of an image is its number."""
+    for side, red, extension in (("chosen", 255, "png"), ("rejected", 0, "bmp")):
+        (folder / side).mkdir()
+        for index in range(12):
+            Image.new("RGB", (8, 8), (red, index, 0)).save(folder / side / f"{index}.{extension}")
+            if side == "chosen" or rejected_captions:
+                (folder / side / f"{index}.txt").write_text(f"prompt {index % 3}")
+    return folder
+
+
+@pytest.mark.parametrize("rejected_captions", [True, False])
+def test_files_of_the_same_name_are_one_pair(tmp_path, rejected_captions):
+    data = make_data_config(write_named_pairs(tmp_path, rejected_captions=rejected_captions))
+    pairs = [
+        (prompt.text, chosen.pixels[:2, 0, 0].tolist(), rejected.pixels[:2, 0, 0].tolist())
+        for prompt, chosen, rejected in load_images(data, pairs=True, sizes=[(8, 8)])
+    ]
+    assert sorted(pairs) == sorted((f"prompt {index % 3}", [255, index], [0, index]) for index in range(12))
+
+
+def test_file_without_its_partner_is_reported(tmp_path, caplog):
+    write_named_pairs(tmp_path, rejected_captions=False)
+    (tmp_path / "rejected" / "7.bmp").unlink()
+    assert count_images(make_data_config(tmp_path), pairs=True) == 11
+    assert "7.png" in caplog.text
+
+
+def test_equal_names_with_other_captions_are_paired_by_caption(tmp_path):
+    write_named_pairs(tmp_path)
+    for index in range(12):
+        (tmp_path / "rejected" / f"{index}.txt").write_text(f"prompt {(index + 1) % 3}")
+    assert count_images(make_data_config(tmp_path), pairs=True) == 48
+
+
+@pytest.mark.parametrize(
+    ("files", "warning"),
+    [
+        ({"img/1_sks/a.png": None, "reg/1_dog/a.png": None}, "not used: reg"),
+        ({"a.png": None, "b.png": None, "metadata.csv": "file_name,text\na.png,red\n"}, "1 images are not used"),
+    ],
+)
+def test_unused_images_are_reported(tmp_path, caplog, files, warning):
+    write(tmp_path, **{name: text or make_image_bytes("red") for name, text in files.items()})
+    assert count_images(make_data_config(tmp_path)) == 1
+    assert warning in caplog.text

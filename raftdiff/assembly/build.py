@@ -46,10 +46,10 @@ from .devices import (
     resolve_dtypes,
 )
 from .prompts import build_prompts
-from .resolve import resolve, resolve_data, resolve_held_out_examples, trains_on_references
+from .resolve import resolve, resolve_data, resolve_held_out_examples, resolve_regularization_data, trains_on_references
 from .rewards import as_reward, build_reward
 from .triggers import describe_triggers, read_lora_header, resolve_triggers
-from .user_data import find_user_data, read_user_data
+from .user_data import RegularizedData, count_regularized, find_user_data, read_user_data
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
@@ -126,6 +126,14 @@ def build(
     if held_out_examples := resolve_held_out_examples(config, algorithm):
         held_out_summary = find_user_data(held_out_examples, "image", accelerator, pairs=False)
     num_examples = 0 if data_summary is None else data_summary.num_examples
+    regularization = None
+    if regularization_data := resolve_regularization_data(config, algorithm):
+        regularization = find_user_data(regularization_data, "image", accelerator, pairs=False)
+        num_examples = count_regularized(num_examples, regularization.num_examples)
+        display.log(
+            f"the {regularization.num_examples:,} examples in {regularization_data.path} are regularization images: "
+            "they get no trigger, and are half of each epoch"
+        )
     before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples))
     _log_inputs(config, algorithm, prompts, held_out, user_data, display)
     _log_ignored_settings(config, algorithm, display)
@@ -169,6 +177,10 @@ def build(
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator
     )
+    if regularization:
+        images, _, fingerprint = read_user_data(regularization, config, policy, algorithm, display, cache, accelerator)
+        data = RegularizedData(data, images)
+        data_fingerprint += fingerprint
     if held_out_summary:
         held_out_data, _, _ = read_user_data(held_out_summary, config, policy, algorithm, display, cache, accelerator)
     return Run(

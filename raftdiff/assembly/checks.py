@@ -136,19 +136,27 @@ def _check_example_data(config: RunConfig, algorithm: Algorithm) -> None:
     """Reject a `data` section that does not fit the example images, or would train on the held-out ones."""
     if config.data is None or config.references is None:
         return
-    if trains_on_references(config, algorithm):
-        if config.data.eval_fraction:
-            raise ConfigError("data.eval_fraction: example images are held out by references.eval_fraction; set that")
-    elif not config.data.path:
+    is_trained_on = trains_on_references(config, algorithm)
+    if is_trained_on and config.data.eval_fraction:
+        raise ConfigError("data.eval_fraction: example images are held out by references.eval_fraction; set that")
+    if not is_trained_on and not config.data.path:
         raise ConfigError(f"algorithm {config.algorithm.name} takes preferences, not example images: set data.path")
-    elif config.references.eval_fraction and not algorithm.pairs and Path(config.data.path).exists():
-        data = Path(config.data.path).resolve()
-        examples = Path(config.references.path).resolve()
-        if data.is_relative_to(examples) or examples.is_relative_to(data):
-            raise ConfigError(
-                "data.path overlaps references.path, so held-out examples would be trained on: remove data.path, or "
-                "set references.eval_fraction to 0"
-            )
+    if algorithm.pairs or not Path(config.data.path).exists() or (is_trained_on and config.has_only_example_images):
+        return
+    data = Path(config.data.path).resolve()
+    examples = Path(config.references.path).resolve()
+    if not data.is_relative_to(examples) and not examples.is_relative_to(data):
+        return
+    if is_trained_on:
+        raise ConfigError(
+            "data.path overlaps references.path, so examples would also be regularization images, which have no "
+            "trigger: remove data.path, or give separate folders"
+        )
+    if config.references.eval_fraction:
+        raise ConfigError(
+            "data.path overlaps references.path, so held-out examples would be trained on: remove data.path, or "
+            "set references.eval_fraction to 0"
+        )
 
 
 def _check_user_pipeline(config: RunConfig, pipeline: object) -> None:

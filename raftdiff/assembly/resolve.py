@@ -78,10 +78,10 @@ def is_supervised(algorithm: Algorithm) -> bool:
 
 
 def trains_on_references(config: RunConfig, algorithm: Algorithm) -> bool:
-    """Return whether the example images are the run's data set."""
-    takes_data = is_supervised(algorithm) or (
-        config.data is not None and not algorithm.pairs and not config.vote_reward
-    )
+    """Return whether the run trains on the example images."""
+    if is_supervised(algorithm):
+        return config.references is not None
+    takes_data = config.data is not None and not algorithm.pairs and not config.vote_reward
     return takes_data and config.has_only_example_images
 
 
@@ -98,11 +98,20 @@ def resolve_data(config: RunConfig, algorithm: Algorithm) -> TrainingData | None
     settings["triggers"] = [given_trigger] if given_trigger else config.triggers
     if references and trains_on_references(config, algorithm):
         files = sorted(str(image.path) for image in load_references(references).train)
+        if not config.has_only_example_images:  # these describe the regularization images
+            settings |= {"columns": {}, "limit": None, "uncaptioned": None}
         settings |= {"path": references.path, "uncaptioned": settings["uncaptioned"] or "empty"}
         return TrainingData(**settings, files=files, shows_subject=True)
     if config.data is None or has_data_only_for_reward(config, algorithm):
         return None
     return TrainingData(**settings, shows_subject=is_supervised(algorithm) and bool(config.triggers))
+
+
+def resolve_regularization_data(config: RunConfig, algorithm: Algorithm) -> TrainingData | None:
+    """Return the images in `data.path` if the run also trains on example images. They get no trigger."""
+    if config.data is None or config.has_only_example_images or not trains_on_references(config, algorithm):
+        return None
+    return TrainingData(**config.data.model_dump(), triggers=[])
 
 
 def resolve_held_out_examples(config: RunConfig, algorithm: Algorithm) -> TrainingData | None:

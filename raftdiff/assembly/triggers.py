@@ -109,7 +109,7 @@ def warn_if_trigger_is_unstated(lora: str | Path) -> None:
     """Warn if the captions of a LoRA share tags, and its header does not say which of them is the trigger."""
     if candidates := find_header_triggers(read_lora_header(lora)).candidates:
         logger.warning(
-            "%s does not state its trigger, and its captions share %s: if it needs one of them, put that in your prompts",
+            "%s does not state its trigger, and its captions share %s: if one is needed, put it in your prompts",
             lora,
             format_candidates(candidates),
         )

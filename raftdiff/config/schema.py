@@ -161,7 +161,8 @@ class ModelConfig(ShorthandConfig):
     negative_prompt: Annotated[str | None, IMAGE_ONLY] = None
     """Negative prompt for sampling, training and evaluation."""
     call_kwargs: Annotated[Options, IMAGE_ONLY] = {}
-    """Additional arguments for the pipeline's `__call__`, such as `clip_skip: 2`."""
+    """Additional arguments for the pipeline's `__call__`, such as `eta: 0.5`. `clip_skip` counts differently than in
+    web UIs: their "clip skip 2" is `clip_skip: 1` on SD 1.5, and the default on SDXL (docs/models.md#clip-skip)."""
     chat_template: Annotated[bool, TEXT_ONLY] = True
     """Wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one. Lists of
     messages need it. A prompt that is already in the template is not wrapped again."""
@@ -619,7 +620,7 @@ class DataConfig(ShorthandConfig):
     """Your own images with captions, preferences between images, or texts (docs/data.md): a folder, a .jsonl, .json,
     .csv, .parquet or .tar file, a dataset of the Hugging Face Hub (`owner/name`, or `owner/name:split`), or .parquet
     files at a URI such as `s3://bucket/*.parquet`. `raftdiff data PATH` shows what is found there. If absent,
-    the data are the example images (`references`)."""
+    the data are the example images (`references`). With both, `sft` takes these as regularization images."""
     columns: dict[DataColumn, str] = {}
     """Names of your data's columns, if they are not detected: `{image: jpg, caption: title}`."""
     uncaptioned: Annotated[Literal["skip", "empty"] | None, IMAGE_ONLY] = None
@@ -721,7 +722,7 @@ class RunConfig(BaseConfig):
     `raftdiff resume s3://bucket/runs/NAME` continues the run on another machine."""
     keep_samples: Literal["all", "selected", "none"] = "all"
     """Samples of earlier rounds that stay on disk: all, those that were trained on, or none. The newest rounds, which a
-    resumed run can need, always keep all."""
+    resumed run can need, always keep all. If it is changed, resuming applies it to all earlier rounds first."""
     cache_gb: PositiveFloat = 100
     """Disk space, in GB, for the encoded prompts, data and evaluation images that runs reuse, in `.cache` inside
     `output`. Beyond it, the least recently used entries are deleted when a run starts."""

@@ -11,7 +11,7 @@ import torch
 
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.resolve import resolve_data, resolve_held_out_examples
+from raftdiff.assembly.resolve import resolve_data, resolve_held_out_examples, resolve_regularization_data
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
@@ -118,9 +118,12 @@ def _count_examples(config: RunConfig, algorithm: Algorithm) -> int:
     data = resolve_data(config, algorithm)
     if data is None:
         return 0
-    from raftdiff.assembly.user_data import count_user_data  # imports diffusers
+    from raftdiff.assembly.user_data import count_regularized, count_user_data  # imports diffusers
 
-    return count_user_data(data, config.model.modality, pairs=algorithm.pairs)
+    count = count_user_data(data, config.model.modality, pairs=algorithm.pairs)
+    if regularization := resolve_regularization_data(config, algorithm):
+        return count_regularized(count, count_user_data(regularization, "image", pairs=False))
+    return count
 
 
 def _count_text_passes(algorithm: Algorithm, num_tokens: int) -> dict[str, float]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from raftdiff.assembly.devices import can_offload
+from raftdiff.assembly.resolve import trains_on_references
 from raftdiff.core.registry import MODELS
 from raftdiff.loop.budget import compute_round_size
 from raftdiff.reporting.tables import format_bytes, format_estimate
@@ -91,14 +92,14 @@ def list_warnings(plan: Plan) -> list[str]:
         )
     repeats = _count_repeats(plan)
     # A few examples of a subject are repeated often, and are still quick to learn. The evaluation looks for copies.
-    trains_on_references = plan.data > 0 and plan.config.has_only_example_images
-    if repeats > MAX_REPEATS and not trains_on_references:
+    learns_subject = plan.data > 0 and trains_on_references(plan.config, plan.algorithm)
+    if repeats > MAX_REPEATS and not learns_subject:
         warnings.append(
             f"each row is trained on {repeats:.0f} times, and the model may memorize it: lower training.epochs or "
             "steps, or use more prompts or data"
         )
     evaluation_fraction = plan.stages["evaluate"].passes / max(1, plan.total_passes)
-    if evaluation_fraction > MAX_EVALUATION_FRACTION and not trains_on_references:
+    if evaluation_fraction > MAX_EVALUATION_FRACTION and not learns_subject:
         warnings.append(
             f"evaluations take {evaluation_fraction:.0%} of all passes: raise evaluation.every, or lower "
             "evaluation.seeds_per_prompt"

@@ -99,7 +99,7 @@ def test_pipeline_learns_image_folder(tmp_path):
         Image.fromarray(np.full((20, 24, 3), (255, 0, 0), dtype=np.uint8)).save(tmp_path / f"{i}.png")
     lines = [f'{{"file_name": "{i}.png", "text": "a red circle"}}\n' for i in range(2)]
     (tmp_path / "metadata.jsonl").write_text("".join(lines), encoding="utf-8")
-    config = make_tiny_config(tmp_path, rounds=1, algorithm={"name": "sft"}, data={"path": str(tmp_path)})
+    config = make_tiny_config(tmp_path, rounds=1, algorithm="sft", data=str(tmp_path), adapter={"triggers": []})
     shown = CountingDisplay()
     report = run_rounds(make_pipeline_run(config, display=shown)).reports[-1]
     assert shown.counts["user data"] == (2, 2)

@@ -572,7 +572,7 @@ def test_uploaded_photos_lead_to_new_images(runs, visit, tmp_path):
     photos.mkdir()
     for index, place in enumerate(["on a beach", "in a car", "at night", "in the snow", "on a sofa"]):
         Image.new("RGB", (36, 64), (250, 40 * index, 0)).save(photos / f"IMG_{index}.JPG")
-        (photos / f"IMG_{index}.txt").write_text(f"photo of zwx dog {place}")
+        (photos / f"IMG_{index}.txt").write_text(f"photo, zwx dog, {place}")
     model = str(runs.parent / "model")
     config = make_tiny_config(tmp_path, name="dog", model=model, algorithm="sft", rounds=1, **TOY_REFERENCE_REWARDS)
     (tmp_path / "dog.yaml").write_text(dump_config(config))
@@ -583,6 +583,9 @@ def test_uploaded_photos_lead_to_new_images(runs, visit, tmp_path):
         page.click("#rd-examples button")
         page.locator("#rd-liked input[type=file]").set_input_files(sorted(photos.iterdir()))
         expect(page.locator("#rd-liked tr")).to_have_count(10)
+        expect(page.locator("#rd-trigger-choice label")).to_have_text(["photo", "zwx dog", "(no trigger)"])
+        page.get_by_role("radio", name="zwx dog").check()
+        expect(page.locator("#rd-trigger textarea, #rd-trigger input")).to_have_value("zwx dog")
         page.click("#rd-begin")
         expect(page.locator("#rd-jobs .queue")).to_contain_text("ended")
         assert read_metrics(tmp_path / "runs" / "dog" / "metrics.jsonl")[1].selected == 4

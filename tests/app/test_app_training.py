@@ -21,7 +21,14 @@ from raftdiff.app.runs import RunIndex
 from raftdiff.app.tabs.arena import ArenaTab
 from raftdiff.app.tabs.compare import CompareTab
 from raftdiff.app.tabs.train import TrainTab
-from raftdiff.app.training.form import FORM_FIELDS, ConfigTemplates, apply_form, describe_reward, format_prompt_source
+from raftdiff.app.training.form import (
+    FORM_FIELDS,
+    NO_TRIGGER,
+    ConfigTemplates,
+    apply_form,
+    describe_reward,
+    format_prompt_source,
+)
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
 from raftdiff.assembly.resolve import resolve
@@ -164,6 +171,21 @@ def test_dropped_captions_and_trigger_reach_the_data(templates, tmp_path):
     values[view.form.index(view.liked)] = [*files, str(write_examples(tmp_path / "b", 1, BLUE) / "0.png")]
     with pytest.raises(DataError, match=r"0\.png"):
         view._read_form(values)
+
+
+def test_shared_tags_are_offered_as_triggers(templates, tmp_path):
+    view, values = open_form(templates, "preset sdxl-like")
+    assert view._offer_triggers(*values).visible is False
+    folder = write_examples(tmp_path / "a", 3, RED)
+    for image in list(folder.iterdir()):
+        image.with_suffix(".txt").write_text(f"1girl, mirelle, place {image.stem}")
+    values[view.form.index(view.liked)] = [str(file) for file in folder.iterdir()]
+    assert [value for _, value in view._offer_triggers(*values).choices] == ["1girl", "mirelle", NO_TRIGGER]
+    with pytest.raises(ConfigError, match="choose the trigger"):
+        view._start(*values)
+    for choice, triggers in (("mirelle", ["mirelle"]), (NO_TRIGGER, [])):
+        values[view.form.index(view.trigger)] = choice
+        assert view._read_form(values).triggers == triggers
 
 
 def test_trigger_without_images_is_rejected(templates):

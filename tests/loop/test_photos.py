@@ -10,12 +10,12 @@ import pytest
 import torch
 import yaml
 from PIL import Image
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 import raftdiff
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.triggers import resolve_triggers
-from raftdiff.config.loading import load_saved_config
+from raftdiff.assembly.triggers import AmbiguousTriggerError, resolve_triggers
+from raftdiff.config.loading import dump_config, load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Batch, Prompt
@@ -24,10 +24,11 @@ from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.diversity import compute_signature, signature_distance
 from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER
 from raftdiff.pipelines.lora.files import find_lora_file, read_header
+from raftdiff.planning.planner import plan_run
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.compare import CompareConfig
-from support.cli import run_cli
+from support.cli import run_cli, run_cli_failing
 from support.references import RED, TOY_REFERENCE_REWARDS, read_training_captions, write_examples
 from support.tiny_runs import PROMPTS, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline
 
@@ -105,29 +106,85 @@ def test_every_change_to_a_photo_is_reported(tmp_path, caplog):
     ("captions", "triggers"),
     [
         ({"img/10_zwx dog": ["", ""]}, ["zwx dog"]),
-        ({"10_zwx dog/day one": ["on a beach", "near a beach"]}, ["zwx dog"]),
+        ({"10_zwx dog/day one": ["zwx dog on a beach", "near a beach"]}, ["zwx dog"]),
         ({"10_Rex": ["[trigger] on grass", "[name] eats grass"]}, ["Rex"]),
-        ({"10_images": ["1girl, saber (fate), sea", "1girl, saber (fate), hat"]}, ["saber (fate)"]),
-        ({".": ["A photo of zwx dog on a beach", "A photo of zwx dog in a car", ""]}, ["zwx dog"]),
-        ({".": ["sks dog runs"] * 2 + ["sks dog eats"] * 2 + ["a dog"]}, ["sks dog"]),
+        ({"10_mirelle": ["masterpiece, 1girl, mirelle", "masterpiece, 1girl"]}, ["mirelle"]),
+        ({"10_mirelle woman": ["1girl, mirelle, sea", "1girl, mirelle, hat"]}, ["mirelle"]),
+        ({"10_mirelle_vance": ["1girl, mirelle vance"] * 2}, ["mirelle vance"]),
         ({"3_sks cat": [""], "1_zwx dog": [""]}, ["sks cat", "zwx dog"]),
-        ({"a": ["sks cat runs", "sks cat eats"], "b": ["zwx dog runs", "a zwx dog"]}, ["sks cat", "zwx dog"]),
         ({"20240501_trip": ["a photo of a lake", "a photo of a hill", ""]}, []),
-        ({"2024_holiday": [""], "12_05_2024": [""], "100_FUJI": [""]}, []),
-        ({"00_beach": [""], "01_town": [""], "05_sks cat": [""]}, ["sks cat"]),
-        ({"10_images": ["a lake", "a hill"]}, []),
-        ({".": ["a woman in a white coat", "a white car and a woman"]}, []),
-        ({".": ["trees under a blue sky", "boats on blue water"]}, []),
-        ({".": ["ein Hund in der Stadt", "ein Hund am Meer"]}, []),
-        ({".": ["une photo de chien", "une photo de chat"]}, []),
-        ({".": ["一只sks狗在海边", "草地上的sks狗"]}, ["sks"]),
-        ({".": ["photo of Rex at sea", "Rex eats"]}, ["Rex"]),
-        ({".": ["a lake, inkpunk style", "a hill, inkpunk style"]}, ["inkpunk style"]),
+        ({"2024_holiday": [""], "12_05_2024": [""], "100_FUJI": [""], "01_town": [""]}, []),
+        ({".": ["photo of zwx dog at sea", "zwx dog eats"]}, []),
     ],
 )
-def test_triggers_are_found_in_captions_and_folders(tmp_path, captions, triggers):
+def test_triggers_come_from_kohya_folders(tmp_path, captions, triggers):
     assert find_triggers(algorithm="sft", references=write_photos(tmp_path, captions)) == triggers
     assert find_triggers(algorithm="sft", references=tmp_path, adapter={"triggers": []}) == []
+
+
+BOORU_TAGS = ["masterpiece", "best quality", "absurdres", "1girl", "mirelle"]
+BOORU_CAPTIONS = [", ".join([*BOORU_TAGS, place]) for place in ("sea", "hat")]
+
+
+@pytest.mark.parametrize("setting", ["references", "data"])
+@pytest.mark.parametrize(
+    ("captions", "candidates"),
+    [
+        ({".": [*BOORU_CAPTIONS, ""]}, BOORU_TAGS),
+        ({".": ["a lake, Ink style", "a hill\nink style, fog"]}, ["Ink style"]),
+        ({".": ["sks\uff0c海边", "草地\uff0csks"]}, ["sks"]),
+        ({"10_images": ["1girl, saber (fate), sea", "1girl, saber (fate)"]}, ["images", "1girl", "saber (fate)"]),
+        ({"10_zwx dog": ["on a beach", "in a car"]}, ["zwx dog"]),
+        ({"a": ["mirelle, sea", "mirelle, hat"], "b": ["toren, sea", "toren"]}, ["mirelle", "toren"]),
+    ],
+)
+def test_run_asks_which_shared_tag_is_the_trigger(tmp_path, setting, captions, candidates):
+    settings = {"algorithm": "sft", setting: write_photos(tmp_path, captions)}
+    with pytest.raises(AmbiguousTriggerError, match="adapter.triggers") as raised:
+        find_triggers(**settings)
+    assert raised.value.candidates == candidates
+    assert find_triggers(**settings, adapter={"triggers": candidates[-1]}) == candidates[-1:]
+    assert find_triggers(**settings, adapter={"triggers": []}) == []
+
+
+def test_question_comes_before_any_download(tmp_path):
+    photos = write_photos(tmp_path / "photos", {".": BOORU_CAPTIONS})
+    line = run_cli_failing("train", "--preset=sdxl-like", "--references", photos, "--output", tmp_path / "runs")
+    assert "'absurdres', '1girl', 'mirelle'" in line
+    assert "--references.trigger" in line
+    assert run_cli("plan", "--algorithm=sft", "--references", photos, "--adapter.triggers=[]", "--no-probe").code == 0
+
+
+def test_names_of_classes_are_not_asked_about(tmp_path):
+    assert find_triggers(algorithm="sft", data=write_photos(tmp_path, {"rose": ["", ""], "tulip": ["", ""]})) == []
+
+
+def test_words_that_sentences_share_are_reported(tmp_path, caplog):
+    caplog.set_level("INFO", "raftdiff")
+    photos = write_photos(tmp_path / "photos", {".": ["photo of zwx dog at sea", "zwx dog eats"]})
+    make_pipeline_run(configure(tmp_path, references={"path": photos, "eval_fraction": 0}))
+    assert "All captions have ['zwx dog']" in caplog.text
+
+
+def test_saved_run_without_trigger_is_not_asked_again(tmp_path):
+    config = RunConfig(algorithm="sft", references=write_photos(tmp_path / "photos", {".": BOORU_CAPTIONS}))
+    (tmp_path / "config.yaml").write_text(dump_config(config))  # 0.4.0 saved `triggers: null`
+    assert find_triggers(**load_saved_config(tmp_path / "config.yaml").model_dump()) == []
+
+
+@pytest.mark.parametrize("num_class_images", [2, 6])
+def test_sft_trains_on_examples_and_regularization_images(tmp_path, num_class_images):
+    write_photos(tmp_path, {"img/10_sks dog": ["at sea", "", ""], "reg/1_dog": [""] * num_class_images})
+    references = {"path": tmp_path / "img", "trigger": "sks dog", "eval_fraction": 0}
+    config = configure(tmp_path / "runs", references=references, data=tmp_path / "reg", algorithm=PRESERVING_SFT)
+    run = make_pipeline_run(config)
+    half = max(3, num_class_images)
+    expected = ["sks dog, at sea", "sks dog", "sks dog"] * (half // 3) + ["dog"] * half
+    assert sorted(example.sample.prompt.text for example in run.data) == sorted(expected)
+    assert len({example.sample.id for example in run.data}) == 3 + num_class_images
+    assert {example.weight for example in run.data} == {1}
+    assert raftdiff.run_rounds(run).reports[1].selected == 2 * half
+    assert plan_run(config.model_copy(update={"model": RunConfig().model}), probe=False).data == 2 * half
 
 
 def test_placeholder_is_replaced_in_each_line(tmp_path):
@@ -150,7 +207,8 @@ def test_repeats_and_placeholders_matter_only_in_training(tmp_path):
 
 def test_image_without_caption_gets_trigger_of_its_folder(tmp_path):
     write_photos(tmp_path, {"a": ["sks cat runs", "sks cat eats"], "b": ["zwx dog runs", "zwx dog eats", ""]})
-    config = RunConfig(algorithm="sft", references={"path": tmp_path, "eval_fraction": 0})
+    adapter = {"triggers": ["sks cat", "zwx dog"]}
+    config = RunConfig(algorithm="sft", references={"path": tmp_path, "eval_fraction": 0}, adapter=adapter)
     assert read_training_captions(config)[-1] == "zwx dog"
 
 
@@ -175,6 +233,7 @@ def test_repeats_are_weights_that_alternative_captions_share(tmp_path, setting):
         ({".": ["", ""]}, {"data": {"eval_fraction": 0.5}}, "references.eval_fraction"),
         ({".": ["", ""]}, {"data": {"background": "black"}, "rewards": ["preference"]}, "votes in data.path"),
         ({"dog": ["a", "b"]}, {"data": "photos/dog"}, "data.path overlaps"),
+        ({"dog": ["a", "b"]}, {"data": "photos/dog", "algorithm": "raft"}, "data.path overlaps"),
     ],
 )
 def test_bad_input_is_rejected_before_training(tmp_path, monkeypatch, captions, settings, message):
@@ -265,14 +324,21 @@ def test_compared_methods_share_the_trigger(subject, tmp_path):
     [
         ({"modelspec.trigger_phrase": "ink"}, "zwx star, ink"),
         ({"raftdiff.config": '{"references": {"trigger": "ink"}}'}, "zwx star, ink"),
-        ({"ss_tag_frequency": '{"1_a": {"1girl": 9, " sks ink": 9, " hat": 2}}'}, "zwx star, sks ink"),
-        ({"ss_tag_frequency": '{"1_a": {"1girl": 9, " hat": 2}}'}, "zwx star"),
-        ({"ss_tag_frequency": '{"1_a": {"dslr": 9, " hat": 2}}'}, "zwx star"),
-        ({"ss_tag_frequency": '{"1_a": {"a red BMW": 1, "a lake": 1}}'}, "zwx star"),
-        ({"ss_tag_frequency": '{"a": {"BMW": 3, "sea": 2}}', "ss_dataset_dirs": '{"a": {"img_count": 9}}'}, "zwx star"),
+        ({"ss_tag_frequency": '{"10_mirelle": {"1girl": 40, " mirelle": 40}}'}, "zwx star, mirelle"),
+        ({"ss_tag_frequency": '{"10_mirelle woman": {"1girl": 40, " mirelle": 39}}'}, "zwx star, mirelle"),
+        ({"ss_tag_frequency": '{"10_images": {"absurdres": 9, " sks": 9}}'}, "zwx star"),
+        ({"ss_dataset_dirs": '{"10_sks dog": {"img_count": 9}}'}, "zwx star, sks dog"),
         (
-            {"ss_tag_frequency": '{"a": {"sks": 5}, "b": {"dog": 9}}', "ss_reg_dataset_dirs": '{"b": {}}'},
+            {"ss_tag_frequency": '{"9_sks": {"sks": 5}, "1_dog": {"dog": 9}}', "ss_reg_dataset_dirs": '{"1_dog": {}}'},
             "zwx star, sks",
+        ),
+        (
+            {
+                "ss_tag_frequency": '{"img": {"sks dog": 5}, "1_dog": {"dog": 9}}',
+                "ss_datasets": '[{"subsets": [{"image_dir": "img", "class_tokens": "sks dog"}, '
+                '{"image_dir": "1_dog", "is_reg": true}]}]',
+            },
+            "zwx star, sks dog",
         ),
         ({"ss_tag_frequency": "[1]"}, "zwx star"),
     ],
@@ -280,6 +346,31 @@ def test_compared_methods_share_the_trigger(subject, tmp_path):
 def test_trigger_of_another_lora_is_combined(subject, tmp_path, header, expected):
     save_file({}, tmp_path / "style.safetensors", header)
     assert find_triggers(adapter={"init_from": subject.folder}, model={"loras": [tmp_path]}) == [expected]
+
+
+def test_shared_tags_of_a_lora_are_listed(tmp_path, caplog):
+    save_file({}, tmp_path / "a.safetensors", {"ss_tag_frequency": '{"img": {"1girl": 9, " mirelle": 9, " hat": 2}}'})
+    assert find_triggers(model={"loras": [tmp_path]}) == []
+    assert "share '1girl', 'mirelle':" in caplog.text
+    with pytest.raises(AmbiguousTriggerError) as raised:
+        find_triggers(adapter={"init_from": tmp_path})
+    assert raised.value.candidates == ["1girl", "mirelle"]
+
+
+@pytest.mark.parametrize(("triggers", "prefix"), [(None, "mirelle, "), ([], "")])
+def test_continued_kohya_lora_keeps_its_trigger_and_tags(subject, tmp_path, triggers, prefix):
+    tags = {"10_mirelle": {"mirelle": 40, "1girl": 40}}
+    file = raftdiff.export_lora(subject.folder, format="kohya", output=tmp_path / "exported.safetensors")
+    initial = tmp_path / "mirelle.safetensors"
+    save_file(load_file(file), initial, {"ss_tag_frequency": json.dumps(tags)})
+    adapter = {"init_from": initial, "triggers": triggers}
+    config = make_tiny_config(tmp_path, rounds=1, model=subject.config.model, adapter=adapter)
+    run = raftdiff.build(config, rewards={"redness": Redness()})
+    assert [prompt.text for prompt in run.prompts] == [prefix + text for text in PROMPTS]
+    result = raftdiff.run_rounds(run)
+    kohya = raftdiff.export_lora(result.folder, format="kohya", output=tmp_path / "continued.safetensors")
+    for path in (result.lora_path, kohya):
+        assert json.loads(read_header(find_lora_file(path))["ss_tag_frequency"]) == tags
 
 
 def test_run_of_0_3_keeps_its_prompts_and_crops(subject, tmp_path):

@@ -226,8 +226,9 @@ def test_sample_adds_trigger_of_run(tmp_path):
 def test_sft_takes_500_steps_on_examples():
     training = resolve(RunConfig(algorithm="sft", references="images", rounds=4)).training
     assert (training.steps, training.batch_size) == (125, 4)
-    for settings in ({"training": {"epochs": 3}}, {"data": "other-images"}):
-        assert resolve(RunConfig(algorithm="sft", references="images", **settings)).training.steps is None
+    assert resolve(RunConfig(algorithm="sft", references="images", rounds=4, data="reg")).training.steps == 125
+    assert resolve(RunConfig(algorithm="sft", references="images", training={"epochs": 3})).training.steps is None
+    assert resolve(RunConfig(algorithm="sft", data="images")).training.steps is None
 
 
 @pytest.mark.parametrize("name", [name for name in list_presets() if "/" in load_preset(name).model.path])

@@ -144,7 +144,7 @@ def write_captioned_images(folder: Path) -> Path:
     folder.mkdir()
     for i in range(3):
         Image.new("RGB", (16, 16), (80 * i, 0, 0)).save(folder / f"{i}.png")
-    rows = [json.dumps({"file_name": f"{i}.png", "text": "red"}) for i in range(3)]
+    rows = [json.dumps({"file_name": f"{i}.png", "text": f"red {i}"}) for i in range(3)]
     (folder / "metadata.jsonl").write_text("\n".join(rows))
     return folder
 

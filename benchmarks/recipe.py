@@ -266,7 +266,9 @@ def describe_case(case: str, algorithm: str, output: Path, images: int = 0, vers
     if case == "sentiment":
         return describe_sentiment()
     if case.startswith("guidance-"):
-        return describe_toy_model(float(case.removeprefix("guidance-")))
+        settings = describe_toy_model(float(case.removeprefix("guidance-")))
+        settings["sampling"]["num_inference_steps"] = 20  # in fewer, it would count as distilled at a low scale
+        return settings
     settings = describe_toy_model(5.0)
     if case in STUDENT_CASES:
         settings["model"] = str(find_student(output / "few-steps"))

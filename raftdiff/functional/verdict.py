@@ -363,7 +363,7 @@ def _list_symptoms(evaluation: Evaluation, base: Evaluation) -> list[str]:
     return symptoms
 
 
-# ------------------------------------------------------------------------------------------------ other sizes and scales
+# ----------------------------------------------------------------------------------------------- other sizes and scales
 
 
 class Use(NamedTuple):

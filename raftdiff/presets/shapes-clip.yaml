@@ -5,6 +5,8 @@ prompts: shapes:single/1024/21
 rewards:
   - {name: clip, weight: 1.0, options: {model: shapes}}
 sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
+# Few steps with little guidance are the settings of a distilled model, which this is not.
+training: {target_drift: 0.1, timesteps: highest-noise}
 evaluation:
   every: 4
   prompts: shapes:single/160/22

@@ -1,29 +1,24 @@
-"""RAM, and NormGuard's penalty beside it, DiffusionNFT and RAFT."""
+"""RAM, and what it shares with DiffusionNFT."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
-from typing import Any
 
 import pytest
 import torch
 
-from raftdiff.algorithms.forward_process.nft import Nft
 from raftdiff.algorithms.forward_process.ram import Ram
-from raftdiff.algorithms.raft import Raft
-from raftdiff.assembly.checks import build_algorithm, check_run
+from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise
-from raftdiff.functional.losses import adjoint_matching_loss, norm_guard_penalty
+from raftdiff.functional.losses import adjoint_matching_loss
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support import tiny_models
 from support.rounding import assert_all_same
 from support.tiny_runs import Denoiser, make_three_weights_run, make_tiny_config
-from support.tiny_text import make_text_config
 
 PROMPT = Prompt(text="a")
 
@@ -83,57 +78,6 @@ def test_initial_gradient_is_advantage_weighted(family: str):
     weighted = (3.0 * batch.weight_B * policy.per_sample_loss(batch.samples, batch.noise)).sum()
     assert_all_same(ours, torch.autograd.grad(weighted, policy.parameters()))
     assert any(gradient.any() for gradient in ours)
-
-
-# -- the penalty on the norm -------------------------------------------------------------------------------------------
-
-
-def test_norm_penalty_applies_only_above_base_norm():
-    f = make_rows([3.0, 4.0], [0.6, 0.8]).requires_grad_()
-    excess_B, metrics = norm_guard_penalty(f, make_rows([2.0, 0.0], [0.0, -2.0]))
-    assert excess_B.tolist() == [25 / 4 - 1, 0.0] and metrics["norm_ratio"].tolist() == [2.5, 0.5]
-    assert torch.autograd.grad(excess_B.sum(), f)[0].tolist() == [[1.5, 2.0], [0.0, 0.0]]
-
-
-@pytest.mark.parametrize("kind", [Ram, Nft, Raft])
-def test_norm_penalty_adds_to_loss_with_planned_passes(kind: Any):
-    policy, batch = make_pipeline_batch("sd-v")
-    denoised = policy.denoise
-
-    def enlarged(samples: Any, noise: TrainingNoise) -> Any:
-        found = denoised(samples, noise)
-        return replace(found, prediction=found.prediction * (2 if torch.is_grad_enabled() else 1))
-
-    policy.denoise = enlarged  # type: ignore[method-assign]
-    plain_B, before = kind().loss(policy, batch)[0], policy.passes
-    loss_B, metrics = kind(norm_weight=0.5).loss(policy, batch)
-    assert (loss_B - plain_B).tolist() == pytest.approx([0.5 * (4 - 1)] * 2, rel=1e-3)
-    assert metrics["norm_ratio"].tolist() == pytest.approx([2.0, 2.0])
-    assert policy.passes - before == 2 * kind(norm_weight=0.5).passes(2)
-
-
-@pytest.mark.parametrize("family", ["sd-v", "sd3"])
-def test_raft_distills_base_model_below_anchor(family: str):
-    policy, batch = make_pipeline_batch(family)
-    batch = replace(batch, noise=replace(batch.noise, quantile_B=torch.tensor([0.29, 0.31])))
-    denoised = policy.denoise
-
-    def shifted(samples: Any, noise: TrainingNoise) -> Any:
-        found = denoised(samples, noise)
-        return replace(found, prediction=found.prediction + (0.5 if torch.is_grad_enabled() else 0))
-
-    policy.denoise = shifted  # type: ignore[method-assign]
-    plain_B, before = Raft().loss(policy, batch)[0], policy.passes
-    loss_B, _ = Raft(anchor_below=0.3).loss(policy, batch)
-    assert loss_B.tolist() == pytest.approx([batch.weight_B[0].item() * 0.5**2, plain_B[1].item()], rel=1e-3)
-    assert policy.passes - before == 2 * Raft(anchor_below=0.3).passes(2)
-
-
-@pytest.mark.parametrize("option", ["norm_weight", "anchor_below"])
-def test_norm_penalty_and_anchor_are_unsupported_for_text(tmp_path, option: str):
-    config = make_text_config(tmp_path, rewards=[{"name": "length"}], algorithm={"options": {option: 0.1}})
-    with pytest.raises(ConfigError, match="raft .* only ImagePolicy"):
-        check_run(config)
 
 
 # -- advantages --------------------------------------------------------------------------------------------------------

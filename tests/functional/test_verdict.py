@@ -345,7 +345,7 @@ def test_chance_peak_of_a_held_out_reward_is_rarely_an_alarm():
     assert num_alarms <= 2
 
 
-# ------------------------------------------------------------------------------------------------ other sizes and scales
+# ----------------------------------------------------------------------------------------------- other sizes and scales
 
 OTHER_OUTCOMES = {
     "gain": {"clip": 2, "oracle": 0},

@@ -57,7 +57,7 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
     if task == "photos":
         sizes["sampling"]["draft"] = {"steps": 6, "keep": 1}
-    options = {"baseline": False, "anchor_below": 0.3}
+    options = {"baseline": False}
     config = shrink_comparison(config, ["raft"], **sizes, algorithm={"options": options})
     monkeypatch.setattr("raftdiff.cli.runs.load_compare_config", lambda _: config)
     shown = run_cli("demo", task, "--output", tmp_path)

@@ -26,7 +26,7 @@ def train(output: Path, case: str, algorithm: str, **changes: Any) -> Result:
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 @pytest.mark.parametrize(
     ("contract", "cases"),
-    [(ImagePolicy, ["guidance-5", "rings"]), (TextPolicy, ["translation", "translation-examples"])],
+    [(ImagePolicy, ["unet-easy", "rings"]), (TextPolicy, ["translation", "translation-examples"])],
 )
 def test_benchmark_has_a_row_for_each_algorithm_and_modality(name, contract, cases):
     supported = ALGORITHMS.load(name)().supported_policies
@@ -46,9 +46,15 @@ def test_defaults_of_ppo_improve_the_toy_language_model_in_two_objectives(tmp_pa
     assert result.aligned[0].gains["reward"].low > 0
 
 
-@pytest.mark.parametrize(
-    "algorithm", ["raft", *(pytest.param(name, marks=pytest.mark.slow) for name in ("dpo", "rest", "rwr"))]
-)
+@pytest.mark.parametrize("model", recipe.SHORT_CASES)
+def test_raft_improves_each_toy_model(tmp_path, model):
+    result = run_rounds(build(recipe.configure_short_case(model, tmp_path)))
+    assert result.verdict.kind == "healthy"
+    assert result.aligned[0].gains["reward"].low > 0.2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["dpo", "rest", "rwr"])
 def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path, algorithm):
     result = train(tmp_path, "guidance-5", algorithm, rounds=2)
     assert result.aligned[0].gains["reward"].low > 0.3

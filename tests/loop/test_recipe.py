@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Sequence
 from dataclasses import replace
@@ -85,6 +86,49 @@ def test_settled_controller_needs_no_search_for_a_smaller_step_or_a_longer_round
         assert controller.drift == pytest.approx(expected)
 
 
+@pytest.mark.parametrize("sensitivity", [10.0, 100.0])
+def test_first_round_makes_up_for_the_small_steps_of_its_search(sensitivity):
+    controller = DriftController(max_settled_growth=2)
+    take_round(controller, sensitivity)
+    assert controller.drift == pytest.approx(0.1)
+
+
+def test_rounds_that_differ_by_chance_stay_near_the_target():
+    controller = DriftController(max_settled_growth=2)
+    drifts = []
+    for round in range(20):  # answering each in full would miss by a factor of 2.4
+        take_round(controller, 100.0 * 1.25 ** (-1) ** round, num_steps=4)
+        drifts.append(controller.drift)
+    assert min(drifts[2:]) > 0.05
+    assert max(drifts[2:]) < 0.2
+
+
+def test_large_overshoot_is_corrected_at_once():
+    controller = DriftController(max_settled_growth=2)
+    for sensitivity in (30.0, 30.0, 300.0, 300.0):
+        take_round(controller, sensitivity)
+    assert controller.drift == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize("num_good_rounds", [0, 2])
+def test_failed_measurement_keeps_the_rate(num_good_rounds):
+    controller = DriftController(max_settled_growth=2)
+    for _ in range(num_good_rounds):
+        take_round(controller, 30.0)
+    rate = controller.learning_rate
+    take_round(controller, math.nan)
+    assert controller.learning_rate == rate
+
+
+def test_probe_reports_predictions_of_nan(tmp_path):
+    run = make_pipeline_run(configure(tmp_path))
+    probe = ImageDriftProbe(run.policy, run.policy.sample(run.prompts, range(4)), run.batcher)
+    with torch.no_grad():
+        for parameter in run.policy.parameters():
+            parameter.fill_(math.nan)
+    assert math.isnan(probe.measure())
+
+
 def test_controller_bounds_the_rate_if_nothing_moves():
     controller = DriftController(max_settled_growth=2)
     take_round(controller, 0.0)
@@ -103,7 +147,14 @@ def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
 
 @pytest.mark.parametrize(
     ("steps", "guidance_scale", "timesteps", "drift"),
-    [(1, 0.0, "sampler", 0.02), (8, 1.0, "sampler", 0.02), (8, 5.0, "sampler", 0.1), (20, 1.0, "highest-noise", 0.1)],
+    [
+        (1, 0.0, "sampler", 0.02),
+        (9, 1.0, "sampler", 0.02),  # Z-Image Turbo
+        (8, 1.5, "sampler", 0.02),  # SDXL Lightning
+        (10, 2.0, "sampler", 0.02),
+        (10, 5.0, "highest-noise", 0.1),
+        (20, 1.0, "highest-noise", 0.1),  # FLUX.1 dev
+    ],
 )
 def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(tmp_path, steps, guidance_scale, timesteps, drift):
     config = configure(tmp_path, sampling={"num_inference_steps": steps, "guidance_scale": guidance_scale})

@@ -219,17 +219,6 @@ def test_rounds_exhaust_prompts_before_repeating(tmp_path):
     assert Counter(seen) == dict.fromkeys(PROMPTS, 2)
 
 
-@pytest.mark.parametrize(
-    ("algorithm", "steps", "message"),
-    [("raft", 3, True), ("dpo", 3, True), ("raft", 2, False), ("raft", None, False), ("policy-gradient", 3, False)],
-)
-def test_ignored_rollout_steps_are_reported(tmp_path, algorithm, steps, message):
-    display = RecordingDisplay()
-    config = make_tiny_config(tmp_path, algorithm={"name": algorithm}, sampling={"rollout_steps": steps})
-    make_pipeline_run(config, display=display)
-    assert (f"algorithm {algorithm} ignores sampling.rollout_steps: images take 2 steps" in display.messages) == message
-
-
 def test_ignored_trajectory_sampler_is_reported(tmp_path):
     display = RecordingDisplay()
     make_pipeline_run(make_tiny_config(tmp_path, sampling={"trajectory_sampler": "cps"}), display=display)

@@ -732,3 +732,12 @@ def test_unknown_call_argument_is_rejected():
         r"model\.call_kwargs: .* has no argument 'guidence_rescale'; did you mean 'guidance_rescale'\?"
     ):
         configure_pipeline(build("sd-eps"), ModelConfig(call_kwargs={"guidence_rescale": 0.5}))
+
+
+def test_components_that_a_folder_marks_as_absent_are_absent(tmp_path: Path):
+    pipeline = tiny_models.make_stable_diffusion_3()
+    pipeline.register_modules(text_encoder_3=None, tokenizer_3=None)
+    pipeline.save_pretrained(tmp_path)
+    loaded = load_pipeline(ModelConfig(path=str(tmp_path)))
+    assert loaded.text_encoder_3 is None
+    assert loaded.text_encoder_2 is not None

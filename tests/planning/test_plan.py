@@ -206,7 +206,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "rounds": 3,
         "sampling": {"guidance_scale": 2.0},
         "training": ONE_EPOCH,
-        "algorithm": {"replay": 0.3, "options": {"kl_weight": 0.1, "norm_weight": 0.1}},
+        "algorithm": {"replay": 0.3, "options": {"kl_weight": 0.1}},
         "evaluation": {"guidance_scales": [2.0, 1.0], "every": 2},
         "data": write_captioned_images,
     },
@@ -222,7 +222,6 @@ RUNS: dict[str, dict[str, Any]] = {
     },
     "ram": {
         "training": WITH_EMA,
-        "algorithm": {"options": {"norm_weight": 0.1}},
     },
     "reward-gradient": {
         "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "rollout_steps": 3},

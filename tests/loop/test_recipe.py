@@ -361,10 +361,17 @@ def test_gain_within_the_noise_does_not_stop_a_run(tmp_path):
     assert result.verdict.kind != "healthy"
 
 
-def test_round_between_evaluations_is_evaluated_if_its_own_scores_fell(tmp_path):
+@pytest.mark.parametrize(
+    ("block_rounds", "offsets", "evaluated_rounds"),
+    [(1, [0, 1, -1, 1], [0, 2, 3]), (2, [0, 1, 1, -1, -1, 1], [0, 4, 5])],
+)
+def test_block_between_evaluations_is_evaluated_if_its_own_scores_fell(
+    tmp_path, monkeypatch, block_rounds, offsets, evaluated_rounds
+):
+    monkeypatch.setattr("raftdiff.loop.budget.SAMPLES_PER_BLOCK", 64 * block_rounds)
     evaluation = {"every": 10, "seeds_per_prompt": 3}
-    run, _ = make_scripted_run(tmp_path, [0, 1, -1, 1], evaluation=evaluation)
-    assert [bool(report.evaluations) for report in run_rounds(run).reports] == [True, False, True, True]
+    run, _ = make_scripted_run(tmp_path, offsets, evaluation=evaluation)
+    assert [report.round for report in run_rounds(run).reports if report.evaluations] == evaluated_rounds
 
 
 def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, capsys):

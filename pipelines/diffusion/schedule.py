@@ -451,7 +451,7 @@ def convert_to_velocity(scheduler: SchedulerMixin, prediction: torch.Tensor, *st
     prediction_type = scheduler.config.get("prediction_type", "epsilon")
     if prediction_type not in ("epsilon", "sample") or not hasattr(scheduler, "alphas_cumprod"):
         return prediction
-    arguments = dict(zip(("timestep", "sample"), step_args, strict=False)) | step_kwargs
+    arguments = inspect.signature(type(scheduler).step).bind(scheduler, prediction, *step_args, **step_kwargs).arguments
     x_t = scale_model_input(scheduler, arguments["sample"], arguments["timestep"]).float()
     prediction = prediction[:, : x_t.shape[1]]
     alpha_bar_T = to_device(scheduler.alphas_cumprod, x_t.device)

@@ -174,12 +174,13 @@ def test_outlier_does_not_change_what_other_prompts_select(method, outlier, is_r
         values = {"first": first_N, "second": second_N}
         moments = update_moments({}, values)
         combination = RewardCombination(weights={"first": 1.0, "second": 1.0}, method=method, moments=moments)
-        reward_N = torch.tensor([scored.reward for scored in combine_rewards(samples, values, combination)])
-        return reward_N.view(32, 8).argmax(1).tolist()
+        reward_N = torch.tensor([scored.reward for scored in combine_rewards(samples, values, combination)[8:]])
+        return reward_N.view(31, 8).argmax(1).tolist()
 
+    first_N[0] = math.nan
     before = select()
     first_N[0] = outlier
-    assert select()[1:] == before[1:]
+    assert select() == before
 
 
 def test_rare_successes_are_no_outliers():

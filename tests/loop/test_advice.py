@@ -61,7 +61,7 @@ def simulate(outcome: str) -> SimulatedRun:
     return run.add(**{"clip": score_N, "oracle": score_N} | outcomes[outcome])
 
 
-@pytest.mark.parametrize("training", [{"learning_rate": "auto", "target_drift": 1e-4}, {"learning_rate": 1e-3}])
+@pytest.mark.parametrize("training", [{"learning_rate": "auto", "target_drift": 1e-6}, {"learning_rate": 1e-3}])
 def test_advice_changes_the_step_size_of_every_round(tmp_path, training):
     config = make_tiny_config(tmp_path, algorithm={"options": {"baseline": True}}, training=training | {"steps": 4})
     advice = {advise(config, simulate(outcome)) for outcome in ("broken", "over-optimized", "worse")}

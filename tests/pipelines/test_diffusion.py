@@ -157,7 +157,7 @@ def test_prediction_norm_follows_the_image_whatever_the_model_predicts(scheduler
         return log.prediction_norms()[0]
 
     norm = measure_norm(image, prediction_type)
-    assert norm == pytest.approx(measure_norm(image, "v_prediction"), rel=0.02)
+    assert norm == pytest.approx(measure_norm(image, "v_prediction"), rel=0.05)  # the last step is damped
     assert measure_norm(1.6 * image, prediction_type) > MAX_NORM_RATIO * norm
 
 

@@ -210,7 +210,7 @@ def train_with_raftdiff(
     if task.pairs:
         rows = [json.dumps({"prompt": prompt, "chosen": CHOSEN, "rejected": REJECTED}) for prompt in prompts]
         (folder / "pairs.jsonl").write_text("\n".join(rows))
-        settings["algorithm"] = {"name": "dpo", "options": {"source": "offline", "beta": BETA}}
+        settings["algorithm"] = {"name": "dpo", "options": {"source": "offline", "beta": BETA, "nll_weight": 0}}
         settings["training"]["batch_size"] = PAIRS
         settings |= {"rounds": 1, "data": str(folder / "pairs.jsonl")}
     reward = FunctionReward(lambda texts, prompts: short_words(texts), "short-words")

@@ -35,6 +35,7 @@ PAPER_OPTIONS: dict[str, dict[str, Any]] = {
     "raft": {"baseline": False, "keep_ties": True},
     "rest": {"baseline": False, "keep_ties": True},
     "rwr": {"baseline": False, "keep_ties": True},
+    "dpo": {"relative": False, "nll_weight": 0.0},
     "ppo": {"keep_ties": True},
     "reward-gradient": {"variant": "draft", "reward_cap": None},
 }

@@ -72,7 +72,7 @@ methods:
   rwr:
     algorithm: {name: rwr, options: {beta: 0.5, min_weight: 0.2, baseline: false}}
   dpo:
-    algorithm: {name: dpo, options: {beta: 100}}
+    algorithm: {name: dpo, options: {beta: 100, relative: false}}
     training: {ema_decay: 0.0}
   ddpo:
     algorithm: {name: policy-gradient, options: {clip: 1.0e-2, steps_per_sample: 5}}

@@ -159,8 +159,10 @@ def _upgrade_from_0_3(values: dict[str, Any]) -> None:
         options.setdefault("keep_ties", True)
     elif algorithm == "ppo":
         options.setdefault("keep_ties", True)
-    elif algorithm == "dpo" and not options.get("beta"):
-        options["beta"] = 2500.0 if values["model"]["modality"] == "image" else 0.1
+    elif algorithm == "dpo":
+        is_image = values["model"]["modality"] == "image"
+        options["beta"] = options.get("beta") or (2500.0 if is_image else 0.1)
+        options |= {"relative": False, "nll_weight": 0.0}
     elif algorithm in ("nft", "ram") and training["timesteps"] == "auto":
         training["timesteps"] = "uniform"
     is_image_sft = algorithm == "sft" and values["model"]["modality"] == "image"

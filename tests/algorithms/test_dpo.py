@@ -135,14 +135,20 @@ def test_pair_and_reference_share_noise_draw():
     ("modality", "options", "expected"),
     [
         ("image", {}, Dpo(beta=20, relative=True)),
-        ("image", {"beta": 2500}, Dpo(beta=2500)),
+        ("image", {"beta": 10}, Dpo(beta=10, relative=True)),
+        ("image", {"beta": 2500, "relative": False}, Dpo(beta=2500)),
         ("text", {}, Dpo(beta=0.1, nll_weight=1)),
-        ("text", {"beta": 0.1}, Dpo(beta=0.1)),
+        ("text", {"beta": 0.2}, Dpo(beta=0.2, nll_weight=1)),
     ],
 )
-def test_given_beta_selects_the_papers_loss(modality, options, expected):
+def test_given_beta_keeps_the_rest_of_the_recipe(modality, options, expected):
     config = RunConfig(model={"modality": modality}, algorithm={"name": "dpo", "options": options})
     assert build_algorithm(config) == expected
+
+
+def test_beta_of_the_paper_needs_to_say_whether_it_is_relative():
+    with pytest.raises(ConfigError, match="relative"):
+        build_algorithm(RunConfig(algorithm={"name": "dpo", "options": {"beta": 2500}}))
 
 
 def test_nll_term_is_the_winners_loss_per_token():
@@ -250,12 +256,12 @@ def test_options_are_converted_to_field_types():
     def dpo(**options: Any) -> Algorithm:
         return build_algorithm(RunConfig.model_validate({"algorithm": {"name": "dpo", "options": options}}))
 
-    assert dpo(beta="1e3") == dpo(beta=1000) == Dpo(beta=1000.0)  # what YAML makes of 1e3 is text
+    assert dpo(beta="1e2") == dpo(beta=100) == Dpo(beta=100.0, relative=True)  # what YAML makes of 1e2 is text
 
 
 def test_offline_dpo_needs_no_candidates():
     one = {"sampling": {"samples_per_prompt": 1}, "data": {"path": "x"}}
-    offline = {"name": "dpo", "options": {"source": "offline", "beta": 1000, "loss_type": "ipo"}}
+    offline = {"name": "dpo", "options": {"source": "offline", "beta": 100, "loss_type": "ipo"}}
     dpo = build_algorithm(RunConfig.model_validate(one | {"algorithm": offline}))
     assert isinstance(dpo, Algorithm) and dpo.pairs and not dpo.samples
     assert Dpo().pairs and Dpo().samples
@@ -269,7 +275,7 @@ def make_online_config(path: Path, **algorithm: Any) -> RunConfig:
     return make_tiny_config(
         path,
         rounds=3,
-        algorithm={"name": "dpo", "options": {"beta": 4.0}} | algorithm,
+        algorithm={"name": "dpo", "options": {"beta": 4.0, "relative": False}} | algorithm,
         sampling={"samples_per_prompt": 4},
         training={"steps": 10, "batch_size": 4, "learning_rate": 0.05, "save_every_steps": 4},
     )
@@ -302,7 +308,7 @@ def test_resume_with_replayed_pairs_is_exact(tmp_path):
 
 
 def make_offline_config(path: Path, data: Path, **settings: Any) -> RunConfig:
-    options = {"source": "offline", "beta": 4.0}
+    options = {"source": "offline", "beta": 4.0, "relative": False}
     return make_tiny_config(path, algorithm={"name": "dpo", "options": options}, data={"path": str(data)}, **settings)
 
 

@@ -111,7 +111,7 @@ def test_weight_is_bounded_where_alpha_bar_is_tiny():
     [
         {"algorithm": "sft", "data": "images"},
         {"algorithm": {"name": "raft", "options": {"baseline": False}}},
-        {"algorithm": {"name": "dpo", "options": {"beta": 2500}}},
+        {"algorithm": {"name": "dpo", "options": {"beta": 2500, "relative": False}}},
         {"training": {"snr_gamma": 5}},
     ],
 )

@@ -20,7 +20,7 @@ from raftdiff.storage.metrics import read_metrics
 from support.data import write_preferences
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
 
-OFFLINE = {"name": "dpo", "options": {"source": "offline", "beta": 4.0}}
+OFFLINE = {"name": "dpo", "options": {"source": "offline", "beta": 4.0, "relative": False}}
 
 
 def make_preference_config(path: Path, *, held_out: float = 0.0, **settings: Any) -> RunConfig:

@@ -103,7 +103,7 @@ def test_sft_learns_user_texts(tmp_path):
 def test_offline_dpo_learns_preferences(tmp_path):
     table = pa.Table.from_pylist(PREFERENCES)
     pq.write_table(table, tmp_path / "pairs.parquet")
-    algorithm = {"name": "dpo", "options": {"source": "offline", "beta": 0.1}}
+    algorithm = {"name": "dpo", "options": {"source": "offline", "nll_weight": 0}}
     data = {"path": str(tmp_path / "pairs.parquet")}
     settings = {"algorithm": algorithm, "data": data, "training": {"steps": 10, "batch_size": 4, "learning_rate": 0.02}}
     result = run_to_end(make_text_config(tmp_path, **settings))
@@ -340,7 +340,7 @@ def test_other_algorithms_run_from_config_file(model: Path, tmp_path, name: str)
     rows, options = {
         "policy-gradient": (None, {"clip": 0.1}),
         "sft": (COMPLETIONS, {}),
-        "dpo": (PREFERENCES, {"source": "offline", "beta": 0.1}),
+        "dpo": (PREFERENCES, {"source": "offline", "nll_weight": 0}),
     }[name]
     data = {} if rows is None else {"data": {"path": str(write_lines(tmp_path / "own.jsonl", rows))}}
     run = write_config(model, tmp_path, rounds=1, algorithm={"name": name, "options": options}, **data)

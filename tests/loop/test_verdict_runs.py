@@ -49,7 +49,7 @@ def make_run(output: Path, rewards: dict[str, Callable[[str], float]], /, **sett
 
 
 def test_empty_answers_count_against_the_model(tmp_path):
-    algorithm = {"name": "dpo", "options": {"beta": 0.1}}  # the paper's loss, which drives this model to empty answers
+    algorithm = {"name": "dpo", "options": {"nll_weight": 0}}  # the paper's loss drives this model to empty answers
     run = make_run(tmp_path, {"brevity": lambda text: -len(text.split()) or -20}, algorithm=algorithm)
     result = run_rounds(run)
     texts = [sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(1)]

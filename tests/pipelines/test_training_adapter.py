@@ -162,7 +162,7 @@ def test_export_and_evaluation_need_no_adapter(model: dict, adapter: str, tmp_pa
 @pytest.mark.parametrize("settings", [{"dtype": "fp16", "offload": "stages"}, {"quantization": "nf4"}], ids=str)
 def test_dpo_trains_with_adapter_on_gpu(settings: dict, model: dict, tmp_path: Path):
     model = model | settings | {"gradient_checkpointing": True}
-    algorithm = {"name": "dpo", "options": {"beta": 1.0}}
+    algorithm = {"name": "dpo", "options": {"beta": 1.0, "relative": False}}
     assert_trained(train(tmp_path, model=model, algorithm=algorithm, rounds=1))
 
 

@@ -86,8 +86,8 @@ def read_changes(pipeline: DiffusionPipeline, path: Path, weight: float = 1.0) -
 def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> None:
     """Make a LoRA, a DoRA or a LoKr part of a pipeline's base model, so that a policy can train a new LoRA on top.
 
-    It is merged into the weights. Quantized weights would round most of it away, so such a layer adds the update to
-    its output instead, and `save_pretrained` does not save it.
+    It is merged into the weights. Weights that are quantized or stored in fp8 (`enable_layerwise_casting`) would round
+    most of it away, so such a layer adds the update to its output instead, and `save_pretrained` does not save it.
 
     Logs the warnings of `read_lora`, and another if rounding to the dtype of the weights loses part of the update.
 
@@ -98,7 +98,8 @@ def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> No
 
     Raises:
         WeightsError: the LoRA is missing, corrupt, or made for another model.
-        ConfigError: the weights are offloaded layer by layer, or they are quantized and this is a DoRA.
+        ConfigError: the weights are offloaded layer by layer, or they are quantized or in fp8, and this is a DoRA
+            or changes their biases or convolutions.
     """
     if any(parameter.is_meta for module in list_modules(pipeline) for parameter in module.parameters()):
         raise ConfigError(
@@ -106,24 +107,28 @@ def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> No
             "weights: call load_lora before enable_sequential_cpu_offload"
         )
     changes = read_changes(pipeline, Path(path), weight)
-    formats = {name: get_quantized_format(_get_base_layer(pipeline, name)) for name in changes}
+    formats = {name: _get_lossy_format(_get_base_layer(pipeline, name)) for name in changes}
     quantized = {name: changes.pop(name) for name, quantized_format in formats.items() if quantized_format}
     for name, change in quantized.items():
-        if change.magnitude is not None or change.bias is not None:
+        is_convolution = hasattr(_get_base_layer(pipeline, name), "kernel_size")
+        if change.magnitude is not None or change.bias is not None or is_convolution:
             raise ConfigError(
-                f"{path} is a DoRA or has biases, so it cannot be added to the {formats[name]} weights of this "
-                f"{type(pipeline).__name__}: merge it into a model that is not quantized"
+                f"{path} is a DoRA or has biases or convolutions, so it cannot be added to the {formats[name]} weights "
+                f"of this {type(pipeline).__name__}: merge it into a model that is not quantized or cast yet"
             )
     for name, change in quantized.items():
         _add_to_output(_get_base_layer(pipeline, name), change.update)
     merged_fraction = _merge(pipeline, changes)
     if merged_fraction < MIN_MERGED_FRACTION:
+        dtypes = {_get_base_layer(pipeline, name).weight.dtype for name in changes}
+        coarsest = max(dtypes, key=lambda dtype: torch.finfo(dtype).eps)
         logger.warning(
             "%s: %.0f%% of its weight update is left after merging, the rest is lost in rounding to %s; load the model "
-            "in fp32 or fp16",
+            "in %s",
             path,
             100 * merged_fraction,
-            str(get_denoiser(pipeline).dtype).removeprefix("torch."),
+            str(coarsest).removeprefix("torch."),
+            "fp32" if coarsest == torch.float16 else "fp32 or fp16",
         )
 
 
@@ -188,16 +193,24 @@ def _get_base_layer(pipeline: DiffusionPipeline, name: str) -> Any:
     return layer.get_base_layer() if isinstance(layer, LoraLayer) else layer
 
 
+def _get_lossy_format(layer: Any) -> str | None:
+    """Return the number format of a layer whose weights have 8 bits or fewer, and None for any other."""
+    if quantized_format := get_quantized_format(layer):
+        return quantized_format
+    return str(layer.weight.dtype).removeprefix("torch.") if layer.weight.itemsize == 1 else None
+
+
 def _add_to_output(layer: Any, update: torch.nn.Module) -> None:
-    """Make a quantized linear layer add the output of an update. As a submodule, it moves with the layer."""
+    """Make a linear layer add the output of an update."""
     if not hasattr(layer, "base_updates"):
-        layer.base_updates = torch.nn.ModuleList()
+        # Submodules move with the layer, but layerwise casting would round them to fp8 after each call.
+        layer.base_updates = torch.nn.ModuleList() if get_quantized_format(layer) else []
         layer.register_forward_hook(_apply_base_updates)
     layer.base_updates.append(update.to(layer.weight.device))
 
 
 def _apply_base_updates(layer: Any, args: tuple[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
-    return output + sum(update(args[0]).to(output.dtype) for update in layer.base_updates)
+    return output + sum(update.to(output.device)(args[0]).to(output.dtype) for update in layer.base_updates)
 
 
 @torch.no_grad()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import json
 import logging
 import shutil
@@ -234,8 +235,6 @@ def export_merged(
         >>> folder = raftdiff.export_merged("runs/demo", output="my-model")
         >>> pipe = DiffusionPipeline.from_pretrained(folder)
     """
-    from raftdiff.pipelines.lora.apply import load_lora
-
     validate_settings(_ExportOptions, {"dtype": dtype}, where="export")
     with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
         config = saved.config
@@ -243,8 +242,7 @@ def export_merged(
         lora = saved.find_lora()
         target = expand_path(output or config.folder / f"merged{_format_suffix(round, strength)}")
         _check_output_folder(target)
-        merged = _load_for_merging(saved, dtype)
-    load_lora(merged, str(lora), strength)
+        merged = _merge_lora(saved, lora, strength, dtype)
     with publish_folder(target, meta=read_meta(lora)) as staging:
         if config.model.modality == "image":
             _save_diffusion_pipeline(merged, staging, target)
@@ -259,8 +257,44 @@ def export_merged(
     return target
 
 
-def _load_for_merging(saved: SavedRun, dtype: Dtype) -> Any:
-    """Return the verified base model on the CPU in `dtype`, with the scheduler of the run."""
+def _merge_lora(saved: SavedRun, lora: Path, strength: float, dtype: Dtype) -> Any:
+    """Return the run's model with its LoRA merged, and only then rounded to `dtype`.
+
+    Rounding the base model first would lose much of a small update, because the sums round back to the same values.
+    """
+    from raftdiff.pipelines.lora.apply import load_lora
+
+    pipeline = _load_for_merging(saved, dtype)
+    if not _is_more_precise(saved, dtype):  # merging in fp32 would take twice the memory for the same result
+        load_lora(pipeline, str(lora), strength)
+        return pipeline
+
+    # The libraries keep some layers in fp32, so the loaded model tells the dtype of each tensor.
+    dtypes = [{name: tensor.dtype for name, tensor in module.state_dict().items()} for module in list_modules(pipeline)]
+    del pipeline
+    gc.collect()
+    pipeline = _load_for_merging(saved, "fp32", verify=False)
+    load_lora(pipeline, str(lora), strength)
+    for module, tensor_dtypes in zip(list_modules(pipeline), dtypes, strict=True):
+        for name, tensor in module.state_dict(keep_vars=True).items():
+            tensor.data = tensor.data.to(tensor_dtypes.get(name, DTYPES[dtype]))  # a LoRA can add biases
+    return pipeline
+
+
+def _is_more_precise(saved: SavedRun, dtype: Dtype) -> bool:
+    """Return whether the weights of the base model have digits that `dtype` lacks."""
+    from raftdiff.pipelines.pipeline_utils import get_denoiser
+    from raftdiff.pipelines.stored_dtype import list_stored_dtypes
+
+    if saved.pipeline is None:
+        base_dtypes = list_stored_dtypes(saved.config.model)
+    else:
+        base_dtypes = {get_denoiser(saved.pipeline).dtype}
+    return any(torch.finfo(base_dtype).eps < torch.finfo(DTYPES[dtype]).eps for base_dtype in base_dtypes)
+
+
+def _load_for_merging(saved: SavedRun, dtype: Dtype, *, verify: bool = True) -> Any:
+    """Return the base model on the CPU in `dtype`, with the scheduler of the run."""
     from raftdiff.pipelines.diffusion.configuration import configure_pipeline
     from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface
     from raftdiff.pipelines.diffusion.scheduler_loading import configure_scheduler
@@ -270,12 +304,13 @@ def _load_for_merging(saved: SavedRun, dtype: Dtype) -> Any:
     model = saved.config.model.model_copy(update=update)
     num_steps = saved.config.sampling.num_inference_steps
     pipeline = saved.load_model(model)
-    with restore_pipeline(pipeline):
-        configured = pipeline
-        if model.modality == "image":
-            configured = add_prompt_interface(pipeline)
-            configure_pipeline(configured, model, num_inference_steps=num_steps)
-        saved.verify(configured)
+    if verify:
+        with restore_pipeline(pipeline):
+            configured = pipeline
+            if model.modality == "image":
+                configured = add_prompt_interface(pipeline)
+                configure_pipeline(configured, model, num_inference_steps=num_steps)
+            saved.verify(configured)
     if saved.pipeline is not None:
         pipeline = copy.deepcopy(pipeline)
         for module in list_modules(pipeline):

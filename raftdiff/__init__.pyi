@@ -18,6 +18,7 @@ from .core.registry import model_path as model_path
 from .core.reward import DifferentiableReward as DifferentiableReward
 from .core.reward import Features as Features
 from .core.reward import ModelSize as ModelSize
+from .core.reward import PromptRequirement as PromptRequirement
 from .core.reward import Reward as Reward
 from .core.reward import SampleReward as SampleReward
 from .core.reward import WeightedReward as WeightedReward

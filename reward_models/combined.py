@@ -10,6 +10,7 @@ from raftdiff.core.errors import ScoringError
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Sample, ScoredSample
 
+from .requirements import check_each_prompt_has_reward
 from .scoring import score_samples
 
 
@@ -28,6 +29,7 @@ def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward
 
     Raises:
         ConfigError: two rewards have the same name, or none has a weight.
+        DataError: no reward applies to any of the prompts.
         ScoringError: no sample could be scored.
     """
     total_weight = sum(abs(weighted.weight) for weighted in rewards) or 1.0
@@ -36,6 +38,8 @@ def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward
     # The images are already generated, so keep all that can be scored, however many fail.
     scored_samples = score_samples(samples, normalized, combine=combine, max_failed=1.0)
     if all(scored.reward is None for scored in scored_samples):
+        requirements = {weighted.reward.name: weighted.reward.requirement for weighted in rewards if weighted.weight}
+        check_each_prompt_has_reward(requirements, [sample.prompt for sample in samples], "candidates")
         invalid_reasons = [sample.invalid_reason for sample in samples if sample.invalid_reason]
         if invalid_reasons:
             reason = f"first invalid sample: {invalid_reasons[0]}"

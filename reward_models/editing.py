@@ -20,14 +20,15 @@ import torch.nn.functional as F
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import DataError
-from raftdiff.core.reward import ModelSize, Reward, SampleReward
-from raftdiff.core.types import Modality, Sample
+from raftdiff.core.reward import ModelSize, PromptRequirement, Reward, SampleReward
+from raftdiff.core.types import Modality, Prompt, Sample
 
 from . import outputs
 from .encoders import load_clip_encoder, load_image_encoder
 from .encoders.models import ImageEncoder
 from .encoders.sizes import list_encoder_sizes
 from .lpips import Lpips
+from .requirements import require, require_input_images
 
 
 class InputSimilarityReward(Reward):
@@ -35,6 +36,7 @@ class InputSimilarityReward(Reward):
 
     name = "input-similarity"
     modality: Modality = "image"
+    requirement = require_input_images("image")
 
     def __init__(
         self,
@@ -122,6 +124,7 @@ class ClipDirectionalReward(Reward):
         )
         self._before_column = before
         self._after_column = after
+        self.requirement = self.get_requirement({"before": before, "after": after})
         self._batch_size = batch_size
         self.weights_from = self._encoder.weights_from
         self.models = self._encoder.models
@@ -130,6 +133,16 @@ class ClipDirectionalReward(Reward):
     def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
         """Describe its encoder. See `Reward.list_model_sizes`."""
         return list_encoder_sizes(options["model"])
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Require the input image and both captions. See `Reward.get_requirement`."""
+        before, after = options["before"], options["after"]
+
+        def is_met(prompt: Prompt) -> bool:
+            return bool(prompt.input_images.get("image") and prompt.metadata.get(before) and prompt.metadata.get(after))
+
+        return require(f"the input image `image` and the columns `{before}` and `{after}`", is_met)
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from -1 to 1, or 0 if the image or the caption is unchanged. See `Reward.score`.
@@ -182,9 +195,15 @@ class BackgroundLpipsReward(SampleReward):
             WeightsError: a file is missing or contains other weights.
         """
         self._mask_argument = mask
+        self.requirement = self.get_requirement({"mask": mask})
         self._lpips = Lpips(weights, device=device)
         self.weights_from = self._lpips.weights_from
         self.models = self._lpips.models
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Require the input image and the mask. See `Reward.get_requirement`."""
+        return require_input_images("image", options["mask"])
 
     def score_sample(self, sample: Sample) -> float:
         """Return the negative LPIPS distance, which is at most 0. See `SampleReward.score_sample`.

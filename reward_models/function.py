@@ -13,10 +13,11 @@ from typing import Any, Self
 import torch
 
 from raftdiff.core.errors import ConfigError, truncate
-from raftdiff.core.reward import DifferentiableReward, Reward, convert_scores
-from raftdiff.core.types import Modality, Sample
+from raftdiff.core.reward import DifferentiableReward, PromptRequirement, Reward, convert_scores
+from raftdiff.core.types import Modality, Prompt, Sample
 
 from . import outputs
+from .requirements import require
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +38,8 @@ class FunctionReward(Reward):
     Arguments are matched by name, as in trl: `images` or `outputs`, `prompts`, `completions`, `completion_ids`,
     `metadata`, and each column of the prompts. Each is a list with one item per sample. For conversations, a function
     that takes `completions` gets them and `prompts` as lists of messages. In other functions, the first two parameters
-    may have any names, and get the outputs and the prompts.
+    may have any names, and get the outputs and the prompts. The reward applies only to prompts that have a value in
+    each column that the function takes without a default.
 
     >>> red = FunctionReward(lambda images, prompts: [image.getpixel((0, 0))[0] for image in images], "redness")
     >>> brief = FunctionReward(lambda texts, prompts: [-len(text) for text in texts], "brief")
@@ -55,6 +57,13 @@ class FunctionReward(Reward):
         self.name = name or _get_function_name(function)
         self._function = function
         self._has_warned = False
+        self.requirement = _require_arguments(function, columns=())
+
+    def with_columns(self, columns: Collection[str]) -> Self:
+        """Return a copy that knows the columns of a run's prompts, which tell whether a second parameter names one."""
+        reward = copy.copy(self)
+        reward.requirement = _require_arguments(self._function, columns)
+        return reward
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Call the function once with all samples. See `Reward.score`.
@@ -128,6 +137,30 @@ class DifferentiableFunction(DifferentiableReward):
         """Call the function with gradients. See `DifferentiableReward.score_with_gradients`."""
         result = _call_with_outputs(self._function, images.to(device=self._device), prompts, {}, self.name)
         return convert_scores(_extract_scores(result), len(images), self.name, unit="images")
+
+
+def _require_arguments(function: Callable[..., Any], columns: Collection[str]) -> PromptRequirement | None:
+    """Require a value for each parameter that has no default, and is one of `columns` or can only be a column."""
+    parameters = _get_parameters(function)
+    provided = {*OUTPUT_NAMES, *PROMPT_NAMES, *TRL_OUTPUT_NAMES, "metadata"}
+    if not any(name in parameters for name in TRL_OUTPUT_NAMES):
+        # The first two may get the outputs and the prompts, see `_call_with_outputs`.
+        positional = [name for name, parameter in parameters.items() if parameter.kind in POSITIONAL_KINDS]
+        provided.update(positional[:1])
+        provided.update(name for name in positional[1:2] if name not in columns)
+    required = []
+    for name, parameter in parameters.items():
+        is_variadic = parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+        if name not in provided and parameter.default is Parameter.empty and not is_variadic:
+            required.append(name)
+    if not required:
+        return None
+
+    def is_met(prompt: Prompt) -> bool:
+        # Unlike in `require_columns`, an empty text or list may mean something to the function.
+        return all(prompt.metadata.get(name) is not None for name in required)
+
+    return require(" and ".join(f"a column for its argument `{name}`" for name in required), is_met)
 
 
 def _collect_columns(samples: Sequence[Sample]) -> dict[str, object]:

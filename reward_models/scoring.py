@@ -1,6 +1,7 @@
 """Call rewards on samples, in batches that fit into memory. Nothing is stored.
 
-A failure is never treated as a score: a sample on which a reward failed gets NaN.
+A failure is never treated as a score: a sample on which a reward failed gets NaN. So does one whose prompt
+the reward does not apply to, but that is no failure.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import chain, islice
+from itertools import chain, compress, islice
 
 import torch
 
@@ -23,6 +24,8 @@ from raftdiff.functional.objectives import (
 )
 from raftdiff.runtime.batches import AdaptiveBatcher, is_out_of_memory
 from raftdiff.storage.sample_shards import read_tensors
+
+from .requirements import find_inapplicable
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +59,14 @@ def score_samples(
     for weighted in rewards:
         reward = weighted.reward
         values[reward.name] = score_in_batches(samples, reward, batch_size=batch_size, max_failed=max_failed)
-    return combine_rewards(samples, values, RewardCombination(weights=weights, method=combine))
+    combination = RewardCombination(weights=weights, method=combine)
+    return combine_rewards(samples, values, combination, mask_inapplicable(samples, rewards))
+
+
+def mask_inapplicable(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> dict[str, torch.Tensor]:
+    """Return bool [N] for each reward by its name, True for the samples whose prompts it does not apply to."""
+    prompts = [sample.prompt for sample in samples]
+    return {weighted.reward.name: find_inapplicable(weighted.reward.requirement, prompts) for weighted in rewards}
 
 
 def check_rewards(rewards: Sequence[WeightedReward]) -> dict[str, float]:
@@ -79,12 +89,19 @@ def filter_valid(samples: Iterable[Sample]) -> list[Sample]:
     return [sample for sample in samples if sample.invalid_reason is None]
 
 
+def list_scorable(samples: Sequence[Sample], reward: Reward) -> list[bool]:
+    """Return whether each sample is valid, and the reward applies to its prompt."""
+    inapplicable = find_inapplicable(reward.requirement, [sample.prompt for sample in samples]).tolist()
+    return [sample.invalid_reason is None and not skips for sample, skips in zip(samples, inapplicable, strict=True)]
+
+
 def score_in_batches(
     samples: Iterable[Sample], reward: Reward, *, batch_size: int = 32, max_failed: float | None = 0.25
 ) -> torch.Tensor:
     """Score samples with one reward.
 
-    Invalid samples are not scored. A sample fails if the reward raises an exception for it or returns NaN or infinity.
+    Invalid samples, and those that the reward does not apply to, are not scored and do not count as failures.
+    A sample fails if the reward raises an exception for it or returns NaN or infinity.
     If the reward raises for a batch, each sample is scored alone, so that a bad sample does not affect the others.
 
     Args:
@@ -96,7 +113,7 @@ def score_in_batches(
             limited nor logged.
 
     Returns:
-        The raw values, float32 [N] on the CPU, with NaN for invalid and failed samples.
+        The raw values, float32 [N] on the CPU, with NaN for samples without a score.
 
     Raises:
         ConfigError: the reward scores another modality, or reports a wrong setting itself.
@@ -104,20 +121,22 @@ def score_in_batches(
     """
     remaining = iter(samples)
     batcher = make_batcher(reward, batch_size)
-    is_valid: list[bool] = []
+    is_scored: list[bool] = []
     chunk_values = [torch.empty(0)]
     first_error: Exception | None = None
     while chunk := list(islice(remaining, BATCHES_PER_CHUNK * batcher.size)):
-        value_B, error = score_valid_samples(filter_valid(chunk), reward, batcher)
-        is_valid += [sample.invalid_reason is None for sample in chunk]
+        _check_modality(filter_valid(chunk), reward)
+        is_scorable = list_scorable(chunk, reward)
+        value_B, error = score_valid_samples(list(compress(chunk, is_scorable)), reward, batcher)
+        is_scored += is_scorable
         chunk_values.append(value_B)
         first_error = first_error or error
 
-    value_V = torch.cat(chunk_values)  # V: the valid samples
+    value_V = torch.cat(chunk_values)  # V: the scored samples
     if max_failed is not None:
         check_failures(reward, int(value_V.isnan().sum()), len(value_V), max_failed, first_error)
-    is_valid_N = torch.tensor(is_valid, dtype=torch.bool)
-    return torch.full((len(is_valid),), math.nan).masked_scatter(is_valid_N, value_V)
+    is_scored_N = torch.tensor(is_scored, dtype=torch.bool)
+    return torch.full((len(is_scored),), math.nan).masked_scatter(is_scored_N, value_V)
 
 
 def make_batcher(reward: Reward, batch_size: int) -> AdaptiveBatcher:
@@ -152,7 +171,7 @@ def score_valid_samples(
     batcher: AdaptiveBatcher,
     on_batch: Callable[[int], None] = lambda num_scored: None,
 ) -> tuple[torch.Tensor, Exception | None]:
-    """Return the values of valid samples, [N] with NaN for failures, and the reward's first exception."""
+    """Return the values of scorable samples, [N] with NaN for failures, and the reward's first exception."""
     _check_modality(samples, reward)
     errors: list[Exception] = []
     order = sorted(range(len(samples)), key=lambda index: samples[index].size)  # so that few batches mix sizes

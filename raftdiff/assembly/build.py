@@ -25,6 +25,7 @@ from raftdiff.data.references import describe_references, load_references
 from raftdiff.data.user_data import describe_captions
 from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
+from raftdiff.reward_models.requirements import list_columns
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.hub_kernels import block_hub_kernels
@@ -34,7 +35,7 @@ from raftdiff.runtime.sharding import shard_model, should_shard
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.cache import Cache
 
-from .checks import InputCounts, check_run
+from .checks import InputCounts, check_reward_coverage, check_run
 from .devices import (
     build_accelerator,
     build_offloading,
@@ -115,6 +116,7 @@ def build(
     )
     config = resolve_triggers(config, algorithm)
     prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data")
+    coverage = check_reward_coverage(config, algorithm, prompts, held_out, reward_objects, allow_code=allow_code)
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     if not is_user_pipeline:
@@ -136,6 +138,8 @@ def build(
         )
     before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples))
     _log_inputs(config, algorithm, prompts, held_out, user_data, display)
+    for line in coverage:
+        display.log(line)
     _log_ignored_settings(config, algorithm, display)
     _check_training_adapter(config.model, is_user_pipeline=is_user_pipeline)
     writer = _build_prompt_writer(config, prompts, held_out, device)
@@ -165,8 +169,9 @@ def build(
     )  # the encoders are on their device now
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
+    columns = list_columns([*prompts, *held_out])
     scorers = _build_scorers(
-        config, device, reward_objects, vote_model, offloads=offloading is not None, allow_code=allow_code
+        config, device, reward_objects, vote_model, columns, offloads=offloading is not None, allow_code=allow_code
     )
     if offloading is not None:
         _offload_scorers(offloading, scorers)
@@ -186,6 +191,7 @@ def build(
     return Run(
         config=config,
         given_config=given_config,
+        pipeline=pipeline,
         policy=policy,
         algorithm=algorithm,
         rewards=scorers.trained,
@@ -340,6 +346,7 @@ def _build_scorers(
     device: torch.device,
     reward_objects: Mapping[str, Reward],
     vote_model: Path | None,
+    columns: Sequence[str],
     *,
     offloads: bool,
     allow_code: bool,
@@ -350,7 +357,12 @@ def _build_scorers(
         if vote_model and reward.uses_run_votes:
             reward = reward.model_copy(update={"options": reward.options | {"path": str(vote_model)}})
         return build_reward(
-            reward, run_config=config, device=str(device), reward_objects=reward_objects, allow_code=allow_code
+            reward,
+            run_config=config,
+            device=str(device),
+            reward_objects=reward_objects,
+            columns=columns,
+            allow_code=allow_code,
         )
 
     trained = [make_reward(reward) for reward in config.rewards]

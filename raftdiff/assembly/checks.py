@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
@@ -14,10 +14,17 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import DifferentiableReward, Reward
+from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
+from raftdiff.reward_models.requirements import (
+    check_any_prompt_has_reward,
+    check_each_prompt_has_reward,
+    describe_coverage,
+    list_columns,
+)
 
 from .resolve import create_algorithm, has_data_only_for_reward, resolve, trains_on_references
-from .rewards import bind_to_run, resolve_reward_class
+from .rewards import bind_to_run, find_reward_object, get_requirement, resolve_reward_class
 
 
 class InputCounts(NamedTuple):
@@ -47,8 +54,9 @@ def check_rewards(
     """
     for reward in (*config.rewards, *config.evaluation.held_out_rewards):
         reward_class: type[Reward]
-        if reward.name in reward_objects:
-            reward_class = type(reward_objects[reward.name])
+        instance = find_reward_object(reward, reward_objects, allow_code=allow_code)
+        if instance is not None:
+            reward_class = type(instance)
         else:
             reward_class, _ = resolve_reward_class(bind_to_run(config, reward), allow_code=allow_code)
         is_trained = reward in config.rewards and reward.weight != 0
@@ -59,6 +67,50 @@ def check_rewards(
                     "none: give it weight 0, or choose a differentiable reward (docs/rewards.md#gradients)"
                 )
             reward_class.check_gradients(reward.options)
+
+
+def check_reward_coverage(
+    config: RunConfig,
+    algorithm: Algorithm,
+    prompts: Sequence[Prompt],
+    held_out: Sequence[Prompt],
+    reward_objects: Mapping[str, Reward],
+    *,
+    allow_code: bool,
+) -> list[str]:
+    """Check that each prompt has a reward that applies to it, and that each reward has a prompt.
+
+    Returns:
+        Lines that count the prompts of the rewards that apply to only some.
+
+    Raises:
+        DataError: a prompt has no reward, or a reward has no prompt.
+        ConfigError: the algorithm needs the gradients of a reward that applies to only some prompts.
+    """
+    columns = list_columns([*prompts, *held_out])
+    requirements = {}
+    for reward in (*config.rewards, *config.evaluation.held_out_rewards):
+        name = reward.reported_name
+        requirements[name] = get_requirement(config, reward, reward_objects, columns, allow_code=allow_code)
+    uses_rewards = algorithm.trains_on != "data"
+    trained = {name: requirements[name] for name in config.trained_rewards if uses_rewards}
+
+    lines = []
+    if trained and config.prompts.writer is None:  # a writer's prompts do not exist yet
+        for name, requirement in trained.items():
+            check_any_prompt_has_reward({name: requirement}, prompts, "training prompts")
+        check_each_prompt_has_reward(trained, prompts, "training prompts")
+        lines = describe_coverage(trained, prompts, "training prompts")
+    if lines and algorithm.needs_reward_gradients:
+        raise ConfigError(f"algorithm {config.algorithm.name} needs rewards for all prompts, but {lines[0]}")
+
+    for name, requirement in requirements.items():
+        if name not in trained:
+            check_any_prompt_has_reward({name: requirement}, held_out, "evaluation prompts")
+    if trained:
+        check_any_prompt_has_reward(trained, held_out, "evaluation prompts")
+        check_each_prompt_has_reward(requirements, held_out, "evaluation prompts")
+    return lines + describe_coverage(requirements, held_out, "evaluation prompts")
 
 
 def check_run(

@@ -249,7 +249,8 @@ def _choose_reward_dtype(reward: RewardConfig, device: torch.device, *, allow_co
     if dtype == "fp32":
         return None
     reward_class = REWARDS.load(reward.name, allow_code=allow_code)
-    return dtype if "dtype" in inspect.signature(reward_class).parameters else None
+    takes_dtype = inspect.isclass(reward_class) and "dtype" in inspect.signature(reward_class).parameters
+    return dtype if takes_dtype else None
 
 
 def _load_existing_config(config: RunConfig) -> RunConfig | None:

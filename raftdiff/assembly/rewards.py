@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from raftdiff.config.schema import PREFERENCE_REWARD, REFERENCE_REWARD, RewardCo
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.registry import REWARDS, validate_options
-from raftdiff.core.reward import ModelSize, Reward, WeightedReward
+from raftdiff.core.reward import ModelSize, PromptRequirement, Reward, WeightedReward
 
 from .devices import get_reward_device
 
@@ -22,14 +23,15 @@ def list_weighted_rewards(reward: object) -> tuple[list[object], list[float]]:
     """Unpack the `reward` argument of `align` and `best_of`.
 
     Args:
-        reward: a mapping from rewards to weights, or a single reward, which gets weight 1.
+        reward: a mapping from rewards to weights, or a list of rewards or a single one, which get weight 1.
 
     Returns:
         The rewards and their weights, in the same order.
     """
     if isinstance(reward, Mapping):
         return list(reward.keys()), list(reward.values())
-    return [reward], [1.0]
+    rewards = list(reward) if isinstance(reward, list | tuple) else [reward]
+    return rewards, [1.0] * len(rewards)
 
 
 def assign_reward_names(values: Sequence[object]) -> tuple[list[str], dict[str, Reward]]:
@@ -91,6 +93,7 @@ def build_reward(
     run_config: RunConfig | None = None,
     device: str = "cpu",
     reward_objects: Mapping[str, Reward] | None = None,
+    columns: Collection[str] = (),
     allow_code: bool = False,
 ) -> WeightedReward:
     """Build a reward from its configuration.
@@ -101,6 +104,7 @@ def build_reward(
         device: the device for its models and for the images of a `DifferentiableFunction`, unless its options name
             another.
         reward_objects: existing Reward objects by name, used instead of registered ones. They are not modified.
+        columns: the columns of the prompts that it will get, see `FunctionReward.with_columns`.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
@@ -109,13 +113,13 @@ def build_reward(
     Raises:
         ConfigError: the name or an option is unknown, the device is unavailable, or the class is not a Reward.
     """
-    from raftdiff.reward_models.function import DifferentiableFunction
+    from raftdiff.reward_models.function import DifferentiableFunction, FunctionReward
 
-    instance = None
-    if reward_objects and reward.name in reward_objects:
-        instance = as_reward(reward_objects[reward.name])
+    instance = find_reward_object(reward, reward_objects or {}, allow_code=allow_code)
     if isinstance(instance, DifferentiableFunction):
         instance = instance.to(device)
+    if isinstance(instance, FunctionReward) and columns:
+        instance = instance.with_columns(columns)
     if isinstance(instance, ReferenceReward):
         instance = copy.copy(instance)  # a run sets its baseline
     if instance is None:
@@ -124,8 +128,6 @@ def build_reward(
         reward_class, options = resolve_reward_class(reward, device=device, allow_code=allow_code)
         reward_device = get_reward_device(reward)
         instance = reward_class(**options)
-        if not isinstance(instance, Reward):
-            raise ConfigError(f"rewards: {reward.name} is not a Reward; its class must inherit from raftdiff.Reward")
         if reward_device is not None and not _is_same_device(reward_device, torch.device(device)):
             instance.is_remote = True
     frames = reward.frames or instance.frames
@@ -134,6 +136,32 @@ def build_reward(
         instance.name = reward.reported_name
         instance.frames = frames
     return WeightedReward(reward=instance, weight=reward.weight)
+
+
+def find_reward_object(
+    reward: RewardConfig, reward_objects: Mapping[str, Reward], *, allow_code: bool = False
+) -> Reward | None:
+    """Return the reward that a name refers to, or None if that is a class, which `resolve_reward_class` handles.
+
+    The options of a function are passed to it as keyword arguments.
+
+    Raises:
+        ConfigError: the name or an option is unknown.
+    """
+    if reward.name in reward_objects:
+        return as_reward(reward_objects[reward.name])
+    target = REWARDS.load(reward.name, allow_code=allow_code)
+    if inspect.isclass(target):
+        return None
+    if not reward.options:
+        return as_reward(target)
+    if isinstance(target, Reward):
+        raise ConfigError(f"rewards: {reward.name} is a {type(target).__name__}, which takes no options; remove them")
+    try:
+        inspect.signature(target).bind_partial(**reward.options)
+    except TypeError as error:
+        raise ConfigError(f"rewards: {reward.name} does not take these options ({error})") from None
+    return as_reward(partial(target, **reward.options))
 
 
 def bind_to_run(config: RunConfig, reward: RewardConfig) -> RewardConfig:
@@ -176,9 +204,11 @@ def resolve_reward_class(
         The class, and the keyword arguments to construct it with.
 
     Raises:
-        ConfigError: the name or an option is unknown.
+        ConfigError: the name or an option is unknown, or the class is not a Reward.
     """
     reward_class = REWARDS.load(reward.name, allow_code=allow_code)
+    if not issubclass(reward_class, Reward):
+        raise ConfigError(f"rewards: {reward.name} is not a Reward; its class must inherit from raftdiff.Reward")
     options: dict[str, object] = {}
     if "device" in inspect.signature(reward_class).parameters:
         options["device"] = device
@@ -191,9 +221,37 @@ def list_model_sizes(reward: RewardConfig) -> list[ModelSize]:
     if reward.name not in REWARDS.names():
         return []
     reward_class = REWARDS.load(reward.name)
-    parameters = inspect.signature(reward_class).parameters
-    defaults = {name: parameter.default for name, parameter in parameters.items()}
-    return reward_class.list_model_sizes(defaults | reward.options)
+    if not inspect.isclass(reward_class):
+        return []
+    return reward_class.list_model_sizes(_add_default_options(reward_class, reward.options))
+
+
+def get_requirement(
+    config: RunConfig,
+    reward: RewardConfig,
+    reward_objects: Mapping[str, Reward],
+    columns: Collection[str],
+    *,
+    allow_code: bool,
+) -> PromptRequirement | None:
+    """Return what a reward of a run needs of a prompt, without loading its weights."""
+    from raftdiff.reward_models.function import FunctionReward
+
+    instance = find_reward_object(reward, reward_objects, allow_code=allow_code)
+    if isinstance(instance, FunctionReward) and columns:
+        instance = instance.with_columns(columns)
+    if instance is not None:
+        return instance.requirement
+    reward_class, options = resolve_reward_class(bind_to_run(config, reward), allow_code=allow_code)
+    return reward_class.get_requirement(_add_default_options(reward_class, options))
+
+
+def _add_default_options(reward_class: type, options: Mapping[str, object]) -> dict[str, object]:
+    parameters = inspect.signature(reward_class).parameters.values()
+    defaults = {
+        parameter.name: parameter.default for parameter in parameters if parameter.default is not parameter.empty
+    }
+    return {**defaults, **options}
 
 
 def _is_same_device(first: torch.device, second: torch.device) -> bool:

@@ -27,14 +27,15 @@ def build_results_table(winners: Sequence[BestCandidate]) -> Table:
         interval is that of the gain, over prompts.
     """
     table = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
-    prompt_ids = [winner.group.prompt.id for winner in winners]
-    names: list[str | None] = list(winners[0].scored.scores)
+    names: list[str | None] = list(dict.fromkeys(name for winner in winners for name in winner.scored.scores))
     if len(names) > 1:
         names.append(None)
     for name in names:
         best_rewards = []
         group_means = []
-        for winner in winners:
+        applicable = [winner for winner in winners if name is None or name in winner.scored.scores]
+        prompt_ids = [winner.group.prompt.id for winner in applicable]
+        for winner in applicable:
             best_rewards.append(_get_reward(winner.scored, name))
             group_means.append(fmean(_get_reward(scored, name) for scored in winner.group.scored))
         gains = [best - mean for best, mean in zip(best_rewards, group_means, strict=True)]

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -19,7 +19,7 @@ import torch
 
 from .errors import ConfigError
 from .fields import FrameSelection
-from .types import Modality, Sample
+from .types import Modality, Prompt, Sample
 
 DistanceMetric = Literal["rms", "cosine", "squared"]
 """Distance between feature vectors: root mean square difference, one minus the cosine, or squared distance."""
@@ -39,6 +39,19 @@ class ModelSize:
     """Bytes per parameter in the published files."""
     loading_bytes: int = 4
     """Bytes per parameter in host memory while it loads."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PromptRequirement:
+    """What a reward needs of a prompt. The reward is not called for other prompts, and the other rewards rank them.
+
+    PromptRequirement(description="a question", check=lambda prompts: ["?" in prompt.text for prompt in prompts])
+    """
+
+    description: str
+    """Completes the message "the reward needs ..."."""
+    check: Callable[[Sequence[Prompt]], Sequence[bool]]
+    """Returns whether each prompt meets the requirement, regardless of the others."""
 
 
 class Reward(ABC):
@@ -67,6 +80,17 @@ class Reward(ABC):
     """Its frozen models. They may be offloaded to the CPU between uses, and return to the GPU when they are called."""
     is_remote: bool = False
     """Whether it runs on another machine or device, so that scoring can overlap with sampling."""
+    requirement: PromptRequirement | None = None
+    """What it needs of a prompt, or None if it applies to all."""
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Return the `requirement` that it will have, without loading models. Override this if options change it.
+
+        Args:
+            options: the arguments of its constructor, with the defaults of those that the configuration omits.
+        """
+        return cls.requirement
 
     @classmethod
     def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:

@@ -80,6 +80,7 @@ def summarize_evaluation(
     judges: Sequence[str] = (),
     is_offline: bool = False,
     base: Evaluation | None = None,
+    inapplicable: Mapping[str, torch.Tensor] | None = None,
 ) -> Evaluation:
     """Summarize one model's samples on the held-out prompts and seeds, and compare them with the base model's.
 
@@ -95,6 +96,7 @@ def summarize_evaluation(
         judges: the names of the held-out rewards. See `Evaluation.judges`.
         is_offline: see `Evaluation.is_offline`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
+        inapplicable: bool [N] by reward name, True for the samples that it does not apply to. They are no failures.
 
     Returns:
         An evaluation with the combined reward, a metric for each reward, `diversity` if some prompt has two samples to
@@ -108,10 +110,18 @@ def summarize_evaluation(
 
     assert all(len(value_N) == len(samples) for value_N in values.values())
     failed_N = torch.tensor([sample.invalid_reason is not None for sample in samples])
-    for value_N in values.values():
-        failed_N |= value_N.isnan()
-    scores = compute_evaluation_scores(values, weights or {}, combine, judges=judges, base=base)
-    per_sample = {name: score_N.tolist() for name, score_N in scores.items()}
+    inapplicable = dict(inapplicable or {})
+    for name, value_N in values.items():
+        failed_N |= value_N.isnan() & ~inapplicable[name] if name in inapplicable else value_N.isnan()
+    if base is not None:
+        # Up to 0.4.0, they got the worst score. A run that began so must continue so, or it would gain from the change.
+        for name in inapplicable.keys() & base.per_sample.keys():
+            inapplicable[name] = inapplicable[name] & torch.tensor(base.per_sample[name]).isnan()
+    scores = compute_evaluation_scores(
+        values, weights or {}, combine, judges=judges, base=base, inapplicable=inapplicable
+    )
+    unmeasured = [name for name, mask_N in inapplicable.items() if mask_N.all()]
+    per_sample = {name: score_N.tolist() for name, score_N in scores.items() if name not in unmeasured}
 
     # Each sample gets the diversity of its prompt, so that all metrics have one value per sample.
     diversities = [math.nan if sample.invalid_reason else diversity[sample.prompt.id] for sample in samples]
@@ -139,7 +149,7 @@ def summarize_evaluation(
         per_sample={name: tuple(column) for name, column in per_sample.items()},
         failed=int(failed_N.sum()),
         modality="image" if any(sample.image is not None for sample in samples) else "text",
-        judges=tuple(judges),
+        judges=tuple(name for name in judges if name not in unmeasured),
         is_offline=is_offline,
         statistics=statistics or {},
     )

@@ -90,6 +90,31 @@ def scalarize(z_R: torch.Tensor, method: CombineMethod) -> torch.Tensor:
     return torch.where(z_R.isnan().any(0), math.nan, SCALARIZERS[method](z_R))
 
 
+def scalarize_applicable(
+    objectives: Mapping[str, torch.Tensor], method: CombineMethod, inapplicable: Mapping[str, torch.Tensor]
+) -> torch.Tensor:
+    """Scalarize each sample over the rewards that apply to its prompt.
+
+    Args:
+        objectives: the objectives [N] by reward name.
+        method: the name of the scalarizer.
+        inapplicable: bool [N] by reward name, True where it does not apply. Other rewards apply to all samples.
+
+    Returns:
+        float64 [N]. NaN for a sample to which no reward applies, or that lacks the score of one that does.
+    """
+    z_RN = torch.stack(list(objectives.values()))
+    applies_RN = torch.ones_like(z_RN, dtype=torch.bool)
+    for index, name in enumerate(objectives):
+        if name in inapplicable:
+            applies_RN[index] = ~inapplicable[name]
+    # One sample at a time: vectorized kernels can round equal scores differently, which would break ties.
+    rewards = []
+    for z_R, applies_R in zip(z_RN.T, applies_RN.T, strict=True):
+        rewards.append(float(scalarize(z_R[applies_R], method)) if applies_R.any() else math.nan)
+    return torch.tensor(rewards, dtype=torch.float64)
+
+
 def compute_objectives(
     values: Mapping[str, torch.Tensor],
     weights: Mapping[str, float],
@@ -155,7 +180,10 @@ class RewardCombination:
 
 
 def combine_rewards(
-    samples: Sequence[Sample], values: Mapping[str, torch.Tensor], combination: RewardCombination
+    samples: Sequence[Sample],
+    values: Mapping[str, torch.Tensor],
+    combination: RewardCombination,
+    inapplicable: Mapping[str, torch.Tensor] | None = None,
 ) -> list[ScoredSample]:
     """Combine the raw scores of a round into the reward that selection ranks by.
 
@@ -167,18 +195,19 @@ def combine_rewards(
         samples: the N samples of the round.
         values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
         combination: the weights and the method.
+        inapplicable: see `scalarize_applicable`.
 
     Returns:
         The scored samples, in order. The reward of a sample is None if it lacks a score with a nonzero weight.
     """
     references = {} if combination.method == "standardized" else combination.moments
     objectives = compute_objectives(values, combination.weights, combination.method, references)
+    reward_N = scalarize_applicable(objectives, combination.method, inapplicable or {})
     scored_samples = []
     for index, sample in enumerate(samples):
         scores = drop_nan({name: value_N[index].item() for name, value_N in values.items()})
         z = {name: z_N[index].item() for name, z_N in objectives.items()}
-        # One sample at a time: vectorized kernels can round equal scores differently, which would break ties.
-        reward = float(scalarize(torch.tensor(list(z.values()), dtype=torch.float64), combination.method))
+        reward = reward_N[index].item()
         scored_samples.append(
             ScoredSample(
                 sample=sample,
@@ -220,6 +249,7 @@ def compute_evaluation_scores(
     *,
     judges: Collection[str] = (),
     base: Evaluation | None = None,
+    inapplicable: Mapping[str, torch.Tensor] | None = None,
 ) -> dict[str, torch.Tensor]:
     """Fill in the missing scores of an evaluation, and combine them on a scale that all rounds share.
 
@@ -232,12 +262,14 @@ def compute_evaluation_scores(
         method: the name of the scalarizer.
         judges: the held-out rewards that measure quality. Other rewards without a weight have no worst score.
         base: the base model's evaluation. None if `values` are the base model's.
+        inapplicable: see `scalarize_applicable`. These scores stay NaN.
 
     Returns:
         The scores [N] by name. If a reward has a weight, they begin with the combined reward, as "reward".
     """
     scores = dict(values)
-    objectives = []
+    inapplicable = inapplicable or {}
+    objectives = {}
     for name, value_N in values.items():
         weight = weights.get(name, 0.0)
         base_values = base.per_sample.get(name, ()) if base else ()
@@ -245,14 +277,16 @@ def compute_evaluation_scores(
             known = [value for value in (*value_N.tolist(), *base_values) if not math.isnan(value)]
             worst = max(known, default=math.nan) if weight < 0 else min(known, default=math.nan)
             scores[name] = torch.where(value_N.isnan(), worst, value_N)
+        if name in inapplicable:
+            scores[name] = scores[name].masked_fill(inapplicable[name], math.nan)
         if weight and method == "sum":
-            objectives.append(weight * scores[name].double())
+            objectives[name] = weight * scores[name].double()
         elif weight:
             scale = compute_scale(base_values or scores[name].tolist())
-            objectives.append(weight * _compress_extremes(standardize(scores[name], scale)))
+            objectives[name] = weight * _compress_extremes(standardize(scores[name], scale))
     if not objectives:
         return scores
-    return {"reward": scalarize(torch.stack(objectives), method), **scores}
+    return {"reward": scalarize_applicable(objectives, method, inapplicable), **scores}
 
 
 def _compress_extremes(z_N: torch.Tensor) -> torch.Tensor:
@@ -354,16 +388,17 @@ def compare_objectives(groups: Sequence[Group]) -> ObjectiveAgreement | None:
         groups: the scored samples of each prompt.
 
     Returns:
-        The statistics, or None if fewer than two rewards have a weight or no sample has a reward.
+        The statistics, or None if fewer than two rewards have a weight or fewer than two samples have them all.
     """
     scored_groups = [group for group in groups if group.scored]
     samples: list[ScoredSample] = []
     for group in scored_groups:
         samples.extend(group.scored)
-    if not samples or len(samples[0].objectives) < 2:
+    names = tuple(dict.fromkeys(name for scored in samples for name in scored.objectives))
+    samples = [scored for scored in samples if len(scored.objectives) == len(names)]
+    if len(names) < 2 or len(samples) < 2:
         return None
 
-    names = tuple(samples[0].objectives)
     rows = []
     for scored in samples:
         rows.append([scored.objectives[name] for name in names])
@@ -382,5 +417,5 @@ def _has_common_best(samples: Sequence[ScoredSample]) -> bool:
     """Return whether some sample is the best, or tied for the best, in every objective."""
     best = {}
     for name in samples[0].objectives:
-        best[name] = max(scored.objectives[name] for scored in samples)
+        best[name] = max(scored.objectives.get(name, -math.inf) for scored in samples)
     return any(dict(scored.objectives) == best for scored in samples)

@@ -174,8 +174,9 @@ def select_pareto_front(groups: Sequence[Group]) -> list[ScoredSample]:
 
 
 def _dominates(a: ScoredSample, b: ScoredSample) -> bool:
-    is_never_worse = all(a.objectives[name] >= value for name, value in b.objectives.items())
-    is_ever_better = any(a.objectives[name] > value for name, value in b.objectives.items())
+    names = a.objectives.keys() & b.objectives.keys()  # the user's data may lack a column that the prompt has
+    is_never_worse = all(a.objectives[name] >= b.objectives[name] for name in names)
+    is_ever_better = any(a.objectives[name] > b.objectives[name] for name in names)
     return is_never_worse and is_ever_better
 
 

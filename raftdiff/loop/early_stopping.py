@@ -169,4 +169,9 @@ def _compute_round_reward(session: Session, report: RoundReport, base: Evaluatio
     if not session.run.algorithm.samples:  # its loss generates and scores them
         return report.training.get("reward", math.nan)
     means = {name: torch.tensor([report.rewards.get(name, math.nan)]) for name in session.reward_weights}
-    return float(compute_evaluation_scores(means, session.reward_weights, session.config.combine, base=base)["reward"])
+    # A reward has no mean if it applies to none of the round's prompts.
+    inapplicable = {name: mean.isnan() for name, mean in means.items()} if report.scored else {}
+    scores = compute_evaluation_scores(
+        means, session.reward_weights, session.config.combine, base=base, inapplicable=inapplicable
+    )
+    return float(scores["reward"])

@@ -26,7 +26,7 @@ from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER, compute_stati
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.validity import check_any_valid, check_finite
 from raftdiff.functional.verdict import compute_run_verdict
-from raftdiff.reward_models.scoring import BatchedFeatures
+from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.distributed import (
@@ -241,6 +241,7 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
                 judges=judges,
                 is_offline=run.algorithm.trains_on == "data",
                 base=base_evaluation,
+                inapplicable=mask_inapplicable(samples, rewards),
             )
             evaluations.append(evaluation)
             if index == 0:  # the scale that reports show

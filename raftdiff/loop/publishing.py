@@ -102,7 +102,7 @@ def _compute_reward_means(groups: Sequence[Group], scored_samples: Sequence[Scor
     if not scored_samples:
         return {}
     means = {}
-    for name in scored_samples[0].scores:
+    for name in dict.fromkeys(name for scored in scored_samples for name in scored.scores):
         values = [scored.scores[name] for scored in scored_samples if name in scored.scores]
         means[name] = float(np.mean(values))
     means["reward"] = float(np.mean([reward_key(scored) for scored in scored_samples]))

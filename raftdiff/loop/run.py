@@ -139,6 +139,8 @@ class Run:
     """The line of Python that loads the result."""
     scheduler_config: str | None = None
     """The JSON of the scheduler of a pipeline that the user has loaded, which `model.path` may not have."""
+    pipeline: object = None
+    """The model as it was loaded or passed, which the policy may have wrapped."""
     has_user_objects: bool = False
     """Whether the model or a reward is an object of the calling program, which the command line cannot load."""
     start_time: float = field(default_factory=time.monotonic)

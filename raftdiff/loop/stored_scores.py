@@ -57,11 +57,14 @@ def load_scores(store: SampleStore, round: int, combination: RewardCombination) 
     scores = store.read_scores(round)
     if not scores:
         return []
+    null_ids = store.read_inapplicable(round)
     values = {}
+    inapplicable = {}
     for name in dict.fromkeys([*scores, *combination.weights]):
         reward_scores = scores.get(name, {})
         values[name] = torch.tensor([reward_scores.get(sample.id, math.nan) for sample in samples])
-    return group_scored_samples(combine_rewards(samples, values, combination))
+        inapplicable[name] = torch.tensor([sample.id in null_ids.get(name, ()) for sample in samples], dtype=torch.bool)
+    return group_scored_samples(combine_rewards(samples, values, combination, inapplicable))
 
 
 def describe_missing_data(

@@ -14,10 +14,11 @@ from functools import partial
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import SampleReward
 from raftdiff.core.suggestions import suggest_name
-from raftdiff.core.types import Modality, Sample
+from raftdiff.core.types import Modality, Prompt, Sample
 from raftdiff.principles import Principle
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.judges.judge import Judge
+from raftdiff.reward_models.requirements import require
 from raftdiff.shapes import oracle
 
 from .captions import fraction_satisfied, parse_caption, try_parse
@@ -36,6 +37,14 @@ def _check_caption(sample: Sample) -> dict[str, bool] | None:
         return None
     analysis = oracle.analyze_image(outputs.to_array(sample))
     return oracle.judge_caption(analysis, caption)
+
+
+def _is_edit(prompt: Prompt) -> bool:
+    return "image" in prompt.input_images and try_parse(parse_edit, prompt.text) is not None
+
+
+def _is_translation(prompt: Prompt) -> bool:
+    return try_parse(parse_french, extract_french(prompt.text) or "") is not None
 
 
 class _OracleReward(SampleReward):
@@ -71,6 +80,7 @@ class ShapesOracleReward(_OracleReward):
     modality: Modality = "image"
     name = "shapes-oracle"
     strict_name = "shapes-strict"
+    requirement = require("a shapes caption", lambda prompt: try_parse(parse_caption, prompt.text) is not None)
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
         return _check_caption(sample)
@@ -88,6 +98,7 @@ class ShapesEditReward(_OracleReward):
     modality: Modality = "image"
     name = "shapes-edit"
     strict_name = "shapes-edit-strict"
+    requirement = require("a shapes edit with its input image", _is_edit)
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
         edit = try_parse(parse_edit, sample.prompt.text)
@@ -110,6 +121,7 @@ class ShapesTranslationReward(_OracleReward):
     modality: Modality = "text"
     name = "shapes-translation"
     strict_name = "shapes-translation-strict"
+    requirement = require("a French shapes caption to translate", _is_translation)
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
         english = outputs.get_text(sample)

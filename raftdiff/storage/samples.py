@@ -160,7 +160,7 @@ class SampleStore:
     # -- scores ---------------------------------------------------------------------------------------------------
 
     def write_scores(
-        self, round: int, shard: int, reward_name: str, sample_ids: Sequence[str], values: Iterable[float]
+        self, round: int, shard: int, reward_name: str, sample_ids: Sequence[str], values: Iterable[float | None]
     ) -> None:
         """Write one shard of a reward's scores.
 
@@ -169,10 +169,10 @@ class SampleStore:
             shard: the index of the shard; see `next_score_shard`.
             reward_name: the name of the reward. It may contain any characters.
             sample_ids: the ids of the scored samples.
-            values: the raw score of each, or NaN if the reward failed.
+            values: the raw score of each, NaN if the reward failed, or None if it does not apply to the prompt.
         """
         path = _get_round_path(self.paths.scores, round) / f"{quote(reward_name, safe='')}-{shard:05d}.parquet"
-        scores = [float(value) for value in values]
+        scores = [None if value is None else float(value) for value in values]
         table = pa.table([list(sample_ids), scores], schema=SCORES_SCHEMA)
         write_table(path, table)
 
@@ -183,19 +183,34 @@ class SampleStore:
             round: the round of the samples.
 
         Returns:
-            The latest score by reward name and sample id. NaN means that every attempt failed. Samples that a reward
-            has not scored are absent.
+            The latest score by reward name and sample id. NaN means that every attempt failed, or that the reward does
+            not apply. Samples that have not been given to a reward are absent.
         """
         scores: dict[str, dict[str, float]] = {}
         folder = _get_round_path(self.paths.scores, round)
         for name, table in read_shards(folder, "*.parquet"):
             reward_scores = scores.setdefault(unquote(name), {})
             sample_ids = table["sample_id"].to_pylist()
-            values = table["value"].to_pylist()
+            values = table["value"].fill_null(math.nan).to_pylist()
             for sample_id, value in zip(sample_ids, values, strict=True):
                 if sample_id not in reward_scores or not math.isnan(value):
                     reward_scores[sample_id] = value
         return scores
+
+    def read_inapplicable(self, round: int) -> dict[str, set[str]]:
+        """Find the samples of a round that each reward does not apply to.
+
+        Args:
+            round: the round of the samples.
+
+        Returns:
+            The sample ids by reward name.
+        """
+        sample_ids: dict[str, set[str]] = {}
+        for name, table in read_shards(_get_round_path(self.paths.scores, round), "*.parquet"):
+            null_ids = table["sample_id"].filter(table["value"].is_null()).to_pylist()
+            sample_ids.setdefault(unquote(name), set()).update(null_ids)
+        return sample_ids
 
     def next_score_shard(self, round: int, reward_name: str) -> int:
         """Return the index after a reward's last shard of scores, or 0 if it has none.

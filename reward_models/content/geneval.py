@@ -27,11 +27,12 @@ from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.registry import validate_type
 from raftdiff.core.reward import ModelSize, SampleReward
-from raftdiff.core.types import Modality, Sample
+from raftdiff.core.types import Modality, Prompt, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
+from raftdiff.reward_models.requirements import require
 
 COLORS = ("red", "orange", "yellow", "green", "blue", "purple", "pink", "brown", "black", "white")
 COLOR_PROMPTS = ("a photo of a {color} {name}", "a photo of a {color}-colored {name}", "a photo of a {color} object")
@@ -55,11 +56,20 @@ ColorClassifier = Callable[[Sequence[torch.Tensor], str], list[str]]
 """A function from boxes and their class name to the color of the object in each box."""
 
 
+def _lists_objects(prompt: Prompt) -> bool:
+    """Return whether a prompt has objects to look for. Raises DataError if they are malformed."""
+    if not prompt.metadata.get("include") and not prompt.metadata.get("exclude"):
+        return False
+    parse_requirements(prompt)
+    return True
+
+
 class GenEvalReward(SampleReward):
     """Fraction of the prompt's objects, counts, colors and positions that the image gets right (GenEval)."""
 
     name = "geneval"
     modality: Modality = "image"
+    requirement = require("the column `include` or `exclude`", _lists_objects)
 
     def __init__(
         self,
@@ -111,7 +121,7 @@ class GenEvalReward(SampleReward):
         Raises:
             DataError: the prompt has no valid requirements.
         """
-        include, exclude = parse_requirements(sample)
+        include, exclude = parse_requirements(sample.prompt)
         image = outputs.get_pixels(sample)
         class_names = sorted({requirement.name for requirement in include + exclude})
         detections = self._detect(image, class_names)
@@ -158,11 +168,11 @@ class GenEvalReward(SampleReward):
         return [COLORS[index] for index in cosine_BC.argmax(dim=1).tolist()]
 
 
-def parse_requirements(sample: Sample) -> tuple[list[Requirement], list[Requirement]]:
-    """Parse the requirements of a sample's prompt.
+def parse_requirements(prompt: Prompt) -> tuple[list[Requirement], list[Requirement]]:
+    """Parse the requirements of a prompt.
 
     Args:
-        sample: a sample whose prompt has the column `include`, `exclude` or both.
+        prompt: a prompt with the column `include`, `exclude` or both.
 
     Returns:
         The objects that the image must include, and those that it must exclude.
@@ -170,8 +180,8 @@ def parse_requirements(sample: Sample) -> tuple[list[Requirement], list[Requirem
     Raises:
         DataError: there are no requirements, or they are not in the benchmark's format.
     """
-    where = f"the prompt {sample.prompt.text[:40]!r}"
-    metadata = sample.prompt.metadata
+    where = f"the prompt {prompt.text[:40]!r}"
+    metadata = prompt.metadata
     try:
         include = validate_type(metadata.get("include") or [], list[Requirement], where)
         exclude = validate_type(metadata.get("exclude") or [], list[Requirement], where)

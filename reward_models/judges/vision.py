@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from raftdiff.config.schema import PositiveInt
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import PromptRequirement, Reward
 from raftdiff.core.types import Json, Modality, Sample
+from raftdiff.reward_models.requirements import require_input_images
 
 from .judge import build_image_question, build_model_judge
 
@@ -55,10 +57,16 @@ class VqaScoreReward(Reward):
             raise ConfigError(f"the question of vqa-score must contain {{prompt}}, but is {question!r}")
         self._question = question
         self._inputs = inputs
+        self.requirement = self.get_requirement({"inputs": inputs})
         self._judge = build_model_judge(judge, options, device=device, needed_by=self.name)
         self.weights_from = self._judge.weights_from
         self.models = self._judge.models
         self.is_remote = self._judge.is_remote
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Require the input images `inputs`. See `Reward.get_requirement`."""
+        return require_input_images(*options["inputs"])
 
     def probe_server(self) -> None:
         """Probe the server of the model that answers. See `Reward.probe_server`."""
@@ -118,9 +126,15 @@ class WrittenScoreReward(Reward):
         self._judge = build_model_judge(judge, {"model": str(model), **options}, device=device, needed_by=self.name)
         self._max_new_tokens = max_new_tokens
         self._inputs = inputs
+        self.requirement = self.get_requirement({"inputs": inputs})
         self.weights_from = self._judge.weights_from
         self.models = self._judge.models
         self.is_remote = self._judge.is_remote
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Require the input images `inputs`. See `Reward.get_requirement`."""
+        return require_input_images(*options["inputs"])
 
     def probe_server(self) -> None:
         """Probe the server of the model that answers. See `Reward.probe_server`."""

@@ -7,25 +7,27 @@ Client and server exchange JSON, with images as base64-encoded PNG:
 
 The envelope is that of OpenAI's completions API, so requests have the same retries, limits and errors as those to a
 judge. The score is null for a sample that could not be scored. A request without samples returns only the reward's
-metadata.
+metadata. If that has a `requirement`, the client sends `prompts`, and the reply has `applies`: a boolean for each.
 """
 
 from __future__ import annotations
 
 import base64
+import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
+from typing import Any
 
 import torch
 from pydantic import Base64Bytes, BaseModel
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import PositiveInt, ServerConfig
-from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.core.reward import Reward
-from raftdiff.core.types import Json, Message, Prompt, Sample
+from raftdiff.core.errors import ConfigError, DataError, ScoringError, truncate
+from raftdiff.core.reward import PromptRequirement, Reward
+from raftdiff.core.types import InputImage, Json, Message, Prompt, Sample
 from raftdiff.data.images import decode_image, to_tensor
 from raftdiff.data.input_images import store_input_image
 from raftdiff.reward_models import outputs
@@ -35,6 +37,7 @@ from raftdiff.storage.images import read_image_bytes, to_png
 PROTOCOL_VERSION = 3
 """Incremented whenever an older client or server would misread a message."""
 SCORE_PATH = "score"
+MAX_PROMPTS_PER_REQUEST = 256
 SERVER_DEFAULTS = {
     "api_key_env": "RAFTDIFF_KEY",
     "timeout_s": 300.0,
@@ -59,12 +62,39 @@ class SamplePayload(BaseModel):
     """The contents of the files in `Prompt.input_images`, by pipeline argument."""
 
 
+class PromptPayload(BaseModel):
+    """A prompt in a request, to check against the reward's requirement."""
+
+    text: str
+    messages: tuple[Message, ...] = ()
+    metadata: dict[str, Json] = {}
+    input_images: dict[str, list[tuple[str, tuple[int, int]]]] = {}
+    """The hash and the size of each input image, without its content."""
+
+    def to_prompt(self) -> Prompt:
+        """Deserialize the prompt. Its input images cannot be read."""
+        input_images = {}
+        for argument, images in self.input_images.items():
+            input_images[argument] = tuple(InputImage(file=Path(), sha256=sha256, size=size) for sha256, size in images)
+        return Prompt(text=self.text, messages=self.messages, metadata=self.metadata, input_images=input_images)
+
+
+def _serialize_prompt(prompt: Prompt) -> str:
+    """Return a `PromptPayload` as JSON."""
+    input_images = {}
+    for argument, images in prompt.input_images.items():
+        input_images[argument] = [(image.sha256, image.size) for image in images]
+    payload = {"text": prompt.text, "messages": prompt.messages, "metadata": dict(prompt.metadata)}
+    return json.dumps(payload | {"input_images": input_images})
+
+
 class ScoreRequest(BaseModel):
     """The body of a request. `model` is the name of the reward on the server."""
 
     version: int
     model: str
     samples: list[SamplePayload]
+    prompts: list[PromptPayload] = []
 
 
 def to_json(sample: Sample) -> dict[str, Json]:
@@ -160,6 +190,28 @@ class RemoteReward(Reward):
         self.modality = metadata.get("modality")
         self.is_statistic = metadata.get("is_statistic") is True
         self.weights_from = f"{metadata.get('weights_from')} at {self._endpoint.base_url}"
+        self._applies: dict[str, bool] = {}  # by serialized prompt
+        if description := metadata.get("requirement"):
+            self.requirement = PromptRequirement(description=truncate(str(description)), check=self._check_prompts)
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Ask the server. See `Reward.get_requirement`."""
+        return cls(**options).requirement
+
+    def _check_prompts(self, prompts: Sequence[Prompt]) -> list[bool]:
+        """Return whether the reward applies to each prompt. The server is asked once for each."""
+        payloads = [_serialize_prompt(prompt) for prompt in prompts]
+        unknown = [payload for payload in dict.fromkeys(payloads) if payload not in self._applies]
+        for start in range(0, len(unknown), MAX_PROMPTS_PER_REQUEST):
+            batch = unknown[start : start + MAX_PROMPTS_PER_REQUEST]
+            request = self._build_request([]) | {"prompts": [json.loads(payload) for payload in batch]}
+            [applies] = self._endpoint.post_batch([request], lambda index, reply: reply.get("applies"))
+            if not isinstance(applies, list) or len(applies) != len(batch):
+                cause = applies if isinstance(applies, RequestError) else "its reply is incomplete"
+                raise ScoringError(f"rewards: remote: {self._endpoint.url} cannot check the prompts: {cause}")
+            self._applies.update(zip(batch, map(bool, applies), strict=True))
+        return [self._applies[payload] for payload in payloads]
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Request the scores from the server, with NaN for each sample that fails. See `Reward.score`.

@@ -19,6 +19,7 @@ from starlette.routing import Route
 from raftdiff.core.errors import truncate
 from raftdiff.core.reward import Reward, convert_scores
 from raftdiff.core.types import Json
+from raftdiff.reward_models.requirements import find_inapplicable
 
 from .reward import PROTOCOL_VERSION, SCORE_PATH, ScoreRequest, from_payload
 
@@ -51,6 +52,7 @@ def create_app(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
                 with scoring_lock:
                     result = reward.score(samples) if samples else ()
             scores = convert_scores(result, len(samples), reward.name).tolist()
+            inapplicable_N = find_inapplicable(reward.requirement, [payload.to_prompt() for payload in request.prompts])
         except Exception as error:  # rewards can raise anything, and a retry of the same request would fail again
             raise HTTPException(400, f"{type(error).__name__}: {error}") from error
         return {
@@ -58,6 +60,8 @@ def create_app(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
             "modality": reward.modality,
             "is_statistic": reward.is_statistic,
             "weights_from": reward.weights_from,
+            "requirement": reward.requirement and reward.requirement.description,
+            "applies": (~inapplicable_N).tolist(),
             "scores": [value if math.isfinite(value) else None for value in scores],
         }
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from typing import Literal
+from collections.abc import Mapping
+from typing import Any, Literal
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.reward import SampleReward
+from raftdiff.core.reward import PromptRequirement, SampleReward
 from raftdiff.core.suggestions import check_choice
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import get_references, get_text
+from raftdiff.reward_models.requirements import require_columns
 
 LengthUnit = Literal["words", "characters"]
 
@@ -122,7 +124,13 @@ class ExactMatchReward(SampleReward):
             ignore_case: whether the comparison is case-insensitive.
         """
         self._key = key
+        self.requirement = self.get_requirement({"key": key})
         self._ignore_case = ignore_case
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Require the column `key`. See `Reward.get_requirement`."""
+        return require_columns(options["key"])
 
     def score_sample(self, sample: Sample) -> float:
         """Return 1 if the text equals an answer, otherwise 0. See `SampleReward.score_sample`.

@@ -6,18 +6,20 @@ With a multilingual model, this estimates the quality of a translation without a
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 from transformers import AutoModel
 
 from raftdiff.config.schema import Dtype, PositiveInt
-from raftdiff.core.reward import Reward
+from raftdiff.core.reward import PromptRequirement, Reward
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import get_references, get_text
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_tokenizer
+from raftdiff.reward_models.requirements import require_columns
 
 
 class SimilarityReward(Reward):
@@ -58,8 +60,14 @@ class SimilarityReward(Reward):
         self._tokenizer = load_tokenizer(source, vocab_size=self.model.config.vocab_size, revision=revision)
         self._max_length = min(self._tokenizer.model_max_length, self.model.config.max_position_embeddings)
         self._key = key
+        self.requirement = self.get_requirement({"key": key})
         self._device = device
         self._batch_size = batch_size
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Require the column `key`, if there is one. See `Reward.get_requirement`."""
+        return require_columns(options["key"]) if options["key"] else None
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:

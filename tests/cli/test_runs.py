@@ -198,17 +198,19 @@ def test_resume_rejects_nonpositive_rounds(finished_run, tmp_path, rounds):
     assert load_config(folder / "config.yaml").rounds == 1
 
 
-def test_run_without_trained_reward_counts_unscored_evaluation_samples(tmp_path):
+def test_run_without_trained_reward_counts_prompts_of_its_held_out_reward(tmp_path):
     data, prompts = tmp_path / "data.jsonl", tmp_path / "prompts.jsonl"
     data.write_text('{"prompt": "un cercle", "completion": "a circle"}')
     rows = '{"prompt": "French: un cercle. English:", "answer": "a"}', '{"prompt": "French: une croix. English:"}'
     prompts.write_text("\n".join(rows))
     result = run_cli(
         *("train", "--output", tmp_path, "--rounds=1", "--model.modality=text", "--sampling.max-new-tokens=4"),
-        *("--algorithm=sft", "--data", data, "--prompts", prompts, "--rewards=[]", "--max-failed=0.5"),
+        *("--algorithm=sft", "--data", data, "--prompts", prompts, "--rewards=[]"),
         "--evaluation.held-out-rewards=exact-match",
     )
-    assert result.code == 0 and "2 of 4 held-out samples lack a score" in result.out
+    assert result.code == 0
+    assert "applies to 1 of the 2 evaluation prompts" in result.out
+    assert "lack a score" not in result.out
 
 
 def test_output_path_expands_tilde(write_run_config, tmp_path, monkeypatch):

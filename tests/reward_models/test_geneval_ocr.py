@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import math
+import re
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +18,7 @@ from transformers import CLIPTokenizer, Owlv2Config, Owlv2ForObjectDetection, Ow
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.content.geneval import GenEvalReward, check_requirements, find_relations, parse_requirements
-from raftdiff.reward_models.content.ocr import OcrReward, edit_similarity
+from raftdiff.reward_models.content.ocr import OcrReward, edit_similarity, word_similarity
 from raftdiff.shapes import get_weights_path
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 
@@ -61,7 +63,7 @@ def test_geneval_positions_match_benchmark(box, other, expected):
 )
 def test_geneval_checks_each_requirement(include, exclude, met):
     found = {"cup": [CUP], "dog": [DOG, DOG + 5], "cat": []}
-    wanted = parse_requirements(sample("a photo", include=include, exclude=exclude))
+    wanted = parse_requirements(sample("a photo", include=include, exclude=exclude).prompt)
     assert [*check_requirements(*wanted, found, lambda boxes, name: ["red"] * len(boxes))] == met
 
 
@@ -76,7 +78,7 @@ def test_geneval_checks_each_requirement(include, exclude, met):
 )
 def test_geneval_rejects_malformed_requirements(metadata, message):
     with pytest.raises(DataError, match=message):
-        parse_requirements(sample("a photo of a cup", **metadata))
+        parse_requirements(sample("a photo of a cup", **metadata).prompt)
 
 
 @pytest.fixture
@@ -125,3 +127,46 @@ def test_ocr_similarity_uses_edit_distance_and_allows_extra_text():
     assert edit_similarity("open", "shopopendaily") == 1.0
     assert edit_similarity("open", "opan") == 0.75
     assert edit_similarity("open", "somethingelse") == 0.0 == edit_similarity("open", "")
+
+
+def draw_sign(*lines: str) -> Image.Image:
+    image = Image.new("RGB", (256, 192), "white")
+    for index, line in enumerate(lines):
+        ImageDraw.Draw(image).text((16, 24 + 80 * index), line, fill="black", font=ImageFont.load_default(44))
+    return image
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rule", "expected"), [("words", [0.0, 4 / 6, 1.0]), ("flow-grpo", [1.0, 1.0, 0.2])])
+def test_ocr_rules_on_rendered_signs(rule, expected):
+    samples = [
+        sample('a sign "OPEN"', draw_sign("OPEN").rotate(180)),
+        sample('a sign "OPEN"', draw_sign("OOPENN")),
+        sample('"OPEN" below the name "BAKERY"', draw_sign("BAKERY", "OPEN")),
+    ]
+    assert OcrReward(rule=rule).score(samples).tolist() == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("quotes", "text", "expected"),
+    [
+        (["OPEN"], "OOPENN", 4 / 6),
+        (["OPEN"], "OPAN", 0.75),
+        (["OPEN"], "", 0.0),
+        (["OPEN", "BAKERY"], "BAKERY OPEN", 1.0),
+        (["Open today!"], "OPENTODAY", 1.0),
+        (["OPEN"], "OPEN OPEN", 0.9),  # half of the text is extra
+        (["OPEN", "OPEN NOW"], "OPEN NOW", 7 / 11),  # a word counts once
+        (["欢迎", "光临"], "光临欢迎", 1.0),
+    ],
+)
+def test_ocr_word_similarity(quotes, text, expected):
+    assert word_similarity(quotes, text) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("num_cats", "passes"), [(1, False), (2, True), (3, False), (9, False)])
+def test_geneval_example_of_guide_asks_for_exactly_two(num_cats, passes):
+    guide = (Path(__file__).parents[2] / "docs" / "rewards.md").read_text(encoding="utf-8")
+    [row] = re.findall(r'^{"prompt": "a photo of two cats".*', guide, re.MULTILINE)
+    wanted = parse_requirements(Prompt(text="", metadata=json.loads(row)))
+    assert all(check_requirements(*wanted, {"cat": [CUP] * num_cats}, lambda boxes, name: [])) == passes

@@ -25,7 +25,8 @@ from raftdiff.reward_models.image_stats import JpegReward
 from raftdiff.reward_models.outputs import get_input_pixels
 from raftdiff.reward_models.remote.reward import PROTOCOL_VERSION, RemoteReward, SamplePayload, from_payload, to_json
 from raftdiff.reward_models.remote.server import create_app
-from raftdiff.reward_models.text.rules import LengthReward, RepetitionReward
+from raftdiff.reward_models.requirements import find_inapplicable, require_input_images
+from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward, RepetitionReward
 from raftdiff.runtime.endpoint import Endpoint
 from support.cli import run_cli_failing
 from support.server import serve_replies
@@ -242,3 +243,14 @@ def test_request_error_has_http_status():
         endpoint = Endpoint(url, "score", ServerConfig(model="a", retries=0), server_name="server", setting="base_url")
         [error] = endpoint.post_batch([{}], lambda index, reply: reply)
     assert error.status == 400
+
+
+def test_requirement_matches_local_reward(tmp_path):
+    image = store_input_image(torch.zeros(3, 4, 4, dtype=torch.uint8), tmp_path)
+    prompts = [Prompt(text="Q", metadata={"answer": "a"}), Prompt(text="Q", input_images={"image": (image,)})]
+    edit = JpegReward()
+    edit.requirement = require_input_images("image")
+    with serve_in_thread({"match": ExactMatchReward(), "edit": edit, "jpeg": JpegReward()}) as url:
+        for name, expected in (("match", [False, True]), ("edit", [True, False]), ("jpeg", [False, False])):
+            requirement = RemoteReward.get_requirement({"base_url": url, "reward": name})
+            assert find_inapplicable(requirement, prompts).tolist() == expected

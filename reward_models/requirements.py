@@ -1,0 +1,90 @@
+"""What rewards need of a prompt, and the checks that every prompt has a reward."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+
+from raftdiff.core.errors import DataError, short_repr
+from raftdiff.core.reward import PromptRequirement
+from raftdiff.core.types import Prompt
+
+Requirements = Mapping[str, PromptRequirement | None]
+"""The requirement of each reward by its name. None for a reward that applies to all prompts."""
+
+
+def require(description: str, is_met: Callable[[Prompt], bool]) -> PromptRequirement:
+    """Build a requirement from a function of one prompt."""
+    return PromptRequirement(description=description, check=lambda prompts: [is_met(prompt) for prompt in prompts])
+
+
+def require_columns(*names: str) -> PromptRequirement:
+    """Require a value in each of these columns. A .csv file has empty texts for missing values."""
+
+    def is_met(prompt: Prompt) -> bool:
+        return all(prompt.metadata.get(name) not in (None, "", [], ()) for name in names)
+
+    return require(" and ".join(f"the column `{name}`" for name in names), is_met)
+
+
+def require_input_images(*arguments: str) -> PromptRequirement | None:
+    """Require an input image for each of these pipeline arguments, if any are given."""
+    if not arguments:
+        return None
+    description = " and ".join(f"the input image `{name}`" for name in arguments)
+    return require(description, lambda prompt: all(prompt.input_images.get(name) for name in arguments))
+
+
+def list_columns(prompts: Sequence[Prompt]) -> list[str]:
+    """Return the sorted names of the columns that any of the prompts has."""
+    return sorted({column for prompt in prompts for column in prompt.metadata})
+
+
+def find_inapplicable(requirement: PromptRequirement | None, prompts: Sequence[Prompt]) -> torch.Tensor:
+    """Return bool [N], True for each prompt that does not meet a requirement."""
+    if requirement is None:
+        return torch.zeros(len(prompts), dtype=torch.bool)
+    return ~torch.tensor([bool(is_met) for is_met in requirement.check(prompts)], dtype=torch.bool)
+
+
+def describe_coverage(requirements: Requirements, prompts: Sequence[Prompt], noun: str) -> list[str]:
+    """Return a line for each reward that applies to only some prompts, which the line calls `noun`."""
+    lines = []
+    for name, requirement in requirements.items():
+        num_inapplicable = int(find_inapplicable(requirement, prompts).sum())
+        if requirement and num_inapplicable:
+            lines.append(
+                f"reward {name!r} applies to {len(prompts) - num_inapplicable:,} of the {len(prompts):,} {noun}: it "
+                f"needs {requirement.description}"
+            )
+    return lines
+
+
+def check_each_prompt_has_reward(requirements: Requirements, prompts: Sequence[Prompt], noun: str) -> None:
+    """Raise DataError if none of the rewards applies to some prompt. The message calls the prompts `noun`."""
+    has_no_reward_N = torch.ones(len(prompts), dtype=torch.bool)
+    for requirement in requirements.values():
+        has_no_reward_N &= find_inapplicable(requirement, prompts)
+    if indices := has_no_reward_N.nonzero().flatten().tolist():
+        raise DataError(
+            f"no reward applies to {len(indices):,} of the {len(prompts):,} {noun}, such as "
+            f"{short_repr(prompts[indices[0]].text)} ({_describe_needs(requirements)}): complete or remove them, or "
+            "add a reward for all prompts"
+        )
+
+
+def check_any_prompt_has_reward(requirements: Requirements, prompts: Sequence[Prompt], noun: str) -> None:
+    """Raise DataError if none of the rewards applies to any prompt. The message calls the prompts `noun`."""
+    if prompts and all(find_inapplicable(requirement, prompts).all() for requirement in requirements.values()):
+        columns = list_columns(prompts)
+        found = f" (their columns are {short_repr(columns)})" if columns else ""
+        raise DataError(
+            f"{_describe_needs(requirements)}, which none of the {len(prompts):,} {noun} has{found}: change the "
+            "prompts or the reward"
+        )
+
+
+def _describe_needs(requirements: Requirements) -> str:
+    needs = [f"reward {name!r} needs {needed.description}" for name, needed in requirements.items() if needed]
+    return "; ".join(needs)

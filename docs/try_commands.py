@@ -93,9 +93,7 @@ class Reader:
 
     def _try(self, command: str) -> str | None:
         """The reason why a command fails, if it does."""
-        assigned, words = re.findall(r"^((?:\w+=\S* +)*)(.*)", command)[0]
-        # For good, as what was imported stays too; and absolute, because Python remembers what a relative folder held.
-        sys.path[:0] = [str(Path(folder).resolve()) for folder in re.findall(r"PYTHONPATH=(\S+)", assigned)]
+        words = re.sub(r"^(?:\w+=\S* +)*", "", command)  # without environment variables
         program, *arguments = shlex.split(words, comments=True)
         if program == "make" and arguments[0] in self._targets:
             return self._try(self._targets[arguments[0]])

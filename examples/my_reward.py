@@ -2,12 +2,12 @@
 
 The metric is from Hasler and Süsstrunk (2003), "Measuring colorfulness in natural images", eq. 2.
 
-    python examples/my_reward.py                         # aligns the toy model with it: runs/my-reward
-    PYTHONPATH=examples raftdiff train run.yaml --allow-code
+    python examples/my_reward.py          # aligns the toy model with it: runs/my-reward
+    raftdiff train run.yaml --allow-code
 
 where run.yaml contains
 
-    rewards: [{name: "my_reward:ColorfulnessReward", weight: 1.0, options: {scale: 0.5}}]
+    rewards: [{name: "examples/my_reward.py:ColorfulnessReward", weight: 1.0, options: {scale: 0.5}}]
 """
 
 from __future__ import annotations

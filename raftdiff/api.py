@@ -6,15 +6,18 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from raftdiff.assembly.build import build
+from raftdiff.assembly.prompts import inspect_pipeline
 from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
-from raftdiff.config.loading import load_saved_config, parse_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import ConfigError
+from raftdiff.config.loading import load_saved_config, parse_config, validate_settings
+from raftdiff.config.schema import ModelConfig, RunConfig
+from raftdiff.core.errors import ConfigError, short_repr
+from raftdiff.core.registry import model_path
 from raftdiff.core.reward import Reward
 from raftdiff.data.prompts import PromptSource, serialize_source
 from raftdiff.loop.resume import discard_run
@@ -23,6 +26,8 @@ from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import create_display
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
 
 logger = logging.getLogger(__name__)
@@ -35,7 +40,7 @@ _DEFAULTS = RunConfig()
 def align(
     pipeline: object,
     prompts: PromptSource,
-    reward: str | Callable | Reward | Mapping[Any, float] = "clip",
+    reward: str | Callable | Reward | Sequence[Any] | Mapping[Any, float] = "clip",
     *,
     references: str | Path | Mapping[str, object] | None = None,
     rounds: int = _DEFAULTS.rounds,
@@ -47,6 +52,7 @@ def align(
     resume: bool = False,
     overwrite: bool = False,
     progress: bool = True,
+    allow_code: bool = False,
     **settings: Any,
 ) -> Result:
     """Align a diffusers pipeline or a language model with a reward, and leave the trained LoRA attached to it.
@@ -62,17 +68,21 @@ def align(
         result = align(pipe, ["a red circle", ...], reward=my_function, adapter={"init_from": result.lora_path})
         fresh_pipe.load_lora_weights(result.lora_path)
 
+        result = align("stabilityai/stable-diffusion-xl-base-1.0", "prompts.txt", reward="pickscore")
+        image = result.pipeline("a red circle").images[0]
+
         result = align(model, ["Summarize: ...", ...], reward=lambda texts, prompts: [...], tokenizer=tokenizer)
         peft.PeftModel.from_pretrained(fresh_model, result.lora_path)
 
     Args:
         pipeline: a diffusers text-to-image pipeline, an unconditional (DDPM) or class-conditional (DiT) one, or a
-            transformers language model, on any device. `enable_model_cpu_offload()` is supported.
+            transformers language model, on any device. `enable_model_cpu_offload()` is supported. Or the Hub id, folder
+            or file of one, which is loaded like `model.path`, with the other `model` settings.
         prompts: a list, a file, or a source such as `shapes:bare/24`. For an image-conditioned pipeline, a list has
             rows like `{"prompt": "make it snow", "image": <PIL image or path>}`, with a key for each image argument of
             the pipeline. A `datasets.Dataset` is such a list. A language model also takes lists of messages.
-        reward: a registered name, a callable `f(images, prompts) -> scores` for PIL images or texts, a Reward, or a
-            mapping from any of these to weights: `{"aesthetic": 1.0, my_function: 2.0}`. Reports show functions by
+        reward: a registered name, a callable `f(images, prompts) -> scores` for PIL images or texts, a Reward, a list
+            of these, or a mapping to weights: `{"aesthetic": 1.0, my_function: 2.0}`. Reports show functions by
             their names (`lambda` for a lambda); a second `my_function` is `my_function-2`. Arguments are matched by
             name, so trl's `f(prompts, completions, **kwargs)` works too (docs/rewards.md#your-own-function).
         references: a folder of example images to resemble, or the settings of the section `references`. This adds
@@ -83,20 +93,23 @@ def align(
         held_out: prompts for evaluation. By default, a fifth of `prompts` is held out (at most 48) if there are at
             least 40. Otherwise the training prompts are evaluated with other seeds, and the result notes this.
         held_out_rewards: rewards that are measured but never trained on.
-        tokenizer: the tokenizer of a language model.
+        tokenizer: the tokenizer of a loaded language model.
         name: the name of the run's folder in `output` (by default `runs`). Without it, each call gets a new folder:
             `align`, `align-2`, ...
         resume: continue the run with this `name`.
         overwrite: delete the run with this `name`, including all files in its folder, and start again. Useful in a
             notebook cell that you run more than once.
         progress: show the current stage and a line for each finished round, on standard error or in the notebook.
+        allow_code: whether names like `file.py:function` may be imported.
         **settings: any other settings of a run, by section: `training={"learning_rate": 1e-4}`, `seed=1`.
 
     Returns:
-        The reports of all rounds, the verdict, and the path of the exported LoRA (`lora_path`).
+        The reports of all rounds, the verdict, the path of the exported LoRA (`lora_path`), and the model with that
+        LoRA (`pipeline`).
 
     Raises:
         ConfigError: a setting is unknown or invalid.
+        WeightsError: the named model cannot be loaded.
         ResumeError: the folder already contains a run, or there is no run to resume.
         RunLockedError: another process is writing to the folder.
     """
@@ -106,29 +119,41 @@ def align(
     if resume and overwrite:
         raise ConfigError("align(): resume=True continues a run and overwrite=True deletes it: set only one of them")
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments
+    from raftdiff.pipelines.language.model import LanguageModel
+    from raftdiff.pipelines.lora.apply import remove_policy_lora
+    from raftdiff.pipelines.state import restore_pipeline
     from raftdiff.runtime import _compat
 
-    name_or_path = _compat.get_name_or_path(pipeline)
-    model_path = str(name_or_path or type(pipeline).__name__)
-    if tokenizer is not None:
-        from raftdiff.pipelines.language.model import LanguageModel
+    model_settings = settings.pop("model", {})
+    if isinstance(pipeline, str | os.PathLike):
+        if tokenizer is not None or "path" in model_settings:
+            raise ConfigError("align(): a model that is given by name takes neither tokenizer nor model.path")
+        name_or_path = os.fspath(pipeline)
+        pipeline = None  # `build` loads it, after its checks
+        model = {"path": name_or_path}
+        model["modality"], image_arguments = _inspect_named_model(model | model_settings)
+    else:
+        if isinstance(pipeline, LanguageModel):  # an earlier result's
+            pipeline, tokenizer = pipeline.transformer, pipeline.tokenizer
+        name_or_path = _compat.get_name_or_path(pipeline)
+        model = {"path": str(name_or_path or type(pipeline).__name__)}
+        model["modality"] = "image" if tokenizer is None else "text"
+        if tokenizer is None:
+            _check_is_pipeline(pipeline)
+        else:
+            pipeline = LanguageModel(transformer=pipeline, tokenizer=tokenizer)
+        image_arguments = list_image_arguments(type(pipeline)) if tokenizer is None else []
 
-        pipeline = LanguageModel(transformer=pipeline, tokenizer=tokenizer)
-    elif hasattr(pipeline, "generate"):
-        raise ConfigError(f"{type(pipeline).__name__} is a language model: pass its tokenizer too, tokenizer=...")
-
-    image_arguments = list_image_arguments(type(pipeline)) if tokenizer is None else ()
     trained_rewards, weights = list_weighted_rewards(reward)
     reward_names, reward_objects = assign_reward_names([*trained_rewards, *held_out_rewards])
     trained_names = reward_names[: len(trained_rewards)]
     held_out_names = reward_names[len(trained_rewards) :]
 
     run_name = name or find_unused_name(settings.get("output", _DEFAULTS.output), "align")
-    serialize = partial(serialize_source, image_arguments=image_arguments, system_messages=tokenizer is not None)
+    serialize = partial(serialize_source, image_arguments=image_arguments, system_messages=model["modality"] == "text")
     prompt_source = serialize(prompts)
     held_out_source = None if held_out is None else serialize(held_out)
     evaluation = {"prompts": held_out_source, "held_out_rewards": [{"name": name} for name in held_out_names]}
-    model = {"path": model_path, "modality": "image" if tokenizer is None else "text"}
     from_arguments = {
         "name": run_name,
         "rounds": rounds,
@@ -136,24 +161,58 @@ def align(
         "prompts": {"source": prompt_source, "per_round": prompts_per_round},
         "rewards": [{"name": name, "weight": weight} for name, weight in zip(trained_names, weights, strict=True)],
         "evaluation": evaluation | settings.pop("evaluation", {}),
-        "model": model | settings.pop("model", {}),
+        "model": model | model_settings,
     }
     config = parse_config(from_arguments | settings, where="align()")
     if resume:
         config = _inherit_hold_out(config)
-    from raftdiff.pipelines.lora.apply import remove_policy_lora
-    from raftdiff.pipelines.state import restore_pipeline
 
-    with restore_pipeline(pipeline), create_display(config) if progress else nullcontext() as display:
-        if remove_policy_lora(pipeline):
+    restore = nullcontext() if pipeline is None else restore_pipeline(pipeline)
+    with restore, create_display(config) if progress else nullcontext() as display:
+        if pipeline is not None and remove_policy_lora(pipeline):
             logger.info("removed the LoRA of an earlier run from the pipeline: each run starts from the base model")
-        run = build(config, pipeline=pipeline, rewards=reward_objects, display=display)
+        run = build(config, pipeline=pipeline, rewards=reward_objects, allow_code=allow_code, display=display)
         if name_or_path:  # the estimate reads the model's configuration from there
             run = fit_memory(run)
         if overwrite and run.accelerator.is_main_process:
             discard_run(config.folder)
         run.accelerator.wait_for_everyone()  # all processes must choose the name before one creates the folder
-        return run_rounds(run, resume=resume)
+        result = run_rounds(run, resume=resume)
+    if pipeline is None and config.adapter.method == "full":
+        _restore_dtype(run.pipeline, run.config.model)
+    return replace(result, pipeline=run.pipeline)
+
+
+def _check_is_pipeline(pipeline: object) -> None:
+    """Raise ConfigError for a language model without its tokenizer, and for plain values such as None or a list."""
+    if hasattr(pipeline, "generate"):
+        raise ConfigError(f"{type(pipeline).__name__} is a language model: pass its tokenizer too, tokenizer=...")
+    if not hasattr(pipeline, "__dict__"):
+        raise ConfigError(f"align(): {short_repr(pipeline)} is neither a model nor the name of one")
+
+
+def _inspect_named_model(settings: Mapping[str, object]) -> tuple[str, list[str]]:
+    """Return the modality of a model and the image arguments of its pipeline, without loading its weights."""
+    from raftdiff.pipelines.diffusion.loading import read_transformers_config
+
+    model = validate_settings(ModelConfig, settings, where="align(): model")
+    if "modality" in settings:
+        is_text = model.modality == "text"
+    else:
+        is_text = read_transformers_config(model_path(model.path, "pipeline"), model.revision) is not None
+    if is_text:
+        return "text", []
+    signature = inspect_pipeline(model, None)
+    return "image", signature.image_arguments if signature else []
+
+
+def _restore_dtype(pipeline: object, model: ModelConfig) -> None:
+    """Cast a fully fine-tuned denoiser, which is trained in fp32, to the dtype of the rest of its pipeline."""
+    from raftdiff.pipelines.pipeline_utils import get_denoiser
+
+    denoiser = get_denoiser(pipeline)
+    if denoiser.dtype != DTYPES[model.dtype] and not is_sharded(denoiser):
+        denoiser.to(DTYPES[model.dtype])
 
 
 def _inherit_hold_out(config: RunConfig) -> RunConfig:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -9,7 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from raftdiff.config.loading import validate_settings
-from raftdiff.config.schema import RewardConfig
+from raftdiff.config.schema import ModelConfig, RewardConfig
 from raftdiff.core.policy import Sampler
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Group, Prompt, ScoredSample
@@ -20,13 +21,19 @@ from raftdiff.reward_models.combined import score_candidates
 from raftdiff.reward_models.scoring import check_rewards
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 
+from .build import load_model
 from .devices import get_default_device
 from .rewards import assign_reward_names, build_reward, list_weighted_rewards
 
 
 @block_hub_kernels()
 def best_of(
-    pipeline: Any, reward: str | Callable | Reward | Mapping[Any, float] = "clip", n: int = 8, *, batch_size: int = 1
+    pipeline: Any,
+    reward: str | Callable | Reward | Sequence[Any] | Mapping[Any, float] = "clip",
+    n: int = 8,
+    *,
+    batch_size: int = 1,
+    allow_code: bool = False,
 ) -> BestOfNPipeline:
     """Wrap a diffusers pipeline so that it returns the best of n images instead of one.
 
@@ -34,17 +41,19 @@ def best_of(
         image = best("a red circle", num_inference_steps=25).images[0]
 
     Args:
-        pipeline: any text-to-image pipeline, on its device.
-        reward: a registered name, a callable `f(images, prompts) -> scores` for PIL images, a Reward, or a mapping from
-            any of these to weights, combined as in `score_candidates`.
+        pipeline: any text-to-image pipeline, on its device. Or the Hub id, folder or file of one, to load it.
+        reward: a registered name, a callable `f(images, prompts) -> scores` for PIL images, a Reward, a list of
+            these, or a mapping to weights, combined as in `score_candidates`.
         n: number of candidates for each image, 2 or more.
         batch_size: number of candidates of an image in one call of the pipeline.
+        allow_code: whether names like `file.py:function` may be imported.
 
     Returns:
         A wrapper that is called like the pipeline.
 
     Raises:
         ConfigError: a name is unknown, or n is out of range.
+        WeightsError: the named model cannot be loaded.
     """
     check_num_candidates(n)
     values, weights = list_weighted_rewards(reward)
@@ -52,8 +61,12 @@ def best_of(
     configs = []
     for name, weight in zip(names, weights, strict=True):
         configs.append(validate_settings(RewardConfig, {"name": name, "weight": weight}, where="best_of()"))
-    rewards = [build_reward(config, device=get_default_device(), reward_objects=reward_objects) for config in configs]
+    device = get_default_device()
+    build = partial(build_reward, device=device, reward_objects=reward_objects, allow_code=allow_code)
+    rewards = [build(config) for config in configs]
     check_rewards(rewards)
+    if isinstance(pipeline, str | os.PathLike):
+        pipeline = load_model(ModelConfig(path=os.fspath(pipeline)), device)
     return BestOfNPipeline(pipeline, partial(score_candidates, rewards=rewards), n, batch_size=batch_size)
 
 

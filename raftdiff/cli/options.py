@@ -96,7 +96,7 @@ def add_round_and_strength(parser: ArgumentParser) -> None:
 
 def add_allow_code(parser: ArgumentParser) -> None:
     """Add `--allow-code`."""
-    parser.add_argument("--allow-code", action="store_true", help="allow `module:Class` names in the configuration")
+    parser.add_argument("--allow-code", action="store_true", help="allow names like `file.py:function`, which run code")
 
 
 def add_rewards(parser: ArgumentParser, *, required: bool = False) -> None:
@@ -333,6 +333,7 @@ def add_sample_options(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--pruning", nargs="+", help=SUPPRESS)  # only to say what replaces it
     add_rewards(parser)
+    add_allow_code(parser)
     parser.add_argument("--out", type=local_path, help="folder to write to (default: images or texts)")
 
 
@@ -345,6 +346,7 @@ def add_score_options(parser: ArgumentParser) -> None:
         "(`prompt`, `completion`)",
     )
     add_rewards(parser, required=True)
+    add_allow_code(parser)
 
 
 def add_data_options(parser: ArgumentParser) -> None:
@@ -435,6 +437,7 @@ def add_serve_reward_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff serve-reward`."""
     parser.add_argument("reward", nargs="+", help="the rewards to serve (see `raftdiff list`)")
     add_reward_options(parser)
+    add_allow_code(parser)
     parser.add_argument(
         "--host",
         default="127.0.0.1",

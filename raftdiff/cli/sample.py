@@ -37,6 +37,7 @@ from raftdiff.functional.best_of_n import check_num_candidates
 from raftdiff.functional.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.reporting.images import make_frame_strip, make_image_grid, read_input_images
+from raftdiff.reward_models.requirements import check_each_prompt_has_reward, describe_coverage
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import wrap_os_errors, write_file
@@ -54,7 +55,8 @@ FRAMES_PER_SECOND = 16
 def run(args: Namespace, console: Console) -> None:
     """Generate samples, optionally as the best of N candidates each, and write them to a folder."""
     _check_best_of_options(args)
-    rewards = [build_reward(config, device=get_default_device()) for config in read_rewards(args)]
+    device = get_default_device()
+    rewards = [build_reward(config, device=device, allow_code=args.allow_code) for config in read_rewards(args)]
     with _open_run(args) as saved:
         config = _build_config(args, saved.config if saved else RunConfig())
         lora = _find_lora(args, saved)
@@ -65,7 +67,11 @@ def run(args: Namespace, console: Console) -> None:
         if triggers and not args.no_trigger:
             prompts = add_triggers(prompts, triggers)
             console.print(describe_triggers(triggers))
-        sampler = build_sampler(config, load_model(config.model, get_default_device()))
+        if requirements := {weighted.reward.name: weighted.reward.requirement for weighted in rewards}:
+            check_each_prompt_has_reward(requirements, prompts, "prompts")
+            for line in describe_coverage(requirements, prompts, "prompts"):
+                console.print(line)
+        sampler = build_sampler(config, load_model(config.model, device))
         if saved and config.model.quantization in (None, saved.config.model.quantization):
             saved.verify(sampler.pipeline)
     if lora:

@@ -13,10 +13,11 @@ from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.overrides import read_rewards
 from raftdiff.config.schema import DataConfig
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.user_data import load_texts, read_folder
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.reporting.tables import write_csv
+from raftdiff.reward_models.requirements import describe_coverage
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.terminal import Console, Table
 
@@ -25,8 +26,7 @@ from raftdiff.runtime.terminal import Console, Table
 class _ScoredItem:
     """What is kept of a sample after scoring. Its image is not, so that any number of them fit in memory."""
 
-    prompt_id: str
-    prompt_text: str
+    prompt: Prompt
     output: str  # the file name of an image, or the completion
     scores: list[float | None] = field(default_factory=list)  # one per reward; None if it failed
 
@@ -43,16 +43,19 @@ def run(args: Namespace, console: Console) -> None:
 
         def read_and_record() -> Iterator[Sample]:
             for sample, output in read_samples():
-                items.setdefault(sample.id, _ScoredItem(sample.prompt.id, sample.prompt.text, output))
+                items.setdefault(sample.id, _ScoredItem(sample.prompt, output))
                 yield sample
 
         for config in reward_configs:
-            reward = build_reward(config, device=get_default_device()).reward
+            reward = build_reward(config, device=get_default_device(), allow_code=args.allow_code).reward
             reward_names.append(reward.name)
             scores = score_in_batches(read_and_record(), reward, max_failed=1.0).tolist()
             for item, score in zip(items.values(), scores, strict=True):
                 item.scores.append(None if math.isnan(score) else score)
-            interval = paired_interval(scores, [item.prompt_id for item in items.values()])
+            prompts = [item.prompt for item in items.values()]
+            for line in describe_coverage({reward.name: reward.requirement}, prompts, "samples"):
+                console.print(line)
+            interval = paired_interval(scores, [item.prompt.id for item in items.values()])
             bounds = f"{interval.low:.4g} to {interval.high:.4g}"
             num_scored = sum(not math.isnan(score) for score in scores)
             table.add_row(reward.name, f"{interval.mean:.4g}", bounds, f"{num_scored}/{len(scores)}")
@@ -61,11 +64,11 @@ def run(args: Namespace, console: Console) -> None:
     if is_text:
         file = args.path.with_name(f"{args.path.stem}-scores.csv")
         header = ["prompt", "completion", *reward_names]
-        rows = [[item.prompt_text, item.output, *item.scores] for item in items.values()]
+        rows = [[item.prompt.text, item.output, *item.scores] for item in items.values()]
     else:
         file = args.path / "scores.csv"
         header = ["file_name", "text", *reward_names]
-        rows = [[item.output, item.prompt_text, *item.scores] for item in items.values()]
+        rows = [[item.output, item.prompt.text, *item.scores] for item in items.values()]
     write_csv(file, header, rows)
     console.print(f"scores of each sample: {file}")
 

@@ -21,6 +21,9 @@ def app(args: Namespace, console: Console) -> None:
         from raftdiff.app.server import AppConfig, serve
     except ModuleNotFoundError as error:
         raise MissingExtraError(f"the app needs {error.name}: pip install 'raftdiff[app]'") from None
+    for name in args.reward:
+        if ":" in name:
+            raise ConfigError(f"--reward {name}: the app imports no code; register it by a name (docs/extending.md)")
     options = {field.name: getattr(args, field.name) for field in fields(AppConfig) if field.name != "rewards"}
     config = AppConfig(rewards=read_rewards(args), **options)
     serve(config, log=partial(console.print, soft_wrap=True))
@@ -53,7 +56,9 @@ def reward(args: Namespace, console: Console) -> None:
     except (OSError, OverflowError) as error:
         raise ConfigError(f"cannot listen on port {args.port} of {args.host} ({error}); choose another") from None
     device = get_default_device()
-    rewards = {config.name: build_reward(config, device=device).reward for config in read_rewards(args)}
+    rewards = {}
+    for config in read_rewards(args):
+        rewards[config.reported_name] = build_reward(config, device=device, allow_code=args.allow_code).reward
     base_url = f"http://{args.host}:{args.port}/v1"
     for name in rewards:
         options = f"{{base_url: '{base_url}', reward: {name}}}"

@@ -115,6 +115,17 @@ def _upgrade_from_0_4(values: dict[str, Any]) -> None:
                     steps = sampling.get("num_inference_steps")
                 sampling["rollout_steps"] = steps
                 training["loss_weighting"] = "plain"
+                _keep_published_ocr_rule(values)
+
+
+def _keep_published_ocr_rule(values: dict[str, Any]) -> None:
+    """Give each `ocr` reward the only rule that 0.4.0 had."""
+    match values:
+        case {"rewards": list(trained), "evaluation": {"held_out_rewards": list(held_out)}}:
+            for reward in (*trained, *held_out):
+                match reward:
+                    case {"name": "ocr", "options": dict(options)}:
+                        options.setdefault("rule", "flow-grpo")
 
 
 def _upgrade_from_0_2(values: dict[str, Any]) -> None:

@@ -277,13 +277,8 @@ def read_rewards(args: Namespace) -> list[RewardConfig]:
         The rewards with their options, in the order of the command line.
 
     Raises:
-        ConfigError: a reward is `module:Class` or is repeated, or an option is malformed or for another reward.
+        ConfigError: a reward is repeated, or an option is malformed or for another reward.
     """
-    for name in args.reward:
-        if ":" in name:
-            raise ConfigError(
-                f"--reward {name}: this command imports no code; register the class by a name (docs/extending.md)"
-            )
     for name in args.reward:
         if args.reward.count(name) > 1:
             raise ConfigError(f"--reward {name} is given more than once; remove the others")

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raftdiff.core.layout import RunPaths
-from raftdiff.core.registry import MODELS
+from raftdiff.core.registry import MODELS, parse_file_target
 
 from .loading import normalize_list_indices, parse_config
 from .schema import RunConfig
@@ -34,6 +34,9 @@ PATH_SETTINGS = (
     "remote_uri",
 )
 """The settings that may name a local file or folder, apart from `output` and `model.text_encoders`."""
+
+PLUGIN_SETTINGS = ("rewards.0.name", "evaluation.held_out_rewards.0.name", "algorithm.name")
+"""The settings that may have the form `file.py:name`."""
 
 PATH_OPTIONS = (
     "base",
@@ -94,12 +97,18 @@ def make_paths_absolute(config: RunConfig, directories: Sequence[Path]) -> RunCo
             return {name: convert(item, f"{key}.{name}".lstrip(".")) for name, item in value.items()}
         if isinstance(value, list):
             return [convert(item, f"{key}.{index}") for index, item in enumerate(value)]
-        if not isinstance(value, str) or not _may_be_relative_path(key, value):
+        if not isinstance(value, str):
             return value
+        if normalize_list_indices(key) in PLUGIN_SETTINGS and (file_target := parse_file_target(value)):
+            file, attribute = file_target
+            return f"{locate(file)}:{attribute}"
+        return locate(value) if _may_be_relative_path(key, value) else value
+
+    def locate(path: str) -> str:
         for directory in directories:
-            if os.path.exists(directory / value):  # unlike `Path.exists`, it accepts any text
-                return str(directory.resolve() / value)
-        return value
+            if os.path.exists(directory / path):  # unlike `Path.exists`, it accepts any text
+                return str(directory.resolve() / path)
+        return path
 
     values = config.model_dump(mode="json")
     converted = convert(values, "")

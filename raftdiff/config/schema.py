@@ -36,7 +36,7 @@ from raftdiff.core.fields import (
     UnitInterval,
 )
 from raftdiff.core.layout import RunPaths
-from raftdiff.core.registry import ALGORITHM_ALIASES
+from raftdiff.core.registry import ALGORITHM_ALIASES, parse_file_target
 
 from .yaml_io import read_yaml
 
@@ -280,7 +280,8 @@ class RewardConfig(ShorthandConfig):
     """One reward (`rewards`, `evaluation.held_out_rewards`)."""
 
     name: str
-    """A registered reward (`raftdiff list`), or `module:Class` with --allow-code."""
+    """A registered reward (`raftdiff list`), or with --allow-code a function or a class: `file.py:name` or
+    `module:name`."""
     weight: float = 1.0
     """Weight in the combined reward. With 0 the reward is measured and reported, but not trained on."""
     options: Options = {}
@@ -288,12 +289,13 @@ class RewardConfig(ShorthandConfig):
     frames: FrameSelection | None = None
     """The frames of a video to score: `first`, `middle`, `last` or a number of evenly spaced ones; 4 if absent."""
     label: str | None = None
-    """Name in reports; `name` if absent."""
+    """Name in reports. If absent, it is `name` without any file."""
 
     @property
     def reported_name(self) -> str:
-        """The name of the reward in reports: `label`, or else `name`."""
-        return self.label or self.name
+        """The name of the reward in reports: `label`, or else `name` without its file, whose path may change."""
+        file_target = parse_file_target(self.name)
+        return self.label or (file_target[1] if file_target else self.name)
 
     @property
     def uses_run_references(self) -> bool:

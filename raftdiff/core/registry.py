@@ -10,6 +10,7 @@ one with an entry point:
 from __future__ import annotations
 
 import ast
+import hashlib
 import importlib
 import inspect
 import math
@@ -23,10 +24,10 @@ from functools import cache
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
-from .errors import ConfigError, MissingExtraError, short_repr
+from .errors import ConfigError, MissingExtraError, short_repr, truncate
 from .suggestions import check_choice, suggest_name
 
 _ValueT = TypeVar("_ValueT")
@@ -124,6 +125,31 @@ def _read_entry_points(group: str, search_path: tuple[str, ...]) -> metadata.Ent
     return metadata.entry_points(group=group)
 
 
+def parse_file_target(name: str) -> tuple[str, str] | None:
+    """Split a name like `folder/file.py:function` into the file and the attribute. Return None for other names."""
+    file, _, attribute = name.rpartition(":")  # a path on Windows may have a colon too
+    return (file, attribute) if file.endswith(".py") else None
+
+
+def _import_file(path: Path) -> ModuleType:
+    """Run a Python file as a module, once for each version of it. Like a script, it can import its neighbors."""
+    source = path.read_bytes()
+    module_name = f"_raftdiff_file_{hashlib.sha256(bytes(path) + source).hexdigest()[:16]}"
+    if module_name in sys.modules:
+        return sys.modules[module_name]
+    if str(path.parent) not in sys.path:
+        sys.path.append(str(path.parent))  # last, so that its files hide no installed package
+    module = ModuleType(module_name)
+    module.__file__ = str(path)
+    sys.modules[module_name] = module  # dataclasses look up their module while it runs
+    try:
+        exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+    except BaseException:
+        del sys.modules[module_name]
+        raise
+    return module
+
+
 class Registry:
     """A table of plugins that are imported by name.
 
@@ -150,26 +176,30 @@ class Registry:
         """Import a plugin.
 
         Args:
-            name: a registered name, or "module:Class".
-            allow_code: whether "module:Class" is allowed. Importing it runs arbitrary code.
+            name: a registered name, "file.py:name" or "module:name".
+            allow_code: whether the last two are allowed. Importing them runs arbitrary code.
 
         Returns:
-            The class or function.
+            The class, function or object.
 
         Raises:
-            ConfigError: the name is unknown, or "module:Class" is not allowed or does not exist.
+            ConfigError: the name is unknown, or its code is not allowed, does not exist or cannot be imported.
             MissingExtraError: the plugin needs a package that is not installed.
         """
         if ":" in name:
             if not allow_code:
                 raise ConfigError(
                     f"{self._kind} {name!r} imports code, which a file cannot allow by itself; add --allow-code to the "
-                    f"command line, or choose from {self._format_names()}"
+                    f"command line (allow_code=True in Python), or choose from {self._format_names()}"
                 )
+            if file_target := parse_file_target(name):
+                return self._import_from_file(name, *file_target)
             return self._import(name, name)
         if name in self._targets:  # avoids reading the entry points of all installed packages
             return self._import(name, self._targets[name])
         targets = self._find_all_targets()
+        if name not in targets and name.endswith(".py"):
+            raise ConfigError(f"{self._kind} {name!r}: add the name of what to take from the file, as in {name}:NAME")
         if name not in targets:
             raise ConfigError(
                 f"unknown {self._kind} {name!r}{suggest_name(name, targets)} (choose from {self._format_names()})"
@@ -224,22 +254,38 @@ class Registry:
         module_name, _, class_name = target.partition(":")
         identifiers = [*module_name.split("."), class_name]
         if not all(identifier.isidentifier() for identifier in identifiers):
-            raise ConfigError(f"{self._kind} {name!r}: {target!r} is not of the form package.module:Class")
+            raise ConfigError(
+                f"{self._kind} {name!r}: {target!r} is not of the form file.py:name or package.module:name"
+            )
         try:
             module = importlib.import_module(module_name)
         except ModuleNotFoundError as error:
             missing = error.name or module_name
             if module_name == missing or module_name.startswith(f"{missing}."):  # the plugin itself, not a dependency
                 raise ConfigError(
-                    f"{self._kind} {name!r}: there is no module {missing!r}; install its package or add its folder "
-                    "to PYTHONPATH"
+                    f"{self._kind} {name!r}: there is no module {missing!r}; install its package, or give its file, "
+                    f"as in {module_name.replace('.', '/')}.py:{class_name}"
                 ) from error
             raise self._missing_extra_error(name, missing) from error
-        plugin = getattr(module, class_name, None)
-        if not callable(plugin):
+        return self._get_attribute(name, module, class_name)
+
+    def _import_from_file(self, name: str, file: str, attribute: str) -> Any:
+        path = Path(os.path.expanduser(file)).absolute()
+        if not os.path.isfile(path):
+            raise ConfigError(f"{self._kind} {name!r}: there is no file {path}")
+        try:
+            module = _import_file(path)
+        except Exception as error:  # the user's code can raise anything
+            cause = truncate(f"{type(error).__name__}: {error}")
+            raise ConfigError(f"{self._kind} {name!r}: {file} cannot be imported ({cause})") from error
+        return self._get_attribute(name, module, attribute)
+
+    def _get_attribute(self, name: str, module: ModuleType, attribute: str) -> Any:
+        plugin = getattr(module, attribute, None)
+        if not callable(plugin) and not hasattr(plugin, "score"):  # a decorator may turn a function into a reward
             raise ConfigError(
-                f"{self._kind} {name!r}: module {module_name!r} has no class {class_name!r}"
-                f"{suggest_name(class_name, vars(module))}"
+                f"{self._kind} {name!r}: the module has no class or function {attribute!r}"
+                f"{suggest_name(attribute, vars(module))}"
             )
         return plugin
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -57,6 +57,9 @@ class Result:
     """A warning if the run also trains on evaluation prompts. None if all are held out."""
     notes: tuple[str, ...] = ()
     """What went wrong after training, such as an exported file that does not reproduce the trained model."""
+    pipeline: Any = field(default=None, compare=False)
+    """After `align`, the model with the exported LoRA: a diffusers pipeline, or for a language model an object with its
+    `transformer` and its `tokenizer`."""
 
     @classmethod
     def from_reports(cls, config: RunConfig, reports: Sequence[RoundReport]) -> Result:

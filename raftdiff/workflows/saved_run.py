@@ -108,6 +108,8 @@ def open_run(
         ConfigError: both `model` and `pipeline` are given, or neither for a run that cannot load its model.
     """
     config = resolve_run_config(run)
+    if isinstance(pipeline, str | Path):
+        raise ConfigError(f"pipeline takes a loaded model: to name a checkpoint, pass model={str(pipeline)!r}")
     if model is not None and pipeline is not None:
         raise ConfigError("model names a checkpoint to load, and pipeline is loaded already: pass only one of them")
     settings = config.model.model_dump()

@@ -57,7 +57,7 @@ OPTIONS = {
         "--option",
         "--out",
     ],
-    "score": ["path", "--reward", "--option"],
+    "score": ["path", "--reward", "--option", "--allow-code"],
     "export": ["folder", "--format", "--dtype", "--merged", "--output", "--push-to-hub"],
     "evaluate": ["folder", "--prompts", "--seeds", "--guidance", "--allow-code"],
     "compare": ["file", "--allow-code"],

@@ -137,9 +137,14 @@ def test_score_uses_reference_column_of_texts(tmp_path):
     assert (tmp_path / "texts-scores.csv").read_text().splitlines()[1:] == ["2+2,4,1.0", "2+3,4,0.0"]
 
 
-def test_module_reward_error_gives_working_remedy(tmp_path):
-    line = run_cli_failing("sample", "--prompts", "a", "--best-of", 2, "--reward", "my_reward:Mine", "--out", tmp_path)
-    assert "register the class" in line and "--allow-code" not in line
+def test_score_takes_function_from_file_only_with_allow_code(tmp_path):
+    (tmp_path / "mine.py").write_text("def size(texts, prompts, scale=1):\n    return [scale * len(t) for t in texts]")
+    (tmp_path / "texts.jsonl").write_text('{"prompt": "2+2", "completion": "four"}')
+    name = f"{tmp_path / 'mine.py'}:size"
+    command = ("score", tmp_path / "texts.jsonl", "--reward", name, "--option", f"{name}.scale=2")
+    assert "--allow-code" in run_cli_failing(*command)
+    assert run_cli(*command, "--allow-code").code == 0
+    assert (tmp_path / "texts-scores.csv").read_text().splitlines() == ["prompt,completion,size", "2+2,four,8.0"]
 
 
 def test_full_fine_tune_as_lora_gives_working_remedy(write_run_config, tmp_path, model):

@@ -144,10 +144,12 @@ def test_missing_package_error_gives_install_command(other_package: str):
     [
         ("no_such_module_at_all:Plugin", "there is no module 'no_such_module_at_all'"),
         ("pathlib.nowhere:Plugin", "there is no module 'pathlib.nowhere'"),
-        ("pathlib:Pth", r"has no class 'Pth'; did you mean 'Path'\?"),
-        ("pathlib:os", "has no class 'os'"),
-        ("pathlib:", "not of the form package.module:Class"),
-        ("../pathlib:Path", "not of the form package.module:Class"),
+        ("pathlib:Pth", r"has no class or function 'Pth'; did you mean 'Path'\?"),
+        ("pathlib:os", "has no class or function 'os'"),
+        ("pathlib:", "not of the form file.py:name"),
+        ("../pathlib:Path", "not of the form file.py:name"),
+        ("nowhere.py:warmth", "there is no file"),
+        ("warm.py", "as in warm.py:NAME"),
     ],
 )
 def test_missing_custom_code_is_rejected(name: str, words: str):

@@ -492,8 +492,8 @@ class TrainingConfig(BaseConfig):
     target_drift: PositiveFloat | None = None
     """With `learning_rate: auto`, how far a round moves the model before `schedule` lowers the rate. For images, this
     is the squared change of the prediction over the model's own squared error. For texts, it is the KL divergence per
-    token, in nats. [Distilled models](recipe.md#a-distilled-model) and policy gradients on images have a lower
-    default."""
+    token, in nats. Rounds of fewer than 128 images, [distilled models](recipe.md#a-distilled-model) and policy
+    gradients on images have a lower default."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Peak learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
     optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"

@@ -24,7 +24,7 @@ from raftdiff.core.types import Evaluation, RoundReport
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
 from raftdiff.runtime.terminal import Console, to_literal_text
 
-from .tables import format_duration, format_interval
+from .tables import count_rounds_per_row, format_duration, format_interval
 
 REDRAW_INTERVAL_S = 0.3  # between updates of a notebook's output
 
@@ -123,7 +123,10 @@ class TerminalDisplay:
         self.console.print(to_literal_text(message), soft_wrap=True)
 
     def on_round_end(self, report: RoundReport) -> None:
-        """Log the gain and the time left in a line for 80 columns, and each problem in a line below it."""
+        """Log the gain and the time left in a line for 80 columns, and each problem in a line below it.
+
+        A long run logs only some of its rounds.
+        """
         parts = [self._format_round(report.round)]
         if report.evaluations:
             parts.append(_describe_gain(report.evaluations[0]))
@@ -133,8 +136,10 @@ class TerminalDisplay:
             if remaining_rounds > 0:
                 mean_seconds = sum(self._round_seconds) / len(self._round_seconds)
                 parts.append(f"{format_duration(remaining_rounds * mean_seconds)} left")
-        self.log(" · ".join(parts))
-        for problem in _list_problems(report):
+        problems = _list_problems(report)
+        if report.evaluations or problems or report.round % count_rounds_per_row(self._rounds or 1) == 0:
+            self.log(" · ".join(parts))
+        for problem in problems:
             self.log(f"  {problem}")
 
     def _format_round(self, round: int) -> str:

@@ -22,7 +22,7 @@ from .charts import draw_charts
 from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample
 from .pages import render_page
 from .result import Result
-from .tables import group_by_guidance
+from .tables import count_rounds_per_row, group_by_guidance
 
 MAX_PAIRS = 24  # prompts shown before and after
 MAX_NEAREST = 128  # samples shown beside their nearest example
@@ -68,6 +68,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         costs=costs,
         disk=_measure_disk_usage(result.folder),
         reports=reports,
+        rounds_per_row=count_rounds_per_row(len(reports) - 1),
         config_yaml=dump_redacted_settings(config),
         base_lora=config.adapter.init_from if config.adapter.reference == "start" else None,
         seconds=sum(cost.seconds for cost in costs),

@@ -22,6 +22,14 @@ MetricRole = Literal["trained", "judged by", "not trained on", ""]
 measure quality."""
 
 
+MAX_ROUND_ROWS = 24
+
+
+def count_rounds_per_row(num_rounds: int) -> int:
+    """Count the rounds that share a row of a table or a line of the log, so that there are at most `MAX_ROUND_ROWS`."""
+    return max(1, math.ceil(num_rounds / MAX_ROUND_ROWS))
+
+
 @dataclass(frozen=True, kw_only=True)
 class MetricRow:
     """One metric of the base and the aligned model, as text with matching precision."""

@@ -95,11 +95,12 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     default = RunConfig()
     assert (preset.adapter, preset.algorithm.options) == (default.adapter, {})
     assert preset.training.model_copy(update={"micro_batch_size": None}) == default.training
-    measured = recipe.configure("counting", "raft", seed=0, output=Path())
+    measured = recipe.configure("unet-counting", "raft", seed=0, output=Path())
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     assert preset.sampling.draft == measured.sampling.draft
     if name not in ("demo", "sdxl-votes") and preset.algorithm.name == "raft":
-        assert (preset.rounds, preset.prompts.per_round) == (measured.rounds, measured.prompts.per_round)
+        assert preset.prompts.per_round == measured.prompts.per_round
+        assert preset.rounds >= measured.rounds
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size
 

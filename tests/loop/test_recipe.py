@@ -156,8 +156,8 @@ def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
         (20, 1.0, "highest-noise", 0.1),  # FLUX.1 dev
     ],
 )
-def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(tmp_path, steps, guidance_scale, timesteps, drift):
-    config = configure(tmp_path, sampling={"num_inference_steps": steps, "guidance_scale": guidance_scale})
+def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(steps, guidance_scale, timesteps, drift):
+    config = RunConfig(sampling={"num_inference_steps": steps, "guidance_scale": guidance_scale})
     training = resolve(config).training
     assert training.timesteps == timesteps
     assert training.target_drift == drift

@@ -98,6 +98,12 @@ def test_losses_with_a_baseline_train_on_images_of_ten_steps(settings, steps):
     assert resolve(RunConfig(**settings)).sampling.num_rollout_steps == steps
 
 
+@pytest.mark.parametrize(("per_round", "drift"), [(8, 0.05), (32, 0.1), (64, 0.1), (None, 0.1)])
+def test_small_round_has_a_lower_target_drift(per_round, drift):
+    config = RunConfig(prompts={"per_round": per_round}, sampling={"samples_per_prompt": 4})
+    assert resolve(config).training.target_drift == drift
+
+
 @pytest.mark.parametrize(("algorithm", "steps"), [("raft", 25), ("reward-gradient", 7)])
 def test_run_of_0_4_keeps_its_steps_and_its_loss(tmp_path, algorithm, steps):
     values = yaml.safe_load(dump_config(resolve(RunConfig(algorithm=algorithm))))

@@ -306,6 +306,12 @@ def render_report_html(
     return (folder / "report.html").read_text(encoding="utf-8")
 
 
+def test_long_run_has_one_row_for_several_rounds(tmp_path):
+    reports = [ROUND_0, *(make_round_report(number, evaluated=number == 2) for number in range(1, 97))]
+    text = " ".join(Page(render_report_html(tmp_path, reports=reports)).text.split())
+    assert "93 to 96 64 52 4 8 16" in text
+
+
 def test_report_has_all_sections(tmp_path):
     (tmp_path / "samples").mkdir()
     (tmp_path / "samples" / "part-00000.arrow").write_bytes(bytes(3_000_000))

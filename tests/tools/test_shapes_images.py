@@ -10,7 +10,7 @@ from diffusers import DiffusionPipeline
 from raftdiff.shapes.captions import BACKGROUNDS, COLORS
 from raftdiff.shapes.scenes import Scene, SceneObject
 from support.rounding import assert_different, assert_same
-from tools.shapes import diffusion, pipeline
+from tools.shapes import diffusion, flow, pipeline
 
 SQUARE = Scene(
     objects=(SceneObject(shape="square", rgb=COLORS["red"], x=32, y=32, radius=16),),
@@ -34,3 +34,12 @@ def test_each_training_stage_saves_loadable_model(tmp_path):
     diffusion.save_pipeline(model, tmp_path / "pipeline")
     loaded = DiffusionPipeline.from_pretrained(tmp_path / "pipeline")
     assert loaded("a red circle in neon style", num_inference_steps=1).images[0].size == (64, 64)
+
+
+def test_flow_model_trains_on_what_its_pipeline_encodes(tmp_path):
+    model = flow.train_flow(tmp_path, pipeline.build_vae(), steps=1, batch=2, pool=4)
+    texts = ["two red circles"]
+    states, _, pooled, _ = model.encode_prompt(texts, None, None, do_classifier_free_guidance=False, **flow.CALL_KWARGS)
+    training_states, training_pooled = flow._encode_texts(model, texts)
+    assert_same(training_states, states)
+    assert_same(training_pooled, pooled)

@@ -18,6 +18,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Prompt
 from raftdiff.runtime.batches import is_out_of_memory
+from raftdiff.runtime.checks import grade_difference, report_check
 from raftdiff.runtime.isolation import fork_global_rngs
 
 from .patches import (
@@ -296,12 +297,16 @@ class Predictor:
             unconditional = self.predict(x_t, t_B, [UnconditionalPrompt(input_images=prompt.input_images)]).float()
             expected = unconditional + scale * (conditional - unconditional)
             actual = self._run_single_step(x_t, t_B, [prompt], scale).float()
-        relative_error = (actual - expected).norm() / expected.norm()
+        error = float((actual - expected).norm() / expected.norm())
+        problem = (
+            f"{type(self._pipeline).__name__} does more to its guided predictions than u + g (c - u), which differs "
+            f"by {error:.1%}: where it can, switch that off (model.call_kwargs: {{cfg_normalization: false}}, "
+            "{guidance_rescale: 0}), else set sampling.guidance_scale to 1, or choose an algorithm with a denoising "
+            "loss"
+        )
+        if not self._runner.guidance.is_linear:
+            raise ConfigError(problem)
         is_fp32 = self._runner.denoiser.dtype == torch.float32 and self._runner.precision == torch.float32
         tolerance = 0.01 if is_fp32 else 0.1
-        if not self._runner.guidance.is_linear or relative_error > tolerance:
-            raise ConfigError(
-                f"{type(self._pipeline).__name__} does more to its guided predictions than u + g (c - u): where it "
-                "can, switch that off (model.call_kwargs: {cfg_normalization: false}, {guidance_rescale: 0}), else "
-                "set sampling.guidance_scale to 1, or choose an algorithm with a denoising loss"
-            )
+        limit = tolerance if is_fp32 else 2 * tolerance  # guidance multiplies the rounding errors of both branches
+        report_check(grade_difference("guidance is linear", error, tolerance=tolerance, limit=limit, problem=problem))

@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 
 import torch
 
-from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Sample
 from raftdiff.pipelines.lora.lora import compute_relative_error
 from raftdiff.pipelines.verification import MIN_RELATIVE_CHANGE, NOISE_FACTOR
 from raftdiff.runtime._compat import tree_leaves, tree_map
+from raftdiff.runtime.checks import compute_rounding_limit, grade_difference, report_check
 
 from .patches import StopPipeline
 from .prompts.ragged import run_by_shape
@@ -50,7 +50,7 @@ def check_stateless(sampler: DiffusionSampler, sample: Sample, machine_epsilon: 
         machine_epsilon: of the coarsest dtype that the model computes in.
 
     Raises:
-        ConfigError: an output differs by more than rounding.
+        ConfigError: an output differs by more than rounding could explain. See `report_check`.
     """
 
     def generate(seeds: list[int]) -> None:
@@ -63,11 +63,13 @@ def check_stateless(sampler: DiffusionSampler, sample: Sample, machine_epsilon: 
         generate_rows = partial(generate, rows)
         calls = _record_calls(denoiser, generate_rows, math.inf if num_rows == 1 else 1)
         noise = _replay_calls(denoiser, generate_rows, calls[:1])
-        _check_error(noise, math.sqrt(machine_epsilon) / 4)  # 2% in bf16: the kernels of a GPU may add in any order
+        tolerance = math.sqrt(machine_epsilon) / 4  # 2% in bf16: the kernels of a GPU may add in any order
+        _check_error("the denoiser is deterministic", noise, tolerance, machine_epsilon)
         if len(calls) > 1:
             _record_calls(denoiser, partial(generate, [OTHER_SEED]), 1)  # replaces what a cache holds
             error = _replay_calls(denoiser, generate_rows, calls)
-            _check_error(error, max(NOISE_FACTOR * noise, machine_epsilon, MIN_RELATIVE_CHANGE))
+            tolerance = max(NOISE_FACTOR * noise, machine_epsilon, MIN_RELATIVE_CHANGE)
+            _check_error("the denoiser is stateless", error, tolerance, machine_epsilon)
         return rows
 
     def check_batch(num_rows: int, batch: slice) -> list[int]:
@@ -77,13 +79,14 @@ def check_stateless(sampler: DiffusionSampler, sample: Sample, machine_epsilon: 
         sampler.run_batched(num_rows, partial(check_batch, num_rows))
 
 
-def _check_error(error: float, tolerance: float) -> None:
-    if error > tolerance:
-        raise ConfigError(
-            f"the denoiser gave two outputs that differ by {error:.2%} for the same input, so training would not see "
-            "what sampling saw: usually a cache of earlier steps or token merging is enabled; pass the model without "
-            "it, and enable it again to use the LoRA"
-        )
+def _check_error(name: str, error: float, tolerance: float, machine_epsilon: float) -> None:
+    problem = (
+        f"the denoiser gave two outputs that differ by {error:.2%} for the same input, so training would not see "
+        "what sampling saw: usually a cache of earlier steps or token merging is enabled; pass the model without "
+        "it, and enable it again to use the LoRA"
+    )
+    limit = compute_rounding_limit(machine_epsilon)
+    report_check(grade_difference(name, error, tolerance=tolerance, limit=limit, problem=problem))
 
 
 def _record_calls(denoiser: torch.nn.Module, generate: Callable[[], None], max_calls: float) -> list[_Call]:

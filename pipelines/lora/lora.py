@@ -82,6 +82,15 @@ class TrainingDropout(torch.nn.Dropout):
         return torch.nn.functional.dropout(input, self.p, torch.is_grad_enabled())
 
 
+class OutputMismatchError(WeightsError):
+    """A saved LoRA has the weights of the trained one, but other outputs."""
+
+    def __init__(self, difference: float):
+        super().__init__(f"its outputs differ by {difference:.1%}")
+        self.difference = difference
+        """The relative error of the outputs."""
+
+
 class Lora(Adapter):
     """A trainable LoRA on the denoiser of a pipeline, or on a language model.
 
@@ -398,7 +407,7 @@ class Lora(Adapter):
             with swap_parameters(parameters, rounded_values), self._disable_scaling():
                 error = compute_relative_error(reloaded_output, draw())
                 if not error <= rtol:  # also if it is NaN
-                    raise WeightsError(f"its outputs differ by {error:.1%}")
+                    raise OutputMismatchError(error)
 
     @contextmanager
     def _disable_scaling(self) -> Iterator[None]:

@@ -54,6 +54,7 @@ from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Batch, Example, Group, Phase, Sample
 from raftdiff.functional.losses import dppo_loss, masked_mean, ppo_clip_loss
 from raftdiff.functional.selection import StdScope, group_relative_advantages
+from raftdiff.runtime.checks import Check, report_check
 
 logger = logging.getLogger(__name__)
 
@@ -251,10 +252,12 @@ class PolicyGradient(Algorithm):
             check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
             largest_drift = float(drift_BT.detach().max())
             if largest_drift > MAX_DRIFT:
-                raise TrainingError(
+                message = (
                     f"before the first update, a step has drifted by {largest_drift:.1e}: the sampling noise could not "
                     f"be reproduced, which form: {self.form} needs; set form: clipped"
                 )
+                check = Check(name="the sampling noise repeats", outcome="failed", value=largest_drift, message=message)
+                report_check(check, TrainingError)
             old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1 and the drift 0; any difference is rounding
             drift_BT = torch.zeros_like(drift_BT)
 
@@ -356,7 +359,8 @@ def check_ratio(
         tolerance: the largest |ratio - 1| that rounding can explain.
 
     Raises:
-        TrainingError: more than 10% of the ratios are outside the tolerance, or one is not finite.
+        TrainingError: more than 10% of the ratios are outside the tolerance, or one is not finite. See
+            `report_check`.
     """
     ratio_BT = (log_prob_BT.detach() - old_log_prob_BT).exp()
     deviation_N = (ratio_BT - 1).abs()[mask_BT]
@@ -376,10 +380,12 @@ def check_ratio(
             tolerance,
         )
         return
-    raise TrainingError(
+    message = (
         f"before the first update, a probability ratio differs from 1 by {max_deviation:.1e}, but rounding explains at "
         f"most {tolerance:.0e}: the model in training is not the one that sampled. Likely causes: the samples came "
         "from the EMA or another adapter, dropout is on, the samples in the run folder were generated on another "
         "device or with other package versions, or the pipeline changes guided predictions beyond u + g (c - u), which "
         "sampling.guidance_scale: 1 avoids"
     )
+    value = max_deviation if math.isfinite(max_deviation) else None
+    report_check(Check(name="training replays sampling", outcome="failed", value=value, message=message), TrainingError)

@@ -27,6 +27,7 @@ from raftdiff.loop.run import Display, LoggingDisplay, Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.reward_models.requirements import list_columns
 from raftdiff.runtime.batches import explain_out_of_memory
+from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import OffloadManager
@@ -156,7 +157,9 @@ def build(
     if accelerator.is_main_process:
         cache.trim(config.cache_gb * 1e9)
     check_base = is_user_pipeline and trains and not sharded  # no other library has patched a model that is loaded here
-    policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head, check_base=check_base)
+    checks = CheckLog()
+    with checks.activate(strict=config.strict_checks):
+        policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head, check_base=check_base)
     teacher = _build_teacher(config, policy, prompts, load_device="cpu" if sharded else str(device), device=device)
     policy.check_run(algorithm, teacher)
     if teacher is None:
@@ -211,6 +214,7 @@ def build(
         offloading=offloading or nullcontext(),
         display=display,
         tracker=build_tracker(config, accelerator),
+        checks=checks,
         load_snippet=_build_load_snippet(config, policy),
         scheduler_config=_serialize_scheduler(pipeline) if is_user_pipeline else None,
         has_user_objects=has_user_objects,

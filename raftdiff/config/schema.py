@@ -732,6 +732,9 @@ class RunConfig(BaseConfig):
     """Where to log curves, in addition to metrics.jsonl and report.html."""
     max_failed: UnitInterval = 0.25
     """Maximum fraction of a round's samples that may fail to be scored, or contain NaN. Above it the run stops."""
+    strict_checks: bool = True
+    """Stop if a measurement of the model or of a reward differs by more than rounding could explain. With `false`, the
+    run warns and continues, and its report has the warning (docs/guarantees.md#tolerances)."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> RunConfig:

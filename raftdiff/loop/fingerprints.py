@@ -22,6 +22,7 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.functional.evaluation import VELOCITY_NORM
 from raftdiff.reward_models.scoring import score_in_batches
+from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import all_gather, broadcast
 from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 from raftdiff.storage.metrics import read_metrics
@@ -39,6 +40,9 @@ FUNCTION_RTOL = 1e-4
 MODEL_RTOL = 2**-7  # one step of bf16
 MAX_CHANGED_FRACTION = 1 / 4  # of the samples: rounding can flip single scores of a discrete reward
 NOISE_TOLERANCE = 3.0  # times the difference between two scorings of the same samples
+# Up to these, a larger difference is only a warning.
+STD_LIMIT = 0.5
+RTOL_LIMIT = 2 * MODEL_RTOL  # also for a function, which may call a model
 
 
 def compute_fingerprints(run: Run) -> dict[str, str]:
@@ -232,33 +236,29 @@ def check_rewards_unchanged(session: Session) -> None:
     """Score some stored samples of the base model again, and compare. All processes must call this.
 
     Raises:
-        ResumeError: a reward gives other scores than it did, beyond rounding and its own randomness.
+        ResumeError: a reward gives other scores than it did, beyond rounding and its own randomness, and
+            `strict_checks` is on.
     """
     if not session.config.evaluation.verify_rewards:
         return
-    changes: dict[str, str] = {}
+    checks: dict[str, Check] = {}
     if session.is_main:
         store = session.open_evaluation_store()
         stored_scores = store.read_scores(0)
         samples = store.list_samples(0) if stored_scores else []
         for weighted in (*session.run.rewards, *session.run.held_out_rewards):
             reward = weighted.reward
-            change = _describe_change(reward, samples, stored_scores.get(reward.name, {}), session.config)
-            if change is not None:
-                changes[reward.name] = change
-    changes = all_gather(changes)
-    if changes:
-        raise ResumeError(
-            f"{session.folder} cannot be continued, because gains would compare the scores of different rewards: "
-            f"{'; '.join(changes.values())}. Restore the reward, or start a new run with another --name. If it is "
-            "unchanged, set evaluation.verify_rewards: false in the run's config.yaml"
-        )
+            check = _compare_scores(reward, samples, stored_scores.get(reward.name, {}), session.config)
+            if check is not None:
+                checks[reward.name] = check
+    for check in all_gather(checks).values():
+        report_check(check, ResumeError)
 
 
-def _describe_change(
+def _compare_scores(
     reward: Reward, samples: Sequence[Sample], stored: Mapping[str, float], config: RunConfig
-) -> str | None:
-    """Return how the reward's scores differ from the stored ones, or None if they do not."""
+) -> Check | None:
+    """Compare the reward's scores with the stored ones. Returns None if there are none."""
     scored = [sample for sample in samples if math.isfinite(stored.get(sample.id, math.nan))]
     if not scored:
         return None
@@ -267,24 +267,38 @@ def _describe_change(
     chosen = scored[::stride]
     stored_B = stored_N[::stride]
 
-    rtol = MODEL_RTOL if reward.models or reward.is_remote else FUNCTION_RTOL
-    tolerance = STD_TOLERANCE * float(stored_N.std(correction=0)) + rtol * _rms(stored_B)
+    name = f"reward {reward.name} is unchanged"
+    consequence = (
+        "so gains would compare the scores of different rewards: restore the reward, start a new run with another "
+        "--name, or if it keeps state between calls, set evaluation.verify_rewards: false"
+    )
     current_B = score_in_batches(chosen, reward, batch_size=config.sampling.batch_size, max_failed=1.0)
     difference_B = (current_B - stored_B)[current_B.isfinite()].abs()
     if not len(difference_B) and config.max_failed < 1:  # 1 accepts a reward that always fails
-        return f"reward {reward.name!r} now fails on all {len(chosen)} stored samples that it was given"
-    max_changed = MAX_CHANGED_FRACTION * len(difference_B)
-    if (difference_B > tolerance).sum() <= max_changed:
-        return None
-    # A reward may be random, or depend on the other samples in its batch. Then it also differs from itself.
-    repeated_B = score_in_batches(chosen, reward, batch_size=1, max_failed=1.0)
-    tolerance += NOISE_TOLERANCE * _rms(repeated_B - current_B)
-    if (difference_B > tolerance).sum() <= max_changed:
-        return None
+        problem = f"reward {reward.name!r} now fails on all {len(chosen)} stored samples that it was given"
+        return Check(name=name, outcome="failed", message=f"{problem}, {consequence}")
+
+    def is_within(bound: float) -> bool:
+        return int((difference_B > bound).sum()) <= MAX_CHANGED_FRACTION * len(difference_B)
+
+    std = float(stored_N.std(correction=0))
+    rtol = MODEL_RTOL if reward.models or reward.is_remote else FUNCTION_RTOL
+    tolerance = STD_TOLERANCE * std + rtol * _rms(stored_B)
+    noise = 0.0
+    if not is_within(tolerance):
+        # A reward may be random, or depend on the other samples in its batch. Then it also differs from itself.
+        repeated_B = score_in_batches(chosen, reward, batch_size=1, max_failed=1.0)
+        noise = NOISE_TOLERANCE * _rms(repeated_B - current_B)
     difference = _rms(difference_B)
-    return (
-        f"reward {reward.name!r} now differs by {difference:.3g} (RMS) from its stored scores of {len(chosen)} samples"
+    if is_within(tolerance + noise):
+        return Check(name=name, outcome="passed", value=difference)
+    problem = (
+        f"reward {reward.name!r} now differs by {difference:.3g} (RMS) from its stored scores of {len(chosen)} "
+        f"samples, {consequence}"
     )
+    if is_within(STD_LIMIT * std + RTOL_LIMIT * _rms(stored_B) + noise):
+        return Check(name=name, outcome="warning", value=difference, message=f"unless it is rounding, {problem}")
+    return Check(name=name, outcome="failed", value=difference, message=problem)
 
 
 def _rms(values_B: torch.Tensor) -> float:

@@ -301,7 +301,7 @@ def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:
 
 def _build_result(run: Run, reports: Sequence[RoundReport]) -> Result:
     result = Result.from_reports(run.config, reports)
-    return replace(result, load_snippet=run.load_snippet, overlap_warning=run.overlap_warning)
+    return replace(result, load_snippet=run.load_snippet, overlap_warning=run.overlap_warning, checks=tuple(run.checks))
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
 from .budget import count_rounds_per_checkpoint
-from .checkpointing import get_reward_sources, restore_trainer
+from .checkpointing import get_reward_sources, read_checks, restore_trainer
 from .fingerprints import (
     check_fingerprints,
     check_rewards_unchanged,
@@ -152,6 +152,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if checkpoint is None:
         return 0
     restore_trainer(session, checkpoint)
+    run.checks.extend(read_checks(checkpoint))
     for cost in costs:
         # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
         session.cost_tracker.add(cost if session.is_main else StageCost(stage=cost.stage, seconds=cost.seconds))

@@ -21,6 +21,7 @@ from raftdiff.core.reward import Features, WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import AdaptiveBatcher
+from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.distributed import (
     all_reduce_sum,
@@ -135,6 +136,8 @@ class Run:
     display: Display = field(default_factory=LoggingDisplay)
     tracker: Tracker = field(default_factory=Tracker)
     """The experiment tracker, which gets the metrics and some images of each round."""
+    checks: CheckLog = field(default_factory=CheckLog)
+    """The results of the numerical checks so far."""
     load_snippet: str = ""
     """The line of Python that loads the result."""
     scheduler_config: str | None = None
@@ -295,7 +298,8 @@ class Session:
 
 @contextmanager
 def open_session(run: Run) -> Iterator[Session]:
-    """Context manager that locks the run folder, handles stop signals, and offloads frozen models."""
+    """Context manager that locks the run folder, handles stop signals, offloads frozen models, and logs checks."""
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
-    with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading:
+    log_checks = run.checks.activate(strict=run.config.strict_checks)
+    with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading, log_checks:
         yield Session(run, stop, lock)

@@ -16,13 +16,14 @@ from typing import NamedTuple
 
 import torch
 
-from raftdiff.core.errors import RaftdiffError, ScoringError, TrainingError, truncate
+from raftdiff.core.errors import ConfigError, RaftdiffError, ScoringError, TrainingError, truncate
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Group, Moments, RoundReport, Sample, ScoredSample
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.functional.validity import check_finite
 from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
 from raftdiff.runtime.batches import is_out_of_memory
+from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import (
     any_process,
     detect_lost_peers,
@@ -100,9 +101,17 @@ def run_trial_step(run: Run) -> None:
 
 
 def verify_model(run: Run, sample: Sample) -> None:
-    """Call `Policy.verify`, and report any other exception than its own in one line."""
-    with _report_errors("the verification of the model"):
-        run.policy.verify(sample)
+    """Call `Policy.verify`. Its exceptions end the run only with `strict_checks`, and never for lack of memory."""
+    try:
+        with _report_errors("the verification of the model"):
+            run.policy.verify(sample)
+    except (ConfigError, TrainingError, RuntimeError) as error:
+        if is_out_of_memory(error):  # they keep copies of the trained weights, which training does not
+            report_check(Check(name="trial step", outcome="warning", message="its measurements ran out of memory"))
+        elif run.config.strict_checks:
+            raise
+        else:
+            report_check(Check(name="trial step", outcome="failed", message=truncate(str(error))))
 
 
 def _generate_and_score(run: Run) -> Sample | None:

@@ -17,6 +17,7 @@ from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, RoundReport, Sample
 from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations
+from raftdiff.runtime.checks import Check
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
 
@@ -55,6 +56,8 @@ class Result:
     """The line of Python that loads the adapter."""
     overlap_warning: str | None = None
     """A warning if the run also trains on evaluation prompts. None if all are held out."""
+    checks: tuple[Check, ...] = ()
+    """The measurements of the trial step and the other numerical checks. Those that did not pass are in `warnings`."""
     notes: tuple[str, ...] = ()
     """What went wrong after training, such as an exported file that does not reproduce the trained model."""
     pipeline: Any = field(default=None, compare=False)
@@ -70,7 +73,7 @@ class Result:
             reports: the reports of the base model and of all finished rounds.
 
         Returns:
-            The result, without `load_snippet`, `overlap_warning` and `notes`.
+            The result, without `load_snippet`, `overlap_warning`, `checks` and `notes`.
         """
         verdict = compute_run_verdict(config, reports)
         aligned = get_export_evaluations(config, reports, verdict.round)
@@ -127,8 +130,9 @@ class Result:
 
     @property
     def warnings(self) -> list[str]:
-        """Cautions about the gains: evaluation prompts that were trained on, and near copies of example images."""
-        return [warning for warning in (self.overlap_warning, self._describe_near_copies()) if warning]
+        """Cautions: evaluation prompts that were trained on, near copies of examples, and checks that did not pass."""
+        warnings = [self.overlap_warning, self._describe_near_copies(), *(check.warning for check in self.checks)]
+        return [warning for warning in warnings if warning]
 
     def _describe_near_copies(self) -> str | None:
         store = MatchStore(self.folder)

@@ -20,6 +20,7 @@ from raftdiff.functional.losses import dppo_loss, gaussian_kl
 from raftdiff.functional.selection import group_relative_advantages
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.schedule import gaussian_log_prob
+from raftdiff.runtime.checks import CheckLog
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import (
     POLICY_GRADIENT,
@@ -287,6 +288,13 @@ def test_off_policy_samples_are_rejected():
     policy.color.data[0] = math.nan
     with pytest.raises(TrainingError, match="differs from 1 by nan"):
         PolicyGradient().loss(policy, batch)
+
+
+def test_ratio_mismatch_warns_once_without_strict_checks(caplog):
+    with CheckLog().activate(strict=False):
+        for _ in range(2):
+            check_ratio(torch.tensor([[1.5]]).log(), torch.zeros(1, 1), torch.tensor([[True]]), 0.25)
+    assert caplog.text.count("differs from 1 by 5.0e-01") == 1
 
 
 @pytest.mark.parametrize(("tokens", "off"), [(100, 0), (100, 10), (100, 11), (8, 1)])

@@ -127,6 +127,23 @@ def test_changed_reward_function_is_rejected(tmp_path, has_checkpoint):
     assert len(run_rounds(make_three_weights_run(config), resume=True).reports) == 3
 
 
+@pytest.mark.parametrize(("shift", "strict", "outcome"), [(0.3, True, "warning"), (9.0, False, "failed")])
+def test_reward_that_has_moved_resumes_with_lasting_warning(tmp_path, shift, strict, outcome):
+    """`shift` is in standard deviations."""
+
+    def train(rounds: int, offset: float):
+        def reward(images, prompts):
+            return [value + offset for value in redness(images, prompts)]
+
+        config = make_tiny_config(tmp_path, rounds=rounds, strict_checks=strict)
+        return run_rounds(make_three_weights_run(config, reward=reward), resume=rounds > 1)
+
+    offset = shift * float(torch.tensor(train(1, 0.0).base[0].per_sample["redness"]).std(correction=0))
+    [check] = train(2, offset).checks
+    assert (check.outcome, check.value) == (outcome, pytest.approx(offset, rel=1e-4))
+    assert f"differs by {offset:.3g}" in train(3, 0.0).report_path.read_text()
+
+
 def centered_redness(images, prompts):
     values = redness(images, prompts)
     return [value - sum(values) / len(values) for value in values]

@@ -148,3 +148,10 @@ def test_export_that_cannot_be_verified_is_not_called_wrong(tmp_path: Path, capl
     MemoryLimit(run, "finish_run", max_rows=0)
     assert run_rounds(run).notes == ()
     assert "not verified" in caplog.text
+
+
+@pytest.mark.verifies
+def test_measurements_of_trial_step_that_do_not_fit_are_skipped_with_warning(tmp_path: Path):
+    run = make_language_run(tmp_path)
+    MemoryLimit(run, "verify_model", max_rows=0)
+    assert any("ran out of memory" in warning for warning in run_rounds(run).warnings)

@@ -19,10 +19,11 @@ from raftdiff.loop.trial import run_trial_step
 from raftdiff.pipelines.diffusion.statelessness import check_stateless
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.checks import Check, CheckLog
 from support.families import CALLS, FAMILIES, PROMPTS, SEEDS, make_pipeline, make_policy, make_prompts, perturb_adapter
 from support.marks import mark_slow
 from support.rounding import assert_different, assert_same
-from support.tiny_runs import make_pipeline_run, make_tiny_config
+from support.tiny_runs import make_pipeline_run, make_tiny_config, make_tiny_pipeline
 from support.tiny_text import make_text_config, make_text_run, make_tiny_language_model
 
 pytestmark = pytest.mark.verifies
@@ -31,6 +32,13 @@ pytestmark = pytest.mark.verifies
 def build_run(family: str, pipeline: Any, output: Path, **settings: Any) -> raftdiff.Run:
     config = make_tiny_config(output, rounds=1, model={"call_kwargs": CALLS[family]}, **settings)
     return make_pipeline_run(config, pipeline=pipeline)
+
+
+def list_unpassed(run: raftdiff.Run) -> dict[str, Check]:
+    """Take the trial step, and return the checks that have not passed, by name."""
+    with run.checks.activate(strict=run.config.strict_checks):
+        run_trial_step(run)
+    return {check.name: check for check in run.checks if check.outcome != "passed"}
 
 
 def add_noise_to_steps(pipeline: Any, scheduler: str) -> None:
@@ -144,7 +152,7 @@ def test_token_merging_that_is_random_only_in_some_batches_is_rejected(
 @pytest.mark.parametrize("family", ["sd-eps", "flux"])
 def test_stateless_denoiser_in_bf16_raises_no_alarm(family: str, tmp_path: Path):
     pipeline = make_pipeline(family).to(torch.bfloat16)
-    run_trial_step(build_run(family, pipeline, tmp_path, sampling={"num_inference_steps": 6}))
+    assert list_unpassed(build_run(family, pipeline, tmp_path, sampling={"num_inference_steps": 6})) == {}
 
 
 def test_kernels_that_round_differently_in_each_call_raise_no_alarm():
@@ -155,7 +163,10 @@ def test_kernels_that_round_differently_in_each_call_raise_no_alarm():
 
     policy = make_policy("sd-eps", make_pipeline("sd-eps").to(torch.bfloat16), num_inference_steps=6)
     policy.denoiser.conv_out.register_forward_hook(add_rounding)
-    check_stateless(policy.sampler, policy.sample(PROMPTS[:1], SEEDS[:1])[0], policy.machine_epsilon)
+    log = CheckLog()
+    with log.activate(strict=True):
+        check_stateless(policy.sampler, policy.sample(PROMPTS[:1], SEEDS[:1])[0], policy.machine_epsilon)
+    assert {check.outcome for check in log} == {"passed"}
 
 
 # -- the gradient predicts the change of the loss ----------------------------------------------------------------------
@@ -197,7 +208,7 @@ def test_wrong_backward_pass_in_first_blocks_is_rejected(factor: float, tmp_path
     ],
 )
 def test_settings_that_change_gradients_raise_no_alarm(settings: dict[str, Any], tmp_path: Path):
-    run_trial_step(build_run("sd-eps", make_pipeline("sd-eps"), tmp_path, **settings))
+    assert list_unpassed(build_run("sd-eps", make_pipeline("sd-eps"), tmp_path, **settings)) == {}
 
 
 @pytest.mark.parametrize(
@@ -273,3 +284,64 @@ def test_pipeline_without_text_encoder_gets_one_line(family: str, tmp_path: Path
     pipeline.text_encoder = None
     with pytest.raises(ConfigError, match="has no text_encoder"):
         build_run(family, pipeline, tmp_path)
+
+
+# -- tolerances --------------------------------------------------------------------------------------------------------
+
+
+def add_output_noise(module: torch.nn.Module, std: float) -> None:
+    generator = torch.Generator().manual_seed(0)
+
+    def add_noise(_: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
+        return output * (1 + std * torch.randn(output.shape, generator=generator)).to(output)
+
+    module.register_forward_hook(add_noise)
+
+
+def test_difference_that_could_be_rounding_is_warning_in_log_and_report(tmp_path: Path, caplog):
+    pipeline = make_tiny_pipeline().to(torch.bfloat16)
+    add_output_noise(pipeline.unet.conv_out, 0.03)
+    result = run_rounds(make_pipeline_run(make_tiny_config(tmp_path, rounds=1), pipeline=pipeline))
+
+    [check] = [check for check in result.checks if check.name == "the denoiser is deterministic"]
+    assert check.outcome == "warning"
+    assert check.value == pytest.approx(0.03 * 2**0.5, rel=0.3)
+    assert f"{check.value:.2%}" in caplog.text
+    assert f"{check.value:.2%}" in result.report_path.read_text()
+    assert raftdiff.rewrite_report(result.folder).checks == result.checks
+
+
+def test_slightly_wrong_slope_is_warning_in_16_bits(tmp_path: Path):
+    pipeline = make_tiny_pipeline().to(torch.bfloat16)
+    pipeline.unet.conv_out.register_forward_hook(lambda _, args, out: out.detach() + 3 * (out - out.detach()))
+    checks = list_unpassed(make_pipeline_run(make_tiny_config(tmp_path), pipeline=pipeline))
+    check = checks["the gradient of the last layers predicts the loss"]
+    assert check.outcome == "warning"
+    assert check.value == pytest.approx(1 / 3, rel=0.3)
+
+
+def test_strict_checks_false_turns_every_error_into_warning(tmp_path: Path, monkeypatch):
+    def make_run(**settings: Any) -> raftdiff.Run:
+        def double_output(attention: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
+            return 2 * output if isinstance(attention.to_q, torch.nn.Linear) else output
+
+        pipeline = make_tiny_pipeline()
+        cache_after_first_step(pipeline)
+        add_output_noise(pipeline.vae.decoder, 1.0)
+        pipeline.unet.conv_out.register_forward_hook(lambda _, args, out: out.detach() + 10 * (out - out.detach()))
+        for module in pipeline.unet.modules():
+            if hasattr(module, "to_q"):
+                module.register_forward_hook(double_output)
+        return make_pipeline_run(make_tiny_config(tmp_path, rounds=1, **settings), pipeline=pipeline)
+
+    monkeypatch.setattr(Lora, "_load_saved", lambda self, path: None)
+    with pytest.raises(ConfigError, match="strict_checks: false"):
+        make_run()
+    result = run_rounds(make_run(strict_checks=False))
+    assert {check.name for check in result.checks if check.outcome == "failed"} >= {
+        "the base model is unchanged",
+        "the denoiser is stateless",
+        "a seed fixes the image",
+        "the gradient of the last layers predicts the loss",
+        "the export reproduces the LoRA",
+    }

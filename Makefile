@@ -173,8 +173,9 @@ test-device: $(TEST) ## Run every family, algorithm and reward on the GPU, or on
 dry-run: $(TEST) $(WATERMARK) ## Run the large presets and the T4 notebook at full size on a simulated GPU, and check their memory.
 	@$(BIN)/python -m tools.simulated_gpu.dry_run $(DRY_RUN_OPTIONS) $(SCENARIOS)
 
-gpu-check: $(TEST) ## Measure this GPU for up to 15 minutes, and write gpu-check.json to attach to an issue.
-	@$(BIN)/python -m benchmarks.gpu_check
+gpu-check: export HF_HUB_OFFLINE = $(if $(EXPERIMENT),0,1)
+gpu-check: $(TEST) ## Check this GPU in 20 minutes, for a report to attach to an issue. EXPERIMENT=1 trains SD 1.5 for an hour.
+	@$(BIN)/python -m benchmarks.gpu_check $(if $(EXPERIMENT),--experiment)
 
 test-app: $(BROWSER) ## Test the web app in a real browser; installs playwright, and chromium on Debian.
 	@command -v chromium >/dev/null || command -v google-chrome >/dev/null \

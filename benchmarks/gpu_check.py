@@ -1,11 +1,16 @@
-"""Check raftdiff on this GPU in at most 15 minutes, and write gpu-check.json, which you can attach to an issue.
+"""Check raftdiff on this GPU in at most 20 minutes, and write gpu-check.json, which you can attach to an issue.
 
     make gpu-check
+    make gpu-check EXPERIMENT=1                  # instead, the experiment with real weights
     python -m benchmarks.gpu_check --tiny        # the same code on tiny models, also without a GPU
 
-The tests that need a GPU run first. Then each model samples and trains, with random weights and a LoRA. The file puts
-the measured time and memory beside the simulated memory and the estimates of `raftdiff plan`. The tests and each model
-have their own process and time limit, and the file is rewritten after each, so a crash loses no earlier result.
+The tests that need a GPU run first. Then the toy models learn in the GPU's data type, after the measurements of the
+trial step. Last, each large model samples and trains, with random weights and a LoRA. The file puts the measured time
+and memory beside the simulated memory and the estimates of `raftdiff plan`. The tests and each model have their own
+process and time limit, and the file is rewritten after each, so a crash loses no earlier result.
+
+The experiment downloads the models of the preset sd15-aesthetic. It trains at three step sizes and with random
+selection, in about an hour of an RTX 4090, and writes gpu-experiment.zip. The same command resumes it.
 """
 
 from __future__ import annotations
@@ -19,14 +24,15 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from importlib.metadata import version
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any
+from typing import Any, TypeVar
 
 import psutil
 import torch
@@ -41,19 +47,25 @@ from raftdiff.planning.estimate import estimate_resources
 from raftdiff.planning.gpus import detect_local_gpu
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
-from raftdiff.runtime.programs import configure_logging
+from raftdiff.runtime.programs import configure_logging, run_program
 
 from . import throughput, throughput_text
 from .architectures import PATHS
 from .common import HelpFormatter, console, print_table
+from .gpu_learning import configure_experiment, run_experiment, train_short_case
 from .measure import HAS_GPU, clock, measure_matmul_rate
+from .recipe import SHORT_CASES
 from .throughput import count_flops, measure_peak_memory
+
+Item = TypeVar("Item")
 
 ROOT = Path(__file__).resolve().parents[1]
 TESTS = ROOT / "tests"
 SIMULATED_PEAKS = ROOT / "docs" / "results" / "gpu-check-simulated.json"  # written by simulate_gpu_check.py
+EXPERIMENT_ARCHIVE = Path("gpu-experiment.zip")
 TESTS_S = 180
 MODEL_S = 135
+CASE_S = 150
 LIBRARIES = ("torch", "diffusers", "transformers", "peft", "accelerate")
 IS_SIMULATED = HAS_GPU and "SIMULATED_GPU_COUNT" in os.environ
 DTYPE = resolve_dtype("auto", "cuda" if HAS_GPU else "cpu")
@@ -95,18 +107,28 @@ class Comparison:
 def main() -> None:
     configure_logging()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=HelpFormatter)
-    parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS, help="the models to measure")
+    parser.add_argument("--models", nargs="*", choices=MODELS, default=MODELS, help="the models to measure")
+    parser.add_argument(
+        "--cases", nargs="*", choices=SHORT_CASES, default=list(SHORT_CASES), help="the toy models to train"
+    )
     parser.add_argument("--json", type=Path, default=Path("gpu-check.json"), help="the file to write")
     parser.add_argument("--tiny", action="store_true", help="use tiny models, and skip the tests")
+    parser.add_argument("--experiment", action="store_true", help="run only the experiment with real weights")
+    parser.add_argument("--output", type=Path, default=Path("runs"), help="where the runs of the experiment are kept")
     args = parser.parse_args()
     if not args.tiny and (IS_SIMULATED or not HAS_GPU):
         raise SystemExit("torch sees no real GPU here; `raftdiff doctor` may say why, and --tiny runs without one")
+    if args.experiment:
+        config = configure_experiment(args.output, tiny=args.tiny)
+        raise SystemExit(run_program(partial(run_experiment, config, describe_machine(), EXPERIMENT_ARCHIVE)))
 
     report: dict[str, Any] = {
         "finished": False,
         "tiny_models": args.tiny,
         "machine": describe_machine(),
         "tests": None,
+        "learns": None,
+        "learning": {},
         "results": [],
         "failures": {},
     }
@@ -114,11 +136,26 @@ def main() -> None:
     def save_report() -> None:
         args.json.write_text(json.dumps(report, indent=1) + "\n", encoding="utf-8")
 
+    def add_failure(name: str, reason: str) -> None:
+        console.print(f"{name} failed: {reason}")
+        # Only the type of an exception is saved. Its message may contain paths and user names.
+        report["failures"][name] = reason.partition(":")[0]
+
     save_report()
     if not args.tiny:
         console.print(f"running tests for up to {TESTS_S} s")
         report["tests"] = check_correctness()
         save_report()
+    for case in args.cases:
+        console.print(f"training the toy {case} in {DTYPE}")
+        for summary in iterate_in_subprocess(partial(train_short_case, case, DTYPE, args.tiny), CASE_S):
+            if isinstance(summary, str):
+                add_failure(case, summary)
+            else:
+                report["learning"][case] = summary
+            save_report()
+    if not args.tiny:
+        report["learns"] = judge_learning(args.cases, report["learning"])
     comparisons = []
     for model in args.models:
         console.print(f"running {model}")
@@ -127,14 +164,13 @@ def main() -> None:
                 comparisons.append(result)
                 report["results"].append(asdict(result))
             else:
-                console.print(f"{model} failed: {result}")
-                # Only the type of an exception is saved. Its message may contain paths and user names.
-                report["failures"][model] = result.partition(":")[0]
+                add_failure(model, result)
             save_report()
     report["finished"] = True
     save_report()
 
     print_comparisons(comparisons, title=f"\n{report['machine']['gpu'] or 'CPU'}, {DTYPE}")
+    print_learning(report["learning"], report["learns"])
     console.print(f"\nwrote {args.json}")
     if not args.tiny:
         console.print("Please attach it to an issue. It contains no paths, user names or host names.")
@@ -208,14 +244,43 @@ def check_correctness() -> dict[str, Any]:
     return {"passed": num_passed, "failed": failed, "ended": ended}
 
 
+# -- learning ---------------------------------------------------------------------------------------------------------
+
+
+def judge_learning(cases: Sequence[str], summaries: Mapping[str, Mapping[str, Any]]) -> bool | None:
+    """Return whether all cases ended `healthy`. None if none did otherwise, but some have no result."""
+    if any(summary["verdict"] != "healthy" for summary in summaries.values()):
+        return False
+    return True if cases and len(summaries) == len(cases) else None
+
+
+def print_learning(summaries: Mapping[str, Mapping[str, Any]], learns: bool | None) -> None:
+    """Print the verdict of each short case with the checks that it did not pass, and the conclusion."""
+    rows = []
+    for case, summary in summaries.items():
+        gain = summary["gains"]["reward"]["mean"]
+        unpassed = [
+            f"{check['name']} ({check['outcome']})" for check in summary["checks"] if check["outcome"] != "passed"
+        ]
+        rows.append([case, summary["verdict"], "" if gain is None else f"{gain:+.2f}", ", ".join(unpassed) or "none"])
+    print_table(f"\nLearning in {DTYPE}", ["toy model", "verdict", "gain", "checks not passed"], rows)
+    answers = {True: "yes", False: "no", None: "not measured"}
+    console.print(f"\nraftdiff learns on this GPU: {answers[learns]}")
+
+
 # -- speed ------------------------------------------------------------------------------------------------------------
 
 
 def measure_in_subprocess(model: str, tiny: bool, seconds: float) -> Iterator[Comparison | str]:
     """Measure a model in a subprocess. Yields comparisons, and reasons for those that are missing."""
+    return iterate_in_subprocess(partial(compare, model, tiny), seconds)
+
+
+def iterate_in_subprocess(generate: Callable[[], Iterator[Item]], seconds: float) -> Iterator[Item | str]:
+    """Yield the items of a generator that runs in a subprocess, and the reason if it does not reach its end."""
     context = get_context("spawn" if HAS_GPU else "fork")  # a process that has used a GPU cannot fork
     reader, writer = context.Pipe(duplex=False)
-    process = context.Process(target=_measure, args=(writer, model, tiny))
+    process = context.Process(target=_send_items, args=(writer, generate))
     process.start()
     writer.close()
     end = time.monotonic() + seconds
@@ -232,11 +297,11 @@ def measure_in_subprocess(model: str, tiny: bool, seconds: float) -> Iterator[Co
         process.join()
 
 
-def _measure(writer: Connection, model: str, tiny: bool) -> None:
+def _send_items(writer: Connection, generate: Callable[[], Iterator[object]]) -> None:
     torch.backends.cudnn.benchmark = True  # as in a run
     try:
-        for one in compare(model, tiny):
-            writer.send(one)
+        for item in generate():
+            writer.send(item)
     except Exception as error:  # any library may fail here
         writer.send(truncate(f"{type(error).__name__}: {error}", 200))
 

@@ -7,6 +7,7 @@ body:
       label: Results
       description: >-
         Run `make gpu-check` and drop gpu-check.json here. It contains no paths, user names or host names.
+        After `make gpu-check EXPERIMENT=1`, drop gpu-experiment.zip here too.
         If you ran the notebook for a free GPU, paste the output of its training cell instead.
     validations:
       required: true

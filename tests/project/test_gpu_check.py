@@ -4,29 +4,43 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
+from zipfile import ZipFile
 
 import pytest
 
-from benchmarks import gpu_check
+import raftdiff
+from benchmarks import gpu_check, gpu_learning
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.loading import load_preset
+from raftdiff.core.errors import TrainingError
 from raftdiff.planning.gpus import find_gpu
+from raftdiff.runtime.interrupts import Interrupted
 from support.gpu import needs_gpu, needs_simulation
 from support.timeouts import HANG_TIMEOUT_S
+from support.tiny_runs import RecordingDisplay
 from tools.simulated_gpu.dry_run.runner import T4
 from tools.simulated_gpu.environment import build_environment
 
 needs_fork = pytest.mark.skipif(gpu_check.HAS_GPU, reason="processes are forked, which a GPU does not survive")
 
 
+def read_summary(archive):
+    with ZipFile(archive) as files:
+        return json.loads(files.read("summary.json"))
+
+
 @needs_fork
 @pytest.mark.slow
 def test_tiny_models_are_compared_with_plain_code(tmp_path):
     file = tmp_path / "figures.json"
-    options = ["--tiny", "--models", "sdxl", "llama8b", "--json", str(file)]
+    options = ["--tiny", "--models", "sdxl", "llama8b", "--cases", "--json", str(file)]
     # A fork of this process would inherit the state of torch's threads from earlier tests.
     subprocess.run([sys.executable, "-m", "benchmarks.gpu_check", *options], cwd=gpu_check.ROOT, check=True)
     figures = json.loads(file.read_text())["results"]
@@ -42,7 +56,7 @@ def test_tiny_models_are_compared_with_plain_code(tmp_path):
 @needs_gpu
 @needs_simulation
 def test_simulated_t4_reports_nothing_as_measured(tmp_path):
-    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models=sd15"]
+    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models=sd15", "--cases=unet"]
     subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
 
     report = json.loads((tmp_path / "gpu-check.json").read_text())
@@ -51,6 +65,20 @@ def test_simulated_t4_reports_nothing_as_measured(tmp_path):
     assert report["machine"]["dtype"] == "fp16"
     assert [result["measured"] for result in report["results"]] == [{}, {}]
     assert all(result["simulated"]["peak_gb"] > 0 for result in report["results"])
+    assert report["learning"]["unet"]["dtype"] == "fp16"
+    assert {check["outcome"] for check in report["learning"]["unet"]["checks"]} == {"passed"}
+
+
+@needs_gpu
+@needs_simulation
+def test_experiment_runs_on_simulated_t4(tmp_path):
+    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--experiment"]
+    subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
+
+    summary = read_summary(tmp_path / "gpu-experiment.zip")
+    assert summary["finished"]
+    assert summary["machine"]["gpu_is_simulated"]
+    assert [run["dtype"] for run in summary["runs"].values()] == ["fp16"] * 4
 
 
 @pytest.mark.slow
@@ -73,7 +101,7 @@ def test_measurement_stands_beside_simulated_and_computed_figures(monkeypatch):
 @needs_fork
 def test_failure_is_saved_without_paths(tmp_path, monkeypatch):
     file = tmp_path / "report.json"
-    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", "--models=sd15", f"--json={file}"])
+    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", "--models=sd15", "--cases", f"--json={file}"])
     monkeypatch.setattr(gpu_check, "compare", lambda *_: (tmp_path / "missing").read_text())
 
     gpu_check.main()
@@ -84,7 +112,7 @@ def test_failure_is_saved_without_paths(tmp_path, monkeypatch):
 
 def test_interrupted_check_leaves_unfinished_report(tmp_path, monkeypatch):
     file = tmp_path / "report.json"
-    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", f"--json={file}"])
+    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", "--cases", f"--json={file}"])
     monkeypatch.setattr(gpu_check, "measure_in_subprocess", Mock(side_effect=KeyboardInterrupt))
 
     with pytest.raises(KeyboardInterrupt):
@@ -123,3 +151,74 @@ def test_unfinished_gpu_tests_are_counted(tmp_path, monkeypatch):
     monkeypatch.setattr(gpu_check, "TESTS", tmp_path)
     monkeypatch.setattr(gpu_check, "TESTS_S", 10)
     assert gpu_check.check_correctness() == {"passed": 1, "failed": ["test_wrong"], "ended": "not finished after 10 s"}
+
+
+# -- learning ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.verifies
+def test_short_case_reports_verdict_and_measurements_in_given_dtype():
+    [summary] = gpu_learning.train_short_case("unet", "bf16", tiny=True)
+    assert (summary["dtype"], summary["precision"]) == ("bf16", "bf16")
+    assert summary["verdict"] != "healthy"  # two prompts prove nothing
+    assert {"name": "the denoiser is deterministic", "outcome": "passed", "value": 0.0} in summary["checks"]
+    json.dumps(summary, allow_nan=False)
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "learns"),
+    [(["healthy", "healthy"], True), (["healthy", "unimproved"], False), (["healthy"], None), (["broken"], False)],
+)
+def test_gpu_learns_only_if_every_case_is_healthy(verdicts, learns):
+    summaries = {case: {"verdict": verdict} for case, verdict in zip("ab", verdicts, strict=False)}
+    assert gpu_check.judge_learning(["a", "b"], summaries) is learns
+
+
+def test_experiment_varies_only_step_size_and_selection(tmp_path):
+    default_drift = resolve(load_preset("sd15-aesthetic")).training.target_drift
+    runs = {method: resolve(config) for method, config in gpu_learning.configure_experiment(tmp_path).runs()}
+    assert [config.training.target_drift / default_drift for config in runs.values()] == pytest.approx([1, 0.25, 4, 1])
+    options = runs["default-steps"].algorithm.options
+    assert runs["random-selection"].algorithm.options == options | {"selection": "random"}
+
+
+@pytest.mark.slow
+def test_experiment_takes_about_an_hour_of_rtx_4090(tmp_path):
+    runs = gpu_learning.configure_experiment(tmp_path).runs()
+    plan = raftdiff.plan_run(runs[0][1], gpu="RTX 4090")
+    assert 45 < len(runs) * plan.total_seconds / 60 < 70
+
+
+@pytest.mark.slow
+def test_experiment_resumes_and_keeps_results_beside_failure(tmp_path, monkeypatch):
+    config = gpu_learning.configure_experiment(tmp_path, tiny=True)
+    archive = tmp_path / "experiment.zip"
+    trained = []
+
+    def run(failures):
+        def create_display(run_config):
+            def at_stage(round, stage):
+                if stage == "train":
+                    if error := failures.get(run_config.name):
+                        raise error
+                    trained.append(run_config.name)
+
+            return nullcontext(RecordingDisplay(at_stage))
+
+        monkeypatch.setattr(raftdiff, "create_display", create_display)
+        gpu_learning.run_experiment(config, {}, archive)
+
+    with pytest.raises(Interrupted):
+        run({"half-steps-0": TrainingError(f"in {tmp_path}"), "random-selection-0": Interrupted(signal.SIGTERM)})
+    summary = read_summary(archive)
+    assert not summary["finished"]
+    assert summary["failures"] == {"half-steps": "TrainingError"}
+    assert list(summary["runs"]) == ["default-steps", "double-steps"]
+
+    run({})
+    summary = read_summary(archive)
+    assert trained == ["default-steps-0", "double-steps-0", "half-steps-0", "random-selection-0"]
+    assert summary["finished"]
+    assert summary["runs"]["half-steps"]["last_reward_over_control"]["mean"] is not None
+    with ZipFile(archive) as files:
+        assert files.namelist() == ["summary.json", "compare.html", "results.json"]

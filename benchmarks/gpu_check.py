@@ -66,6 +66,7 @@ EXPERIMENT_ARCHIVE = Path("gpu-experiment.zip")
 TESTS_S = 180
 MODEL_S = 135
 CASE_S = 150
+TINY_CASE_S = 900  # a simulated GPU on a busy machine is slow
 LIBRARIES = ("torch", "diffusers", "transformers", "peft", "accelerate")
 IS_SIMULATED = HAS_GPU and "SIMULATED_GPU_COUNT" in os.environ
 DTYPE = resolve_dtype("auto", "cuda" if HAS_GPU else "cpu")
@@ -146,9 +147,10 @@ def main() -> None:
         console.print(f"running tests for up to {TESTS_S} s")
         report["tests"] = check_correctness()
         save_report()
+    case_s = TINY_CASE_S if args.tiny else CASE_S
     for case in args.cases:
         console.print(f"training the toy {case} in {DTYPE}")
-        for summary in iterate_in_subprocess(partial(train_short_case, case, DTYPE, args.tiny), CASE_S):
+        for summary in iterate_in_subprocess(partial(train_short_case, case, DTYPE, args.tiny), case_s):
             if isinstance(summary, str):
                 add_failure(case, summary)
             else:

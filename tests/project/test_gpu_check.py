@@ -56,7 +56,7 @@ def test_tiny_models_are_compared_with_plain_code(tmp_path):
 @needs_gpu
 @needs_simulation
 def test_simulated_t4_reports_nothing_as_measured(tmp_path):
-    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models=sd15", "--cases=unet"]
+    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models=sd15", "--cases"]
     subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
 
     report = json.loads((tmp_path / "gpu-check.json").read_text())
@@ -65,12 +65,23 @@ def test_simulated_t4_reports_nothing_as_measured(tmp_path):
     assert report["machine"]["dtype"] == "fp16"
     assert [result["measured"] for result in report["results"]] == [{}, {}]
     assert all(result["simulated"]["peak_gb"] > 0 for result in report["results"])
+
+
+@needs_gpu
+@needs_simulation
+@pytest.mark.slow
+def test_short_case_runs_in_dtype_of_simulated_t4(tmp_path):
+    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models", "--cases=unet"]
+    subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
+
+    report = json.loads((tmp_path / "gpu-check.json").read_text())
     assert report["learning"]["unet"]["dtype"] == "fp16"
     assert {check["outcome"] for check in report["learning"]["unet"]["checks"]} == {"passed"}
 
 
 @needs_gpu
 @needs_simulation
+@pytest.mark.slow
 def test_experiment_runs_on_simulated_t4(tmp_path):
     command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--experiment"]
     subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)

@@ -506,7 +506,7 @@ class TrainingConfig(BaseConfig):
     """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its rounds."""
     batch_size: PositiveInt | None = None
     """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run then
-    takes fewer if a round would otherwise have less than 4 steps, or 16 on texts."""
+    takes fewer if a round would otherwise have less than 16 steps, or 4 on pairs of images."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""

@@ -13,8 +13,8 @@ from raftdiff.core.types import RoundReport
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
-# In a round. Fewer and larger steps reach the same drift, but gain less (docs/log.md).
-MIN_ROUND_STEPS = {"image": 4, "text": 16}
+MIN_ROUND_STEPS = 16  # fewer and larger steps reach the same drift, but gain less (docs/log.md)
+MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
 NUM_SEARCH_STEPS = 4  # the drift is also measured within rounds, until finished ones have taken this many
 NUM_SETTLING_STEPS = 16  # the learning rate has settled once they have taken this many
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
@@ -82,7 +82,13 @@ class RoundSize(NamedTuple):
     """The last batch may be smaller. With a fraction, the sizes of the batches differ by one."""
 
 
-def compute_round_size(config: TrainingConfig, num_examples: int, modality: str) -> RoundSize:
+def get_min_steps(algorithm: Algorithm, modality: str) -> int:
+    """Return the number of optimizer steps that a round should at least have."""
+    trains_on_image_pairs = modality == "image" and (algorithm.baseline or algorithm.pairs)
+    return MIN_STEPS_ON_IMAGE_PAIRS if trains_on_image_pairs else MIN_ROUND_STEPS
+
+
+def compute_round_size(config: TrainingConfig, num_examples: int, min_steps: int) -> RoundSize:
     """Divide the examples of a round into optimizer steps.
 
     A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
@@ -90,7 +96,7 @@ def compute_round_size(config: TrainingConfig, num_examples: int, modality: str)
     Args:
         config: the training settings.
         num_examples: the number of examples in the round.
-        modality: `image` or `text`.
+        min_steps: the result of `get_min_steps`. Unless the settings fix the batches, they shrink to reach it.
 
     Returns:
         The size of the round. It has no steps and no rows without examples.
@@ -103,7 +109,7 @@ def compute_round_size(config: TrainingConfig, num_examples: int, modality: str)
         max_rows = config.steps * config.max_batch_size
         num_rows = min(num_rows, max_rows) if config.epochs else max_rows
     elif config.batch_size is None:
-        num_steps = max(math.ceil(num_rows / batch_size), min(num_rows, MIN_ROUND_STEPS[modality]))
+        num_steps = max(math.ceil(num_rows / batch_size), min(num_rows, min_steps))
         batch_size = Fraction(num_rows, num_steps)
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 

@@ -43,7 +43,7 @@ from raftdiff.runtime.optimizer import (
 from raftdiff.runtime.sharding import should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
-from .budget import RoundSize, compute_round_size
+from .budget import RoundSize, compute_round_size, get_min_steps
 from .drift import MAX_SETTLED_GROWTH, DriftController, DriftProbe
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
@@ -116,6 +116,10 @@ class Trainer:
 
     # -- one round ------------------------------------------------------------------------------------------------
 
+    def compute_round_size(self, num_examples: int) -> RoundSize:
+        """Divide the examples of a round into optimizer steps."""
+        return compute_round_size(self.config, num_examples, get_min_steps(self.algorithm, self.policy.modality))
+
     def train(
         self,
         examples: Sequence[Example],
@@ -149,7 +153,7 @@ class Trainer:
             TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
             ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
         """
-        size = compute_round_size(self.config, len(examples), self.policy.modality)
+        size = self.compute_round_size(len(examples))
         num_steps = size.num_steps
         self._reward = reward
         # Two epochs are cached, because a batch can reach into the next one.

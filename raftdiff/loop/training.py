@@ -16,7 +16,7 @@ from raftdiff.runtime.distributed import (
 )
 
 from . import sampling, time_limit
-from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, compute_round_size, count_rounds_per_checkpoint
+from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, count_rounds_per_checkpoint
 from .checkpointing import save_checkpoint
 from .drift import DriftProbe, ImageDriftProbe, TextDriftProbe
 from .held_out_loss import compute_held_out_loss
@@ -71,7 +71,7 @@ def train(
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps = compute_round_size(run.config.training, len(examples), run.policy.modality).num_steps
+    num_steps = trainer.compute_round_size(len(examples)).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         metrics = trainer.train(
             examples,

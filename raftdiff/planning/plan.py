@@ -26,6 +26,7 @@ from raftdiff.loop.budget import (
     count_full_size_ratio,
     count_rounds_per_checkpoint,
     ends_block,
+    get_min_steps,
     get_stop_reason,
     list_measured_steps,
 )
@@ -228,7 +229,8 @@ class Plan:
             work["log-ratio"] = self._count_work("log-ratio", self._samples_per_round)
 
         num_examples, samples_per_example = self._count_examples(number, phase)
-        num_steps, num_rows, _ = compute_round_size(config.training, num_examples, config.model.modality)
+        min_steps = get_min_steps(algorithm, config.model.modality)
+        num_steps, num_rows, _ = compute_round_size(config.training, num_examples, min_steps)
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
             if config.training.follows_drift:

@@ -125,7 +125,7 @@ def _count_repeats(plan: Plan) -> float:
     num_examples = 0
     for round_plan in plan.rounds[1:]:
         report = round_plan.report
-        total_rows += compute_round_size(plan.config.training, report.selected, plan.config.model.modality).num_rows
+        total_rows += compute_round_size(plan.config.training, report.selected, min_steps=1).num_rows
         if report.round == 1 or "sample" in round_plan.work:  # the other rounds reuse examples
             num_examples += report.selected
     return total_rows / max(1, num_examples)

@@ -159,7 +159,7 @@ def test_gradient_accumulation_matches_full_batch(micro_batch_size):
 def test_epochs_reshuffle_and_visit_each_sample_once():
     policy = LinearPolicy()
     loop = make_trainer(policy, batch_size=3, epochs=4)
-    assert compute_round_size(loop.config, len(SEVEN), "image").num_steps == 10  # 28 visits, 3 at a time
+    assert loop.compute_round_size(len(SEVEN)).num_steps == 10  # 28 visits, 3 at a time
     metrics = loop.train(SEVEN, round=1)
     visits = [i for batch in policy.batches for i in batch]
     epochs = [visits[start : start + 7] for start in range(0, 28, 7)]
@@ -184,7 +184,7 @@ def test_steps_span_epochs_and_empty_set_has_none():
     loop.train(SEVEN, round=1)
     assert [len(batch) for batch in policy.batches] == [3] * 5
     assert sorted([i for batch in policy.batches for i in batch][:7]) == list("0123456")
-    assert compute_round_size(loop.config, 0, "image") == (0, 0, 3)
+    assert loop.compute_round_size(0) == (0, 0, 3)
     assert loop.train([], round=2) == {"steps": 0.0, "skipped_steps": 0.0}
 
 
@@ -260,7 +260,7 @@ def test_three_skipped_steps_stop_with_weights_unchanged():
     ],
 )
 def test_training_ends_at_step_or_epoch_limit(settings, num_examples, size):
-    assert compute_round_size(TrainingConfig(batch_size=8, **settings), num_examples, "text") == size
+    assert compute_round_size(TrainingConfig(batch_size=8, **settings), num_examples, min_steps=16) == size
 
 
 @pytest.mark.parametrize(
@@ -276,12 +276,12 @@ def test_training_ends_at_step_or_epoch_limit(settings, num_examples, size):
     ],
 )
 def test_default_batch_size_leaves_16_steps_to_follow_the_drift(settings, num_examples, size):
-    assert compute_round_size(TrainingConfig(**settings), num_examples, "text") == size
+    assert compute_round_size(TrainingConfig(**settings), num_examples, min_steps=16) == size
 
 
 @pytest.mark.parametrize(("num_examples", "sizes"), [(32, [8] * 4), (22, [5, 6, 5, 6]), (33, [6, 7, 6, 7, 7])])
-def test_default_batches_of_images_are_even_and_at_least_four(num_examples, sizes):
-    size = compute_round_size(TrainingConfig(), num_examples, "image")
+def test_default_batches_are_even(num_examples, sizes):
+    size = compute_round_size(TrainingConfig(), num_examples, min_steps=4)
     batches = [
         _get_batch_indices(lambda _: range(num_examples), num_examples, size, step) for step in range(size.num_steps)
     ]

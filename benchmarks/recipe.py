@@ -172,9 +172,13 @@ def describe_cell(model: str, task: str, output: Path, images: int = 0, version:
 
 
 def configure_short_case(model: str, output: Path) -> RunConfig:
-    """Return a run of less than a minute on one core, in which RAFT improves a toy model on the easy task."""
+    """Return a run of about half a minute on one core, in which RAFT raises the true rating of a toy model."""
     settings = describe_cell(model, "easy", output, images=192)
-    changes = {"sampling": {"num_inference_steps": 10}, "evaluation": {"seeds_per_prompt": 1}}
+    changes = {
+        "rewards": ["shapes-rating"],  # the demo's CLIP varies too much to show a gain so soon
+        "sampling": {"num_inference_steps": 10},
+        "evaluation": {"seeds_per_prompt": 1, "held_out_rewards": ["shapes-oracle"]},
+    }
     name = f"short-{model}"
     return parse_config(merge_settings(settings, changes, {"name": name, "output": str(output)}), where=name)
 

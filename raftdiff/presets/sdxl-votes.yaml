@@ -9,11 +9,10 @@ model:
   vae_slicing: true
 data: {path: preferences.parquet} # the Arena tab of `raftdiff app` exports it
 rewards: [{name: preference, label: votes}] # without a path, it is fitted to the data
-rounds: 16
-prompts: {source: "packaged:train", per_round: 8}
+prompts: packaged:train
 sampling: {samples_per_prompt: 4, batch_size: 4, num_inference_steps: 20, guidance_scale: 5.0}
 evaluation:
   prompts: packaged:held-out
-  every: 8
+  every: 2
   seeds_per_prompt: 1
   held_out_rewards: [{name: clip}] # falls if the images ignore their prompts

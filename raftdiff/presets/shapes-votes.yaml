@@ -3,7 +3,6 @@ name: shapes-votes
 model: {path: shapes}
 data: {path: preferences.parquet}
 rewards: [{name: preference, label: votes}] # without a path, it is fitted to the data
-rounds: 8
-prompts: {source: shapes:open/144/11, per_round: 8}
-sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, rollout_steps: 6, guidance_scale: 5.0}
-evaluation: {every: 8, held_out_rewards: [{name: shapes-oracle}]}
+prompts: {source: shapes:open/144/11, per_round: 16}
+sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
+evaluation: {every: 4, held_out_rewards: [{name: shapes-oracle}]}

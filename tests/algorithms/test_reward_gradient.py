@@ -183,7 +183,8 @@ def test_leap_is_rejected_if_pipeline_decodes_only_last_step():
 
 def run_of(output: Path, reward: Reward | None = None, **settings: Any) -> Run:
     """A run of the tiny pipeline towards red images."""
-    plain = {"algorithm": {"name": "reward-gradient"}, "training": {"learning_rate": 0.01, "save_every_steps": 2}}
+    training = {"learning_rate": 0.01, "schedule": "constant", "save_every_steps": 2}
+    plain = {"algorithm": {"name": "reward-gradient"}, "training": training}
     plain |= {"evaluation": {"seeds_per_prompt": 4}}  # `redness` is a whole number, so small gains need a mean
     live = {"redness": reward or Redness()}
     return build(make_tiny_config(output, **plain | settings), pipeline=make_tiny_pipeline(), rewards=live)

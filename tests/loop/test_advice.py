@@ -104,8 +104,8 @@ def test_advice_does_not_rely_on_a_target_that_is_out_of_reach(tmp_path, limits)
     config = make_tiny_config(tmp_path, training={"learning_rate": "auto", "target_drift": 0.1} | limits)
     longer = follow(config, advise(config, simulate("unchanged"), training={"drift": 0.004}))
     assert (
-        compute_round_size(resolve(longer).training, 8).num_steps
-        == 2 * compute_round_size(resolve(config).training, 8).num_steps
+        compute_round_size(resolve(longer).training, 8, min_steps=16).num_steps
+        == 2 * compute_round_size(resolve(config).training, 8, min_steps=16).num_steps
     )
     smaller = follow(config, advise(config, simulate("broken"), training={"drift": 0.004}))
     assert smaller.training.target_drift == 0.001

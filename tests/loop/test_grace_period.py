@@ -73,7 +73,7 @@ def test_slow_checkpoint_of_round_is_finished(tmp_path):
                 outlast_grace_period()
             return super().adapter_state()
 
-    config = make_tiny_config(tmp_path)
+    config = make_tiny_config(tmp_path, evaluation={"early_stopping": False})  # which would save the base model first
     with pytest.raises(Interrupted):
         run_rounds(make_three_weights_run(config, policy=SlowCheckpoint()))
 

@@ -125,7 +125,7 @@ def test_guided_drift_probe_fits_where_sampling_does_and_keeps_its_batch_size(tm
     reports = run_rounds(run).reports
     assert reports[2].training["drift"] > 0
     assert run.batcher.size == 2
-    assert caplog.text.count("samples measured at once") == 2  # 8, 4, 2 in the first round only
+    assert caplog.text.count("samples measured at once") == 1  # 4, 2 in the first round only
 
 
 def test_pass_of_one_row_that_does_not_fit_ends_with_one_line(tmp_path: Path):

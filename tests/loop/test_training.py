@@ -243,7 +243,7 @@ def test_nonfinite_gradient_step_is_skipped_and_counted():
 def test_three_skipped_steps_stop_with_weights_unchanged():
     policy = LinearPolicy((1.0, 0.5))
     loop = make_trainer(policy, batch_size=1, epochs=1)
-    with pytest.raises(TrainingError, match=r"round 1, step 2: the gradient was not finite 3 times in a row; lower"):
+    with pytest.raises(TrainingError, match=r"round 1, step 2: the gradient was not finite 3 times in a row; set"):
         loop.train(make_nan_examples(*range(6)), round=1)
     assert policy.weight.tolist() == [1.0, 0.5] and not loop.optimizer.state
 

@@ -161,7 +161,7 @@ class ModelConfig(ShorthandConfig):
     negative_prompt: Annotated[str | None, IMAGE_ONLY] = None
     """Negative prompt for sampling, training and evaluation."""
     call_kwargs: Annotated[Options, IMAGE_ONLY] = {}
-    """Additional arguments for the pipeline's `__call__`, such as `eta: 0.5`. `clip_skip` counts differently than in
+    """Additional arguments for the pipeline's `__call__`, such as `clip_skip: 1`, which counts differently than in
     web UIs: their "clip skip 2" is `clip_skip: 1` on SD 1.5, and the default on SDXL (docs/models.md#clip-skip)."""
     chat_template: Annotated[bool, TEXT_ONLY] = True
     """Wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one. Lists of

@@ -12,7 +12,6 @@ from raftdiff.core.types import RoundReport
 from raftdiff.functional.history import History
 from raftdiff.functional.verdict import compute_run_verdict, find_best_held_out, list_best_rounds
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
-from raftdiff.runtime.checks import Check
 from raftdiff.runtime.sharding import gather_to_cpu, should_shard
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.tensor_files import get_write_order
@@ -72,11 +71,6 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
 def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
     """Restore the adapter and the rest of the training state."""
     session.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
-
-
-def read_checks(checkpoint: Checkpoint) -> tuple[Check, ...]:
-    """Return the numerical checks up to a checkpoint. Those of 0.4.0 and earlier have none."""
-    return tuple(Check(**values) for values in checkpoint.meta.get("checks", ()))
 
 
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:

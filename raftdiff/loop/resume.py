@@ -15,6 +15,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
+from raftdiff.runtime.checks import read_checks
 from raftdiff.runtime.distributed import broadcast, check_shared_folder
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import Checkpoint
@@ -32,7 +33,7 @@ from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
 from .budget import count_rounds_per_checkpoint
-from .checkpointing import get_reward_sources, read_checks, restore_trainer
+from .checkpointing import get_reward_sources, restore_trainer
 from .fingerprints import (
     check_fingerprints,
     check_rewards_unchanged,
@@ -152,7 +153,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if checkpoint is None:
         return 0
     restore_trainer(session, checkpoint)
-    run.checks.extend(read_checks(checkpoint))
+    run.checks.extend(read_checks(checkpoint.meta))
     for cost in costs:
         # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
         session.cost_tracker.add(cost if session.is_main else StageCost(stage=cost.stage, seconds=cost.seconds))

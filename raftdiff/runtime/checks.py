@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 from raftdiff.core.errors import ConfigError, RaftdiffError
 
@@ -119,3 +119,8 @@ def grade_difference(name: str, difference: float, *, tolerance: float, limit: f
 def compute_rounding_limit(machine_epsilon: float) -> float:
     """Return the largest relative difference of a model's output that might be rounding: 9% in bf16, 3% in fp16."""
     return max(math.sqrt(machine_epsilon), MIN_ROUNDING_LIMIT)
+
+
+def read_checks(meta: Mapping[str, Any]) -> tuple[Check, ...]:
+    """Return the checks that the `meta` of a checkpoint records. Those of 0.4.0 have none."""
+    return tuple(Check(**values) for values in meta.get("checks", ()))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftdiff.loop.checkpointing import read_checks
 from raftdiff.loop.report import write_run_report
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.checks import read_checks
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.samples import SampleStore
@@ -42,7 +42,7 @@ def rewrite_report(run: RunLike) -> Result:
     if checkpoint is not None and "load_snippet" in checkpoint.meta:
         load_snippet = checkpoint.meta["load_snippet"].replace(PATH_PLACEHOLDER, str(result.lora_path))
         result = replace(result, load_snippet=load_snippet, overlap_warning=checkpoint.meta["overlap_warning"])
-        result = replace(result, checks=read_checks(checkpoint))
+        result = replace(result, checks=read_checks(checkpoint.meta))
     else:
         notes.append(
             f"no checkpoint in {config.folder} records how to load the adapter, or whether evaluation prompts were "

@@ -60,15 +60,15 @@ def test_demo_counts_match_hand_computed_values():
     assert "evaluations: 2, including the base model's, on 48 prompts x 2, at guidance 1.5, 1" in format_plan_details(
         made
     )
-    base, first, _, third, last = (one.work for one in made.rounds)
+    base, first, _, third, *_, last = (one.work for one in made.rounds)
     # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
     assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 384, passes=1920 + 960)
-    # 16 prompts x 4 samples, and two rewards
-    assert first["sample"] == StageWork(images=64, passes=1280)
-    assert first["score"] == StageWork(images=64, scorings=128)
-    # 4 epochs on 32 pairs, and two more passes for a loser; the drift of 8 samples x 2 noises at the start and 5 times
-    assert first["train"] == StageWork(images=256, steps=16, passes=256 * 3 + 128 * 2 + 8 + 6 * 16 * 2)
-    assert third["train"].passes == first["train"].passes - 4 * 16 * 2  # the rate has settled
+    # 8 prompts x 4 samples in 6 guided steps, and two rewards
+    assert first["sample"] == StageWork(images=32, passes=384)
+    assert first["score"] == StageWork(images=32, scorings=64)
+    # 2 epochs on 16 pairs, and two more passes for a loser; the drift of 4 guided samples at the start and 3 times
+    assert first["train"] == StageWork(images=64, steps=4, passes=64 * 3 + 32 * 2 + 4 + 4 * 4 * 2)
+    assert third["train"].passes == 64 * 3 + 32 * 2 + 4 * 2  # the drift is measured once
     assert list(first) == ["sample", "score", "train"]
 
 
@@ -380,7 +380,7 @@ def test_overtrained_rows_warn(tmp_path):
     longer = demo.training.model_copy(update={"steps": 100})
     config = demo.model_copy(update={"model": ModelConfig(path=str(WEIGHTS_DIR / "pipeline")), "training": longer})
     [warning] = list_warnings(plan(config))
-    assert warning.startswith("each row is trained on 25 times")  # 100 steps of 8 on 32 pairs
+    assert warning.startswith("each row is trained on 50 times")  # 100 steps of 8 on 16 pairs
 
 
 def test_invalid_options_are_rejected():
@@ -419,7 +419,7 @@ def test_command_accepts_train_overrides(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shown = run_cli("plan", "--preset", "demo", "--no-probe", "--rounds", "1", "--sampling.samples-per-prompt=8")
     assert shown.code == 0
-    assert "rounds: 1, each of 16 prompts x 8 = 128 images" in shown.out
+    assert "rounds: 1, each of 8 prompts x 8 = 64 images" in shown.out
     assert list(tmp_path.iterdir()) == []
     assert "give a file or a --preset, not both" in run_cli_failing(
         "plan", "run.yaml", "--preset", "demo", "--no-probe"

@@ -181,10 +181,11 @@ def test_app_opens_run_without_rewards_at_its_settings(trained, tmp_path: Path):
 
 
 def test_every_round_is_ordinary_lora(trained, model: Path):
-    assert not list(trained.folder.glob("checkpoints/round-0002-*"))
+    paths = trained.result.config.paths
+    round = next(round for round in (1, 2, 3) if not list(paths.checkpoints.glob(f"round-{round:04d}-*")))
     pipeline = DiffusionPipeline.from_pretrained(model, scheduler=trained.pipeline.scheduler)
-    pipeline.load_lora_weights(trained.folder / "rounds/round-0002", weight_name="pytorch_lora_weights.safetensors")
-    stored = read_stored(trained.folder, 2)
+    pipeline.load_lora_weights(paths.round_lora(round), weight_name="pytorch_lora_weights.safetensors")
+    stored = read_stored(trained.folder, round)
     assert measure_levels(generate(pipeline, stored), stored) <= 1
     assert measure_levels(generate(pipeline, stored), read_stored(trained.folder, 6)) > 2
 

@@ -215,7 +215,7 @@ def save_pipeline(pipeline, folder: Path) -> None:
     """Save the pipeline with float16 weights that load as float32."""
     for component in pipeline.components.values():
         if isinstance(component, nn.Module):
-            component.to(memory_format=torch.contiguous_format)  # type: ignore[call-overload]
+            component.to(memory_format=torch.contiguous_format)
     pipeline.to(dtype=torch.float16).save_pretrained(folder)
     for path in folder.glob("text_encoder*/config.json"):
         load_as_float32(path)

@@ -134,7 +134,8 @@ def align(
         model["modality"], image_arguments = _inspect_named_model(model | model_settings)
     else:
         if isinstance(pipeline, LanguageModel):  # an earlier result's
-            pipeline, tokenizer = pipeline.transformer, pipeline.tokenizer
+            tokenizer = pipeline.tokenizer
+            pipeline = pipeline.transformer
         name_or_path = _compat.get_name_or_path(pipeline)
         model = {"path": str(name_or_path or type(pipeline).__name__)}
         model["modality"] = "image" if tokenizer is None else "text"

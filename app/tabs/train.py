@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import gradio as gr
 
@@ -110,7 +111,8 @@ class TrainTab:
         )
         for event in (choose_template, read_file, choose_trigger):
             event.then(self._update_estimate, self.form, self.plan, trigger_mode="always_last", **PRIVATE_EVENT)
-        for listen in (*uploads, self.algorithm.input, choose_template.then, self.start_button.click):
+        listeners: list[Any] = [*uploads, self.algorithm.input, choose_template.then, self.start_button.click]
+        for listen in listeners:
             listen(self._offer_triggers, self.form, self.trigger_choice, trigger_mode="always_last", **PRIVATE_EVENT)
         self.estimate.click(self._estimate, self.form, self.plan, **progress_options(self.status))
         refresh_inputs = [self.selected_run, self.last_signature]

@@ -221,7 +221,7 @@ def list_model_sizes(reward: RewardConfig) -> list[ModelSize]:
     if reward.name not in REWARDS.names():
         return []
     reward_class = REWARDS.load(reward.name)
-    if not inspect.isclass(reward_class):
+    if not (inspect.isclass(reward_class) and issubclass(reward_class, Reward)):
         return []
     return reward_class.list_model_sizes(_add_default_options(reward_class, reward.options))
 

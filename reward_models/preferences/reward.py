@@ -169,7 +169,7 @@ class PreferenceReward(DifferentiableReward):
     @classmethod
     def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
         """Describe the encoder of a model that a run has yet to fit. See `Reward.list_model_sizes`."""
-        is_saved = isinstance(options["path"], str | Path)
+        is_saved = "path" in options
         return [] if is_saved else list_encoder_sizes(options["model"] or VOTE_ENCODER)
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:

@@ -10,7 +10,7 @@ its folder in `--output`.
     python -m benchmarks.recipe --cases unet-easy transformer-easy unet-counting --algorithms raft
     python -m benchmarks.recipe --cases unet-easy transformer-easy --algorithms raft --seeds 0 --version 0.4.0
     python -m benchmarks.recipe --cases unet-counting --images 8192
-    python -m benchmarks.recipe --cases photos-detail --set training.loss_weighting=plain
+    python -m benchmarks.recipe --cases photos-detail --set training.loss_weighting=velocity
     python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
     python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student
     python -m benchmarks.recipe --cases counting-examples --algorithms sft --seeds 1

@@ -21,8 +21,6 @@ def choose_contrastive_settings(config: RunConfig) -> dict[str, object]:
     """Choose the settings of a loss that noises good and bad images, and learns from their difference."""
     settings = STEP_SETTINGS | {
         "training.target_drift": _choose_target_drift(config),
-        # The squared error of predicted noise gives almost no weight to the noise levels that decide the content.
-        "training.loss_weighting": "velocity",
         # Guidance subtracts the unconditional prediction, so training it on winners would work against them.
         "training.caption_dropout": 0.0,
     }

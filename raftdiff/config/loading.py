@@ -104,7 +104,6 @@ def _upgrade_from_0_4(values: dict[str, Any]) -> None:
         case {
             "sampling": {"trajectory_steps": steps} as sampling,  # later versions do not save this
             "model": {"modality": modality},
-            "training": dict(training),
             "algorithm": {"name": name, "options": dict(options)},
         }:
             for option in ("norm_weight", "anchor_below"):
@@ -114,7 +113,6 @@ def _upgrade_from_0_4(values: dict[str, Any]) -> None:
                 if name not in ("policy-gradient", "reward-gradient"):  # which alone used the setting
                     steps = sampling.get("num_inference_steps")
                 sampling["rollout_steps"] = steps
-                training["loss_weighting"] = "plain"
                 _keep_published_ocr_rule(values)
 
 

@@ -76,8 +76,6 @@ def _find_overruled_settings(config: RunConfig) -> set[str]:
     keys = set()
     if config.adapter.init_from or config.adapter.method == "full":
         keys |= {"adapter.targets", "adapter.rank", "adapter.alpha"}
-    if config.training.snr_gamma:
-        keys.add("training.loss_weighting")
     if config.training.steps:
         keys.add("training.epochs")
     if config.training.epochs:

@@ -526,10 +526,9 @@ class TrainingConfig(BaseConfig):
     caption_dropout: Annotated[UnitInterval | None, IMAGE_ONLY] = None
     """Fraction of training examples that get an empty prompt, so that guidance keeps working. If absent, 0 for losses
     that compare good and bad images, and otherwise 0.1."""
-    loss_weighting: Annotated[Literal["plain", "velocity"] | None, IMAGE_ONLY] = None
+    loss_weighting: Annotated[Literal["plain", "velocity"], IMAGE_ONLY] = "plain"
     """`plain` is the squared error of the model's own prediction. `velocity` is that of the flow-matching velocity that
-    the prediction implies, so it is the same whatever the model predicts (docs/recipe.md#the-loss). If absent,
-    `velocity` for losses that compare good and bad images, unless `snr_gamma` is set, and otherwise `plain`."""
+    the prediction implies, so it is the same whatever the model predicts (docs/recipe.md#the-loss)."""
     snr_gamma: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Min-SNR weighting (arXiv 2303.09556) of the loss of eps- and v-prediction models; 5 is common. Not available for
     flow-matching models."""

@@ -1,4 +1,4 @@
-"""One denoiser gets the same update, whether it is written as predicting noise, v, the image or a velocity."""
+"""With `loss_weighting: velocity`, a denoiser gets one update, whether it predicts noise, v, x_0 or a velocity."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def make_pipeline(prediction: str) -> Any:
 
 
 @cache
-def compute_gradient(algorithm: str, prediction: str, weighting: str | None = None) -> torch.Tensor:
+def compute_gradient(algorithm: str, prediction: str, weighting: str = "velocity") -> torch.Tensor:
     training = {"timesteps": "uniform", "loss_weighting": weighting}
     config = resolve(RunConfig(algorithm=algorithm, training=training, adapter={"rank": 2}))
     torch.manual_seed(0)
@@ -104,19 +104,6 @@ def test_weight_is_bounded_where_alpha_bar_is_tiny():
     # DDPM's schedule ends at alpha^2 = 0.00004, so that (alpha + sigma)^2 = 1.0127.
     weight_B = NoiseSchedule(DDPMScheduler()).velocity_weight(torch.tensor([999]))
     assert weight_B.item() == pytest.approx(1.0127 / 0.004, rel=1e-3)
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"algorithm": "sft", "data": "images"},
-        {"algorithm": {"name": "raft", "options": {"baseline": False}}},
-        {"algorithm": {"name": "dpo", "options": {"beta": 2500, "relative": False}}},
-        {"training": {"snr_gamma": 5}},
-    ],
-)
-def test_supervised_training_and_the_forms_of_the_papers_keep_the_plain_loss(settings):
-    assert resolve(RunConfig(**settings)).training.loss_weighting in (None, "plain")
 
 
 def test_min_snr_cannot_weight_the_velocity():

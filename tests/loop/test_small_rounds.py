@@ -105,7 +105,7 @@ def test_small_round_has_a_lower_target_drift(per_round, drift):
 
 
 @pytest.mark.parametrize(("algorithm", "steps"), [("raft", 25), ("reward-gradient", 7)])
-def test_run_of_0_4_keeps_its_steps_and_its_loss(tmp_path, algorithm, steps):
+def test_run_of_0_4_keeps_its_steps(tmp_path, algorithm, steps):
     values = yaml.safe_load(dump_config(resolve(RunConfig(algorithm=algorithm))))
     del values["sampling"]["rollout_steps"], values["training"]["loss_weighting"]
     values["sampling"]["trajectory_steps"] = 7
@@ -115,4 +115,3 @@ def test_run_of_0_4_keeps_its_steps_and_its_loss(tmp_path, algorithm, steps):
     path.write_text(yaml.safe_dump(values), encoding="utf-8")
     config = resolve(load_saved_config(path))
     assert config.sampling.num_rollout_steps == steps
-    assert config.training.loss_weighting == "plain"

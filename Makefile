@@ -32,7 +32,7 @@ export HF_HUB_OFFLINE = 1
 export HF_HUB_DISABLE_TELEMETRY = 1
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-text app compare claims check test test-slow fuzz test-hub test-s3 test-servers test-windows test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
+.PHONY: help install demo demo-text app compare claims check test test-integration test-slow fuzz test-hub test-s3 test-servers test-windows test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
 
 help: ## List these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -101,11 +101,14 @@ endif
 # The folders that the training path is tested in, and those that guard the project's own rules.
 CHECKED := algorithms assembly config core functional loop project
 
-check: $(TEST) $(LINT) lint ## Run what to run before each commit: the linters, and the tests of the training path.
+check: $(TEST) $(LINT) lint ## Run what to run before each commit: the linters, and the unit tests of the training path.
 	@$(PYTEST) $(IN_PARALLEL) $(addprefix tests/,$(CHECKED))
 
-test: $(TEST) ## Run the tests, on the CPU.
+test: $(TEST) ## Run the unit tests and a few whole runs, on the CPU.
 	@$(PYTEST) $(IN_PARALLEL)
+
+test-integration: $(TEST) ## Run the other tests with models and whole runs, which CI also runs for each commit.
+	@$(PYTEST) $(IN_PARALLEL) -m "integration and not (app or gpu or hub or s3 or servers or slow or windows)"
 
 test-slow: $(TEST) ## Run the slow tests: all model families, compiled models, corrupt input, the wheel.
 	@$(PYTEST) $(IN_PARALLEL) -m "slow and not gpu and not app"

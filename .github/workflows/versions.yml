@@ -23,7 +23,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: make --keep-going test test-slow VERSIONS=${{ matrix.versions }}
+      - run: make --keep-going test test-integration test-slow VERSIONS=${{ matrix.versions }}
       - name: No other library holds these back
         if: ${{ !cancelled() && matrix.versions == 'newest' }}
         run: |

@@ -230,6 +230,7 @@ def test_optimum_is_reward_tilted_reference(beta: float):
     assert policy.logits.softmax(0).tolist() == pytest.approx([t / sum(tilted) for t in tilted], abs=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", tiny_models.FAMILIES)
 def test_initial_loss_is_log_2(family: str):
     policy = DiffusionPolicy(
@@ -281,6 +282,7 @@ def make_online_config(path: Path, **algorithm: Any) -> RunConfig:
     )
 
 
+@pytest.mark.integration
 def test_online_run_raises_reward_and_logs_accuracy(tmp_path):
     curves: dict[int, dict[str, float]] = {}
     run = make_three_weights_run(make_online_config(tmp_path))
@@ -297,6 +299,7 @@ def test_online_run_raises_reward_and_logs_accuracy(tmp_path):
     assert "training: steps" not in page
 
 
+@pytest.mark.integration
 def test_resume_with_replayed_pairs_is_exact(tmp_path):
     config = make_online_config(tmp_path / "whole", replay=0.5)
     whole = run_rounds(make_three_weights_run(config))
@@ -312,6 +315,7 @@ def make_offline_config(path: Path, data: Path, **settings: Any) -> RunConfig:
     return make_tiny_config(path, algorithm={"name": "dpo", "options": options}, data={"path": str(data)}, **settings)
 
 
+@pytest.mark.integration
 def test_offline_run_learns_preferences(tmp_path):
     def latents(color: float, seed: int) -> Sample:
         noise = torch.randn(3, 2, 2, generator=torch.Generator().manual_seed(seed))
@@ -323,6 +327,7 @@ def test_offline_run_learns_preferences(tmp_path):
     assert last["accuracy"] > 0.9 and last["margin"] > first["margin"] > 0 and last["loss"] < math.log(2)
 
 
+@pytest.mark.integration
 def test_offline_run_samples_only_for_evaluation(tmp_path):
     config = make_offline_config(
         tmp_path, write_preferences(tmp_path / "data"), training={"steps": None, "batch_size": 3, "epochs": 2}
@@ -341,6 +346,7 @@ def test_offline_run_samples_only_for_evaluation(tmp_path):
     assert result.report_path.is_file()
 
 
+@pytest.mark.integration
 def test_online_run_mixes_in_user_preferences(tmp_path):
     config = make_tiny_config(
         tmp_path,
@@ -362,6 +368,7 @@ def test_data_without_preferences_is_rejected(tmp_path):
         make_pipeline_run(make_offline_config(tmp_path, data))
 
 
+@pytest.mark.integration
 def test_example_builds_preferences_from_run_scores(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(Path(__file__).resolve().parents[2] / "examples"))
     example = importlib.import_module("preferences_from_run")

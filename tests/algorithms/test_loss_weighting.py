@@ -88,6 +88,7 @@ def compute_relative_error(found: torch.Tensor, expected: torch.Tensor) -> float
     return float((found - expected).norm() / expected.norm())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("prediction", ["epsilon", "v_prediction", "sample"])
 @pytest.mark.parametrize("algorithm", COMPARING_ALGORITHMS)
 def test_update_does_not_depend_on_what_the_model_predicts(algorithm, prediction):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 import torch
 
 from raftdiff.core.algorithm import Algorithm
@@ -29,6 +30,7 @@ class MoveToTarget(Algorithm):
         return (policy.color - target_B3).square().mean(1), {"level": target_B3.mean(1)}
 
 
+@pytest.mark.integration
 def test_targets_and_state_reach_the_loss_and_survive_a_resume(tmp_path):
     def train(rounds: int, *, resume: bool):
         run = make_three_weights_run(make_tiny_config(tmp_path, rounds=rounds, evaluation={"early_stopping": False}))

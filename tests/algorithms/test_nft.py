@@ -170,6 +170,7 @@ def test_sampling_uses_ema_and_penalty_uses_base_model():
     assert "kl" not in Nft(kl_weight=0.0).loss(policy, batch)[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "sd-v", "sd3", "flux"])
 def test_initial_pipeline_loss_is_clean_latent_error(family: str):
     policy = DiffusionPolicy(
@@ -198,6 +199,7 @@ def test_initial_pipeline_loss_is_clean_latent_error(family: str):
 # -- runs --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_run_raises_reward(tmp_path):
     policy = Denoiser()
     config = make_tiny_config(
@@ -218,6 +220,7 @@ PIPELINE: dict[str, Any] = {
 }
 
 
+@pytest.mark.integration
 def test_pipeline_resume_is_exact(tmp_path):
     whole = run_rounds(make_pipeline_run(make_tiny_config(tmp_path / "whole", **PIPELINE)))
     first = whole.reports[1]

@@ -319,6 +319,7 @@ def train_walk(tmp_path, policy: GaussianStepPolicy, options: dict[str, Any], **
     return run_rounds(make_three_weights_run(config, policy=policy))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "training"),
     [
@@ -336,6 +337,7 @@ def test_run_raises_reward(tmp_path, options, training):
     assert all("ratio" in report.training for report in result.reports[1:])
 
 
+@pytest.mark.integration
 def test_pipeline_resume_is_exact(tmp_path):
     whole = run_rounds(make_pipeline_run(make_tiny_config(tmp_path / "whole", **POLICY_GRADIENT)))
     first, second = whole.reports[1:]
@@ -355,6 +357,7 @@ def test_pipeline_resume_is_exact(tmp_path):
     assert [r.training for r in resumed.reports] == [r.training for r in whole.reports]
 
 
+@pytest.mark.integration
 def test_toy_model_default_scheduler_is_rejected_early(tmp_path):
     pipeline = make_tiny_pipeline()
     pipeline.scheduler = DPMSolverMultistepScheduler.from_config(pipeline.scheduler.config)

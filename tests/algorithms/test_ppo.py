@@ -387,6 +387,7 @@ def write(tmp_path: Path, **settings: Any):
     return run_rounds(run), run.policy
 
 
+@pytest.mark.integration
 def test_run_raises_reward_and_bounds_kl(tmp_path):
     result, writer = write(tmp_path, rounds=6, evaluation={"seeds_per_prompt": 16, "min_diversity": 0})
     assert result.aligned[0].gains["redness"].low > 0.1
@@ -403,6 +404,7 @@ def test_run_raises_reward_and_bounds_kl(tmp_path):
     assert max(coefficients) > 0.02
 
 
+@pytest.mark.integration
 def test_large_kl_penalty_keeps_base_model(tmp_path):
     free, _ = write(tmp_path / "free", rounds=3, algorithm={"name": "ppo", "options": {"kl_weight": 0.0}})
     options = {"kl_weight": 2.0, "kl_target": None}
@@ -411,6 +413,7 @@ def test_large_kl_penalty_keeps_base_model(tmp_path):
     assert {r.phase.state["kl_weight"] for r in held.reports[1:]} == {2.0}
 
 
+@pytest.mark.integration
 def test_llm_stores_rollout_outputs_and_both_losses_reach_lora():
     policy = LanguagePolicy(make_tiny_language_model(), max_new_tokens=6, temperature=0.8, value_head=True)
     with torch.no_grad():
@@ -432,6 +435,7 @@ def test_llm_stores_rollout_outputs_and_both_losses_reach_lora():
     assert all(g is not None and g.any() for g in gradients[-2:])
 
 
+@pytest.mark.integration
 def test_llm_trains_and_resume_is_exact(tmp_path):
     def lora(result) -> bytes:
         return (result.lora_path / "adapter_model.safetensors").read_bytes()
@@ -445,6 +449,7 @@ def test_llm_trains_and_resume_is_exact(tmp_path):
     assert [(r.phase, r.training) for r in resumed.reports] == [(r.phase, r.training) for r in whole.reports]
 
 
+@pytest.mark.integration
 def test_plan_counts_value_and_reference_passes(tmp_path):
     config = make_text_config(tmp_path, rounds=1, **PPO)
     planned = {stage: work.passes for stage, work in build_measured_plan(make_text_run(config)).stages.items()}

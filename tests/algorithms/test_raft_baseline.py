@@ -79,6 +79,7 @@ def test_loss_matches_hand_computed_values(reference_weight, loser_target):
     assert loss_B.tolist() == [2.5**2, 2 * (2.5**2 + (1.5 - loser_target) ** 2)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("baseline", [True, False])
 def test_gradient_of_random_selection_is_zero_only_with_the_baseline(tmp_path, baseline):
     policy = make_pipeline_run(make_tiny_config(tmp_path, sampling={"guidance_scale": 5.0})).policy
@@ -134,6 +135,7 @@ def test_recipe_fills_only_the_settings_that_are_left_open():
     assert resolve(RunConfig.model_validate({"adapter": {"init_from": "lora"}})).adapter.targets is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("algorithm", "guidance_scale", "warns"),
     [

@@ -71,6 +71,7 @@ def make_pipeline_batch(family: str) -> tuple[DiffusionPolicy, Batch]:
     return policy, Batch(examples=[Example(sample=s) for s in samples], weight_B=torch.tensor([1.5, -0.5]), noise=noise)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "sd-v", "sd3"])
 def test_initial_gradient_is_advantage_weighted(family: str):
     policy, batch = make_pipeline_batch(family)
@@ -101,6 +102,7 @@ def test_advantages_are_standardized_rewards():
 # -- runs --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_run_raises_reward(tmp_path):
     config = make_tiny_config(
         tmp_path,

@@ -17,6 +17,8 @@ from raftdiff.storage.checkpoints import CheckpointManager
 from support.tiny_runs import PROMPTS, copy_run, make_pipeline_run, make_tiny_config, read_exported_adapter
 from support.tiny_text import make_text_config, make_text_run, make_tiny_language_model
 
+pytestmark = pytest.mark.integration
+
 
 def make_bf16_config(tmp_path, options: dict[str, Any], **settings: Any):
     """Configure policy gradients in bf16, with updates so small that they change little but the rounding."""

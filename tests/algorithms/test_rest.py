@@ -228,6 +228,7 @@ def run_to_end(config, *, resume: bool = False, **parts):
     return run_rounds(make_three_weights_run(config, **parts), resume=resume)
 
 
+@pytest.mark.integration
 def test_grow_step_samples_and_scores_once(tmp_path):
     judged: Counter[str] = Counter()
 
@@ -254,6 +255,7 @@ def reference_adapter(tmp_path_factory) -> bytes:
     return read_exported_adapter(run_to_end(make_rest_config(tmp_path_factory.mktemp("whole"))).folder)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stage", ["sample", "score", "train", "evaluate"])
 def test_resume_in_later_improve_step_is_exact(tmp_path, reference_adapter, stage):
     config = make_rest_config(tmp_path)
@@ -272,6 +274,7 @@ def test_resume_in_later_improve_step_is_exact(tmp_path, reference_adapter, stag
     assert {cost.stage: cost.passes for cost in result.reports[2].costs}["sample"] == 0
 
 
+@pytest.mark.integration
 def test_pipeline_resume_inside_improve_step_is_exact(tmp_path):
     settings = {"rounds": 2, "training": {"save_every_steps": 2, "learning_rate": 1e-2}}
     straight = run_rounds(make_pipeline_run(make_rest_config(tmp_path / "straight", **settings)))
@@ -289,6 +292,7 @@ def test_pipeline_resume_inside_improve_step_is_exact(tmp_path):
     assert [r.training for r in resumed.reports] == [r.training for r in straight.reports]
 
 
+@pytest.mark.integration
 def test_single_improve_run_matches_raft(tmp_path):
     raft = run_to_end(make_tiny_config(tmp_path / "raft"))
     options = {"rule": "percentile", "thresholds": [0.5]}  # of K = 2
@@ -314,6 +318,7 @@ class RecordingRest(Rest):
 seen: dict[int, tuple[dict[str, int], list[str]]] = {}
 
 
+@pytest.mark.integration
 def test_user_images_are_scored_once_grouped_and_filtered(tmp_path):
     judged: Counter[str] = Counter()
 
@@ -347,6 +352,7 @@ def test_user_images_are_scored_once_grouped_and_filtered(tmp_path):
         assert {"red", "own"} <= set(chosen) and "blue" not in chosen
 
 
+@pytest.mark.integration
 def test_run_raises_reward(tmp_path):
     config = make_rest_config(
         tmp_path, sampling={"samples_per_prompt": 8}, training={"steps": 20}, options={"thresholds": [0.7, 0.9]}
@@ -358,6 +364,7 @@ def test_run_raises_reward(tmp_path):
 # ----------------------------------------------------------------------------------------------------------- errors
 
 
+@pytest.mark.integration
 def test_improve_step_rejects_missing_samples(tmp_path):
     config = make_rest_config(tmp_path, rounds=1)
     folder = run_to_end(config).folder
@@ -366,6 +373,7 @@ def test_improve_step_rejects_missing_samples(tmp_path):
         run_to_end(config.model_copy(update={"rounds": 2}), resume=True)
 
 
+@pytest.mark.integration
 def test_improve_step_rejects_changed_sampling_setting(tmp_path):
     config = make_rest_config(tmp_path, rounds=1)
     run_to_end(config)

@@ -24,6 +24,8 @@ from support import families, tiny_models
 from support.rounding import assert_same, list_modules
 from support.tiny_runs import Redness, copy_run, make_tiny_config, make_tiny_pipeline, read_exported_adapter, redness
 
+pytestmark = pytest.mark.integration
+
 SAMPLES = [
     Sample(id=str(seed), prompt=Prompt(text=text), seed=seed)
     for seed, text in enumerate(["a red circle", "a blue square"])

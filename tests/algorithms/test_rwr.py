@@ -64,6 +64,7 @@ def test_unscored_prompts_are_skipped():
     assert select(Rwr(), [make_group("a", None, None)]) == select(Rwr(), []) == []
 
 
+@pytest.mark.integration
 def test_run_raises_reward(tmp_path):
     def finish(name: str, beta: float):
         options = {"beta": beta}

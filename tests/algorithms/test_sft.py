@@ -39,6 +39,7 @@ def run_to_end(config, *, resume: bool = False, **parts):
     return run_rounds(make_three_weights_run(config, data=RED, **parts), resume=resume)
 
 
+@pytest.mark.integration
 def test_run_trains_on_all_user_images_without_sampling(tmp_path):
     asked: list[str] = []
 
@@ -68,6 +69,7 @@ def test_run_stops_when_the_held_out_loss_rises(tmp_path, held_out_color, num_ro
     assert (losses == sorted(losses, reverse=True)) == (num_rounds == 4)
 
 
+@pytest.mark.integration
 def test_resume_is_exact(tmp_path):
     whole = read_exported_adapter(run_to_end(make_sft_config(tmp_path / "whole")).folder)
     config = make_sft_config(tmp_path / "stopped")
@@ -94,6 +96,7 @@ class CountingDisplay(LoggingDisplay):
         self.counts[self.name] = (done + count, total)
 
 
+@pytest.mark.integration
 def test_pipeline_learns_image_folder(tmp_path):
     for i in range(2):
         Image.fromarray(np.full((20, 24, 3), (255, 0, 0), dtype=np.uint8)).save(tmp_path / f"{i}.png")

@@ -133,6 +133,7 @@ def assert_same(loss: torch.Tensor, policy: LanguagePolicy, of_trl: torch.Tensor
     assert theirs.abs().median() > 1e-3 and (ours - theirs).abs().max() <= TOLERANCE * theirs.abs().max()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["sigmoid", "ipo"])
 def test_dpo_matches_trl(tmp_path: Path, kind: Any):
     beta = 0.3

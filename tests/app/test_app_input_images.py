@@ -14,6 +14,7 @@ from raftdiff.config.schema import ModelConfig
 from support.families import CALLS, make_pipeline, make_policy, make_prompts
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["instruct-pix2pix", "sd-ip-adapter", "qwen-image-edit"])
 def test_known_prompt_supplies_input_images(family):
     known = make_prompts(family)

@@ -84,6 +84,7 @@ def generate_with_stock_pipeline(lora: Path | None = None, weight: float = 1.0, 
 # ------------------------------------------------------------------------------------------------ adapters
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_images_match_stock_pipeline(models, loras):
     assert_same(generate_pixels(models, make_variant("one")), generate_with_stock_pipeline(loras["one"]))
@@ -98,6 +99,7 @@ def test_images_match_stock_pipeline(models, loras):
     assert_different(generate_with_stock_pipeline(), generate_with_stock_pipeline(loras["one"]))
 
 
+@pytest.mark.integration
 def test_zero_weight_lora_does_not_change_mix(models, loras):
     mixed = ModelVariant(name="mix", weights=(("one", 1.0), ("two", 0.0)))
     assert_same(generate_pixels(models, mixed), generate_with_stock_pipeline(loras["one"]))
@@ -105,6 +107,7 @@ def test_zero_weight_lora_does_not_change_mix(models, loras):
     assert_different(generate_pixels(models, both), generate_with_stock_pipeline(loras["one"]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "call"), [(make_stable_diffusion_3, {}), (make_pixart_sigma, {"use_resolution_binning": False})]
 )
@@ -305,6 +308,7 @@ def test_request_is_canceled_by_page_close_or_new_request():
 # ------------------------------------------------------------------------------------------------ comparisons
 
 
+@pytest.mark.integration
 def test_comparison_shares_seed_and_marks_highest_score(models):
     asked = ComparisonSettings(
         prompts=("a", "b"), seeds=(0, 7), loras=("one",), mix={"one": 0.5, "two": 0.5}, steps=2, guidance=1

@@ -34,6 +34,8 @@ from raftdiff.storage.samples import SampleStore
 from support.rounding import assert_different, assert_same
 from support.tiny_app import make_run, run_config, save_model
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory) -> Path:

@@ -42,6 +42,8 @@ from raftdiff.runtime.interrupts import Interrupted
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import make_run, read_votes, save_model, serve_app
 
+pytestmark = pytest.mark.integration
+
 OTHER = "http://evil.example"
 
 

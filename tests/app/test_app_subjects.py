@@ -31,6 +31,8 @@ from support.families.labels import make_ddpm
 from support.tiny_app import save_model, vote_for_red, write_lora
 from support.tiny_runs import make_tiny_pipeline
 
+pytestmark = pytest.mark.integration
+
 EDITOR = "instruct-pix2pix"
 
 

@@ -115,6 +115,7 @@ def test_template_replaces_trigger_only_without_dropped_images(templates):
     assert view.trigger not in view._fill_form("preset sdxl-like", ["dog.png"])
 
 
+@pytest.mark.integration
 def test_dropped_images_outlast_the_uploads(templates, tmp_path):
     view, values = open_form(templates, "preset sdxl-like")
     files = [*write_examples(tmp_path / "a", 2, RED).iterdir(), *write_examples(tmp_path / "b", 2, BLUE).iterdir()]
@@ -158,6 +159,7 @@ def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
     assert not is_kept_by_next_app()
 
 
+@pytest.mark.integration
 def test_dropped_captions_and_trigger_reach_the_data(templates, tmp_path):
     view, values = open_form(templates, "preset sdxl-like")
     folder = write_examples(tmp_path / "a", 3, RED)
@@ -173,6 +175,7 @@ def test_dropped_captions_and_trigger_reach_the_data(templates, tmp_path):
         view._read_form(values)
 
 
+@pytest.mark.integration
 def test_shared_tags_are_offered_as_triggers(templates, tmp_path):
     view, values = open_form(templates, "preset sdxl-like")
     assert view._offer_triggers(*values).visible is False
@@ -315,6 +318,7 @@ def training(tmp_path) -> VoteTraining:
     return VoteTraining(arena, ConfigTemplates(runs, [], model), TrainingQueue(runs.folder, ["cpu"]))
 
 
+@pytest.mark.integration
 def test_votes_start_raft_on_the_arena_prompts(training):
     votes, queue, model = training.arena.votes, training.queue, training.arena.models.model
     vote_for_red(votes, 30)
@@ -331,6 +335,7 @@ def test_votes_start_raft_on_the_arena_prompts(training):
     assert sorted([*config.prompts.source, *config.evaluation.prompts]) == sorted(training.arena.prompts)
 
 
+@pytest.mark.integration
 def test_votes_on_a_single_prompt_take_more_seeds(training):
     arena = training.arena
     training.arena = Arena(arena.models, arena.votes, [Prompt(text="a fox")], arena.settings)
@@ -339,6 +344,7 @@ def test_votes_on_a_single_prompt_take_more_seeds(training):
     assert (config.sampling.samples_per_prompt, config.evaluation.seeds_per_prompt) == (32, 16)
 
 
+@pytest.mark.integration
 def test_arena_reports_waiting_for_memory_during_training(training, sleeping_processes, monkeypatch, tmp_path):
     def no_room(on_status: Any) -> None:
         raise ConfigError("the device ran out of memory with one image")
@@ -381,6 +387,7 @@ def test_config_password_is_hidden_and_run_rejected(tmp_path):
         submit_form(templates, "file mine.yaml")
 
 
+@pytest.mark.integration
 def test_text_reward_is_rejected_without_side_effects(templates, tmp_path):
     models = ModelManager(ModelConfig(), [], pipeline=make_tiny_pipeline())
     tab = CompareTab(SimpleNamespace(models=models), None, tmp_path, None, templates, uploads=False)

@@ -152,6 +152,7 @@ def vote_until_killed(path: Path, acknowledged: int) -> None:
         os.write(acknowledged, f"{pair.token}\n".encode())
 
 
+@pytest.mark.integration
 def test_acknowledged_votes_survive_kill(tmp_path):
     path = tmp_path / "votes.sqlite"
     VoteStore(path, "shapes")
@@ -339,6 +340,7 @@ def test_one_sided_votes_are_rejected():
         check_votes([left] * 50 + [right], 50, {})
 
 
+@pytest.mark.integration
 def test_single_model_is_paired_with_itself(tmp_path, votes):
     prompts = [Prompt(text=f"picture {i}") for i in range(10)]
     models = ModelManager(ModelConfig(path="tiny"), [], pipeline=make_tiny_pipeline())
@@ -365,6 +367,7 @@ def test_single_model_is_paired_with_itself(tmp_path, votes):
         assert compared == (pair.left.seed == pair.right.seed)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("num_prompts", "conclusion"),
     [(1, "you prefer the LoRA"), (2, "vote on at least 6"), (10, "you prefer the LoRA"), (60, "you prefer the LoRA")],
@@ -386,6 +389,7 @@ def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_pro
     assert {vote.prompt for vote in votes.all()} == set(expected)
 
 
+@pytest.mark.integration
 def test_votes_train_lora(votes, tmp_path):
     for i in range(4):
         votes.record(issue(votes, prompt=f"a red circle, {i}").token, "right" if i else "tie")

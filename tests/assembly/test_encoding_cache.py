@@ -18,6 +18,8 @@ from support.data import write_preferences
 from support.processes import run_distributed
 from support.tiny_runs import make_pipeline_run, make_tiny_config, make_tiny_pipeline, read_exported_adapter
 
+pytestmark = pytest.mark.integration
+
 DPO = {"name": "dpo", "options": {"source": "offline", "beta": 4.0, "relative": False}}
 
 

@@ -56,6 +56,7 @@ def generate_reference_pixels(sample: Sample, k: int) -> Sample:
     return Sample(id="", prompt=Prompt(text=sample.text), seed=0, image=(drawn * 255).round().to(torch.uint8))
 
 
+@pytest.mark.integration
 def test_score_is_mean_weighted_image_reward(model):
     options = {"model": model, "steps": 2, "guidance": 1.5, "images_per_text": 2, "batch_size": 4}
     rewards = [{"name": "jpeg", "weight": 2.0}, SATURATION]
@@ -67,6 +68,7 @@ def test_score_is_mean_weighted_image_reward(model):
     assert made.score(samples).tolist() == pytest.approx([part.mean().item() for part in parts], abs=0.02)
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_images_depend_only_on_sample_id(model):
     reward = GeneratedImageReward([SATURATION], model=model, steps=2, batch_size=2)
@@ -107,6 +109,7 @@ def test_invalid_options_are_rejected(options, message):
     assert "\n" not in str(exc_info.value)
 
 
+@pytest.mark.integration
 def test_llm_aligns_to_image_reward(model, tmp_path):
     options = {"model": model, "steps": 1, "rewards": [SATURATION]}
     config = make_text_config(tmp_path, rounds=1, rewards=[{"name": "generated-image", "options": options}])
@@ -148,6 +151,7 @@ def test_example_scores_captions_by_generated_images(tmp_path):
     assert 0 <= aligned["generated-image-strict"].mean <= 1
 
 
+@pytest.mark.integration
 def test_llm_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
     small = shrink_config(load_preset("demo-text"), tmp_path, held_out="shapes-text:translation/4/13")
     (tmp_path / "demo-text.yaml").write_text(dump_config(small), encoding="utf-8")

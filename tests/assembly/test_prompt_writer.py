@@ -110,6 +110,7 @@ def generate_reference_texts(policy: LanguagePolicy, prefixes: Sequence[Prompt])
     return taken
 
 
+@pytest.mark.integration
 def test_written_prompt_excludes_prefix(prefixes, first_round_prompts):
     expected = generate_reference_texts(load_toy_policy(), prefixes)
     assert len(expected) > 0.8 * len(prefixes)
@@ -135,6 +136,7 @@ def test_prompts_depend_only_on_seed_and_round(prefixes, first_round_prompts):
     ) == first_round_prompts
 
 
+@pytest.mark.integration
 def test_held_out_text_is_never_written(prefixes, first_round_prompts):
     held_out = sorted(p.text for p in first_round_prompts)[::4]
     strict = PromptWriter(WriterConfig(max_new_tokens=24), held_out=[Prompt(text=t) for t in held_out], seed=7)
@@ -142,6 +144,7 @@ def test_held_out_text_is_never_written(prefixes, first_round_prompts):
     assert again.isdisjoint(held_out) and len(again) > len(held_out)
 
 
+@pytest.mark.integration
 def test_trigger_goes_to_written_prompts_instead_of_prefixes(tmp_path, prefixes, first_round_prompts):
     held_out, *others = (prompt.text for prompt in first_round_prompts)
     config = RunConfig(
@@ -157,6 +160,7 @@ def test_trigger_goes_to_written_prompts_instead_of_prefixes(tmp_path, prefixes,
     assert f"sks, {held_out}" not in written
 
 
+@pytest.mark.integration
 def test_writer_uses_lora_of_finished_run(tmp_path, prefixes, first_round_prompts):
     policy = load_toy_policy()
     for parameter in policy.parameters():
@@ -188,6 +192,7 @@ def reference_run(tmp_path_factory):
     return run_rounds(make_pipeline_run(make_writer_config(tmp_path_factory.mktemp("whole"))))
 
 
+@pytest.mark.integration
 def test_run_samples_and_reports_written_prompts(reference_run):
     store, prefixes = SampleStore(reference_run.folder), load_prompts(PREFIXES)
     for round in (1, 2):

@@ -59,6 +59,7 @@ def test_added_reward_needs_an_unused_name():
         resolve(given)
 
 
+@pytest.mark.integration
 def test_run_saves_given_settings_and_keeps_them_when_it_resumes(tmp_path):
     given = make_tiny_config(tmp_path, rounds=1)
     run_rounds(make_pipeline_run(given))
@@ -78,6 +79,7 @@ def test_saved_open_settings_do_not_follow_new_defaults(tmp_path, monkeypatch):
     assert (config.training.epochs, config.training.caption_dropout, config.training.ema_decay) == (1, 0.1, 0)
 
 
+@pytest.mark.integration
 def test_run_that_saved_open_settings_resumes_only_with_their_values(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, adapter={"rank": None})
     run_rounds(make_three_weights_run(config))

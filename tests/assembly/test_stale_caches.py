@@ -31,6 +31,7 @@ def double_output(module: torch.nn.Module) -> None:
     module.register_forward_hook(lambda module, inputs, output: 2 * output)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "change"),
     [
@@ -90,6 +91,7 @@ def test_key_covers_lora_state_dtype_tiling_and_pipeline_settings():
     assert len(set(keys)) == len(keys)
 
 
+@pytest.mark.integration
 def test_changed_vae_encodes_user_data_as_without_cache(tmp_path):
     data = {"path": str(write_preferences(tmp_path / "data", lines=1))}
     algorithm = {"name": "dpo", "options": {"source": "offline"}}

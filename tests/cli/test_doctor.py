@@ -177,6 +177,7 @@ def test_broken_xformers_is_found(tmp_path, monkeypatch, ops, expected_level, ex
     assert fix.startswith(expected_fix)
 
 
+@pytest.mark.integration
 def test_crashing_import_does_not_hide_other_packages(tmp_path, monkeypatch):
     (tmp_path / "flash_attn.py").write_text("print('hello from flash_attn')")
     (tmp_path / "bitsandbytes.py").write_text("import os; os.abort()")
@@ -216,6 +217,7 @@ def test_current_machine_passes_without_leaking_secrets(monkeypatch):
     assert [finding for finding in described["findings"] if finding["level"] == "fail"] == []
 
 
+@pytest.mark.integration
 def test_command_fails_with_remedy(tmp_path, monkeypatch):
     error = "operator torchvision::nms does not exist"
     # Empty modules import in no time, and need no torchvision. An empty flash_attn would break xformers.

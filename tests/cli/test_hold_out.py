@@ -52,6 +52,7 @@ def test_explicit_evaluation_prompts_leave_all_others_for_training():
     assert len(training) == 100
 
 
+@pytest.mark.integration
 def test_align_never_trains_on_prompts_that_it_evaluates(tmp_path):
     sampling = {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0, "batch_size": 64}
     settings = {"output": str(tmp_path), "sampling": sampling, "training": {"steps": 1}, "tracker": "none"}
@@ -67,6 +68,7 @@ def test_align_never_trains_on_prompts_that_it_evaluates(tmp_path):
     assert "on held-out prompts" in (result.lora_path / "README.md").read_text()
 
 
+@pytest.mark.integration
 def test_result_report_and_model_card_say_that_training_prompts_were_evaluated(tmp_path):
     result = run_rounds(make_three_weights_run(make_tiny_config(tmp_path, rounds=1)))
     model_card = (result.lora_path / "README.md").read_text()
@@ -75,6 +77,7 @@ def test_result_report_and_model_card_say_that_training_prompts_were_evaluated(t
         assert "held-out prompts" not in text
 
 
+@pytest.mark.integration
 def test_train_and_evaluate_print_that_training_prompts_were_evaluated(write_run_config, tmp_path):
     assert OVERLAP in run_cli("train", write_run_config()).out
     assert OVERLAP in run_cli("evaluate", tmp_path / "runs" / "run").out
@@ -87,6 +90,7 @@ def test_captions_of_data_count_as_training_prompts(tmp_path):
     assert run.overlap_warning.startswith("1 of the 2 ")
 
 
+@pytest.mark.integration
 def test_algorithm_that_trains_only_on_data_evaluates_on_all_prompts(write_run_config, tmp_path):
     data = tmp_path / "data"
     data.mkdir()
@@ -103,6 +107,7 @@ def test_algorithm_that_trains_only_on_data_evaluates_on_all_prompts(write_run_c
     assert len(open_evaluation_store(tmp_path / "runs" / "run", 1.0).list_samples(0)) == 40
 
 
+@pytest.mark.integration
 def test_evaluate_warns_if_given_prompts_were_trained_on(write_run_config, tmp_path):
     prompts_file = tmp_path / "train.txt"
     prompts_file.write_text("a red circle\na blue square\n")

@@ -30,6 +30,7 @@ def test_evaluate_in_two_processes_prints_numbers_of_one(finished_run, tmp_path)
     assert not list(finished_run.parent.glob(".raftdiff-*"))
 
 
+@pytest.mark.integration
 def test_evaluate_rejects_nodes_without_shared_disk(finished_run, tmp_path):
     nodes = [tmp_path / "a", tmp_path / "b"]
     for node in nodes:
@@ -39,6 +40,7 @@ def test_evaluate_rejects_nodes_without_shared_disk(finished_run, tmp_path):
     assert "`output`" in main.err
 
 
+@pytest.mark.integration
 def test_train_rejects_nodes_without_shared_disk_before_loading(write_run_config, tmp_path):
     path = write_run_config(output="runs", remote_uri=(tmp_path / "store").as_uri())
     for node in run_on_nodes([tmp_path / "a", tmp_path / "b"], "train", path):
@@ -49,6 +51,7 @@ def test_train_rejects_nodes_without_shared_disk_before_loading(write_run_config
     assert not list(tmp_path.glob("*/runs/*"))
 
 
+@pytest.mark.integration
 def test_resume_from_url_rejects_nodes_without_shared_disk(finished_run, tmp_path):
     for node in run_on_nodes([tmp_path / "a", tmp_path / "b"], "resume", finished_run.as_uri()):
         assert node.code == 2
@@ -77,6 +80,7 @@ def test_train_and_resume_from_url_connect_processes_on_cpus(write_run_config, t
     assert len(read_metrics(tmp_path / "store/run/metrics.jsonl")) == 3
 
 
+@pytest.mark.integration
 def test_processes_that_accelerate_has_not_connected_are_rejected(write_run_config, tmp_path):
     path = write_run_config()
     for node in run_on_nodes([tmp_path, tmp_path], "train", path, setup=lambda rank: Accelerator()):

@@ -99,6 +99,7 @@ def test_help_lists_commands():
     assert result.code == 0 and all(command in result.out for command in cli.COMMANDS)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("argument", ["--help", "list"])
 def test_help_and_listings_import_no_large_library(argument):
     code = f"""
@@ -113,6 +114,7 @@ except SystemExit as end:
     assert done.stdout.endswith("\nexit code 0\n"), done.stdout + done.stderr
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("command", "user_setting", "expected"),
     [
@@ -156,6 +158,7 @@ def test_version_matches_package():
     assert run_cli("--version").out == f"{raftdiff.__version__}\n"
 
 
+@pytest.mark.integration
 def test_distributed_output_is_main_process_only_except_errors(write_run_config, monkeypatch):
     path = write_run_config()
     monkeypatch.setattr("raftdiff.runtime.programs.LAUNCHER_TIMEOUT_S", 0)

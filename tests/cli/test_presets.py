@@ -29,6 +29,8 @@ from support.original_format import write_checkpoint
 from support.references import RED, write_examples
 from support.tiny_models import make_stable_diffusion_xl
 
+pytestmark = pytest.mark.integration
+
 LARGE = [name for name in list_presets() if "/" in load_preset(name).model.path]
 SDXL = partial(
     make_stable_diffusion_xl, second=24

@@ -29,6 +29,8 @@ from support.tiny_runs import (
 )
 from support.tiny_text import goodness, make_tiny_language_model
 
+pytestmark = pytest.mark.integration
+
 ROWS = [{"prompt": "a cat", "answer": "cat"}, {"prompt": "a dog", "answer": "dog"}]
 
 

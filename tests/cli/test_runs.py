@@ -18,6 +18,7 @@ def test_train_creates_run_folder(finished_run):
     assert names >= {"config.yaml", "metrics.jsonl", "report.html", "lora", "checkpoints", "samples", "scores"}
 
 
+@pytest.mark.integration
 def test_resume_adds_rounds(write_run_config):
     path = write_run_config()
     assert run_cli("train", path).code == 0
@@ -32,6 +33,7 @@ def test_resume_adds_rounds(write_run_config):
     assert len((folder / "metrics.jsonl").read_text().splitlines()) == 3
 
 
+@pytest.mark.integration
 def test_interrupted_resume_leaves_run_unfinished(finished_run, tmp_path, caplog):
     folder = shutil.copytree(finished_run, tmp_path / "copy")
     assert is_finished(folder)
@@ -43,6 +45,7 @@ def test_interrupted_resume_leaves_run_unfinished(finished_run, tmp_path, caplog
     assert run_cli("resume", folder).code == 0 and is_finished(folder)
 
 
+@pytest.mark.integration
 def test_full_disk_error_gives_working_resume_command(write_run_config):
     path = write_run_config()
     folder = load_config(path).folder
@@ -56,6 +59,7 @@ def test_full_disk_error_gives_working_resume_command(write_run_config):
     assert line.startswith("raftdiff: cannot write ") and "File too large" in line and "make room" in line
 
 
+@pytest.mark.integration
 def test_moved_run_resumes_with_more_rounds_but_not_with_fewer(write_run_config, tmp_path):
     path = write_run_config()
     assert run_cli("train", path).code == 0
@@ -65,6 +69,7 @@ def test_moved_run_resumes_with_more_rounds_but_not_with_fewer(write_run_config,
     assert load_config(folder / "config.yaml").rounds == 2
 
 
+@pytest.mark.integration
 def test_evaluate_compares_lora_with_its_base_on_other_prompts(finished_run):
     before = (finished_run / "metrics.jsonl").read_bytes()
     result = run_cli("evaluate", finished_run, "--prompts", "shapes:bare/3", "--seeds", 2, "--guidance", 1, 2)
@@ -75,6 +80,7 @@ def test_evaluate_compares_lora_with_its_base_on_other_prompts(finished_run):
     assert notice not in result.out and notice in run_cli("evaluate", finished_run, "--seeds", 1).out
 
 
+@pytest.mark.integration
 def test_evaluate_overrides_size_and_steps(finished_run):
     result = run_cli("evaluate", finished_run / "lora", "--seeds", 1, "--steps", 3, "--height", 32, "--width", 16)
     assert result.code == 0, result.err
@@ -138,6 +144,7 @@ def test_plan_validates_like_train_without_weights(write_run_config, settings, m
     assert (planned.code, planned.err) == (trained.code, trained.err)
 
 
+@pytest.mark.integration
 def test_module_reward_requires_permission_at_each_launch(write_run_config):
     path = write_run_config(rewards=[{"name": "raftdiff.reward_models.image_stats:JpegReward"}])
     assert "--allow-code" in run_cli_failing("train", path)
@@ -198,6 +205,7 @@ def test_resume_rejects_nonpositive_rounds(finished_run, tmp_path, rounds):
     assert load_config(folder / "config.yaml").rounds == 1
 
 
+@pytest.mark.integration
 def test_run_without_trained_reward_counts_prompts_of_its_held_out_reward(tmp_path):
     data, prompts = tmp_path / "data.jsonl", tmp_path / "prompts.jsonl"
     data.write_text('{"prompt": "un cercle", "completion": "a circle"}')
@@ -213,6 +221,7 @@ def test_run_without_trained_reward_counts_prompts_of_its_held_out_reward(tmp_pa
     assert "lack a score" not in result.out
 
 
+@pytest.mark.integration
 def test_output_path_expands_tilde(write_run_config, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
@@ -245,6 +254,7 @@ def test_nonnumeric_preference_model_option_is_rejected(finished_run):
     assert "--epochs: invalid int value" in run_cli_failing("preference", "train", finished_run, "--epochs", "many")
 
 
+@pytest.mark.integration
 def test_evaluate_accepts_training_prompts(finished_run, tmp_path):
     (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n")
     result = run_cli("evaluate", finished_run, "--prompts", tmp_path / "prompts.txt")

@@ -16,6 +16,7 @@ from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import make_tiny_config
 
 
+@pytest.mark.integration
 def test_sample_and_score_write_images_and_scores(tmp_path, model, finished_run):
     images = tmp_path / "images"
     prompts = tmp_path / "prompts.txt"
@@ -47,6 +48,7 @@ def portrait_run(tmp_path, model) -> Path:
     return run_rounds(build(make_tiny_config(tmp_path, rounds=1, model=settings, rewards=["jpeg"]))).folder
 
 
+@pytest.mark.integration
 def test_lora_defaults_to_sampling_settings_of_run(tmp_path, portrait_run):
     def sample(lora: Path, *more: object) -> tuple[tuple[int, int], str]:
         result = run_cli("sample", "--lora", lora, "--prompts", "a cat", "--seeds", 1, "--out", tmp_path / "out", *more)
@@ -61,6 +63,7 @@ def test_lora_defaults_to_sampling_settings_of_run(tmp_path, portrait_run):
     assert size == (32, 16) and "num_inference_steps: 3, guidance_scale: 2.0" in line
 
 
+@pytest.mark.integration
 def test_unwritable_output_is_reported(tmp_path, model):
     (tmp_path / "file").write_bytes(b"")
     arguments = ("sample", "--model", model, "--prompts", "a red circle", "--seeds", 1, "--steps", 2)
@@ -69,6 +72,7 @@ def test_unwritable_output_is_reported(tmp_path, model):
         assert result.code == 1 and f"cannot write {out}" in result.err and len(result.err.splitlines()) == 1
 
 
+@pytest.mark.integration
 def test_lora_changes_images_and_seed_reproduces_them(tmp_path, model, finished_run):
     def make_image(name: str, *more: object) -> bytes:
         arguments = ("sample", "--model", model, "--prompts", "a red circle", "--seeds", 1, "--steps", 2, *more)
@@ -86,6 +90,7 @@ def test_removed_pruning_option_names_its_replacement():
     assert "--steps" in run_cli_failing("sample", "--prompts", "a red circle", "--pruning", "2:1")
 
 
+@pytest.mark.integration
 def test_lora_of_other_base_is_rejected(tmp_path, model, finished_run):
     source = finished_run / "lora" / "pytorch_lora_weights.safetensors"
     other = {name: tensor.repeat(1, 2) if "lora_A" in name else tensor for name, tensor in load_file(source).items()}
@@ -108,6 +113,7 @@ def test_score_rejects_invalid_samples(tmp_path):
     assert "contains no prompts or examples" in run_cli_failing("score", tmp_path, "--reward", "jpeg")
 
 
+@pytest.mark.integration
 def test_foreign_config_beside_lora_is_ignored(tmp_path, model, finished_run):
     (tmp_path / "config.yaml").write_text("of_another_trainer: true")
     lora = shutil.copy(finished_run / "lora" / "pytorch_lora_weights.safetensors", tmp_path / "style.safetensors")
@@ -147,6 +153,7 @@ def test_score_takes_function_from_file_only_with_allow_code(tmp_path):
     assert (tmp_path / "texts-scores.csv").read_text().splitlines() == ["prompt,completion,size", "2+2,four,8.0"]
 
 
+@pytest.mark.integration
 def test_full_fine_tune_as_lora_gives_working_remedy(write_run_config, tmp_path, model):
     assert run_cli("train", write_run_config(adapter={"method": "full", "rank": None})).code == 0
     run, arguments = tmp_path / "runs" / "run", ("sample", "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
@@ -158,6 +165,7 @@ def test_full_fine_tune_as_lora_gives_working_remedy(write_run_config, tmp_path,
     assert run_cli(*arguments, "--model", tmp_path / "copy").code == 0
 
 
+@pytest.mark.integration
 def test_path_options_expand_tilde(tmp_path, finished_run, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)

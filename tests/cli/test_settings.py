@@ -12,6 +12,7 @@ from raftdiff.config.schema import RunConfig
 from support.cli import run_cli, run_cli_failing
 
 
+@pytest.mark.integration
 def test_show_config_round_trips(write_run_config):
     path = write_run_config()
     shown = run_cli("show-config", path)
@@ -30,6 +31,7 @@ def test_overrides_replace_file_settings(write_run_config):
     assert config.training.steps == 2
 
 
+@pytest.mark.integration
 def test_model_override_resets_model_specific_settings(write_run_config):
     def model(*arguments: object) -> dict[str, object]:
         values = yaml.safe_load(run_cli("show-config", *arguments).out)["model"]

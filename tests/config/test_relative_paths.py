@@ -27,6 +27,7 @@ def run_to_success(*arguments: object) -> str:
     return result.out + result.err
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("output", ["runs", "../runs"])
 def test_commands_open_run_from_another_directory(output: str, tmp_path: Path, monkeypatch, caplog):
     project = tmp_path / "project"

@@ -99,6 +99,7 @@ def test_large_list_of_prompts_is_read(tmp_path):
     assert len(load_config(path).prompts.source) == 2000
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("key", ["rounds", "rewards", "model", "prompts"])
 def test_large_invalid_value_is_truncated_in_error(tmp_path, key):
     path = tmp_path / "run.yaml"

@@ -45,6 +45,7 @@ def load_captions(path: str | Path, **settings: Any) -> list[str]:
     return [prompt.text for prompt, _ in load_images(make_data_config(path), sizes=[(8, 8)], **settings)]
 
 
+@pytest.mark.integration
 def test_hub_dataset_is_read_lazily(tmp_path):
     data = write_shards(tmp_path / "data")
     size = sum(file.stat().st_size for file in data.iterdir())
@@ -58,6 +59,7 @@ def test_hub_dataset_is_read_lazily(tmp_path):
         assert load_captions("me/images:validation") == ["another"]
 
 
+@pytest.mark.integration
 def test_split_shards_are_read_together(tmp_path):
     (tmp_path / "data").mkdir()
     for split in ("train_0001", "train_0002", "test"):

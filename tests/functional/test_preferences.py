@@ -109,6 +109,7 @@ def test_perfect_accuracy_uses_wilson_interval():
     assert pairwise_accuracy(np.ones(40), ["p"] * 40).low == pytest.approx(1 / (1 + 3.84146), abs=1e-4)
 
 
+@pytest.mark.integration
 def test_accuracy_interval_has_nominal_coverage():
     rng = np.random.default_rng(0)
     prompts, held, wilson = [f"p{i}" for i in range(24) for _ in range(28)], 0, 0
@@ -341,6 +342,7 @@ def make_text_preferences() -> list[Preference]:
     ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("lora_rank", [0, 4])
 def test_llm_preference_model_learns_and_loads_as_reward(language_model, tmp_path, lora_rank):
     fit = PreferenceTrainingConfig(

@@ -254,6 +254,7 @@ def test_few_extreme_scores_do_not_hide_a_gain(round, outlier):
     assert run.verdict.kind == "healthy"
 
 
+@pytest.mark.integration
 def test_noise_is_rarely_significant_on_two_prompts():
     run = SimulatedRun(prompts=2)
     for _ in range(2):
@@ -261,16 +262,19 @@ def test_noise_is_rarely_significant_on_two_prompts():
     assert sum(gain.excludes_zero for gain in run.exported.gains.values()) == pytest.approx(30, abs=12)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scores", SCORES)
 @pytest.mark.parametrize("prompts", [2, 6, 24])
 def test_unchanged_distribution_is_rarely_called_improved(scores, prompts):
     assert max(measure_rates(scores, prompts, 0.0, runs=100, round_counts=(1, 4))) <= 0.05
 
 
+@pytest.mark.integration
 def test_gain_of_the_demo_is_always_found():
     assert measure_rates("normal", 48, 1.6, runs=20, round_counts=(1, 8)) == [1.0, 1.0]
 
 
+@pytest.mark.integration
 def test_exported_interval_widens_with_candidate_rounds():
     run = SimulatedRun(prompts=48).add(clip=0).add(clip=2)
     alone = run.exported.gains["reward"]
@@ -334,6 +338,7 @@ def test_falling_with_the_objective_is_no_over_optimization():
     assert SimulatedRun().add(clip=0, oracle=0).add(clip=-2, oracle=-2).verdict.kind == "unimproved"
 
 
+@pytest.mark.integration
 def test_chance_peak_of_a_held_out_reward_is_rarely_an_alarm():
     num_alarms = 0
     for seed in range(40):
@@ -389,6 +394,7 @@ def test_gain_that_vanishes_at_the_full_size_is_unimproved():
     assert judge_at_full_size(other).kind == "unimproved"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("outcome", "kind"),
     [
@@ -440,6 +446,7 @@ def test_verdict_is_about_the_exported_round(on_reward_hacking, exported):
     assert "Round 3 is over-optimized" in verdict.message
 
 
+@pytest.mark.integration
 def test_least_affected_round_is_exported_if_all_have_a_fault():
     run = SimulatedRun().add(clip=0, oracle=0).add(clip=3, oracle=0, norm=2)
     run.add(run.draw_images(0.4), clip=1, oracle=0).add(run.draw_images(0.1), clip=2, oracle=0)
@@ -457,6 +464,7 @@ def test_advice_for_unchanged_round_accounts_for_the_others(norm, advice):
     assert advice in verdict.advice
 
 
+@pytest.mark.integration
 def test_run_goes_back_only_to_a_sound_round_above_the_base_model():
     run = SimulatedRun().add(clip=0).add(clip=-1).add(clip=3, norm=2).add(clip=2).add(clip=1)
     assert list_best_rounds(run.history) == [0, 0, 0, 3, 3]

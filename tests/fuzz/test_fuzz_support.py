@@ -30,6 +30,7 @@ def test_edited_tree_shrinks_to_relevant_edit():
     assert original == {"a": [1, 2], "b": 0.5}
 
 
+@pytest.mark.integration
 def test_corrupted_bytes_shrink_to_relevant_edit():
     assert (
         find(corrupted(b"abcdef"), lambda content: b"f" not in content and b"e" in content, settings=SEARCH) == b"abcde"

@@ -61,6 +61,7 @@ def simulate(outcome: str) -> SimulatedRun:
     return run.add(**{"clip": score_N, "oracle": score_N} | outcomes[outcome])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("training", [{"learning_rate": "auto", "target_drift": 1e-6}, {"learning_rate": 1e-3}])
 def test_advice_changes_the_step_size_of_every_round(tmp_path, training):
     config = make_tiny_config(tmp_path, algorithm={"options": {"baseline": True}}, training=training | {"steps": 4})
@@ -117,6 +118,7 @@ def test_advised_diversity_accepts_few_right_answers(tmp_path):
     assert compute_run_verdict(follow(config, advise(config, run)), run.reports).kind == "healthy"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("limit", [{"rounds": 1}, {"budget": 1}, {"evaluation": {"plateau_rounds": 1}}])
 def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
     config = make_tiny_config(tmp_path, training={"learning_rate": 1e-9}, **limit)
@@ -130,6 +132,7 @@ def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
     assert len(run_rounds(make_three_weights_run(continued), resume=True).reports) == 3
 
 
+@pytest.mark.integration
 def test_advised_samples_widen_the_lead_of_the_best(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, combine="sum", prompts={"source": list(map(str, range(24)))})
     leads = []
@@ -139,6 +142,7 @@ def test_advised_samples_widen_the_lead_of_the_best(tmp_path):
     assert leads[1] > leads[0]
 
 
+@pytest.mark.integration
 def test_advised_seeds_are_enough_for_a_single_prompt(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, prompts={"source": ["a fox"]}, evaluation={"seeds_per_prompt": 2})
     verdict = run_rounds(make_three_weights_run(config)).verdict
@@ -153,6 +157,7 @@ def test_advised_fraction_holds_out_enough_pairs():
     assert len(choose_held_out_prompts(map(str, range(80)), fraction)) >= 30
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sampling", [{}, {"sizes": [{"height": 16, "width": 16}]}])
 def test_advised_size_is_trained_at(tmp_path, sampling):
     config = make_tiny_config(tmp_path, rounds=1, keep_samples="all", sampling=sampling, training={"steps": 1})
@@ -172,6 +177,7 @@ def test_advised_guidance_scale_is_trained_at_and_chooses_the_round(tmp_path):
     assert run.config.evaluation.guidance_scales == [7.5]
 
 
+@pytest.mark.integration
 def test_advice_on_truncation_lets_more_texts_end(tmp_path):
     settings = {"rounds": 1, "sampling": {"samples_per_prompt": 16, "batch_size": 64}}
     settings |= {"training": {"steps": 8}, "evaluation": {"seeds_per_prompt": 16}}

@@ -58,6 +58,7 @@ class SignalingPolicy(ThreeWeights):
         return super().sample(prompts, seeds, **settings)
 
 
+@pytest.mark.integration
 def test_scoring_overlaps_generation(tmp_path):
     policy, overlapped = SignalingPolicy(), []
 
@@ -84,6 +85,7 @@ def test_writing_overlaps_generation(tmp_path, monkeypatch):
     assert overlapped == [True, True]
 
 
+@pytest.mark.integration
 def test_results_match_synchronous_scoring(tmp_path):
     here, there = (
         run_rounds(run_of(tmp_path / name, RemoteRedness(is_remote=elsewhere)))
@@ -110,6 +112,7 @@ def reference_adapter(tmp_path_factory) -> bytes:
     return read_exported_adapter(run_rounds(run_of(tmp_path_factory.mktemp("whole"), RemoteRedness())).folder)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("at", [1, 2, 3, 7])  # of the base, the first and second of a round, the last
 def test_interrupt_skips_pending_scores_and_resume_is_exact(tmp_path, reference_adapter, at):
     released, batches = threading.Event(), []

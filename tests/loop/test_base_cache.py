@@ -29,6 +29,7 @@ def first_evaluation(tmp_path) -> RoundReport:
     return evaluate_base(tmp_path, "first")
 
 
+@pytest.mark.integration
 def test_base_cache_leaves_one_batch_to_run_that_trains_differently(tmp_path, first_evaluation):
     second = evaluate_base(tmp_path, "second", adapter={"rank": 4}, sampling={"samples_per_prompt": 3})
     assert count_batches(first_evaluation) == NUM_BATCHES

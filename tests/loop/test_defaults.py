@@ -34,19 +34,22 @@ def test_benchmark_has_a_row_for_each_algorithm_and_modality(name, contract, cas
     assert has_row == (not supported or contract in supported)
 
 
-@pytest.mark.parametrize("algorithm", ["raft", "rest", "dpo"])
+@pytest.mark.parametrize(
+    "algorithm", ["raft", *(pytest.param(name, marks=pytest.mark.integration) for name in ("rest", "dpo"))]
+)
 def test_defaults_improve_the_toy_language_model(tmp_path, algorithm):
     result = train(tmp_path, "translation", algorithm, rounds=3)
     assert result.aligned[0].gains["reward"].low > 0
 
 
+@pytest.mark.integration
 def test_defaults_of_ppo_improve_the_toy_language_model_in_two_objectives(tmp_path):
     strict = {"name": "shapes-translation", "label": "strict", "options": {"strict": True}}
     result = train(tmp_path, "translation", "ppo", rewards=["shapes-translation", strict], combine="weighted-linear")
     assert result.aligned[0].gains["reward"].low > 0
 
 
-@pytest.mark.parametrize("model", recipe.SHORT_CASES)
+@pytest.mark.parametrize("model", [pytest.param("unet", marks=pytest.mark.integration), "transformer"])
 def test_raft_improves_each_toy_model(tmp_path, model):
     result = run_rounds(build(recipe.configure_short_case(model, tmp_path)))
     assert result.verdict.kind == "healthy"

@@ -60,6 +60,7 @@ def single_process_run(tmp_path_factory):
     return config.folder
 
 
+@pytest.mark.integration
 def test_unshared_run_folder_is_rejected_early(tmp_path):
     def work() -> None:
         own = tmp_path / str(Accelerator().process_index)  # as on two machines without a shared disk
@@ -104,6 +105,7 @@ def compute_step_gradient(samples: int, batch_size: int) -> dict[str, list[float
     return {"gradient": (moments["exp_avg"] / 0.1).tolist(), "loss": [metrics["loss"]]}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("samples", "batch_size"), [(7, 7), (1, 1)])
 def test_gradient_matches_single_process(tmp_path, samples, batch_size):
     """Also where the rows do not divide by the processes, and where a process has none."""
@@ -120,6 +122,7 @@ def test_gradient_matches_single_process(tmp_path, samples, batch_size):
             assert_same(torch.tensor(found[name]), torch.tensor(values))
 
 
+@pytest.mark.integration
 def test_resume_with_different_world_size(tmp_path, single_process_run):
     def config(rounds: int):
         return make_tiny_config(tmp_path, rounds=rounds, prompts={"per_round": 2})
@@ -137,6 +140,7 @@ def test_resume_with_different_world_size(tmp_path, single_process_run):
     assert_same(load(read_exported_adapter(folder))["color"], load(read_exported_adapter(single_process_run))["color"])
 
 
+@pytest.mark.integration
 def test_failed_samples_are_counted_over_all_processes(tmp_path):
     """All that fail are in the shard of one process: of the whole they are a quarter, which is allowed."""
 
@@ -181,6 +185,7 @@ def test_fsdp_gradients_match_unsharded(tmp_path, fsdp_environment, family):
     run_distributed(work)
 
 
+@pytest.mark.integration
 def test_fsdp_supports_offloading_other_components(tmp_path, fsdp_environment):
     """On the CPU they are moved from the CPU to the CPU, by hooks that must stay as they are."""
 
@@ -200,6 +205,7 @@ def test_fsdp_supports_offloading_other_components(tmp_path, fsdp_environment):
     run_distributed(work)
 
 
+@pytest.mark.integration
 def test_fsdp_run_matches_unsharded(tmp_path, fsdp_environment):
     """Both the single batch of an evaluation and the three rows of a step leave a process without work of its own."""
     training = {"learning_rate": 1e-3, "batch_size": 3, "micro_batch_size": 1, "steps": 2, "ema_decay": 0.5}
@@ -217,6 +223,7 @@ def test_fsdp_run_matches_unsharded(tmp_path, fsdp_environment):
         assert a.training == pytest.approx(b.training, rel=1e-3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sharded", [False, True])
 def test_default_recipe_matches_single_process(tmp_path, request, sharded):
     settings = {
@@ -259,6 +266,7 @@ def test_fsdp_drafts_make_equal_passes_on_all_ranks(tmp_path, fsdp_environment):
     assert read_metrics(config.folder / "metrics.jsonl")[1].selected >= 2
 
 
+@pytest.mark.integration
 def test_fsdp_rejects_variable_length_prompts(fsdp_environment):
     def work() -> None:
         policy = DiffusionPolicy(
@@ -331,6 +339,7 @@ def test_fsdp_llm_run_matches_unsharded(tmp_path, fsdp_environment, algorithm):
     assert_all_same(ones.values(), map(twos.get, ones))
 
 
+@pytest.mark.integration
 def test_missing_scores_of_other_rank_raise(tmp_path):
     def work() -> None:
         run = make_three_weights_run(make_tiny_config(tmp_path / str(Accelerator().process_index)))

@@ -54,6 +54,7 @@ def test_select_drafts(reward_K, keep, with_losers, expected):
     assert select_drafts(reward_K, keep, with_losers=with_losers) == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("algorithm", "ranks"),
     [({"name": "raft"}, (0, 1)), ({"name": "raft", "options": {"baseline": True}}, (0, 3)), ({"name": "dpo"}, (0, 3))],
@@ -73,6 +74,7 @@ def test_chosen_seeds_are_sampled_again_in_all_steps(tmp_path, algorithm, ranks)
     torch.testing.assert_close(samples[0].latents, expected.latents, atol=1e-3, rtol=1e-4)
 
 
+@pytest.mark.integration
 def test_drafts_count_as_work_but_not_as_samples(reference_run):
     report = reference_run.reports[1]
     assert (report.requested, report.scored, report.selected) == (8, 8, 4)
@@ -82,6 +84,7 @@ def test_drafts_count_as_work_but_not_as_samples(reference_run):
     assert (planned.work["sample"].passes, planned.report.selected) == (cost.passes, report.selected)
 
 
+@pytest.mark.integration
 def test_resume_during_sampling_is_exact(tmp_path, reference_run):
     config = copy_run(reference_run.config, tmp_path, until=1)
     run = make_pipeline_run(config)
@@ -143,6 +146,7 @@ def test_removed_setting_is_ignored_only_in_saved_runs(tmp_path, removed):
         load_config(tmp_path / "config.yaml")
 
 
+@pytest.mark.integration
 def test_metrics_with_removed_fields_are_read(tmp_path, reference_run):
     line = (reference_run.folder / "metrics.jsonl").read_text().splitlines()[0]
     values = json.loads(line) | {"pruned": 12, "schedules": [{"gain": 0.9}]}

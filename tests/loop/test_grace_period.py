@@ -15,6 +15,8 @@ from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import CheckpointManager
 from support.tiny_runs import RecordingDisplay, ThreeWeights, make_three_weights_run, make_tiny_config
 
+pytestmark = pytest.mark.integration
+
 GRACE_S = 0.5
 
 

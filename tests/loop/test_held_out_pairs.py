@@ -38,6 +38,7 @@ def make_pair(number: int, chosen: float, rejected: float) -> Example:
     return Example(sample=sample(chosen, 2 * number), others=(Example(sample=sample(rejected, 2 * number + 1)),))
 
 
+@pytest.mark.integration
 def test_held_out_pairs_report_preference_accuracy(tmp_path):
     config = make_preference_config(tmp_path, training={"learning_rate": 0.05, "batch_size": 4, "steps": 20})
     run = make_three_weights_run(config, data=[make_pair(i, 0.5, -0.5) for i in range(8)])
@@ -55,6 +56,7 @@ def test_held_out_pairs_report_preference_accuracy(tmp_path):
     assert read_metrics(result.folder / "metrics.jsonl")[1].evaluations[0].metrics[HELD_OUT_PAIRS] == fraction
 
 
+@pytest.mark.integration
 def test_pairs_are_held_out_by_prompt(tmp_path):
     write_preferences(tmp_path / "data", lines=60)
     config = make_preference_config(tmp_path, held_out=0.2, training={"learning_rate": 1e-3})

@@ -78,6 +78,7 @@ def test_differentiable_rewards_get_one_size_per_batch(tmp_path):
     assert read_exported_adapter(run_rounds(make_pipeline_run(config)).folder)
 
 
+@pytest.mark.integration
 def test_user_images_get_nearest_size(tmp_path):
     data = write_preferences(tmp_path / "data", lines=3)
     Image.new("RGB", (90, 40), (250, 20, 20)).save(data / "wide.png")

@@ -40,6 +40,7 @@ def nan_model(tmp_path: Path) -> Path:
     return tmp_path / "model"
 
 
+@pytest.mark.integration
 def test_train_stops_at_base_evaluation_if_latents_are_nan(tmp_path, nan_model):
     config_path = tmp_path / "run.yaml"
     config = make_tiny_config(tmp_path, model={"path": str(nan_model)}, rewards=[{"name": "jpeg"}])
@@ -60,6 +61,7 @@ def test_sample_writes_no_images_of_nan(tmp_path, nan_model):
     assert not out.exists()
 
 
+@pytest.mark.integration
 def test_sample_writes_valid_images_if_only_some_are_nan(tmp_path, monkeypatch, caplog):
     make_tiny_pipeline().save_pretrained(tmp_path / "model")
     decode = AutoencoderKL.decode
@@ -76,6 +78,7 @@ def test_sample_writes_valid_images_if_only_some_are_nan(tmp_path, monkeypatch, 
     assert list((tmp_path / "images").glob("*.png"))
 
 
+@pytest.mark.integration
 def test_nan_pixels_blame_vae(tmp_path):
     pipeline = make_tiny_pipeline()
     pipeline.vae.decoder.conv_out.bias.data[0] = math.nan  # one channel: the image is not black
@@ -83,6 +86,7 @@ def test_nan_pixels_blame_vae(tmp_path):
         run_rounds(make_pipeline_run(make_tiny_config(tmp_path), pipeline=pipeline))
 
 
+@pytest.mark.integration
 def test_nan_logits_stop_language_model(tmp_path):
     model = make_tiny_language_model()
     model.transformer.lm_head.weight.data[3] = math.nan
@@ -172,6 +176,7 @@ def test_nan_in_first_round_exports_nothing(tmp_path):
     assert not (config.folder / "lora").exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("contrasts", "expected_round"),
     [

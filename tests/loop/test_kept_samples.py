@@ -14,6 +14,8 @@ from raftdiff.reporting.result import Result
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import make_three_weights_run, make_tiny_config, read_exported_adapter
 
+pytestmark = pytest.mark.integration
+
 ROUNDS = 5
 REPLAY = {"replay": 0.5}
 

@@ -25,6 +25,8 @@ from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config, read_exported_adapter, redness
 
+pytestmark = pytest.mark.integration
+
 TWO = [{"name": "redness"}, {"name": "greenness", "weight": 0.5}]
 
 

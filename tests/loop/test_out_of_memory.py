@@ -23,6 +23,8 @@ from raftdiff.reporting.tables import flatten_metrics
 from support.tiny_runs import make_pipeline_run, make_tiny_config, read_exported_adapter
 from support.tiny_text import make_text_config, make_text_run
 
+pytestmark = pytest.mark.integration
+
 TRAINING = {"learning_rate": "auto", "steps": 2, "batch_size": 4}
 RANKED_WITH_KL = {"name": "raft", "options": {"kl_weight": 0.01, "keep_ties": True}}
 

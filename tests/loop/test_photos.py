@@ -59,6 +59,7 @@ def find_triggers(**settings) -> list[str]:
     return resolve_triggers(config, build_algorithm(config)).triggers
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("data", "size"),
     [
@@ -78,6 +79,7 @@ def test_data_settings_apply_to_example_images(tmp_path, monkeypatch, caplog, da
     assert "8 of the 8 examples have no caption" in caplog.text
 
 
+@pytest.mark.integration
 def test_unsupported_buckets_fall_back_to_size_of_model(tmp_path):
     def check_square(module, args):
         if args[0].shape[-1] != args[0].shape[-2]:
@@ -89,6 +91,7 @@ def test_unsupported_buckets_fall_back_to_size_of_model(tmp_path):
     assert make_pipeline_run(config, pipeline=pipeline).data[0].sample.size == (32, 32)
 
 
+@pytest.mark.integration
 def test_every_change_to_a_photo_is_reported(tmp_path, caplog):
     caplog.set_level("INFO", "raftdiff")
     folder = write_examples(tmp_path / "photos", 1, RED)
@@ -147,6 +150,7 @@ def test_run_asks_which_shared_tag_is_the_trigger(tmp_path, setting, captions, c
     assert find_triggers(**settings, adapter={"triggers": []}) == []
 
 
+@pytest.mark.integration
 def test_question_comes_before_any_download(tmp_path):
     photos = write_photos(tmp_path / "photos", {".": BOORU_CAPTIONS})
     line = run_cli_failing("train", "--preset=sdxl-like", "--references", photos, "--output", tmp_path / "runs")
@@ -159,6 +163,7 @@ def test_names_of_classes_are_not_asked_about(tmp_path):
     assert find_triggers(algorithm="sft", data=write_photos(tmp_path, {"rose": ["", ""], "tulip": ["", ""]})) == []
 
 
+@pytest.mark.integration
 def test_words_that_sentences_share_are_reported(tmp_path, caplog):
     caplog.set_level("INFO", "raftdiff")
     photos = write_photos(tmp_path / "photos", {".": ["photo of zwx dog at sea", "zwx dog eats"]})
@@ -172,6 +177,7 @@ def test_saved_run_without_trigger_is_not_asked_again(tmp_path):
     assert find_triggers(**load_saved_config(tmp_path / "config.yaml").model_dump()) == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("num_class_images", [2, 6])
 def test_sft_trains_on_examples_and_regularization_images(tmp_path, num_class_images):
     write_photos(tmp_path, {"img/10_sks dog": ["at sea", "", ""], "reg/1_dog": [""] * num_class_images})
@@ -212,6 +218,7 @@ def test_image_without_caption_gets_trigger_of_its_folder(tmp_path):
     assert read_training_captions(config)[-1] == "zwx dog"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("setting", ["references", "data"])
 def test_repeats_are_weights_that_alternative_captions_share(tmp_path, setting):
     folder = write_photos(tmp_path / "photos", {"1_sks cat": [""], "5_zwx dog": ["at sea\n[trigger] runs"]})
@@ -258,6 +265,7 @@ def subject(subject_run) -> raftdiff.Result:
     return raftdiff.run_rounds(subject_run)
 
 
+@pytest.mark.integration
 def test_preservation_compares_predictions_without_trigger(subject_run, subject):
     policy = subject_run.policy
     [example] = read_examples([subject_run.data[0]])
@@ -272,6 +280,7 @@ def test_preservation_compares_predictions_without_trigger(subject_run, subject)
     assert (loss_B - metrics["error"]).item() == pytest.approx(2 * expected, rel=1e-3)
 
 
+@pytest.mark.integration
 def test_change_without_trigger_is_reported(subject):
     store = SampleStore(subject.config.paths.without_trigger)
     assert [sample.prompt.text for sample in store.list_samples(1)] == list(PROMPTS)
@@ -284,6 +293,7 @@ def test_change_without_trigger_is_reported(subject):
         assert CHANGE_WITHOUT_TRIGGER in file.read_text(encoding="utf-8")
 
 
+@pytest.mark.integration
 def test_every_export_has_the_trigger(subject, tmp_path):
     kohya = raftdiff.export_lora(subject.folder, format="kohya", output=tmp_path / "star.safetensors")
     half = raftdiff.export_lora(subject.folder, dtype="fp16", output=tmp_path / "half")
@@ -302,6 +312,7 @@ def test_every_export_has_the_trigger(subject, tmp_path):
         assert f'"{prompt}"' in (tmp_path / prompt / "metadata.jsonl").read_text()
 
 
+@pytest.mark.integration
 def test_raft_keeps_trigger_of_initial_lora(subject, tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, model=subject.config.model, adapter={"init_from": subject.folder})
     run = raftdiff.build(config, rewards={"redness": Redness()})
@@ -310,6 +321,7 @@ def test_raft_keeps_trigger_of_initial_lora(subject, tmp_path):
     assert read_header(find_lora_file(result.lora_path))["modelspec.trigger_phrase"] == "zwx star"
 
 
+@pytest.mark.integration
 def test_compared_methods_share_the_trigger(subject, tmp_path):
     config = configure(tmp_path, model=subject.config.model, references=subject.config.references)
     base = config.model_dump(mode="json", exclude_unset=True, exclude={"name", "output", "seed", "algorithm"})
@@ -319,6 +331,7 @@ def test_compared_methods_share_the_trigger(subject, tmp_path):
     assert [load_saved_config(run.paths.config).triggers for _, run in settings.runs()] == [["zwx star"]] * 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("header", "expected"),
     [
@@ -357,6 +370,7 @@ def test_shared_tags_of_a_lora_are_listed(tmp_path, caplog):
     assert raised.value.candidates == ["1girl", "mirelle"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("triggers", "prefix"), [(None, "mirelle, "), ([], "")])
 def test_continued_kohya_lora_keeps_its_trigger_and_tags(subject, tmp_path, triggers, prefix):
     tags = {"10_mirelle": {"mirelle": 40, "1girl": 40}}
@@ -373,6 +387,7 @@ def test_continued_kohya_lora_keeps_its_trigger_and_tags(subject, tmp_path, trig
         assert json.loads(read_header(find_lora_file(path))["ss_tag_frequency"]) == tags
 
 
+@pytest.mark.integration
 def test_run_of_0_3_keeps_its_prompts_and_crops(subject, tmp_path):
     values = yaml.safe_load(subject.config.paths.config.read_text())
     del values["training"]["target_drift"], values["adapter"]["triggers"]

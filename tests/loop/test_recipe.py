@@ -120,6 +120,7 @@ def test_failed_measurement_keeps_the_rate(num_good_rounds):
     assert controller.learning_rate == rate
 
 
+@pytest.mark.integration
 def test_probe_reports_predictions_of_nan(tmp_path):
     run = make_pipeline_run(configure(tmp_path))
     probe = ImageDriftProbe(run.policy, run.policy.sample(run.prompts, range(4)), run.batcher)
@@ -177,6 +178,7 @@ def test_policy_gradients_on_images_take_small_shrinking_steps(settings, schedul
     assert training.target_drift == drift
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     settings = {"steps": 16, "target_drift": 0.002}  # which the tiny model reaches below `MAX_LEARNING_RATE`
@@ -189,6 +191,7 @@ def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     assert 1 / 4 < weak["drift"] / strong["drift"] < 4  # 256 at equal rates
 
 
+@pytest.mark.integration
 def test_report_shows_the_rate_and_the_drift(plain_run):
     report = plain_run.report_path.read_text()
     assert "training: learning_rate" in report
@@ -204,12 +207,14 @@ def test_step_size_of_the_user_changes_no_other_setting(modality, algorithm, nam
     assert list(diff_configs(resolve(config), resolve(changed))) == [f"training.{name}"]
 
 
+@pytest.mark.integration
 def test_fixed_rate_is_divided_by_the_root_of_the_round(tmp_path):
     config = configure(tmp_path, training={"learning_rate": 0.003})
     reports = run_rounds(make_pipeline_run(config)).reports
     assert [report.training["learning_rate"] for report in reports[1:]] == pytest.approx([0.003, 0.003 / 2**0.5])
 
 
+@pytest.mark.integration
 def test_rounding_errors_do_not_count_as_drift(tmp_path):
     config = configure(tmp_path, sampling={"guidance_scale": 7.5}, training={"precision": "bf16"})
     run = make_pipeline_run(config)
@@ -233,6 +238,7 @@ class StopInRound2(RecordingDisplay):
             signal.raise_signal(signal.SIGTERM)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_resuming_within_a_round_gives_the_same_adapter(tmp_path, algorithm):
     whole, stopped = (configure(tmp_path / name, algorithm, training={"steps": 6}) for name in ("whole", "stopped"))
@@ -283,6 +289,7 @@ def make_scripted_run(output: Path, offsets: Sequence[float], **settings: Any) -
     return build(config, pipeline=make_tiny_pipeline(), rewards={reward.name: reward}, display=display), display
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("offsets", "best_round"), [([0, 1, 0.5, 2], 1), ([0, -1, -1, 2], 0)])
 def test_harmful_round_is_undone_and_steps_get_smaller(tmp_path, offsets, best_round):
     run, display = make_scripted_run(tmp_path, offsets, training={"save_every_steps": 1})
@@ -302,6 +309,7 @@ def test_harmful_round_is_undone_and_steps_get_smaller(tmp_path, offsets, best_r
     assert result.exported.round == 3
 
 
+@pytest.mark.integration
 def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_path):
     run, _ = make_scripted_run(tmp_path, [0, -2, -1, -3, 0, 0])
     result = run_rounds(run)
@@ -313,6 +321,7 @@ def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_
     assert "Load the adapter" not in report
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("early_stopping", "factor"), [(True, 0.5), (False, 1.0)])
 def test_run_with_a_fixed_rate_goes_back_after_harm(tmp_path, early_stopping, factor):
     settings = {"training": {"learning_rate": 1e-3}, "evaluation": {"early_stopping": early_stopping}}
@@ -321,6 +330,7 @@ def test_run_with_a_fixed_rate_goes_back_after_harm(tmp_path, early_stopping, fa
     assert ("going back to the base model" in display.text) == early_stopping
 
 
+@pytest.mark.integration
 def test_run_stops_after_harm_if_it_has_no_checkpoint_to_go_back_to(tmp_path):
     run_rounds(make_scripted_run(tmp_path, [0, -1], evaluation={"early_stopping": False})[0])
     run, display = make_scripted_run(tmp_path, [0, -1, 1])
@@ -328,6 +338,7 @@ def test_run_stops_after_harm_if_it_has_no_checkpoint_to_go_back_to(tmp_path):
     assert "stopped after round 1" in display.text
 
 
+@pytest.mark.integration
 def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tmp_path):
     run, _ = make_scripted_run(tmp_path, [0, 2, -1, 1.99, 3, 4], training={"learning_rate": 1e-3})
     phases = [report.phase for report in run_rounds(replace(run, algorithm=Rest())).reports[1:]]
@@ -336,6 +347,7 @@ def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tm
     assert [phase.learning_rate for phase in phases] == [1, 0.5, 0.5, 0.5, 0.25]
 
 
+@pytest.mark.integration
 def test_offline_run_goes_back_if_its_reward_falls(tmp_path):
     run, display = make_scripted_run(tmp_path, [0, 1, -1, 2], training={"learning_rate": 1e-3})
     data = [Example(sample=sample) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))]
@@ -344,6 +356,7 @@ def test_offline_run_goes_back_if_its_reward_falls(tmp_path):
     assert result.reports[3].phase.learning_rate == 0.5
 
 
+@pytest.mark.integration
 def test_run_without_signal_stops_and_finds_nothing(tmp_path):
     run, display = make_scripted_run(tmp_path, [0] * 7)
     run.rewards[0].reward.noise = 0.001
@@ -353,6 +366,7 @@ def test_run_without_signal_stops_and_finds_nothing(tmp_path):
     assert "found nothing" in result.verdict.advice
 
 
+@pytest.mark.integration
 def test_gain_within_the_noise_does_not_stop_a_run(tmp_path):
     run, _ = make_scripted_run(tmp_path, [0] * 6)
     run.rewards[0].reward.noise = 0.05
@@ -361,6 +375,7 @@ def test_gain_within_the_noise_does_not_stop_a_run(tmp_path):
     assert result.verdict.kind != "healthy"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("block_rounds", "offsets", "evaluated_rounds"),
     [(1, [0, 1, -1, 1], [0, 2, 3]), (2, [0, 1, 1, -1, -1, 1], [0, 4, 5])],
@@ -374,6 +389,7 @@ def test_block_between_evaluations_is_evaluated_if_its_own_scores_fell(
     assert [report.round for report in run_rounds(run).reports if report.evaluations] == evaluated_rounds
 
 
+@pytest.mark.integration
 def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, capsys):
     options = ["--rounds=1", "--prompts.per_round=1", "--training.steps=1", "--training.learning_rate=1e-12"]
     evaluation = ["--evaluation.prompts=[a red cross, a blue circle]", "--sampling.num_inference_steps=2"]
@@ -386,6 +402,7 @@ def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, cap
 # -- the full size ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_exported_round_is_evaluated_at_the_full_size(tmp_path, plain_run):
     config = configure(tmp_path, evaluation={"full_size": {"height": 32, "width": 48}})
     result = run_rounds(make_pipeline_run(config))
@@ -400,6 +417,7 @@ def test_exported_round_is_evaluated_at_the_full_size(tmp_path, plain_run):
     assert run_rounds(make_pipeline_run(config), resume=True).reports == result.reports
 
 
+@pytest.mark.integration
 def test_plan_counts_the_probe_and_the_full_size(tmp_path):
     evaluation = {"every": 10, "seeds_per_prompt": 3, "full_size": {"height": 32, "width": 32}}
     run, _ = make_scripted_run(tmp_path, [0, 1, 2, 3], evaluation=evaluation, training={"steps": 9})

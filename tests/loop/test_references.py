@@ -96,6 +96,7 @@ def finished(tmp_path_factory) -> raftdiff.Result:
     return raftdiff.run_rounds(make_pipeline_run(config))
 
 
+@pytest.mark.integration
 def test_run_subtracts_baseline_with_seeds_of_its_own(finished):
     baseline = list(open_baseline_store(finished.folder).read_samples(0))
     evaluated = list(open_evaluation_store(finished.folder, 1.0).read_samples(0))
@@ -108,6 +109,7 @@ def test_run_subtracts_baseline_with_seeds_of_its_own(finished):
     assert finished.base[0].metrics["reference-similarity"].mean == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.integration
 def test_resume_with_moved_examples_gives_same_scores(finished, tmp_path):
     moved = shutil.copytree(finished.config.references.path, tmp_path / "moved")
     config = copy_run(finished.config, tmp_path, until=1)
@@ -120,6 +122,7 @@ def test_resume_with_moved_examples_gives_same_scores(finished, tmp_path):
         raftdiff.run_rounds(make_pipeline_run(config), resume=True)
 
 
+@pytest.mark.integration
 def test_sft_trains_on_examples_that_are_not_held_out(tmp_path):
     folder = write_examples(tmp_path / "images", 5, RED)
     references = ReferencesConfig(path=folder, trigger="star")
@@ -213,6 +216,7 @@ def test_trigger_option_is_not_read_as_yaml(tmp_path):
     assert yaml.safe_load(shown.out)["references"]["trigger"] == "[V] dog"
 
 
+@pytest.mark.integration
 def test_sample_adds_trigger_of_run(tmp_path):
     references = {"path": write_examples(tmp_path / "images", 2, RED), "trigger": "star", "eval_fraction": 0}
     make_tiny_pipeline().save_pretrained(tmp_path / "model")
@@ -245,6 +249,7 @@ def test_plan_counts_examples_of_sft(tmp_path):
     assert "each on 8 of your own examples" in shown.out
 
 
+@pytest.mark.integration
 def test_evaluate_repeats_scores_of_run(finished):
     run = replace(make_pipeline_run(finished.config), prompts=[Prompt(text="not what the baseline shows")])
     [base], _ = evaluate_run(run)
@@ -252,6 +257,7 @@ def test_evaluate_repeats_scores_of_run(finished):
     assert base.per_sample[name] == pytest.approx(finished.base[0].per_sample[name], abs=1e-5)
 
 
+@pytest.mark.integration
 def test_evaluate_rejects_edited_examples(finished, tmp_path):
     edited = shutil.copytree(finished.config.references.path, tmp_path / "edited")
     (edited / "0.png").unlink()
@@ -260,6 +266,7 @@ def test_evaluate_rejects_edited_examples(finished, tmp_path):
         raftdiff.evaluate_lora(config, pipeline=make_tiny_pipeline(), rewards={"redness": Redness()})
 
 
+@pytest.mark.integration
 def test_align_warns_of_near_copies_even_after_examples_are_gone(finished, tmp_path):
     assert "near copies" not in repr(finished)
     folder = write_examples(tmp_path / "images", 2, RED)

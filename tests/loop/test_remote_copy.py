@@ -30,6 +30,7 @@ def read_contents(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in files}
 
 
+@pytest.mark.integration
 def test_resume_on_other_machine_is_exact(tmp_path):
     whole = run_rounds(make_three_weights_run(make_tiny_config(tmp_path / "whole", rounds=3)))
 
@@ -70,6 +71,7 @@ def test_sync_is_incremental_and_deletes_removed_files(tmp_path):
     assert read_contents(store / "other" / "run") == {"a": b"a", "b": b"new"}
 
 
+@pytest.mark.integration
 def test_new_run_does_not_overwrite_existing_copy(tmp_path):
     def config(folder: str):
         return make_tiny_config(tmp_path / folder, rounds=1, remote_uri=(tmp_path / "store").as_uri())
@@ -81,6 +83,7 @@ def test_new_run_does_not_overwrite_existing_copy(tmp_path):
     assert read_contents(tmp_path / "store") == before and not config("there").folder.joinpath("config.yaml").exists()
 
 
+@pytest.mark.integration
 def test_failed_copy_does_not_stop_run(tmp_path, caplog):
     (tmp_path / "store").write_text("a file")
     config = make_tiny_config(tmp_path, rounds=1, remote_uri=(tmp_path / "store").as_uri())
@@ -100,6 +103,7 @@ def test_url_without_run_is_rejected(tmp_path):
         fetch_run(f"{tmp_path.as_uri()}/x", tmp_path / "runs" / "x")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "uri", ["odd://me:sesame@host", "odd://me:open/sesame@host", "simplecache::odd://me:sesame@host"]
 )
@@ -183,6 +187,7 @@ def test_permanent_errors_are_not_retried(tmp_path, failures):
         object_store.upload_file(tmp_path / "file", f"flaky://{tmp_path}/there/file", retry=True)
 
 
+@pytest.mark.integration
 def test_single_machine_trains_through_lasting_outage_and_fails_at_last_copy(tmp_path, failures, monkeypatch):
     monkeypatch.setattr(object_store, "MAX_OUTAGE_S", 0.0)
     config = make_tiny_config(tmp_path / "here", remote_uri=f"flaky://{tmp_path}/store")

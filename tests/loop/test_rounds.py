@@ -120,6 +120,7 @@ def flip_bit(file: Path) -> None:
 # ------------------------------------------------------------------------------------------------ what a run leaves
 
 
+@pytest.mark.integration
 def test_run_raises_reward_and_writes_lora_report_and_metrics(tmp_path):
     result = run_to_end(
         make_tiny_config(tmp_path, rounds=6, sampling={"samples_per_prompt": 8}, training={"steps": 20})
@@ -140,6 +141,7 @@ class UnreadableExportPolicy(ThreeWeights):
         return "its outputs are 14.0% off"
 
 
+@pytest.mark.integration
 def test_failed_export_check_keeps_lora_and_reports_it(tmp_path, reference_adapter):
     display = RecordingDisplay()
     result = run_to_end(make_tiny_config(tmp_path), policy=UnreadableExportPolicy(), display=display)
@@ -153,6 +155,7 @@ def test_failed_export_check_keeps_lora_and_reports_it(tmp_path, reference_adapt
     assert result.report_path.is_file()
 
 
+@pytest.mark.integration
 def test_failed_report_keeps_run_and_lora(tmp_path, reference_adapter):
     config, display = make_tiny_config(tmp_path), RecordingDisplay()
 
@@ -169,6 +172,7 @@ def test_failed_report_keeps_run_and_lora(tmp_path, reference_adapter):
     assert note.startswith("the report could not be written: StorageError: cannot write ") and note in display.text
 
 
+@pytest.mark.integration
 def test_align_returns_loadable_lora(tmp_path):
     pipe = make_tiny_pipeline()
     before = [p.detach().clone() for p in pipe.vae.parameters()]
@@ -194,6 +198,7 @@ def test_align_returns_loadable_lora(tmp_path):
     assert all(torch.equal(a, b) for a, b in zip(before, pipe.vae.parameters(), strict=True))
 
 
+@pytest.mark.integration
 def test_cost_tracker_counts_all_denoiser_rows(tmp_path):
     guided = {"sampling": {"guidance_scale": 2.0}}
     config = make_tiny_config(tmp_path, rounds=1, **guided, evaluation={"guidance_scales": [1.0]})
@@ -213,18 +218,21 @@ def test_held_out_seeds_are_never_trained_on(two_rounds):
     assert len(trained) == 16 and len(judged) == 4 and not trained & judged
 
 
+@pytest.mark.integration
 def test_rounds_exhaust_prompts_before_repeating(tmp_path):
     folder = run_to_end(make_tiny_config(tmp_path, prompts={"per_round": 2})).folder
     seen = [s.prompt.text for round in (1, 2) for s in SampleStore(folder).read_samples(round)]
     assert Counter(seen) == dict.fromkeys(PROMPTS, 2)
 
 
+@pytest.mark.integration
 def test_ignored_trajectory_sampler_is_reported(tmp_path):
     display = RecordingDisplay()
     make_pipeline_run(make_tiny_config(tmp_path, sampling={"trajectory_sampler": "cps"}), display=display)
     assert "algorithm raft ignores sampling.trajectory_sampler, which is for policy-gradient" in display.messages
 
 
+@pytest.mark.integration
 def test_prompts_per_round_default_to_at_most_32(tmp_path):
     def recorder(source: Sequence[str], **settings: int | None) -> list[str]:
         display = RecordingDisplay()
@@ -238,6 +246,7 @@ def test_prompts_per_round_default_to_at_most_32(tmp_path):
     assert inspect.signature(align).parameters["prompts_per_round"].default == RunConfig().prompts.per_round == 32
 
 
+@pytest.mark.integration
 def test_evaluation_guidance_defaults_to_policy_guidance(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, sampling={"guidance_scale": None})
     policy = ThreeWeights()
@@ -248,6 +257,7 @@ def test_evaluation_guidance_defaults_to_policy_guidance(tmp_path):
 # ------------------------------------------------------------------------------------------------ going on
 
 
+@pytest.mark.integration
 def test_resume_with_added_round_is_exact(tmp_path, reference_pipeline_run):
     settings = {"training": {"save_every_steps": 2}}
     run_pipeline_to_end(make_tiny_config(tmp_path, rounds=1, **settings))
@@ -285,6 +295,7 @@ def test_resume_after_kill_at_any_write_is_exact(tmp_path, reference_adapter):
         assert not list(killed.folder.rglob("*.tmp"))
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_pipeline_resumes_mid_round(tmp_path, reference_pipeline_run):
     config = make_tiny_config(tmp_path, training={"save_every_steps": 2})
@@ -303,6 +314,7 @@ def test_pipeline_resumes_mid_round(tmp_path, reference_pipeline_run):
     assert resumed.reports[2].training == reference_pipeline_run.reports[2].training  # the steps before the kill count
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("round", "stage"), [(2, "sample"), (1, "score"), (1, "train"), (2, "train"), (1, "evaluate")])
 def test_sigterm_exits_with_143_and_resume_is_exact(tmp_path, reference_adapter, round, stage):
     config = make_tiny_config(tmp_path)
@@ -318,6 +330,7 @@ def test_sigterm_exits_with_143_and_resume_is_exact(tmp_path, reference_adapter,
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
+@pytest.mark.integration
 def test_round_resumed_in_training_reports_all_its_work(tmp_path):
     config = make_tiny_config(tmp_path / "interrupted")
     display = RecordingDisplay(lambda at, name: terminate() if (at, name) == (1, "train") else None)
@@ -333,6 +346,7 @@ def test_round_resumed_in_training_reports_all_its_work(tmp_path):
     assert found == expected
 
 
+@pytest.mark.integration
 def test_sigterm_in_last_step_keeps_all_steps(tmp_path, reference_adapter):
     class Last(RecordingDisplay):
         def advance(self, count=1, metrics=None):
@@ -348,6 +362,7 @@ def test_sigterm_in_last_step_keeps_all_steps(tmp_path, reference_adapter):
     assert read_exported_adapter(result.folder) == reference_adapter and result.reports[1].training["steps"] == 3
 
 
+@pytest.mark.integration
 def test_hung_reward_is_abandoned_after_grace_period(tmp_path, reference_adapter, monkeypatch):
     monkeypatch.setattr(interrupts, "GRACE_S", 0.05)
 
@@ -373,6 +388,7 @@ def test_sigint_exits_with_130_and_prints_resume_folder(tmp_path):
     assert stopped.value.exit_code == 130 and f"`raftdiff resume {config.folder}`" in str(stopped.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("corrupt", ["flip", "remove"])
 def test_resume_falls_back_from_corrupt_checkpoint(tmp_path, two_rounds, reference_adapter, corrupt):
     config = copy_run(two_rounds, tmp_path)
@@ -396,6 +412,7 @@ def test_resume_without_checkpoint_does_not_restart_silently(tmp_path, two_round
     assert len(read_metrics(config.folder / "metrics.jsonl")) == 3  # and nothing is touched
 
 
+@pytest.mark.integration
 def test_checkpoint_fallback_discards_later_outputs(tmp_path, one_round, two_rounds):
     config = copy_run(two_rounds, tmp_path / "back", rounds=3)
     run_to_end(config, resume=True)
@@ -408,6 +425,7 @@ def test_checkpoint_fallback_discards_later_outputs(tmp_path, one_round, two_rou
     assert resumed.reports[3].evaluations == straight.reports[3].evaluations
 
 
+@pytest.mark.integration
 def test_resume_rejects_identity_changes_and_logs_others(tmp_path, one_round, reference_adapter):
     copy_run(one_round, tmp_path)
     with pytest.raises(ResumeError, match=re.escape("seed: 0 -> 7")):
@@ -420,6 +438,7 @@ def test_resume_rejects_identity_changes_and_logs_others(tmp_path, one_round, re
     assert {"resuming with rounds: 1 -> 2", "resuming with max_failed: 0.25 -> 0.5"} <= set(display.messages)
 
 
+@pytest.mark.integration
 def test_resume_flag_must_match_folder_state(tmp_path, one_round):
     with pytest.raises(ResumeError, match="no run to resume"):
         run_to_end(make_tiny_config(tmp_path), resume=True)
@@ -428,6 +447,7 @@ def test_resume_flag_must_match_folder_state(tmp_path, one_round):
         run_to_end(config)
 
 
+@pytest.mark.integration
 def test_locked_run_folder_error_names_owner(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1)
 
@@ -444,6 +464,7 @@ def test_locked_run_folder_error_names_owner(tmp_path):
     assert exc_info == [0]
 
 
+@pytest.mark.integration
 def test_early_stopping_evaluates_last_round(tmp_path):
     planned = make_tiny_config(tmp_path / "planned", evaluation={"every": 3}, rounds=3)
     short = run_to_end(make_tiny_config(tmp_path / "short", evaluation={"every": 3}, rounds=1))
@@ -459,6 +480,7 @@ def test_early_stopping_evaluates_last_round(tmp_path):
     assert [bool(report.evaluations) for report in longer.reports] == [True, True, False, True]
 
 
+@pytest.mark.integration
 def test_resume_rejects_other_base_model(tmp_path, one_round):
     copy_run(one_round, tmp_path)
     with pytest.raises(
@@ -467,6 +489,7 @@ def test_resume_rejects_other_base_model(tmp_path, one_round):
         run_to_end(make_tiny_config(tmp_path), resume=True, policy=ThreeWeights(base=0.5))
 
 
+@pytest.mark.integration
 def test_lora_of_another_base_does_not_load(reference_pipeline_run):
     other = DiffusionPolicy(make_tiny_pipeline(), guidance_scale=1.0)  # of rank 16
     saved = checkpoint.CheckpointManager(reference_pipeline_run.folder / "checkpoints").load(2)
@@ -474,6 +497,7 @@ def test_lora_of_another_base_does_not_load(reference_pipeline_run):
         other.load_adapter(saved.tensors("adapter"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("write", [1, 14, 27])
 def test_full_disk_error_allows_resume(tmp_path, reference_adapter, monkeypatch, write):
     config = make_tiny_config(tmp_path, training={"save_every_steps": 2})
@@ -499,6 +523,7 @@ def test_full_disk_error_allows_resume(tmp_path, reference_adapter, monkeypatch,
 # ------------------------------------------------------------------------------------------------ failures counted
 
 
+@pytest.mark.integration
 def test_scored_failed_and_skipped_sum_to_requested(tmp_path):
     """One black image of each 4 prompts, and a scorer that raises on one prompt and gives NaN for another."""
 
@@ -514,6 +539,7 @@ def test_scored_failed_and_skipped_sum_to_requested(tmp_path):
     assert result.base[0].failed == 3
 
 
+@pytest.mark.integration
 def test_tolerated_reward_failures_are_not_retried(tmp_path):
     asked: list[str] = []
 
@@ -531,6 +557,7 @@ def test_tolerated_reward_failures_are_not_retried(tmp_path):
     assert (report.scored, report.failed) == (6, 2)
 
 
+@pytest.mark.integration
 def test_max_failed_stops_run_and_allows_resume(tmp_path, reference_adapter):
     calls = count()
 
@@ -550,6 +577,7 @@ def test_max_failed_stops_run_and_allows_resume(tmp_path, reference_adapter):
             assert [report.failed for report in reports[1:]] == [8, 8]
 
 
+@pytest.mark.integration
 def test_two_empty_rounds_stop_run_and_resume_adds_none(tmp_path):
     config = make_tiny_config(tmp_path, rounds=5, algorithm={"options": {"min_reward": 1e9}})
     display = RecordingDisplay()
@@ -581,6 +609,7 @@ class RecordingRaft(Raft):
 seen: Counter[str] = Counter()
 
 
+@pytest.mark.integration
 def test_replay_and_user_data_fractions(tmp_path):
     seen.clear()
     config = make_tiny_config(
@@ -596,6 +625,7 @@ def test_replay_and_user_data_fractions(tmp_path):
     assert seen == trial + Counter({"0001": 4 + 4, "0002": 4, "data": 4 + 8})
 
 
+@pytest.mark.integration
 def test_teacher_samples_and_student_trains(tmp_path):
     teacher, student = ThreeWeights(base=0.0), ThreeWeights(base=0.0)
     with torch.no_grad():
@@ -607,6 +637,7 @@ def test_teacher_samples_and_student_trains(tmp_path):
     assert {cost.stage: cost.passes for cost in result.reports[1].costs}["sample"] == 8
 
 
+@pytest.mark.integration
 def test_kl_regularized_ranking_measures_log_ratio(tmp_path):
     config = make_tiny_config(tmp_path, algorithm={"options": {"kl_weight": 0.1}})
     _, first, second = run_to_end(config).reports
@@ -625,6 +656,7 @@ class BestThenWorst(Raft):
         return [Example(sample=min(g.scored, key=lambda s: s.reward).sample) for g in groups]
 
 
+@pytest.mark.integration
 def test_export_uses_best_round(tmp_path):
     config = make_tiny_config(
         tmp_path, rounds=7, training={"steps": 12, "save_every_steps": 5}, sampling={"samples_per_prompt": 4}
@@ -655,6 +687,7 @@ def test_export_uses_ema_weights(tmp_path):
     assert not torch.equal(saved.tensors("ema")["color"], saved.tensors("adapter")["color"])
 
 
+@pytest.mark.integration
 def test_early_stopping_on_plateau(tmp_path):
     config = make_tiny_config(
         tmp_path, rounds=9, training={"learning_rate": 1e-9}, evaluation={"plateau_rounds": 3, "seeds_per_prompt": 2}
@@ -668,6 +701,7 @@ def test_early_stopping_on_plateau(tmp_path):
     assert len(run_to_end(config, resume=True).reports) == 4
 
 
+@pytest.mark.integration
 def test_sparse_evaluation_includes_base_and_last_round(tmp_path):
     result = run_to_end(make_tiny_config(tmp_path, rounds=3, evaluation={"every": 2}), held_out_rewards=[JpegReward()])
     assert [bool(report.evaluations) for report in result.reports] == [True, False, True, True]
@@ -692,6 +726,7 @@ def test_run_is_frozen():
 # ----------------------------------------------------------------------------------------- corruption and tampering
 
 
+@pytest.mark.integration
 def test_corrupt_metrics_are_restored_without_changing_export(tmp_path, two_rounds, reference_adapter):
     config = copy_run(two_rounds, tmp_path)
     metrics = config.folder / "metrics.jsonl"
@@ -732,6 +767,7 @@ def test_corrupt_replay_samples_are_rejected(tmp_path, before_replay, how, patte
         run_to_end(config, resume=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("round", [1, 2])
 def test_resume_restarts_round_with_corrupt_samples(tmp_path, reference_adapter, round):
     config = make_tiny_config(tmp_path, training={"save_every_steps": 1})
@@ -751,6 +787,7 @@ def test_resume_restarts_round_with_corrupt_samples(tmp_path, reference_adapter,
     assert f"round {round} starts again: some of its samples" in display.text
 
 
+@pytest.mark.integration
 def test_log_ratios_use_weights_from_round_start(tmp_path):
     settings = {
         "algorithm": {"options": {"kl_weight": 30.0}},
@@ -770,6 +807,7 @@ def test_log_ratios_use_weights_from_round_start(tmp_path):
     assert read_exported_adapter(run_to_end(config, resume=True).folder) == straight
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("how", ["flip", "remove"])
 def test_corrupt_base_image_is_regenerated(tmp_path, one_round, reference_adapter, how):
     config = copy_run(one_round, tmp_path)
@@ -799,6 +837,7 @@ def test_report_lists_missing_data(tmp_path, two_rounds, pattern, lost):
     assert "the report shows the others" in note
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("part", ["samples", "metrics.jsonl", "lora", "evaluation/guidance-1"])
 def test_symlink_in_run_folder_is_not_written_through(tmp_path, one_round, part):
     config = copy_run(one_round, tmp_path)
@@ -811,6 +850,7 @@ def test_symlink_in_run_folder_is_not_written_through(tmp_path, one_round, part)
     assert {path: path.stat().st_mtime_ns for path in (elsewhere, *elsewhere.rglob("*"))} == before
 
 
+@pytest.mark.integration
 def test_removed_lock_stops_run_before_publishing(tmp_path, reference_adapter):
     config = make_tiny_config(tmp_path)
 
@@ -824,6 +864,7 @@ def test_removed_lock_stops_run_before_publishing(tmp_path, reference_adapter):
     assert read_exported_adapter(run_to_end(config, resume=True).folder) == reference_adapter
 
 
+@pytest.mark.integration
 def test_interrupted_align_prints_resume_call(tmp_path):
     def stopping(images: Sequence[object], prompts: Sequence[str]) -> list[float]:
         terminate()
@@ -839,6 +880,7 @@ def test_interrupted_run_prints_resume_folder(tmp_path):
         run_to_end(config, display=RecordingDisplay(lambda round, stage: terminate()))
 
 
+@pytest.mark.integration
 def test_corrupt_run_folder_resumes_exactly_or_is_rejected(tmp_path, before_replay):
     rng = random.Random(0)
     straight = read_exported_adapter(
@@ -862,6 +904,7 @@ def test_corrupt_run_folder_resumes_exactly_or_is_rejected(tmp_path, before_repl
     assert outcomes[True] > 5 and outcomes["rejected"] > 5  # so that both were tried
 
 
+@pytest.mark.integration
 def test_align_accepts_reward_weight_mapping(tmp_path):
     rewards = {"jpeg": 0.5, redness: 1.0, (lambda images, prompts: [1.0] * len(images)): 0.0}
     result = align(
@@ -885,6 +928,7 @@ def test_align_accepts_reward_weight_mapping(tmp_path):
 # ------------------------------------------------------------------------------------------------ notebooks
 
 
+@pytest.mark.integration
 def test_align_creates_unique_folders_and_can_overwrite_named_one(tmp_path):
     def call(**arguments):
         settings = {

@@ -65,6 +65,7 @@ class TestScoreParts:
         assert reward.seen == [["0", "1", "2"], ["0"], ["1"], ["2"], ["3"]]
         assert value_N.tolist()[:1] + value_N.tolist()[2:] == [1, 3, 4] and is_nan(value_N)[1]
 
+    @pytest.mark.integration
     def test_oom_falls_back_to_single_samples(self):
         class Small(LookupReward):
             def score(self, samples):
@@ -231,6 +232,7 @@ class TestCombination:
         assert found == pytest.approx([-unit, 0, -unit])
 
 
+@pytest.mark.integration
 def test_constant_reward_is_reported(tmp_path, caplog):
     run_rounds(
         make_three_weights_run(make_tiny_config(tmp_path, rounds=1), reward=lambda images, prompts: [3.0] * len(images))

@@ -49,23 +49,27 @@ def count_passes(report: Any, stage: str) -> int:
     return sum(cost.passes for cost in report.costs if cost.stage == stage)
 
 
+@pytest.mark.integration
 def test_training_takes_rollout_steps_and_evaluation_all_steps(whole_run):
     assert count_passes(whole_run.reports[-1], "sample") == PASSES_PER_ROUND
     assert count_passes(whole_run.reports[-1], "evaluate") == 3 * len(PROMPTS)
 
 
+@pytest.mark.integration
 def test_only_the_first_round_and_the_ends_of_blocks_are_saved(whole_run):
     paths = whole_run.config.paths
     assert sorted(path.name for path in paths.rounds.iterdir()) == ["round-0001", "round-0004", "round-0006"]
     assert sorted(path.name[:10] for path in paths.checkpoints.iterdir()) == ["round-0001", "round-0004", "round-0006"]
 
 
+@pytest.mark.integration
 def test_plan_counts_the_passes_of_small_rounds(whole_run):
     run = make_pipeline_run(whole_run.config)
     plan = build_static_plan(run.config, run.algorithm, counts=InputCounts(len(PROMPTS), len(PROMPTS), 0))
     assert plan.total_passes == sum(cost.passes for report in whole_run.reports for cost in report.costs)
 
 
+@pytest.mark.integration
 def test_run_that_dies_within_a_block_keeps_its_samples_and_resumes_exactly(tmp_path, whole_run):
     def die_in_round_4(round: int, stage: str) -> None:
         if (round, stage) == (4, "train"):

@@ -19,6 +19,8 @@ from support.tiny_text import (
     make_tiny_language_model,
 )
 
+pytestmark = pytest.mark.integration
+
 
 @torch.no_grad()
 def measure_after_perturbation(run, scale: float) -> tuple[float, float]:

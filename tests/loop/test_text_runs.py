@@ -50,6 +50,8 @@ from support.tiny_text import (
     make_tiny_tokenizer,
 )
 
+pytestmark = pytest.mark.integration
+
 ADAPTER = "adapter_model.safetensors"
 GOOD = 3 + WORDS.index("good")
 COMPLETIONS = [{"prompt": prompt, "completion": "good good good"} for prompt in PROMPTS]

@@ -26,6 +26,8 @@ from support.tiny_runs import (
     read_exported_adapter,
 )
 
+pytestmark = pytest.mark.integration
+
 
 class SlowWeights(ThreeWeights):
     """Takes a second for each sample that it generates or trains on."""

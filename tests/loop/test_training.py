@@ -289,6 +289,7 @@ def test_default_batches_are_even(num_examples, sizes):
     assert [index for batch in batches for index in batch] == list(range(num_examples))
 
 
+@pytest.mark.integration
 def test_oom_halves_micro_batch_with_same_result(caplog):
     roomy, tight = LinearPolicy(noisy=True), LinearPolicy(noisy=True, memory=2)
     expected = make_trainer(roomy, batch_size=7, epochs=3).train(SEVEN, round=1)
@@ -302,12 +303,14 @@ def test_oom_halves_micro_batch_with_same_result(caplog):
     ]
 
 
+@pytest.mark.integration
 def test_oom_in_partial_batch_halves_actual_size():
     loop = make_trainer(LinearPolicy(memory=2), batch_size=32)
     loop.train(SEVEN, round=1)
     assert loop.micro_batch_size == 1  # 7, 3, 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "full", [torch.OutOfMemoryError("no room"), RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling")]
 )
@@ -325,6 +328,7 @@ def test_oom_mid_batch_does_not_count_rows_twice(full: Exception):
     assert_same(filling.weight, roomy.weight)
 
 
+@pytest.mark.integration
 def test_oom_at_batch_size_1_names_settings():
     with pytest.raises(ConfigError, match=r"\Aout of memory at batch size 1,.* \(training\.micro.*; set .*\Z"):
         make_trainer(LinearPolicy(memory=0), batch_size=4, steps=1).train(SEVEN, round=1)

@@ -62,6 +62,7 @@ def make_family_run(family: str, output: Path, pipeline: Any = None, **adapter: 
     return make_pipeline_run(config, pipeline=pipeline or make_pipeline(family))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("modality", ["image", "text"])
 def test_run_is_same_without_trial(modality: str, tmp_path: Path, monkeypatch):
     def train(output: Path) -> tuple[bytes, list[Any]]:
@@ -85,12 +86,14 @@ def test_run_is_same_without_trial(modality: str, tmp_path: Path, monkeypatch):
     assert with_trial == train(tmp_path / "without")
 
 
+@pytest.mark.integration
 def test_trial_counts_one_sample_and_one_training_row(tmp_path: Path):
     run = make_pipeline_run(make_tiny_config(tmp_path, sampling={"samples_per_prompt": 16, "guidance_scale": 5.0}))
     run_trial_step(run)
     assert run.policy.passes == 2 * 2 + 3  # two guided steps, then forward and backward
 
 
+@pytest.mark.integration
 def test_failing_loss_stops_run_in_one_line_and_leaves_folder_usable(tmp_path: Path):
     config = make_tiny_config(tmp_path, rounds=1)
     with pytest.raises(TrainingError, match=r"loss of algorithm raft.*IndexError: first line second line") as caught:
@@ -100,6 +103,7 @@ def test_failing_loss_stops_run_in_one_line_and_leaves_folder_usable(tmp_path: P
     assert read_exported_adapter(config.folder)
 
 
+@pytest.mark.integration
 def test_resumed_run_takes_trial_if_it_has_round_left(tmp_path: Path):
     config = make_tiny_config(tmp_path, rounds=1)
     run_rounds(make_three_weights_run(config))
@@ -146,6 +150,7 @@ def test_remote_reward_is_not_called(tmp_path: Path):
     assert calls == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "denoiser", "count"), [("sdxl", "unet", "20 of the 60"), ("flux", "transformer", "9 of the 30")]
 )
@@ -161,11 +166,13 @@ def test_fused_projections_are_rejected_until_they_are_unfused(family: str, deno
     run_trial_step(make_family_run(family, tmp_path, unfused))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd3", "sdxl"])
 def test_layers_whose_output_is_discarded_are_accepted(family: str, tmp_path: Path):
     run_trial_step(make_family_run(family, tmp_path, targets="all", text_encoders=True))
 
 
+@pytest.mark.integration
 def test_lora_without_any_gradient_is_rejected(tmp_path: Path):
     pipeline = make_pipeline("sdxl")
     pipeline.text_encoder.forward = torch.no_grad()(pipeline.text_encoder.forward)

@@ -22,6 +22,8 @@ from support.data import write_preferences
 from support.tiny_runs import RecordingDisplay, make_pipeline_run, make_tiny_config
 from support.tiny_text import WORDS, make_text_config, make_tiny_language_model
 
+pytestmark = pytest.mark.integration
+
 PROMPTS = [" ".join(words) for words in product(WORDS[:4], WORDS[4:8])]
 SIZES = ["un", "un petit", "un grand", "deux"]
 SHAPES = ["cercle bleu", "carré vert", "triangle jaune", "carré rouge"]

@@ -64,6 +64,7 @@ def copied(finished, tmp_path) -> RunConfig:
     return change(finished, output=str(tmp_path))
 
 
+@pytest.mark.integration
 def test_run_reports_accuracy_and_does_not_imitate_the_votes(finished, caplog):
     with caplog.at_level(logging.INFO, logger="raftdiff"):
         run = build(finished)
@@ -72,6 +73,7 @@ def test_run_reports_accuracy_and_does_not_imitate_the_votes(finished, caplog):
     assert not run.data
 
 
+@pytest.mark.integration
 def test_saved_reward_ranks_new_images(finished, tmp_path):
     for name, color in (("a", (190, 60, 60)), ("b", (60, 60, 190))):
         (write_examples(tmp_path, 1, color) / "0.png").rename(tmp_path / f"{name}.png")
@@ -89,6 +91,7 @@ def test_saved_reward_has_gradients(finished):
     check_gradients(PreferenceReward(finished.paths.reward), 14, within=0.05)
 
 
+@pytest.mark.integration
 def test_resume_and_evaluate_use_the_saved_reward(copied, caplog):
     result = run_rounds(build(change(copied, rounds=2)), resume=True)
     evaluation = evaluate_lora(copied.folder)
@@ -97,6 +100,7 @@ def test_resume_and_evaluate_use_the_saved_reward(copied, caplog):
     assert "its scores may differ" not in caplog.text
 
 
+@pytest.mark.integration
 def test_resume_restores_a_half_copied_reward(copied):
     head = copied.paths.reward / HEAD_FILE
     original = head.read_bytes()
@@ -105,6 +109,7 @@ def test_resume_restores_a_half_copied_reward(copied):
     assert head.read_bytes() == original
 
 
+@pytest.mark.integration
 def test_resume_rejects_other_votes_and_keeps_the_reward(copied):
     folder = Path(copied.data.path).parent
     original = (copied.paths.reward / HEAD_FILE).read_bytes()
@@ -117,6 +122,7 @@ def test_resume_rejects_other_votes_and_keeps_the_reward(copied):
     assert (copied.paths.reward / HEAD_FILE).read_bytes() == original
 
 
+@pytest.mark.integration
 def test_dpo_trains_on_the_pairs(finished):
     data = {"path": finished.data.path, "uncaptioned": "empty", "limit": 4}
     result = run_rounds(build(change(finished, name="dpo", algorithm="dpo", data=data)))

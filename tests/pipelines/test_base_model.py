@@ -117,6 +117,7 @@ def test_llm_as_pipeline_is_rejected_by_config(tmp_path: Path):
 # -- single files ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("file", "config"), [("whole", "configuration"), ("denoiser", "model")])
 def test_single_file_weights_match_source_pipeline(files: Path, file: str, config: str):
     pipeline = load_pipeline(ModelConfig(path=str(files / f"{file}.safetensors"), config=str(files / config)))
@@ -185,6 +186,7 @@ def test_pickle_error_gives_working_conversion(files: Path, tmp_path: Path, monk
         load_pipeline(ModelConfig(path="model.safetensors"))
 
 
+@pytest.mark.integration
 def test_gguf_transformer_trains_and_approximates_unquantized(tmp_path: Path):
     gguf = pytest.importorskip("gguf")
     pipeline = make_pipeline("flux")
@@ -212,6 +214,7 @@ def test_gguf_transformer_trains_and_approximates_unquantized(tmp_path: Path):
 # -- other parts -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_vae_override(files: Path, tmp_path: Path):
     other = make_pipeline("sd-eps")
     other.vae.decoder.conv_out.bias.data += 1
@@ -227,6 +230,7 @@ def test_vae_override(files: Path, tmp_path: Path):
         load_pipeline(ModelConfig(path=str(files / "model"), vae=str(tmp_path / "wide")))
 
 
+@pytest.mark.integration
 def test_text_encoder_override(files: Path, tmp_path: Path):
     other = make_pipeline("sd-eps")
     other.text_encoder.get_input_embeddings().weight.data += 1
@@ -248,6 +252,7 @@ def test_text_encoder_override(files: Path, tmp_path: Path):
         load(text_encoder=files / "style" / "style.safetensors")
 
 
+@pytest.mark.integration
 def test_scheduler_from_folder_keeps_config(files: Path, tmp_path: Path):
     DPMSolverMultistepScheduler(solver_order=3, beta_schedule="scaled_linear").save_pretrained(tmp_path)
     model, pipeline = ModelConfig(path=str(files / "model"), scheduler=str(tmp_path)), make_pipeline("sd-eps")
@@ -258,6 +263,7 @@ def test_scheduler_from_folder_keeps_config(files: Path, tmp_path: Path):
         configure_pipeline(pipeline, ModelConfig(scheduler="./nowhere"))
 
 
+@pytest.mark.integration
 def test_textual_inversion_adds_token(files: Path, tmp_path: Path):
     file = tmp_path / "dotted.safetensors"
     keys = []
@@ -321,6 +327,7 @@ def test_mismatched_lora_is_rejected_before_weights_load(files: Path, tmp_path: 
         load_pipeline(ModelConfig(path=str(files / "model"), loras=[{"path": "nowhere"}]))
 
 
+@pytest.mark.integration
 def test_vae_override_does_not_break_later_loads(files: Path):
     model = ModelConfig(path=str(files / "model"), vae=str(files / "model"))
     first, second = load_pipeline(model), load_pipeline(model)

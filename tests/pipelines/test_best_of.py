@@ -221,6 +221,7 @@ def make_generator() -> torch.Generator:
     return torch.Generator().manual_seed(3)
 
 
+@pytest.mark.integration
 def test_output_is_best_of_stock_pipeline_outputs(pipe):
     texts, generator = [p.text for p in PROMPTS], make_generator()
     drawn = [pipe(texts, generator=generator, **ARGUMENTS).images for _ in range(4)]
@@ -335,6 +336,7 @@ def test_invalid_arguments_are_rejected(pipe, make, message):
     assert message in str(error_message.value) and "\n" not in str(error_message.value)
 
 
+@pytest.mark.integration
 def test_command_rejects_incomplete_options(tmp_path):
     sample = ("sample", "--prompts", "a red circle", "--out", tmp_path / "images")
     assert "the best of 1 leaves nothing" in run_cli_failing(*sample, "--best-of", 1, "--reward", "jpeg")
@@ -348,6 +350,7 @@ def test_command_rejects_incomplete_options(tmp_path):
 # ------------------------------------------------------------------------------------------------ the command
 
 
+@pytest.mark.integration
 def test_command_keeps_best_of_same_samples(tmp_path):
     make_tiny_pipeline().save_pretrained(tmp_path / "model")
     prompts = tmp_path / "prompts.txt"

@@ -125,6 +125,7 @@ def test_sampling_stops_at_end_of_turn():
     assert decode(sample.completion.tokens_T) == "<end_of_turn>"
 
 
+@pytest.mark.integration
 def test_align_takes_dataset_and_reward_written_for_trl(tmp_path):
     dataset = Dataset.from_dict({"prompt": [[USER], [USER, ANSWER, USER]], "letter": ["b", "c"]})
     seen = {}

@@ -84,6 +84,7 @@ def assert_same_models(loaded: Any, original: Any) -> None:
             assert has_same_weights(getattr(loaded, name), component), name
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ENCODER_NAMES)
 def test_separate_files_give_the_model_of_the_folder(tmp_path: Path, caplog, family: str):
     original = make_original(family)
@@ -102,6 +103,7 @@ def test_separate_files_give_the_model_of_the_folder(tmp_path: Path, caplog, fam
     assert torch.equal(first, second)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ENCODER_NAMES)
 def test_whole_checkpoint_needs_no_other_weights(tmp_path: Path, caplog, family: str):
     original = make_original(family)
@@ -119,6 +121,7 @@ def test_whole_checkpoint_needs_no_other_weights(tmp_path: Path, caplog, family:
     assert "not used" not in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("family", "names"), [("sd3", ["clip_l", "clip_g", "t5xxl"]), ("flux", ["clip_l", "t5xxl"])])
 def test_clip_and_t5_are_read_from_whole_checkpoint(tmp_path: Path, family: str, names: list[str]):
     original = make_pipeline(family)
@@ -151,6 +154,7 @@ def write_gguf(encoder: Any, architecture: str, file: Path) -> str:
     return str(file)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "name", "architecture"),
     [
@@ -174,6 +178,7 @@ def test_text_encoder_is_read_from_gguf(tmp_path: Path, caplog, family: str, nam
     assert ("has no vision tower" in caplog.text) == (family == "krea2")
 
 
+@pytest.mark.integration
 def test_errors_name_the_file_that_failed(tmp_path: Path):
     original = make_original("flux2-klein")
     original.save_pretrained(tmp_path / "folder")
@@ -204,6 +209,7 @@ def test_family_is_recognized(tmp_path: Path, state: dict[str, torch.Tensor], re
 # -- LoKr --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "file_layer", "layers"),
     [

@@ -86,6 +86,7 @@ def get_guidance_kwargs(family: str, scale: float) -> dict[str, float]:
 # -- replaying ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @each_kind
 def test_negative_prompt_guidance_matches_pipeline(family: str):
     policy = make_policy(family, call_kwargs={"negative_prompt": "a blue circle"})
@@ -97,6 +98,7 @@ def test_negative_prompt_guidance_matches_pipeline(family: str):
         torch.testing.assert_close(guided, model_output, atol=2e-5, rtol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("failures", [1, 1000])
 @pytest.mark.parametrize("message", ["CUDA error: unspecified launch failure", "CUBLAS_STATUS_ALLOC_FAILED"])
 def test_device_error_is_not_mistaken_for_scalar_timestep_pipeline(failures: int, message: str):
@@ -120,6 +122,7 @@ def test_device_error_is_not_mistaken_for_scalar_timestep_pipeline(failures: int
     assert set(rows) == {3}
 
 
+@pytest.mark.integration
 @each_kind
 def test_sample_records_prediction_norm_over_all_steps(family: str):
     policy = make_policy(family, call_kwargs={"negative_prompt": "red"}, num_inference_steps=3)
@@ -180,6 +183,7 @@ def test_scheduler_and_encode_prompt_are_restored_after_failure(family: str):
 # -- gradients and the adapter -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @a_unet_and_a_transformer
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_reference_equals_base_after_training(family: str, method):
@@ -195,6 +199,7 @@ def test_reference_equals_base_after_training(family: str, method):
     assert (moved_B - base_B).abs().max() > 1e-3
 
 
+@pytest.mark.integration
 @a_unet_and_a_transformer
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_reference_pass_before_backward_keeps_gradients(family: str, method):
@@ -213,6 +218,7 @@ def test_reference_pass_before_backward_keeps_gradients(family: str, method):
             torch.testing.assert_close(p.grad, gradient)
 
 
+@pytest.mark.integration
 def test_lora_dropout_is_training_only():
     policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5))
     perturb_adapter(policy)
@@ -223,6 +229,7 @@ def test_lora_dropout_is_training_only():
         assert_same(policy.per_sample_loss(samples, noise), policy.per_sample_loss(samples, noise))
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 @a_unet_and_a_transformer
 def test_gradient_checkpointing_replays_dropout_after_reference_pass(family: str):
@@ -243,6 +250,7 @@ def test_gradient_checkpointing_replays_dropout_after_reference_pass(family: str
             torch.testing.assert_close(checkpointed, plain, atol=1e-6, rtol=1e-4)
 
 
+@pytest.mark.integration
 def test_loaded_lora_has_no_dropout(tmp_path: Path):
     policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5))
     perturb_adapter(policy)
@@ -256,6 +264,7 @@ def test_loaded_lora_has_no_dropout(tmp_path: Path):
     assert_same(first.images, second.images)
 
 
+@pytest.mark.integration
 @a_unet_and_a_transformer
 def test_sampler_uses_existing_lora_and_adds_none(family: str, tmp_path: Path):
     policy, pipeline = make_policy(family), build(family)
@@ -286,6 +295,7 @@ def test_lora_init_preserves_global_rng(family: str, monkeypatch):
     assert torch.equal(torch.get_rng_state(), before) and not seeded
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("family", "method"), [("sd-eps", "lora"), ("sd3", "lora"), ("sd-eps", "full")])
 def test_adapter_state_transfers_between_policies(family: str, method):
     adapter = AdapterConfig(method=method, rank=2)
@@ -302,11 +312,13 @@ def test_adapter_state_transfers_between_policies(family: str, method):
     assert any(not torch.equal(t, state[n]) for n, t in trained.adapter_state().items())  # it was a copy
 
 
+@pytest.mark.integration
 def test_lora_init_is_deterministic_across_processes():
     first, second = make_policy("sd-eps").adapter_state(), make_policy("sd-eps").adapter_state()
     assert all(torch.equal(tensor, second[name]) for name, tensor in first.items())
 
 
+@pytest.mark.integration
 def test_adapter_of_another_model_is_rejected():
     policy = make_policy("sd-eps")
     state = policy.adapter_state()
@@ -324,6 +336,7 @@ def test_adapter_of_another_model_is_rejected():
     assert all(torch.equal(t, before[n]) for n, t in policy.adapter_state().items())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "targets"),
     [("sd-eps", "all"), ("sdxl", "linear"), ("sdxl", "all"), ("sd3", "linear"), ("flux", "linear")],
@@ -359,6 +372,7 @@ def test_exported_lora_reproduces_images_in_stock_pipeline(family: str, targets,
     assert not [m for m in messages if "unexpected key" in m.lower() or "missing" in m.lower()]
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_full_fine_tuning_exports_denoiser_as_folder(tmp_path: Path):
     policy = make_policy("sd-eps", AdapterConfig(method="full"))
@@ -370,6 +384,7 @@ def test_full_fine_tuning_exports_denoiser_as_folder(tmp_path: Path):
     assert_same(again.sample(PROMPTS, SEEDS)[2].image, policy.sample(PROMPTS, SEEDS)[2].image)
 
 
+@pytest.mark.integration
 def test_full_fine_tune_of_16_bit_base_loads_in_base_dtype(tmp_path: Path):
     policy = DiffusionPolicy(build("sd-eps").to(torch.bfloat16), AdapterConfig(method="full"), num_inference_steps=2)
     assert policy.export(tmp_path) is None
@@ -382,6 +397,7 @@ def test_full_fine_tune_of_16_bit_base_loads_in_base_dtype(tmp_path: Path):
     assert pipeline("a red circle", num_inference_steps=2, output_type="pt", **SIZE).images.isfinite().all()
 
 
+@pytest.mark.integration
 def test_fingerprint_identifies_base_model():
     policy = make_policy("sd-eps")
     fingerprint = policy.fingerprint()
@@ -395,6 +411,7 @@ def test_fingerprint_identifies_base_model():
 # -- sampling ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @each_kind
 @pytest.mark.parametrize("negative", [None, "a blue circle"])
 def test_prompts_and_negative_prompts_are_cached(family: str, negative: str | None):
@@ -422,6 +439,7 @@ def test_prompts_and_negative_prompts_are_cached(family: str, negative: str | No
         assert empty <= (1 if negative else 2)  # as a prompt and, beside it, as the default negative prompt
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("family", "name"), [("sd-eps", "negative_prompt"), ("sdxl", "negative_prompt_2")])
 def test_negative_prompt_loses_webui_syntax(family: str, name: str, caplog):
     weighted = make_policy(family, guidance_scale=3.0, call_kwargs={name: "(gray, small:1.4)"})
@@ -442,6 +460,7 @@ def test_unread_negative_prompt_is_reported(text: str, scale: float, warning: st
     assert f"negative_prompt {warning}" in caplog.text
 
 
+@pytest.mark.integration
 def test_negative_prompt_and_guidance_change_image():
     plain = make_policy("sd-eps", guidance_scale=5.0).sample(PROMPTS, SEEDS)
     policy = make_policy("sd-eps", guidance_scale=5.0, call_kwargs={"negative_prompt": "a blue circle"})
@@ -489,6 +508,7 @@ def test_encoder_setting_changes_cache_key():
     assert [replay(torch.device("cpu"), ["a"], index).item() for index in (0, 1, 0, 1)] == [0, 1, 0, 1]
 
 
+@pytest.mark.integration
 def test_distilled_guidance_is_passed_through():
     own, other = make_policy("flux"), make_policy("flux", call_kwargs={"guidance_scale": 1.0})
     x_t, t_B = torch.randn(1, 16, 16), torch.tensor([500.0])
@@ -498,6 +518,7 @@ def test_distilled_guidance_is_passed_through():
     assert not torch.equal(own.predictor.predict(x_t, t_B, PROMPTS[:1]), other.predictor.predict(x_t, t_B, PROMPTS[:1]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "scheduler",
     [
@@ -526,6 +547,7 @@ def test_any_scheduler_preserves_latents_seed_and_loss(scheduler):
     )
 
 
+@pytest.mark.integration
 def test_replay_handles_scheduler_input_scaling():
     pipelines = [build("sd-eps"), build("sd-eps")]
     for pipeline in pipelines:
@@ -536,6 +558,7 @@ def test_replay_handles_scheduler_input_scaling():
         torch.testing.assert_close(predicted, model_output, atol=1e-5, rtol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3"])
 def test_custom_size_samples_and_trains(family: str):
     policy = make_policy(family, call_kwargs={"height": 16, "width": 32})
@@ -545,6 +568,7 @@ def test_custom_size_samples_and_trains(family: str):
     assert torch.isfinite(policy.per_sample_loss(samples, noise)).all()
 
 
+@pytest.mark.integration
 @each_kind
 def test_pass_count_equals_denoiser_rows(family: str):
     policy = make_policy(family)
@@ -559,6 +583,7 @@ def test_pass_count_equals_denoiser_rows(family: str):
     assert policy.passes == 3 * 2 + 3 * 3 + 3 + 3 * 2 * 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3"])
 def test_bf16_base_trains_fp32_lora(family: str):
     pipeline = build(family).to(torch.bfloat16)
@@ -587,6 +612,7 @@ def test_nonfinite_latents_are_flagged():
     assert policy.sample(PROMPTS[:1], SEEDS[:1])[0].invalid_reason == "latents that are not finite"
 
 
+@pytest.mark.integration
 def test_nonlinear_guidance_is_rejected_where_formula_is_needed():
     policy = make_policy("sd-eps", call_kwargs={"guidance_rescale": 0.7})
     x_t = torch.stack([sample.latents for sample in policy.sample(PROMPTS, SEEDS)])
@@ -598,6 +624,7 @@ def test_nonlinear_guidance_is_rejected_where_formula_is_needed():
     assert plain.passes == 3 * 2 * 3  # both branches with gradients; the check is not counted
 
 
+@pytest.mark.integration
 def test_pipeline_with_lora_is_rejected():
     policy = make_policy("sd-eps")
     with pytest.raises(ConfigError, match="already carries the adapter 'raftdiff'.*unload_lora_weights"):
@@ -609,6 +636,7 @@ def test_pipeline_with_lora_is_rejected():
         DiffusionPolicy(pipeline)
 
 
+@pytest.mark.integration
 def test_second_alignment_starts_from_base(tmp_path: Path, caplog):
     pipe = build("sd-eps")
     base = {name: p.clone() for name, p in pipe.unet.named_parameters()}
@@ -648,11 +676,13 @@ def build_with_safety_checker():
     return pipeline
 
 
+@pytest.mark.integration
 def test_safety_checker_blackout_is_flagged():
     policy = DiffusionPolicy(build_with_safety_checker(), num_inference_steps=1, guidance_scale=1.0)
     assert [s.invalid_reason for s in policy.sample(PROMPTS, SEEDS)] == ["blacked out by the safety checker"] * 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("noisings", [0, 2], ids=["refl", "draft-lv"])
 def test_one_step_rollout_skips_safety_checker(noisings: int):
     plain = make_policy("sd-eps")
@@ -664,6 +694,7 @@ def test_one_step_rollout_skips_safety_checker(noisings: int):
     assert_same(images, expected)
 
 
+@pytest.mark.integration
 def test_samples_and_rollouts_have_no_watermark():
     class Watermarker:
         """Goes through NumPy like diffusers' own, which leaves images below 256 pixels unchanged."""
@@ -718,6 +749,7 @@ def test_sample_without_latents_is_rejected():
 # -- your own images ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_full_fine_tuning_samples_from_base_in_16_bits():
     """Its denoiser is in fp32 and its VAE is not."""
     policy = DiffusionPolicy(build("sd-eps").to(torch.bfloat16), AdapterConfig(method="full"), call_kwargs=SIZE)
@@ -725,6 +757,7 @@ def test_full_fine_tuning_samples_from_base_in_16_bits():
     assert sample.image is not None and policy.pipeline.vae.dtype == torch.bfloat16
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("overflows", [True, False])
 def test_fp16_vae_is_upcast_unless_fp16_safe(overflows: bool):
     pipeline, given = build("sd-eps").to(torch.float16), []
@@ -737,6 +770,7 @@ def test_fp16_vae_is_upcast_unless_fp16_safe(overflows: bool):
     assert given == [torch.float32 if overflows else torch.float16] * 2 and pipeline.vae.dtype == torch.float16
 
 
+@pytest.mark.integration
 def test_decode_oom_does_not_repeat_denoising(monkeypatch):
     policy = make_policy("sd-eps", batch_size=5)
     expected = policy.sample(PROMPTS[:1] * 5, range(5))
@@ -760,6 +794,7 @@ def test_user_image_of_wrong_size_is_rejected():
         make_policy("sd-eps").output_encoder.encode(PROMPTS[:1], [torch.zeros(3, 16, 20, dtype=torch.uint8)])
 
 
+@pytest.mark.integration
 def test_user_image_is_encoded_in_decode_dtype():
     image = (torch.rand(3, 16, 16, generator=torch.Generator().manual_seed(0)) * 255).to(torch.uint8)
     policy = DiffusionPolicy(build("sdxl").to(torch.float16), call_kwargs=SIZE)  # whose VAE overflows in fp16
@@ -925,6 +960,7 @@ def test_steps_conflicting_with_explicit_timesteps_are_rejected(steps: dict[str,
         DiffusionPolicy(build("sd-eps"), call_kwargs=call, **steps)
 
 
+@pytest.mark.integration
 def test_noise_draw_depends_only_on_generator():
     policy = make_policy("sd-eps", caption_dropout=0.5)
     samples = policy.sample(PROMPTS, SEEDS)
@@ -935,6 +971,7 @@ def test_noise_draw_depends_only_on_generator():
     assert not make_policy("sd-eps").draw_noise(samples * 10, torch.Generator()).dropped_B.any()
 
 
+@pytest.mark.integration
 @each_kind
 @pytest.mark.parametrize("negative", [None, "a blue circle"])
 def test_prompt_dropout_matches_formula(family: str, negative: str | None):

@@ -60,6 +60,7 @@ def run_of(family: str, output: Any, **settings: Any) -> Any:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("family", "settings"), [("t5", {}), ("bart", PPO)])
 def test_evaluation_kl_matches_exported_lora_in_peft(family, settings, tmp_path):
     result = run_of(family, tmp_path, rounds=1, **settings)

@@ -148,6 +148,7 @@ def decode_with_pipeline(pipeline: Any, family: str, x0: torch.Tensor) -> torch.
 # -- replaying ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_replay_matches_pipeline_prediction(family, stock_pipeline, policy):
     assert isinstance(policy, Policy)
     for model_output, t, x_t in record_scheduler_inputs(stock_pipeline, family, 1.0):
@@ -179,6 +180,7 @@ def test_only_scalar_timestep_pipelines_run_row_by_row(family):
     assert policy.passes == passes + 3 * len(samples)
 
 
+@pytest.mark.integration
 @parametrize_families(FAMILIES.keys() - GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL - GUIDED_BY_ANOTHER_FORMULA)
 def test_replay_reproduces_pipeline_guidance(family, stock_pipeline, policy):
     for model_output, t, x_t in record_scheduler_inputs(stock_pipeline, family, 4.0):
@@ -236,6 +238,7 @@ def test_gradients_reach_only_lora(family, policy):
     assert all(p.grad is None for m in modules for p in m.parameters() if not p.requires_grad)
 
 
+@pytest.mark.integration
 def test_optimizer_steps_lower_loss(family, policy):
     assert_learns(policy, *make_batch(policy, family))
 
@@ -328,6 +331,7 @@ def test_recorded_latents_decode_to_sampled_image(family, stock_pipeline, policy
         assert (image - sample.image / 255).abs().max() <= 1 / 255
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_sampling_is_batch_invariant(family, stock_pipeline, policy):
     scale = 1.0 if family in GUIDED_BY_AN_INPUT_OR_NOT_AT_ALL else 3.0
@@ -398,6 +402,7 @@ def test_trajectory_replay_reproduces_log_probs(family, policy):
 # -- a run -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_raft_caches_prompts_and_exports_matching_lora(family, stock_pipeline, tmp_path: Path):
     pipeline = make_pipeline(family)

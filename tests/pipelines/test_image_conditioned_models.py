@@ -20,6 +20,8 @@ from support.families.image_conditioned import IMAGE_ARGUMENTS, make_input_image
 from support.tiny_models import make_stable_diffusion
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 
+pytestmark = pytest.mark.integration
+
 
 def test_input_images_are_encoded_once():
     policy = make_policy("sd-inpaint")

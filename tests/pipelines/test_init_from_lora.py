@@ -18,6 +18,8 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, make_pipeline_run, make_tiny_config, read_exported_adapter
 from support.tiny_text import make_tiny_language_model
 
+pytestmark = pytest.mark.integration
+
 
 def make_initialized_policy(path: Path, family: str = "sd-eps", **adapter: Any) -> Any:
     return make_policy(family, adapter=AdapterConfig(init_from=str(path), **adapter))

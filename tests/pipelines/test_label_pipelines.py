@@ -62,6 +62,7 @@ def test_images_match_stock_pipeline(build, prompt, call):
         assert sample.image.float().std() > 5
 
 
+@pytest.mark.integration
 def test_perfect_score_model_samples_data_distribution():
     pipeline, mean, spread = score(), 0.6, 0.1
     exact = lambda y, sigma_B: UNet2DOutput(-(y - mean) / (spread**2 + sigma_B.view(-1, 1, 1, 1) ** 2))  # noqa: E731
@@ -92,6 +93,7 @@ def run_of(model: str, /, output: Path, **settings: Any) -> Any:
     return run_rounds(make_pipeline_run(config, pipeline=build()))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("model", ["ddpm", "dit"])
 def test_load_snippet_works_with_stock_pipeline(model, tmp_path):
     result = run_of(model, tmp_path)
@@ -126,6 +128,7 @@ def test_every_algorithm_trains(model, algorithm, tmp_path):
     assert not torch.equal(before.latents, after.latents)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("channels", [1, 3])
 def test_uncaptioned_user_images_train_in_pixel_space(channels, tmp_path):
     (tmp_path / "own").mkdir()
@@ -140,6 +143,7 @@ def test_uncaptioned_user_images_train_in_pixel_space(channels, tmp_path):
     assert sample.latents[:, 0, 0].tolist() == pytest.approx([1, -0.6, -1] if channels == 3 else [-0.2])
 
 
+@pytest.mark.integration
 def test_unconditional_report_uses_seeds_in_place_of_prompts(tmp_path):
     result = run_of("ddpm", tmp_path)
     report = result.report_path.read_text(encoding="utf-8")
@@ -152,6 +156,7 @@ def test_unconditional_report_uses_seeds_in_place_of_prompts(tmp_path):
     assert "before-after.webp" in model_card and "The prompts" not in model_card
 
 
+@pytest.mark.integration
 def test_app_compares_without_prompt(tmp_path):
     result = run_of("ddpm", tmp_path)
     models = ModelManager(ModelConfig(), [LoraFile(name="red", path=result.lora_path)], pipeline=make_ddpm())
@@ -165,6 +170,7 @@ def test_app_compares_without_prompt(tmp_path):
     assert (drawn.sample.image.float() - stored.image).abs().max() <= 1
 
 
+@pytest.mark.integration
 def test_flat_repository_plans_samples_and_merges(tmp_path):
     folder = tmp_path / "flat"
     make_ddpm().save_pretrained(folder)

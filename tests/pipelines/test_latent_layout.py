@@ -26,6 +26,7 @@ def encode_image(pipeline) -> torch.Tensor:
     return sample.latents
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("first_channel", [0, 4, 8, 12])
 def test_qwen_image_encodes_user_images_in_bf16(first_channel):
     mean, std = get_published_statistics(AutoencoderKLQwenImage)
@@ -63,6 +64,7 @@ def test_unknown_layout_is_not_blamed_on_image_size():
     assert "model.width" not in str(caught.value)
 
 
+@pytest.mark.integration
 def test_fp16_vae_keeps_its_dtype_if_encoding_fails():
     def fail(*_: object) -> None:
         raise ValueError("encoding failed")

@@ -106,6 +106,7 @@ def test_token_frequencies_match_probabilities():
 # -- sampling ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 @every_family
 def test_sampling_is_batch_invariant(family: str):
@@ -188,6 +189,7 @@ def test_generation_config_does_not_affect_sampling():
     assert model.transformer.generation_config is bent
 
 
+@pytest.mark.integration
 def test_every_eos_token_ends_generation():
     model = make_tiny_language_model()
     model.transformer.generation_config.eos_token_id = [1, GOOD]
@@ -196,6 +198,7 @@ def test_every_eos_token_ends_generation():
     assert not any({1, GOOD} & {*row[:-1]} for row in rows)
 
 
+@pytest.mark.integration
 def test_only_untruncated_text_has_eos_token():
     samples = make_perturbed_policy(max_new_tokens=4).sample(ASKED * 8, range(32))
     assert {s.completion.finished for s in samples} == {True, False}
@@ -208,6 +211,7 @@ def test_only_untruncated_text_has_eos_token():
         )
 
 
+@pytest.mark.integration
 def test_stop_string_is_cut_from_text_but_kept_in_tokens():
     policy = make_perturbed_policy(max_new_tokens=12)
     free = policy.sample(ASKED * 8, range(32))
@@ -282,6 +286,7 @@ def test_pad_token_defaults_to_eos(caplog):
     assert get_tokens(bare.sample(ASKED, SEEDS)) == get_tokens(whole.sample(ASKED, SEEDS))
 
 
+@pytest.mark.integration
 def test_generation_without_eos_runs_to_max_length(caplog):
     model = make_tiny_language_model()
     model.tokenizer.eos_token = model.transformer.generation_config.eos_token_id = None
@@ -293,6 +298,7 @@ def test_generation_without_eos_runs_to_max_length(caplog):
     assert get_tokens([own]) == [[GOOD]]
 
 
+@pytest.mark.integration
 def test_chat_template_is_applied_if_present():
     template = "{% for m in messages %}one {{ m['content'] }}{% endfor %}{% if add_generation_prompt %} two{% endif %}"
     chatting = make_perturbed_policy(model=make_tiny_language_model(template=template))
@@ -336,6 +342,7 @@ def test_token_count_is_batch_invariant():
     assert policy.passes == 5 * count
 
 
+@pytest.mark.integration
 def test_oom_halves_batch(monkeypatch):
     policy = make_perturbed_policy(batch_size=4)
     expected = get_tokens(policy.sample(ASKED, SEEDS))
@@ -425,6 +432,7 @@ def test_unknown_lora_targets_are_rejected():
         make_perturbed_policy("gpt2", adapter=AdapterConfig(targets=["to_q"]))
 
 
+@pytest.mark.integration
 @every_family
 def test_gradient_checkpointing_keeps_gradients_without_dropout(family: str):
     def gradients(**settings: Any) -> list[torch.Tensor]:
@@ -460,6 +468,7 @@ def test_lora_dropout_is_training_only():
     assert get_tokens(policy.sample(ASKED, SEEDS)) == get_tokens(samples)
 
 
+@pytest.mark.integration
 def test_gradient_checkpointing_replays_dropout_after_reference_pass():
     gradients = []
     for checkpointing in (False, True):
@@ -522,6 +531,7 @@ def test_value_head_predicts_before_each_token():
     assert_same(alone_BT[0], value_BT[0, :1])  # what follows is not known to it
 
 
+@pytest.mark.integration
 def test_value_head_is_zero_initialized_trained_saved_and_not_exported(tmp_path):
     policy = LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=8, value_head=True)
     samples = policy.sample(ASKED, SEEDS)
@@ -561,6 +571,7 @@ def test_exported_adapter_matches_in_peft(family: str, tmp_path: Path):
         assert_same(PeftModel.from_pretrained(base, tmp_path / "lora").eval()(ids).logits, policy.model(ids).logits)
 
 
+@pytest.mark.integration
 def test_export_leaves_policy_unchanged(tmp_path):
     policy = make_perturbed_policy()
     before, passes = policy.sample(ASKED, SEEDS), policy.passes
@@ -762,6 +773,7 @@ def test_remote_code_is_never_run(tmp_path, monkeypatch):
     assert not ran.exists()
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_multi_epoch_round_caches_reference_and_resume_is_exact():
     def begin() -> Trainer:

@@ -89,6 +89,7 @@ def make_denoisers() -> dict[str, Any]:
     return {family: of(family) for family in ("sd-eps", "sdxl", "sd3", "flux")} | {"sana": lambda: (sana, None)}
 
 
+@pytest.mark.integration
 def test_attention_backend_is_per_model_and_keeps_predictions():
     policy, plain = make_policy("flux"), make_policy("flux")
     before = _AttentionBackendRegistry._active_backend
@@ -131,6 +132,7 @@ def test_invalid_attention_names_are_rejected_by_config():
 # -- components --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", tiny_models.FAMILIES)
 def test_offloading_keeps_samples_and_losses(family: str):
     plain, policy = make_policy(family, guidance_scale=3.0), make_policy(family, guidance_scale=3.0)
@@ -151,6 +153,7 @@ def test_offloading_keeps_samples_and_losses(family: str):
     assert_same(policy.per_sample_loss(samples, noise), plain.per_sample_loss(expected, noise))
 
 
+@pytest.mark.integration
 def test_offloaded_vae_encodes_user_image():
     plain, policy = make_policy("sd-eps"), make_policy("sd-eps")
     offload_components(policy.pipeline, policy.device)
@@ -210,6 +213,7 @@ def test_llm_with_offloaded_weights_is_rejected():
 # -- the device of a run -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_loaded_pipeline_trains_on_its_current_device(tmp_path: Path, monkeypatch):
     monkeypatch.setattr(Accelerator, "device", torch.device("meta"))  # which takes no real tensor
     rewards = [{"name": "redness"}, {"name": "clip", "options": {"model": "shapes"}}]
@@ -257,6 +261,7 @@ def test_fsdp_weights_are_validated_for_rank_device(tmp_path: Path, monkeypatch)
     assert checked == [torch.device("meta")]
 
 
+@pytest.mark.integration
 def test_vae_slicing_keeps_images():
     plain, policy = make_policy("sd-eps"), make_policy("sd-eps")
     configure_pipeline(policy.pipeline, ModelConfig(vae_slicing=True))
@@ -305,6 +310,7 @@ def test_resume_accepts_changed_performance_settings():
 # -- 16 bits -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "sd3"])
 def test_round_trains_in_bf16_with_gradient_checkpointing(family: str, tmp_path: Path):
     pipeline = make_tiny_pipeline() if family == "sd-eps" else build(family)
@@ -510,6 +516,7 @@ def test_saved_pipeline_for_another_task_is_rejected(tmp_path: Path):
         build_policy(RunConfig(model=model), load_pipeline(model))
 
 
+@pytest.mark.integration
 def test_scheduler_override_on_loaded_pipeline():
     policy = build_policy(RunConfig(model={"scheduler": "DDPMScheduler"}), build("sd-eps"))
     assert type(policy.pipeline.scheduler) is DDPMScheduler
@@ -517,6 +524,7 @@ def test_scheduler_override_on_loaded_pipeline():
         configure_pipeline(build("sd-eps"), ModelConfig(scheduler="DDPMSchedular"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "scheduler", "line"),
     [
@@ -532,6 +540,7 @@ def test_incompatible_scheduler_is_rejected(family: str, scheduler: str, line: s
         build_policy(RunConfig(model={"scheduler": scheduler}), FAMILIES[family]())
 
 
+@pytest.mark.integration
 def test_lora_of_another_base_is_rejected(tmp_path: Path):
     policy = make_policy("sd-eps")
     perturb_adapter(policy)
@@ -553,6 +562,7 @@ def test_lora_of_another_base_is_rejected(tmp_path: Path):
         load_lora(build("sd-eps"), str(tmp_path))
 
 
+@pytest.mark.integration
 def test_lora_with_manifest_mismatch_is_rejected(tmp_path: Path):
     policy = make_policy("sd-eps")
     perturb_adapter(policy)
@@ -581,6 +591,7 @@ def write_exported_lora(folder: Path) -> Path:
     return file
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_nonfinite_lora_is_rejected(tmp_path: Path, value: float):
     file = write_exported_lora(tmp_path)
@@ -594,6 +605,7 @@ def test_nonfinite_lora_is_rejected(tmp_path: Path, value: float):
         load_lora(build("sd-eps"), str(tmp_path))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("spoil", [lambda t: t.to(torch.int8), lambda t: t.repeat(2, 1)], ids=["integers", "rank"])
 def test_rejected_lora_leaves_pipeline_and_log_unchanged(tmp_path: Path, spoil, caplog):
     file = write_exported_lora(tmp_path / "whole")
@@ -610,6 +622,7 @@ def test_rejected_lora_leaves_pipeline_and_log_unchanged(tmp_path: Path, spoil, 
     load_lora(pipeline, str(tmp_path / "whole"))
 
 
+@pytest.mark.integration
 def test_lora_without_base_dtype_loads(tmp_path: Path):
     file = write_exported_lora(tmp_path)
     save_file(load_file(file), file, read_header(file) | {"raftdiff.base_dtype": "half a byte"})
@@ -623,6 +636,7 @@ def test_missing_scheduler_dependency_is_reported():
         configure_pipeline(build("sd-eps"), ModelConfig(scheduler="DPMSolverSDEScheduler"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "steps", "found"),
     [
@@ -677,6 +691,7 @@ def make_policy_with(call: dict[str, Any], family: str, pipeline: Any) -> Diffus
     return DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, call_kwargs=CALLS[family] | call)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMED_ARGUMENTS)
 def test_documented_call_arguments_sample_and_train(name: str):
     family, value = NAMED_ARGUMENTS[name]
@@ -710,6 +725,7 @@ def test_documented_call_arguments_are_all_tested():
     # Other test files run `strength` and `pag_scale`.
 
 
+@pytest.mark.integration
 def test_clip_skip_takes_earlier_layer_of_text_encoder():
     plain, skipping = make_pipeline("sd-eps"), make_pipeline("sd-eps")
     before = set(skipping.text_encoder.state_dict())

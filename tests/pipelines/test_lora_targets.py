@@ -33,6 +33,7 @@ def test_blocks_without_attention_give_no_warning(caplog):
     assert "adapter.targets" not in caplog.text
 
 
+@pytest.mark.integration
 def test_all_targets_leave_out_depthwise_convolutions():
     policy = make_policy("sana", adapter=AdapterConfig(rank=2, targets="all"))
     assert any(name.endswith("conv_point") for name in policy.adapter.config.target_modules)
@@ -49,6 +50,7 @@ def list_linear_layers(family: str) -> set[str]:
     return {name for name, module in modules if isinstance(module, torch.nn.Linear)}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("targets", ["linear", "all"])
 def test_flux_leaves_out_only_what_invokeai_cannot_load(targets: str):
     policy = make_policy("flux", adapter=AdapterConfig(rank=2, targets=targets))
@@ -64,6 +66,7 @@ def dump_like_0_3(config: RunConfig, **_: object) -> str:
     return yaml.safe_dump(values)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["flux", "flux2-klein"])
 def test_flux_run_of_0_3_resumes_with_all_its_layers(family: str, tmp_path):
     adapter = {"targets": sorted(list_linear_layers(family))}

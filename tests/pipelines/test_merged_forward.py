@@ -72,6 +72,7 @@ def test_exception_restores_layer():
     assert torch.equal(layer(x), expected)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "noise_level", "merges"), [("lora", None, True), ("lora", 1.0, False), ("dora", None, False)]
 )
@@ -85,6 +86,7 @@ def test_sampling_merges_except_for_trajectories_and_doras(method, noise_level, 
     torch.testing.assert_close(dict(policy.denoiser.state_dict()), weights, rtol=0, atol=0)
 
 
+@pytest.mark.integration
 def test_untrained_lora_is_off_while_sampling():
     policy = make_policy()
     states = set()

@@ -108,6 +108,7 @@ def assert_same_values_and_gradients(policies: list[Any], values: list[torch.Ten
     assert_all_same(*gradients)
 
 
+@pytest.mark.integration
 def test_both_forms_give_same_samples(policies):
     for standard, modular in zip(*(policy.sample(PROMPTS, SEEDS) for policy in policies), strict=True):
         assert_same(modular.latents, standard.latents)
@@ -120,6 +121,7 @@ def test_both_forms_give_same_losses_and_gradients(policies):
     assert_same_values_and_gradients(policies, [policy.per_sample_loss(samples, noise) for policy in policies])
 
 
+@pytest.mark.integration
 def test_both_forms_give_same_reward_gradients(policies):
     samples = policies[0].sample(PROMPTS[:2], SEEDS[:2])
     images = [policy.rollout(samples, torch.tensor([1, 2]))[0] for policy in policies]
@@ -135,6 +137,7 @@ def make_guided_policy(**guider: Any) -> Any:
     return make_policy("anima", pipeline, guidance_scale=None, num_inference_steps=4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("guider", "scale"), [({"enabled": False}, 1.0), ({"use_original_formulation": True}, 4.0)])
 def test_guider_settings_are_converted_to_standard_scale(guider, scale):
     policy = make_guided_policy(**guider)
@@ -158,6 +161,7 @@ def test_flow_map_rejects_other_rollout_steps():
 # -- the Python API ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_align_leaves_its_lora_in_the_pipeline(anima_folder, tmp_path):
     pipeline = ModularPipeline.from_pretrained(str(anima_folder))
     pipeline.load_components()
@@ -190,6 +194,7 @@ def test_algorithm_trains(family, algorithm, tmp_path):
     assert_trained(align_briefly(make_pipeline(family), tmp_path, **settings))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_modular", [False, True])
 def test_best_of_returns_best_candidate(is_modular):
     pipeline = make_pipeline("z-image")  # it overwrites the list of prompts
@@ -281,6 +286,7 @@ def test_plan_estimates_memory_of_flow_map(tmp_path):
     assert estimate_resources(config, build_algorithm(config)) is not None
 
 
+@pytest.mark.integration
 def test_hub_repository_loads(anima_folder, tmp_path):
     folder = shutil.copytree(anima_folder, tmp_path / "repository")
     (folder / INDEX).write_text((folder / INDEX).read_text().replace(str(anima_folder), "someone/anima"))
@@ -289,6 +295,7 @@ def test_hub_repository_loads(anima_folder, tmp_path):
     assert_same(generate_reference(pipeline, "anima"), generate_reference(make_pipeline("anima"), "anima"))
 
 
+@pytest.mark.integration
 def test_components_may_be_in_another_folder(anima_folder, tmp_path):
     shutil.copy(anima_folder / INDEX, tmp_path)
     model = ModelConfig(path=str(tmp_path), dtype="bf16", vae=str(anima_folder))
@@ -296,6 +303,7 @@ def test_components_may_be_in_another_folder(anima_folder, tmp_path):
     assert load_pipeline(model).text_conditioner.dtype == torch.bfloat16
 
 
+@pytest.mark.integration
 def test_only_denoiser_needs_the_variant(anima_folder, tmp_path, caplog):
     make_pipeline("anima").transformer.save_pretrained(tmp_path / "transformer", variant="ema")
     shutil.copy(anima_folder / INDEX, tmp_path)
@@ -304,6 +312,7 @@ def test_only_denoiser_needs_the_variant(anima_folder, tmp_path, caplog):
     assert_same(generate_reference(pipeline, "anima"), generate_reference(make_pipeline("anima"), "anima"))
 
 
+@pytest.mark.integration
 def test_auto_class_loads_in_model_dtype(anima_folder, tmp_path):
     write_index(anima_folder, tmp_path, "text_encoder", type_hint=["transformers", "AutoModel"])
     assert load_pipeline(ModelConfig(path=str(tmp_path), dtype="bf16")).text_encoder.dtype == torch.bfloat16
@@ -337,6 +346,7 @@ def test_incomplete_blocks_are_rejected(removed, reason, tmp_path):
         align_briefly(blocks.init_pipeline(), tmp_path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -351,6 +361,7 @@ def test_unusable_index_is_rejected(change, reason, anima_folder, tmp_path):
         load_pipeline(ModelConfig(path=str(tmp_path)))
 
 
+@pytest.mark.integration
 def test_unloaded_components_are_rejected(anima_folder, tmp_path):
     with pytest.raises(ConfigError, match="load_components"):
         align_briefly(ModularPipeline.from_pretrained(str(anima_folder)), tmp_path)
@@ -363,6 +374,7 @@ def test_offloading_by_components_manager_is_rejected(tmp_path):
         align_briefly(pipeline, tmp_path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("spec", "reason"),
     [
@@ -378,6 +390,7 @@ def test_component_must_be_known_class_in_folder(spec, reason, anima_folder, tmp
         get_pipeline_class(ModelConfig(path=str(tmp_path)))
 
 
+@pytest.mark.integration
 def test_pickled_component_is_rejected(anima_folder, tmp_path):
     make_pipeline("anima").vae.save_pretrained(tmp_path / "vae", safe_serialization=False)
     shutil.copy(anima_folder / INDEX, tmp_path)
@@ -385,6 +398,7 @@ def test_pickled_component_is_rejected(anima_folder, tmp_path):
         load_pipeline(ModelConfig(path=str(tmp_path)))
 
 
+@pytest.mark.integration
 def test_variant_that_denoiser_lacks_is_rejected(anima_folder):
     with pytest.raises(WeightsError, match=r"fp61\.safetensors"):
         load_pipeline(ModelConfig(path=str(anima_folder), variant="fp61"))

@@ -14,6 +14,8 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_tiny_pipeline
 from support.tiny_text import PPO, make_text_config, make_text_run
 
+pytestmark = pytest.mark.integration
+
 
 def make_trained_policy(**adapter):
     policy = make_policy("sd-eps", adapter=AdapterConfig(**adapter))

@@ -114,6 +114,7 @@ def test_lora_from_quantized_transformer_loads_on_unquantized(
     )
 
 
+@pytest.mark.integration
 @pytest.mark.verifies
 def test_quantized_run_exports_lora_that_merges_into_unquantized(save_model, tmp_path: Path):
     model = {
@@ -130,6 +131,7 @@ def test_quantized_run_exports_lora_that_merges_into_unquantized(save_model, tmp
     assert get_quantized_format(merged.transformer) is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
 def test_dora_is_not_merged_into_quantized_weights(quantization: Any, save_model, tmp_path: Path, bitsandbytes_on_cpu):
     policy, pipeline = make_policy("flux", method="dora"), load_quantized(save_model("flux"), quantization)
@@ -173,6 +175,7 @@ def test_quantized_run_with_base_lora_exports_merged_model(save_model, tmp_path:
     torch.testing.assert_close(merged.transformer.state_dict(), expected.transformer.state_dict(), atol=1e-2, rtol=1e-2)
 
 
+@pytest.mark.integration
 def test_lora_is_not_rounded_to_quantized_weights(save_model, tmp_path: Path):
     policy = make_policy("sd-eps", load_pipeline(ModelConfig(path=save_model("sd"), quantization="int8")))
     (tmp_path / "lora").mkdir()
@@ -216,11 +219,13 @@ def test_offloaded_components_are_not_loaded_onto_gpu(quantization: Any, save_mo
     assert pipeline.text_encoder_2.device.type == "cpu"
 
 
+@pytest.mark.integration
 def test_text_encoders_in_host_memory_are_not_quantized(save_model):
     model = ModelConfig(path=save_model("flux"), quantization="int8", offload="components")
     assert build_pipeline_quantization(model, model.path, "cpu").quant_mapping.keys() == {"transformer"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
 @pytest.mark.parametrize("family", ["flux", "qwen-image"])
 def test_size_estimate_counts_quantized_weights(family: str, quantization: Any, save_model, bitsandbytes_on_cpu):
@@ -238,6 +243,7 @@ def test_size_estimate_counts_quantized_weights(family: str, quantization: Any, 
 # -- texts -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("quantization", ["nf4", "int8", "LLM.int8"])
 def test_quantized_language_model_samples_trains_and_exports(
     quantization: Any, save_model, tmp_path: Path, bitsandbytes_on_cpu
@@ -265,6 +271,7 @@ def test_quantized_language_model_samples_trains_and_exports(
     LanguagePolicy(make_tiny_language_model(), AdapterConfig(init_from=str(tmp_path)))
 
 
+@pytest.mark.integration
 @pytest.mark.verifies
 def test_preloaded_quantized_llm_is_aligned(save_model, tmp_path: Path):
     model = load_language_model(ModelConfig(path=save_model("text"), modality="text", quantization="int8"))
@@ -311,6 +318,7 @@ def test_unsupported_device_or_library_is_rejected(monkeypatch):
             check_quantization(ModelConfig(quantization=quantization), "cuda")
 
 
+@pytest.mark.integration
 def test_preloaded_quantized_pipeline_rejects_unsupported_settings(save_model, bitsandbytes_on_cpu):
     pipeline = load_quantized(save_model("flux"), "nf4")
     with raises_one_line(

@@ -29,6 +29,8 @@ from support.server import serve_replies
 from support.tiny_runs import RecordingDisplay
 from support.tiny_text import PPO, PROMPTS, make_text_config, make_text_run, make_tiny_language_model
 
+pytestmark = pytest.mark.integration
+
 
 def make_error_response(status: int, message: str) -> tuple[int, dict[str, str], bytes]:
     return status, {}, json.dumps({"error": {"message": message}}).encode()

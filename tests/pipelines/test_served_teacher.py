@@ -148,6 +148,7 @@ def test_server_defaults_are_overridden_unless_configured(tmp_path):
     assert request["chat_template_kwargs"] == {"enable_thinking": False}
 
 
+@pytest.mark.integration
 def test_server_that_ignores_temperature_is_rejected_before_run(tmp_path):
     with serve_replies(lambda request: answer_probe({}), answer_probes=False) as (_, url):
         config = make_served_config(tmp_path, url)
@@ -167,6 +168,7 @@ def test_thinking_is_not_trained_on(tmp_path, message, caplog):
     assert "only the answers are used" in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "fault",
     [
@@ -231,6 +233,7 @@ def test_nonstring_finish_reason_gives_invalid_sample(tmp_path, reason):
     assert sample.invalid_reason == "no completion: the reply is not a completion"
 
 
+@pytest.mark.integration
 def test_missing_reply_is_invalid_sample_and_many_are_outage(tmp_path, caplog):
     with serve_replies(lambda request: reply_good(request) if "two" in get_prompt(request) else {"choices": []}) as (
         _,
@@ -244,6 +247,7 @@ def test_missing_reply_is_invalid_sample_and_many_are_outage(tmp_path, caplog):
             make_teacher(config).sample([*PROMPTS[:2], PROMPTS[2], PROMPTS[2]], range(4))
 
 
+@pytest.mark.integration
 def test_slow_server_hits_deadline(tmp_path):
     with serve_replies(reply_good) as (server, url):
         server.faults = ["slow"] * 9
@@ -255,6 +259,7 @@ def test_slow_server_hits_deadline(tmp_path):
     assert sample.invalid_reason == "no completion: no answer within 0.3 s"
 
 
+@pytest.mark.integration
 def test_unreachable_or_rejecting_server_is_reported(tmp_path, monkeypatch):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))

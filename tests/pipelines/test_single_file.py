@@ -72,6 +72,7 @@ def load_policy(model: ModelConfig, steps: int) -> Any:
 # -- the noise schedule ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "scheduler"), [("sdxl", None), ("sdxl", "DDIMScheduler"), ("sd", None), ("sd", "EulerDiscreteScheduler")]
 )
@@ -86,6 +87,7 @@ def test_markers_select_v_prediction_with_zero_terminal_snr(write_model, family:
     assert load_empty_pipeline(model).scheduler.config.prediction_type == "v_prediction"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("tensors", "header"), [({"v_pred": MARKER}, None), ({}, {"modelspec.prediction_type": "v"})])
 def test_v_prediction_is_saved_with_pipeline(write_model, tmp_path: Path, tensors, header):
     load_pipeline(write_model("sdxl", tensors, header)).save_pretrained(tmp_path / "saved")
@@ -106,6 +108,7 @@ def test_sdxl_turbo_is_recognized_by_its_header(write_model):
     assert load_empty_pipeline(model).scheduler.config.timestep_spacing == "trailing"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("steps", "first", "distribution"), [(1, 999, "sampler"), (20, 951, "uniform")])
 def test_few_steps_start_at_last_timestep(write_model, steps: int, first: int, distribution: str):
     policy = load_policy(write_model("sdxl", {}), steps)
@@ -139,6 +142,7 @@ def test_merged_model_has_scheduler_of_run(write_model, tmp_path: Path):
 # -- a UNet alone ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_unet_without_prefix_is_loaded(published_models: Path, tmp_path: Path, caplog):
     checkpoint = load_file(published_models / "sdxl.safetensors")
     state = {name.removeprefix(UNET_PREFIX): tensor for name, tensor in checkpoint.items() if UNET_PREFIX in name}
@@ -184,6 +188,7 @@ def assert_close_in_fp8(loaded: torch.nn.Module, original: torch.nn.Module) -> N
     torch.testing.assert_close(loaded.state_dict(), original.state_dict(), rtol=2**-4, atol=1e-5)  # 3 mantissa bits
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("scale_name", "marker"), [("scale_weight", "scaled_fp8"), ("weight_scale", "context_embedder.comfy_quant")]
 )
@@ -206,6 +211,7 @@ def test_fp8_scales_of_text_encoder_are_applied(published_models: Path, tmp_path
     assert "1 of its tensors are not used (extra)" in caplog.text
 
 
+@pytest.mark.integration
 def test_scaled_clip_inside_checkpoint_is_rejected(write_model, published_models: Path):
     tensors = quantize(load_file(published_models / "sd.safetensors"), "mlp.fc1", "weight_scale")
     with pytest.raises(WeightsError, match=r"model\.text_encoders"):
@@ -223,6 +229,7 @@ def test_other_quantized_formats_are_rejected(write_model, dtype: torch.dtype, s
 # -- unused tensors ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "name"),
     [
@@ -239,12 +246,14 @@ def test_unused_tensor_is_named_in_warning(write_model, caplog, family: str, nam
     assert f"1 of its tensors are not used ({name})" in caplog.text
 
 
+@pytest.mark.integration
 def test_training_state_of_original_code_gives_no_warning(write_model, caplog):
     names = ("betas", "sqrt_recipm1_alphas_cumprod", "posterior_mean_coef1", "model_ema.decay", "denoiser.sigmas")
     load_pipeline(write_model("sd", {name: torch.ones(2) for name in names}))
     assert "not used" not in caplog.text
 
 
+@pytest.mark.integration
 def test_unused_tensor_in_folder_is_named_although_diffusers_is_silenced(tmp_path: Path, caplog, monkeypatch):
     make_pipeline("sd-eps").save_pretrained(tmp_path)
     file = tmp_path / "unet" / "diffusion_pytorch_model.safetensors"
@@ -257,6 +266,7 @@ def test_unused_tensor_in_folder_is_named_although_diffusers_is_silenced(tmp_pat
     assert "conv_in.gate" in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_vae_configuration_is_read_at_models_revision(
     write_model, published_models: Path, monkeypatch, is_replaced: bool

@@ -16,6 +16,7 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 
 
+@pytest.mark.integration
 def test_sdxl_time_ids_have_original_size_and_crop_of_each_image(tmp_path: Path):
     folder = tmp_path / "images"
     folder.mkdir()
@@ -37,6 +38,7 @@ def test_sdxl_time_ids_have_original_size_and_crop_of_each_image(tmp_path: Path)
     assert time_ids[-1].tolist() == expected  # the unconditional branch
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sdxl-controlnet", "hunyuan-dit", "cogview4"])
 def test_size_conditioning_matches_pipelines_own_arguments(family: str):
     policy = make_policy(family)

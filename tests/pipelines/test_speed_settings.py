@@ -54,6 +54,7 @@ def read_exported_names(policy: Any, folder: Path) -> set[str]:
         return set(file.keys())
 
 
+@pytest.mark.integration
 def test_denoiser_is_compiled_with_its_lora(monkeypatch):
     seen: list[int] = []
     monkeypatch.setattr(

@@ -36,6 +36,7 @@ def test_unsupported_pipeline_error_gives_reason(pipeline: str, reason: str):
     assert re.match(f"{reason}.*\\Z", str(get_unsupported_reason(getattr(diffusers, pipeline))))
 
 
+@pytest.mark.integration
 def test_docs_list_tested_text_to_image_pipelines():
     page = PAGE.read_text(encoding="utf-8")
     assert page == update_page(page), "run `PYTHONPATH=tests .venv/bin/python -m support.families.table`"
@@ -77,6 +78,7 @@ def test_prompt_rewriting_is_disabled(monkeypatch):
     policy.sample([Prompt(text="a red circle")], [0])
 
 
+@pytest.mark.integration
 def test_guider_is_restored_after_call():
     policy = make_policy("hunyuan-image", guidance_scale=2.0)
     own = policy.pipeline.guider

@@ -19,6 +19,7 @@ from support.tiny_runs import make_pipeline_run, make_tiny_config, read_exported
 ADAPTER = AdapterConfig(rank=2, text_encoders=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3", "flux"])
 def test_text_encoders_are_trained_and_exported_with_denoiser(family: str, tmp_path: Path):
     policy = make_policy(family, adapter=ADAPTER)
@@ -52,6 +53,7 @@ def test_text_encoder_lora_works_in_16_bits_and_unloads(tmp_path: Path):
     assert remove_policy_lora(policy.pipeline) and not list_adapters(policy.pipeline.text_encoder)
 
 
+@pytest.mark.integration
 def test_text_encoder_lora_exports_with_interoperable_names(tmp_path: Path):
     policy = make_policy("sdxl", adapter=ADAPTER)
     perturb_adapter(policy)

@@ -43,6 +43,7 @@ def test_gradient_is_exact_if_margin_covers_receptive_field(margin: int, is_exac
     assert torch.allclose(*gradients) == is_exact
 
 
+@pytest.mark.integration
 def test_tiles_lower_peak_memory_and_keep_images():
     vae = AutoencoderKL(block_out_channels=[8], norm_num_groups=2, mid_block_add_attention=False).requires_grad_(False)
     latents = torch.randn(1, 4, 128, 128, requires_grad=True)

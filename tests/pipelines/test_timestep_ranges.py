@@ -34,6 +34,7 @@ def test_edm_model_samples_but_is_not_trained():
         build_policy(config, pipeline)
 
 
+@pytest.mark.integration
 def test_continuous_timesteps_are_rejected():
     scheduler = EulerDiscreteScheduler(prediction_type="v_prediction", timestep_type="continuous")
     with pytest.raises(ConfigError, match=r"samples at timesteps from 1\.\d+ to -1\.\d+"):
@@ -86,6 +87,7 @@ def test_distilled_model_warns_about_settings_of_base_model(caplog, steps: int, 
     assert ("distilled" in caplog.text) == warns
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "algorithm", "warns"),
     [
@@ -102,6 +104,7 @@ def test_denoising_loss_on_distilled_model_warns(caplog, family: str, algorithm:
     assert ("model.training_adapter" in caplog.text) == warns
 
 
+@pytest.mark.integration
 def test_distilled_error_names_remedy_for_base_model():
     pipeline = tiny_models.make_stable_diffusion_xl(
         DDIMScheduler(beta_start=0.00085, beta_end=0.012, beta_schedule="scaled_linear", timestep_spacing="trailing")
@@ -116,6 +119,7 @@ def test_distilled_error_names_remedy_for_base_model():
 
 # FLUX has mu = 0.5 + 0.65 (tokens - 256) / 3840: 0.4594 for 16 tokens and 0.5 for 256. The median is s / (1 + s), with
 # s = exp(mu), or s = mu for a linear shift.
+@pytest.mark.integration
 @pytest.mark.parametrize(("shift_type", "medians"), [("exponential", (0.6129, 0.6225)), ("linear", (0.3148, 0.3333))])
 def test_logit_normal_timesteps_have_shift_of_each_image_size(shift_type: str, medians: tuple[float, float]):
     scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True, shift=3.0, time_shift_type=shift_type)

@@ -25,6 +25,8 @@ from support.hub import serve_hub
 from support.rounding import assert_all_same, assert_different, assert_same
 from support.tiny_runs import ADAPTER_FILE, Redness, make_tiny_config, make_tiny_pipeline, read_exported_adapter
 
+pytestmark = pytest.mark.integration
+
 
 def write_adapter(path: Path, denoiser: torch.nn.Module, prefix: str = "unet", seed: int = 0) -> str:
     """Write a random LoRA of rank 3 for all linear layers and convolutions, as ai-toolkit does: without alphas."""

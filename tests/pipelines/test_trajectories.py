@@ -194,6 +194,7 @@ def test_cps_step_preserves_noise_level():
     assert found["cps"] == pytest.approx(0.25, rel=0.02) and found["sde"] > 0.35
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd3", "flux"])
 def test_cps_trajectory_is_replayed(family: str):
     policy = make_perturbed_policy(family, trajectory_sampler="cps")
@@ -209,6 +210,7 @@ def test_cps_requires_flow_matching():
         generate_samples(make_perturbed_policy("sd-eps", trajectory_sampler="cps"), "sd-eps")
 
 
+@pytest.mark.integration
 @every_family
 def test_step_kl_matches_gaussian_kl(family: str):
     policy = make_perturbed_policy(family)
@@ -248,6 +250,7 @@ def test_zero_std_step_has_no_log_prob():
 # -- whole trajectories ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @every_family
 @pytest.mark.parametrize("scale", [1.0, 4.0])
 def test_replay_reproduces_sampled_log_probs(family: str, scale: float):
@@ -264,6 +267,7 @@ def test_replay_reproduces_sampled_log_probs(family: str, scale: float):
         assert (policy.log_prob(samples, [1] * 3).squeeze(1) - get_old_log_prob(samples, 1)).abs().max() > 1e-4
 
 
+@pytest.mark.integration
 @every_family
 def test_trajectory_ends_at_image_latents(family: str):
     policy = make_perturbed_policy(family)
@@ -286,6 +290,7 @@ def decode_to_pixels(pipeline: Any, latents: torch.Tensor) -> torch.Tensor:
     return (pixels[0] / 2 + 0.5).clamp(0, 1)
 
 
+@pytest.mark.integration
 @every_family
 def test_replay_supports_other_sizes(family: str):
     policy = make_perturbed_policy(family)
@@ -297,6 +302,7 @@ def test_replay_supports_other_sizes(family: str):
     torch.testing.assert_close(found, get_old_log_prob(samples, 1), atol=policy.log_prob_rounding, rtol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 @every_family
 def test_trajectory_is_seeded_and_batch_invariant(family: str):
@@ -311,6 +317,7 @@ def test_trajectory_is_seeded_and_batch_invariant(family: str):
     assert (other.latents - together[0].latents).abs().max() > 0.1
 
 
+@pytest.mark.integration
 @every_family
 def test_stock_sampler_is_used_without_noise_level(family: str):
     policy = make_perturbed_policy(family)
@@ -326,6 +333,7 @@ def test_stock_sampler_is_used_without_noise_level(family: str):
     assert_same((stock.images[0].float() * 255).round().to(torch.uint8), sample.image)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "sd-v", "sd3", "flux"])
 def test_noiseless_trajectory_matches_deterministic_sampler(family: str):
     policy = make_perturbed_policy(family)
@@ -335,6 +343,7 @@ def test_noiseless_trajectory_matches_deterministic_sampler(family: str):
         assert one.trajectory is not None and one.trajectory.log_prob_T.isnan().all()
 
 
+@pytest.mark.integration
 def test_trajectories_may_have_fewer_steps_than_other_samples():
     policy = make_perturbed_policy("sd-eps", rollout_steps=2)
     [walked, *_] = generate_samples(policy, "sd-eps")
@@ -344,6 +353,7 @@ def test_trajectories_may_have_fewer_steps_than_other_samples():
     assert policy.passes - before == STEPS * 3
 
 
+@pytest.mark.integration
 def test_final_noiseless_step_has_no_log_prob():
     policy = make_perturbed_policy("sd-v", make_ddim("v_prediction", steps_offset=1, timestep_spacing="trailing"))
     [sample, *_] = generate_samples(policy, "sd-v")
@@ -351,6 +361,7 @@ def test_final_noiseless_step_has_no_log_prob():
     assert sample.trajectory.log_prob_T.isfinite().tolist() == [True] * (STEPS - 1) + [False]
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("family", ["sd-eps", "sd3"])
@@ -366,6 +377,7 @@ def test_trajectories_use_training_compute_dtype(family: str, dtype: torch.dtype
     assert make_perturbed_policy(family).log_prob_rounding == 1e-5
 
 
+@pytest.mark.integration
 def test_log_prob_gradient_matches_formula():
     """d/dw of -(a - mean(w))^2 / (2 s^2), by a difference quotient along the gradient."""
     policy = make_perturbed_policy("sd-eps")
@@ -384,6 +396,7 @@ def test_log_prob_gradient_matches_formula():
     assert (values[0] - values[1]) / (2 * size) == pytest.approx(square, rel=0.05)
 
 
+@pytest.mark.integration
 @pytest.mark.processor
 def test_trajectories_round_trip_through_store(tmp_path):
     policy = make_perturbed_policy("sd-v", make_ddim("v_prediction", timestep_spacing="trailing"), guidance_scale=1.3)
@@ -408,6 +421,7 @@ def test_scheduler_without_gaussian_steps_is_rejected():
         generate_samples(policy, "sd-eps")
 
 
+@pytest.mark.integration
 def test_sample_without_trajectory_is_rejected():
     policy = make_perturbed_policy("sd-eps")
     samples = policy.sample(PROMPTS, SEEDS)
@@ -422,6 +436,7 @@ def test_scheduler_override_never_clips_latents():
     assert pipeline.scheduler.config.clip_sample is False
 
 
+@pytest.mark.integration
 def test_scheduler_override_inherits_flow_shift():
     pipeline = load_pipeline(ModelConfig())
     pipeline.scheduler = DPMSolverMultistepScheduler(prediction_type="flow_prediction", flow_shift=3.0)
@@ -429,6 +444,7 @@ def test_scheduler_override_inherits_flow_shift():
     assert pipeline.scheduler.config.shift == 3.0
 
 
+@pytest.mark.integration
 @every_family
 def test_step_drift_is_kl_from_sampled_step(family: str):
     """Whose mean is found from the sample's seed alone."""

@@ -65,12 +65,14 @@ def train_without_changing(family: str, pipeline: Any, output: Path, algorithm: 
 # -- a prompt and a seed fix the sample --------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("algorithm", sorted(set(ALGORITHMS.names()) - {"sft", "ppo"}))  # these need data, or texts
 @pytest.mark.parametrize("family", mark_slow(["sd-eps", "flux", "z-image"], except_for=("flux",)))
 def test_run_without_learning_gains_exactly_zero(family: str, algorithm: str, tmp_path: Path):
     assert_no_gain(train_without_changing(family, make_pipeline(family), tmp_path, algorithm))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "scheduler", "algorithm"),
     [
@@ -97,6 +99,7 @@ def test_stochastic_steps_give_same_image_in_any_batch_and_in_rollouts():
     assert (255 * images[1] - alone.image).abs().max() <= 1
 
 
+@pytest.mark.integration
 def test_noise_from_global_generator_is_rejected(tmp_path: Path):
     pipeline = make_pipeline("sd-eps")
     pipeline.vae.decoder.register_forward_pre_hook(lambda _, args: (args[0] + torch.randn_like(args[0]),))
@@ -123,6 +126,7 @@ def cache_after_first_step(pipeline: Any) -> None:
     pipeline.unet.mid_block.register_forward_hook(reuse)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("steps", [2, 6])
 def test_cache_of_earlier_steps_is_rejected(steps: int, dtype: torch.dtype, tmp_path: Path):
@@ -132,6 +136,7 @@ def test_cache_of_earlier_steps_is_rejected(steps: int, dtype: torch.dtype, tmp_
         run_trial_step(build_run("sd-eps", pipeline, tmp_path, sampling={"num_inference_steps": steps}))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("batch_size", "affected_size"), [(3, 2), (4, 4)])
 def test_token_merging_that_is_random_only_in_some_batches_is_rejected(
     batch_size: int, affected_size: int, tmp_path: Path
@@ -149,12 +154,14 @@ def test_token_merging_that_is_random_only_in_some_batches_is_rejected(
         run_trial_step(build_run("sd-eps", pipeline, tmp_path, sampling={"batch_size": batch_size}))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("family", ["sd-eps", "flux"])
 def test_stateless_denoiser_in_bf16_raises_no_alarm(family: str, tmp_path: Path):
     pipeline = make_pipeline(family).to(torch.bfloat16)
     assert list_unpassed(build_run(family, pipeline, tmp_path, sampling={"num_inference_steps": 6})) == {}
 
 
+@pytest.mark.integration
 def test_kernels_that_round_differently_in_each_call_raise_no_alarm():
     generator = torch.Generator().manual_seed(0)
 
@@ -172,6 +179,7 @@ def test_kernels_that_round_differently_in_each_call_raise_no_alarm():
 # -- the gradient predicts the change of the loss ----------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_layer_that_computes_without_gradients_is_rejected(dtype: torch.dtype, tmp_path: Path):
     pipeline = make_pipeline("flux").to(dtype)
@@ -188,6 +196,7 @@ def test_language_model_with_detached_block_is_rejected(tmp_path: Path):
         run_trial_step(make_text_run(make_text_config(tmp_path), model=model))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("factor", [-1.0, 10.0])
 def test_wrong_backward_pass_in_first_blocks_is_rejected(factor: float, tmp_path: Path):
     def scale_gradient(_: Any, args: Any, outputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
@@ -199,6 +208,7 @@ def test_wrong_backward_pass_in_first_blocks_is_rejected(factor: float, tmp_path
         run_trial_step(build_run("flux", pipeline, tmp_path, adapter={"targets": "attention"}))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "settings",
     [
@@ -211,6 +221,7 @@ def test_settings_that_change_gradients_raise_no_alarm(settings: dict[str, Any],
     assert list_unpassed(build_run("sd-eps", make_pipeline("sd-eps"), tmp_path, **settings)) == {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "family", [name if name == "hidream" else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES]
 )
@@ -224,6 +235,7 @@ def test_every_family_passes_with_all_linear_layers(family: str):
 # -- the adapter changes the sample, and the file gives that sample ----------------------------------------------------
 
 
+@pytest.mark.integration
 def test_model_whose_output_ignores_lora_is_rejected(tmp_path: Path):
     def keep_gradient_only(_: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
         return 1 + (output - output.detach())
@@ -234,6 +246,7 @@ def test_model_whose_output_ignores_lora_is_rejected(tmp_path: Path):
         run_trial_step(build_run("sd-eps", pipeline, tmp_path))
 
 
+@pytest.mark.integration
 def test_lora_is_not_merged_into_weights_that_layers_ignore(tmp_path: Path):
     pipeline = make_pipeline("sd-eps")
     for layer in pipeline.unet.modules():
@@ -248,6 +261,7 @@ def test_lora_is_not_merged_into_weights_that_layers_ignore(tmp_path: Path):
     assert_different(after.latents, before.latents)
 
 
+@pytest.mark.integration
 def test_export_that_cannot_be_loaded_stops_run_before_it_starts(tmp_path: Path, monkeypatch):
     monkeypatch.setattr(Lora, "_load_saved", lambda self, path: None)
     run = build_run("sd-eps", make_pipeline("sd-eps"), tmp_path)
@@ -266,6 +280,7 @@ def test_loaded_lokr_is_rejected(tmp_path: Path):
         build_run("z-image", pipeline, tmp_path)
 
 
+@pytest.mark.integration
 def test_patch_that_lora_layers_switch_off_is_rejected(tmp_path: Path):
     def double_output(attention: Any, args: Any, output: torch.Tensor) -> torch.Tensor:
         return 2 * output if isinstance(attention.to_q, torch.nn.Linear) else output
@@ -298,6 +313,7 @@ def add_output_noise(module: torch.nn.Module, std: float) -> None:
     module.register_forward_hook(add_noise)
 
 
+@pytest.mark.integration
 def test_difference_that_could_be_rounding_is_warning_in_log_and_report(tmp_path: Path, caplog):
     pipeline = make_tiny_pipeline().to(torch.bfloat16)
     add_output_noise(pipeline.unet.conv_out, 0.03)
@@ -311,6 +327,7 @@ def test_difference_that_could_be_rounding_is_warning_in_log_and_report(tmp_path
     assert raftdiff.rewrite_report(result.folder).checks == result.checks
 
 
+@pytest.mark.integration
 def test_slightly_wrong_slope_is_warning_in_16_bits(tmp_path: Path):
     pipeline = make_tiny_pipeline().to(torch.bfloat16)
     pipeline.unet.conv_out.register_forward_hook(lambda _, args, out: out.detach() + 3 * (out - out.detach()))
@@ -320,6 +337,7 @@ def test_slightly_wrong_slope_is_warning_in_16_bits(tmp_path: Path):
     assert check.value == pytest.approx(1 / 3, rel=0.3)
 
 
+@pytest.mark.integration
 def test_strict_checks_false_turns_every_error_into_warning(tmp_path: Path, monkeypatch):
     def make_run(**settings: Any) -> raftdiff.Run:
         def double_output(attention: Any, args: Any, output: torch.Tensor) -> torch.Tensor:

@@ -50,6 +50,7 @@ def generate_reference_videos(pipeline: Any) -> torch.Tensor:
     return pipeline(prompt=texts, generator=generators, output_type="pt", **VIDEO_CALL | GUIDED).frames
 
 
+@pytest.mark.integration
 @families
 def test_video_matches_pipeline_and_trains(family):
     policy = make_video_policy(family)
@@ -147,6 +148,7 @@ def test_videos_are_written_as_animations(tmp_path):
         assert image.width >= 2 * 4 * 8
 
 
+@pytest.mark.integration
 def test_unsupported_settings_are_rejected(tmp_path):
     pipeline = make_video_pipeline("ltx")
     rewards = {"redness": FunctionReward(redness, "redness")}

@@ -63,6 +63,7 @@ def test_pass_latency_matches_published_value(path, published_s):
     assert seconds == pytest.approx(published_s, rel=0.15)
 
 
+@pytest.mark.integration
 def test_activations_are_the_same_with_a_torch_that_has_no_cuda(monkeypatch):
     def measure_activations() -> int:
         denoiser = pick_denoiser(tiny_models.FAMILIES["sdxl"]().components)
@@ -120,6 +121,7 @@ def test_activation_memory_matches_real_backward_pass(family, difference):
     assert kept[1] <= measured.peak_with_checkpointing - measured.peak + difference < 1.15 * kept[1]
 
 
+@pytest.mark.integration
 def test_vae_backward_peak_matches_real_pass():
     blocks = {"down_block_types": ["DownEncoderBlock2D"] * 3, "up_block_types": ["UpDecoderBlock2D"] * 3}
     vae = AutoencoderKL(block_out_channels=[32, 64, 64], layers_per_block=2, **blocks).requires_grad_(False)

@@ -29,6 +29,7 @@ def test_unknown_architecture_has_no_estimate(tmp_path: Path, caplog):
     assert "cannot estimate" not in caplog.text
 
 
+@pytest.mark.integration
 def test_failed_trace_logs_its_cause(tmp_path: Path, monkeypatch, caplog):
     monkeypatch.setattr("raftdiff.planning.tracing.measure_blocks", Mock(side_effect=KeyError("image_embeds")))
     make_pipeline("sd-eps").save_pretrained(tmp_path)

@@ -258,6 +258,7 @@ def models(tmp_path_factory) -> dict[str, Path]:
     return folders
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", sorted({*ALGORITHMS.names()} - COUNTED_BY_HAND))
 def test_counts_match_cost_tracker(tmp_path, models, name):
     settings, modality = RUNS.get(name, {}), "text" if name in TEXT_ONLY_ALGORITHMS else "image"
@@ -277,6 +278,7 @@ def test_counts_match_cost_tracker(tmp_path, models, name):
 # -- the probe
 
 
+@pytest.mark.integration
 def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
     config = make_tiny_config(
         tmp_path,
@@ -295,6 +297,7 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
     assert made.speed.parameters == sum(t.numel() for t in make_pipeline_run(config).policy.adapter_state().values())
 
 
+@pytest.mark.integration
 def test_served_teacher_is_probed(tmp_path):
     reply = {"choices": [{"message": {"content": " good red"}, "finish_reason": "stop"}]}
     with serve_replies(lambda request: reply) as (_, url):
@@ -304,6 +307,7 @@ def test_served_teacher_is_probed(tmp_path):
     assert made.rounds[1].work["sample"].passes == 4 * (3 + 3)  # a prompt of 3 tokens, and 2 words with an end
 
 
+@pytest.mark.integration
 def test_probe_counts_second_order_scheduler_rows(tmp_path):
     config = make_tiny_config(tmp_path, sampling={"num_inference_steps": 20})
     pipeline = make_tiny_pipeline()

@@ -16,6 +16,8 @@ from raftdiff.config.loading import parse_config
 from raftdiff.planning import cache, tracing
 from support import tiny_models
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def model(tmp_path) -> Path:

@@ -20,6 +20,7 @@ def estimate_reward_gb(*names: str) -> float:
     return estimate_resources(config, build_algorithm(config)).weights["rewards"] / 1e9
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("names", "gb"),
     [

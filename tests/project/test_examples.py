@@ -77,6 +77,7 @@ def test_reward_example_requires_code_permission(my_reward):
         build_reward(config)
 
 
+@pytest.mark.integration
 def test_reward_example_aligns_pipeline(my_reward, tmp_path):
     reward = my_reward.ColorfulnessReward()
     config = make_tiny_config(tmp_path, rounds=1, rewards=[{"name": reward.name}])
@@ -113,6 +114,7 @@ def test_algorithm_example_rejects_invalid_settings(my_algorithm):
         my_algorithm.RankWeighted(fraction=0)
 
 
+@pytest.mark.integration
 def test_algorithm_example_runs_from_config_and_raises_reward(my_algorithm, tmp_path):
     chosen = {"name": "my_algorithm:RankWeighted", "options": {"fraction": 0.25}}
     config = make_tiny_config(tmp_path, algorithm=chosen, sampling={"samples_per_prompt": 8}, training={"steps": 20})
@@ -123,6 +125,7 @@ def test_algorithm_example_runs_from_config_and_raises_reward(my_algorithm, tmp_
     assert result.aligned[0].gains["redness"].mean > 10  # of 255
 
 
+@pytest.mark.integration
 def test_pipeline_example_aligns_saved_pipeline(align_any_pipeline, tmp_path):
     make_tiny_pipeline().save_pretrained(tmp_path / "model")
     (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n", encoding="utf-8")

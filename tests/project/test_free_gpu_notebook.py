@@ -90,6 +90,7 @@ def test_fp16_decoding_logs_no_warning(monkeypatch):
     warning.assert_not_called()
 
 
+@pytest.mark.integration
 def test_memory_advice_does_not_require_bf16(tmp_path, monkeypatch):
     pipeline = make_tiny_pipeline()
     monkeypatch.setattr(

@@ -132,6 +132,7 @@ def test_interrupted_check_leaves_unfinished_report(tmp_path, monkeypatch):
     assert json.loads(file.read_text())["finished"] is False
 
 
+@pytest.mark.integration
 @needs_fork
 @pytest.mark.parametrize(
     ("end", "timeout_s", "reason"),
@@ -167,6 +168,7 @@ def test_unfinished_gpu_tests_are_counted(tmp_path, monkeypatch):
 # -- learning ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.verifies
 def test_short_case_reports_verdict_and_measurements_in_given_dtype():
     [summary] = gpu_learning.train_short_case("unet", "bf16", tiny=True)

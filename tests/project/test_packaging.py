@@ -233,6 +233,7 @@ def test_changelog_and_citation_match_version_and_date():
     assert citation["version"] == raftdiff.__version__
 
 
+@pytest.mark.integration
 def test_imported_libraries_are_declared():
     for_users = [group for extra, group in read_requirements().items() if extra not in DEVELOPMENT_EXTRAS]
     declared = {canonicalize_name(requirement.name) for group in for_users for requirement in group}

@@ -166,6 +166,7 @@ def test_header_names_base_rewards_algorithm_and_settings():
     assert json.loads(header["config"])["rounds"] == config.rounds
 
 
+@pytest.mark.integration
 def test_model_card_is_independent_of_run_path(tmp_path: Path):
     folders = [
         run_rounds(make_pipeline_run(make_tiny_config(tmp_path / place, rounds=1))).lora_path

@@ -38,6 +38,7 @@ def result_and_output(tmp_path_factory):
     return result, errors.text
 
 
+@pytest.mark.integration
 def test_progress_shows_gain_and_eta(result_and_output):
     base, first, second = [line for line in result_and_output[1].splitlines() if line.startswith(("base", "round"))]
     assert max(map(len, (base, first, second))) <= 80
@@ -47,6 +48,7 @@ def test_progress_shows_gain_and_eta(result_and_output):
     assert second.startswith("round 2/2") and "left" not in second
 
 
+@pytest.mark.integration
 def test_disabled_progress_is_silent(tmp_path, capfd):
     align(make_tiny_pipeline(), PROMPTS[:1], redness, output=str(tmp_path), progress=False, **SETTINGS | {"rounds": 1})
     assert capfd.readouterr() == ("", "")

@@ -261,6 +261,7 @@ def test_transient_fault_is_retried(tmp_path, fault):
     assert found.usage.requests == NUM_PROBES + 3 and found.usage.missing == 0
 
 
+@pytest.mark.integration
 def test_slow_reply_is_retried_until_deadline(tmp_path, caplog):
     with serve_replies(reply_with_position_bias) as (server, url):
         server.faults = ["slow"]
@@ -336,6 +337,7 @@ def test_malicious_reply_affects_only_its_answer(tmp_path, fault, caplog):
     assert "1 of 3 answers are missing: " in caplog.text and all(len(r.getMessage()) < 500 for r in caplog.records)
 
 
+@pytest.mark.integration
 def test_replies_are_uncompressed_and_slow_stream_hits_deadline(tmp_path, caplog):
     with serve_replies(reply_with_position_bias) as (server, url):
         server.faults = ["drops"] * 9
@@ -477,6 +479,7 @@ def test_outage_stops_run(tmp_path):
     assert "\n" not in str(down.value)
 
 
+@pytest.mark.integration
 def test_cache_stores_answers_but_not_faults(tmp_path):
     with serve_replies(reply_with_position_bias) as (server, url):
         server.faults = [b"<html>"] * 2
@@ -657,6 +660,7 @@ def test_oracle_judges_toy_principles_exactly():
     assert OracleJudge().grade([right, wrong], color) == [1.0, 9.0]
 
 
+@pytest.mark.integration
 def test_oracle_noise_has_configured_rate_and_is_deterministic():
     caption = "a red circle"
     pairs = [
@@ -670,6 +674,7 @@ def test_oracle_noise_has_configured_rate_and_is_deterministic():
     assert found == [1 - c.preference for c in OracleJudge(noise=0.3).compare([(b, a) for a, b in pairs], color)]
 
 
+@pytest.mark.integration
 def test_position_biased_oracle_gives_ties():
     caption = "a red circle"
     pairs = [
@@ -734,6 +739,7 @@ def test_local_judge_reads_log_probs_of_answers(local_model):
     assert found.write([question, longer], 5)[0] == found.write([question], 5)[0]
 
 
+@pytest.mark.integration
 def test_local_judge_halves_batch_when_out_of_memory(local_model):
     judge = LocalJudge(local_model)
     samples = [make_text_sample("Fine."), make_text_sample("rude"), make_text_sample("rude rude")]
@@ -808,6 +814,7 @@ def vision_model(tmp_path) -> Path:
     return tmp_path / "model"
 
 
+@pytest.mark.integration
 def test_local_vlm_judge_uses_images(vision_model):
     found = LocalJudge(vision_model)
     caption = "a red circle"
@@ -863,6 +870,7 @@ def test_small_image_is_never_tiled(tiling_vision_model):
         assert together == pytest.approx(alone, abs=1e-4)
 
 
+@pytest.mark.integration
 def test_image_size_and_tiling_configure_processor(tiling_vision_model, vision_model):
     whole = LocalJudge(tiling_vision_model, image_processor={"do_image_splitting": False})
     smaller = VqaScoreReward(model=str(tiling_vision_model), image_processor={"size": {"longest_edge": 32}})._judge
@@ -892,6 +900,7 @@ def test_vqa_score_needs_model_and_question_about_prompt():
         VqaScoreReward(question="Is it good?")
 
 
+@pytest.mark.integration
 def test_written_score_uses_last_number(vision_model, tmp_path):
     (tmp_path / "question.txt").write_text("{prompt} A B")
     model = {"model": vision_model, "question": tmp_path / "question.txt", "max_new_tokens": 3}

@@ -81,6 +81,7 @@ def compute_reference_distance(folder: Path, one: Sample, other: Sample) -> floa
     return total
 
 
+@pytest.mark.integration
 def test_diversity_is_mean_pairwise_lpips(weights_folder):
     samples = [sample(seed) for seed in range(3)]
     pairs = [compute_reference_distance(weights_folder, samples[i], samples[j]) for i, j in ((0, 1), (0, 2), (1, 2))]
@@ -90,11 +91,13 @@ def test_diversity_is_mean_pairwise_lpips(weights_folder):
     assert np.isnan(lone) and same == 0
 
 
+@pytest.mark.integration
 def test_lpips_is_batch_invariant(weights_folder):
     lpips, samples = Lpips(weights_folder), [sample(seed, 33, 65) for seed in range(9)]
     assert lpips(samples).numpy() == pytest.approx(torch.cat([lpips([one]) for one in samples]).numpy(), abs=1e-6)
 
 
+@pytest.mark.integration
 def test_run_uses_lpips_diversity_and_records_weights(weights_folder, tmp_path):
     config = make_tiny_config(
         tmp_path,

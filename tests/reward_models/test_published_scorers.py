@@ -335,6 +335,7 @@ def image_reward_folder(tmp_path_factory, image_reward_state) -> Path:
 
 
 class TestParity:
+    @pytest.mark.integration
     def test_pickscore_is_cosine_times_learned_scale(self, pickscore, processor, clip_arrays):
         reward = PickScoreReward(pickscore, processor=processor)
         scale = math.exp(clip_arrays["logit_scale"])
@@ -342,11 +343,13 @@ class TestParity:
         assert reward.score(make_samples()).tolist() == pytest.approx(expected, abs=2e-6)
         assert max(expected) - min(expected) > 0.02
 
+    @pytest.mark.integration
     def test_hps_is_cosine(self, hps, clip_arrays):
         expected = [compute_clip_cosine(clip_arrays, sample) for sample in make_samples()]
         value_B = HpsV2Reward(hps, architecture=ARCHITECTURE).score(make_samples())
         assert value_B.tolist() == pytest.approx(expected, abs=2e-6)
 
+    @pytest.mark.integration
     def test_hps_versions_load_separate_files(self, hps, clip_arrays):
         later = {**clip_arrays, "text_projection": clip_arrays["text_projection"][::-1]}
         expected = [compute_clip_cosine(later, sample) for sample in make_samples()]
@@ -438,6 +441,7 @@ class TestPreprocessing:
             assert torch.equal(seen, expected)
             assert plain(make_image).std(dim=(1, 2)).max() < 1e-5  # cropped: no black
 
+    @pytest.mark.integration
     def test_follows_checkpoint_image_processor(self, pickscore, processor, tmp_path):
         folder = shutil.copytree(processor, tmp_path / "other")
         CLIPImageProcessor(
@@ -479,6 +483,7 @@ class TestEveryPublishedScorer:
         alone = torch.cat([reward.score([one]) for one in mixed])
         assert reward.score(mixed).numpy() == pytest.approx(alone.numpy(), abs=1e-5)
 
+    @pytest.mark.integration
     def test_half_precision_stays_near_full_precision(self, request, reward):
         half = REWARDS[request.node.callspec.params["reward"]](request.getfixturevalue, dtype="bf16").score(
             make_samples()
@@ -537,12 +542,14 @@ class TestBadCheckpoints:
     def test_missing_tokenizer_is_reported(self, pickscore):
         self.assert_rejected("tokenizer of .* 2 tokens.* 49408", lambda: PickScoreReward(pickscore, processor=None))
 
+    @pytest.mark.integration
     def test_missing_image_processor_is_reported(self, pickscore, processor, tmp_path):
         folder = shutil.copytree(processor, tmp_path / "words", ignore=lambda *_: ["preprocessor_config.json"])
         self.assert_rejected(
             "cannot load AutoImageProcessor from", lambda: PickScoreReward(pickscore, processor=folder)
         )
 
+    @pytest.mark.integration
     def test_processor_of_another_size_is_rejected(self, pickscore, processor, tmp_path):
         folder = shutil.copytree(processor, tmp_path / "large")
         CLIPImageProcessor(
@@ -559,6 +566,7 @@ class TestBadCheckpoints:
     def test_offline_error_names_hub_id(self, make):
         self.assert_rejected("(THUDM/ImageReward|xswu/HPSv2|yuvalkirstain/PickScore_v1)", make)
 
+    @pytest.mark.integration
     def test_hps_checkpoint_of_another_architecture_is_rejected(self, hps):
         self.assert_rejected(
             "cannot load the CLIP model ViT-B-32 with", lambda: HpsV2Reward(hps, architecture="ViT-B-32")
@@ -595,6 +603,7 @@ class TestBadCheckpoints:
         with pytest.raises(ConfigError, match="'int8' .choose from fp32, bf16, fp16"):
             ImageReward(image_reward_folder, dtype="int8")
 
+    @pytest.mark.integration
     def test_aesthetic_head_for_another_clip_is_rejected(self, pickscore, processor, tmp_path):
         save_file({"weight": torch.ones(1, 5), "bias": torch.ones(1)}, tmp_path / "head.safetensors")
         with_processor = shutil.copytree(processor, tmp_path / "clip")

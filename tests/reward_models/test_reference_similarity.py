@@ -48,6 +48,7 @@ def mean_cosine(folder: Path, files: list[Path], compare: str = "content") -> to
     return F.cosine_similarity(sample_BD[:, None], embed(folder / "dino", files, compare), dim=-1).mean(dim=1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("compare", "contrast"), [("content", 0.5), ("style", 1.0)])
 def test_score_subtracts_disliked_images_or_baseline(folder, compare, contrast):
     samples = read_samples(folder / "samples")

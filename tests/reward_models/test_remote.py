@@ -78,6 +78,7 @@ def test_sample_serialization_is_lossless(tmp_path):
         assert arrived.image is sample.image is None or torch.equal(arrived.image, sample.image)
 
 
+@pytest.mark.integration
 def test_scores_match_local_reward():
     with serve_in_thread({"jpeg": JpegReward(), "length": LengthReward(target=2)}) as url:
         jpeg = RemoteReward(base_url=url, reward="jpeg", batch_size=2)
@@ -87,6 +88,7 @@ def test_scores_match_local_reward():
         assert torch.equal(length.score(TEXTS), LengthReward(target=2).score(TEXTS)) and length.modality == "text"
 
 
+@pytest.mark.integration
 def test_run_matches_local_reward_run(tmp_path):
     here = make_tiny_config(tmp_path / "here", rewards=[{"name": "jpeg"}])
     with serve_in_thread({"jpeg": JpegReward()}) as url:
@@ -138,6 +140,7 @@ def test_outage_behind_proxy_is_not_sample_failure(fault):
         assert reward.score(make_image_samples(2)).tolist() == [1.0, 2.0]  # after one retry
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("limit", ["timeout_s", "deadline_s"])
 def test_hung_server_is_not_sample_failure(limit, monkeypatch):
     monkeypatch.setattr("raftdiff.runtime.endpoint.HEALTH_CHECK_TIMEOUT_S", 0.1)
@@ -149,6 +152,7 @@ def test_hung_server_is_not_sample_failure(limit, monkeypatch):
         reward.score(make_image_samples(1))
 
 
+@pytest.mark.integration
 def test_outage_past_deadline_is_not_sample_failure():
     with serve_in_thread({"jpeg": JpegReward()}) as url:
         reward = RemoteReward(base_url=url, reward="jpeg", backoff_s=60, deadline_s=2)
@@ -156,6 +160,7 @@ def test_outage_past_deadline_is_not_sample_failure():
         reward.score(make_image_samples(1))
 
 
+@pytest.mark.integration
 def test_wrong_or_absent_server_is_reported(monkeypatch):
     with serve_in_thread({"jpeg": JpegReward()}, key="secret-key") as url:
         with pytest.raises(ConfigError, match=r"key .* set RAFTDIFF_KEY"):
@@ -203,6 +208,7 @@ def test_port_in_use_is_reported():
         )
 
 
+@pytest.mark.integration
 def test_statistic_flag_is_preserved():
     with serve_in_thread({"jpeg": JpegReward(), "repetition": RepetitionReward()}) as url:
         assert RemoteReward(base_url=url, reward="jpeg").is_statistic
@@ -245,6 +251,7 @@ def test_request_error_has_http_status():
     assert error.status == 400
 
 
+@pytest.mark.integration
 def test_requirement_matches_local_reward(tmp_path):
     image = store_input_image(torch.zeros(3, 4, 4, dtype=torch.uint8), tmp_path)
     prompts = [Prompt(text="Q", metadata={"answer": "a"}), Prompt(text="Q", input_images={"image": (image,)})]

@@ -132,6 +132,7 @@ def write_prompts(folder: Path) -> str:
     return str(folder / "prompts.jsonl")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("evaluation_prompts", [None, ["e", "f"]])
 def test_run_trains_on_all_prompts_if_one_reward_applies_to_half(tmp_path, evaluation_prompts):
     config = make_tiny_config(

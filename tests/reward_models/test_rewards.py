@@ -239,6 +239,7 @@ class TestClip:
         cosine = ClipReward(tiny_clip, scale=1.0).score(judged).item()
         assert ClipReward(tiny_clip, scale=None).score(judged).item() == pytest.approx(learned * cosine, rel=1e-5)
 
+    @pytest.mark.integration
     def test_run_measures_diversity_on_embeddings(self, tiny_clip, tmp_path):
         reward = ClipReward(tiny_clip, diversity=True)
         config = make_tiny_config(tmp_path, rounds=1, evaluation={"seeds_per_prompt": 2})
@@ -252,6 +253,7 @@ class TestClip:
             expected.append(1 - u @ v)
         assert result.base[0].metrics["diversity"].mean == pytest.approx(np.mean(expected), abs=1e-6)
 
+    @pytest.mark.integration
     def test_run_records_weight_source(self, tiny_clip, tmp_path):
         reward = ClipReward(tiny_clip)
         run = make_three_weights_run(make_tiny_config(tmp_path, rounds=1), held_out_rewards=[reward])

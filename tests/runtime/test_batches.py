@@ -26,6 +26,8 @@ from support.policies import PROMPTS, SEEDS, make_policy
 from support.references import save_tiny_dino
 from support.tiny_runs import make_three_weights_run, make_tiny_config
 
+pytestmark = pytest.mark.integration
+
 
 def make_batcher(size: int) -> AdaptiveBatcher:
     return AdaptiveBatcher(size, "rows at once (setting)", "lower the setting")

@@ -123,6 +123,7 @@ def test_every_private_name_of_compat_is_tested():
     assert used == tested
 
 
+@pytest.mark.integration
 def test_only_compat_uses_private_names_of_other_libraries():
     sources = {}
     for folder in ("raftdiff", "pipelines", "reward_models", "app"):

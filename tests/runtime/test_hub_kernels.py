@@ -63,6 +63,7 @@ def gpu_capability(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.cuda.get_device_capability", lambda device=None: (8, 9))
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("gpu_capability")
 def test_align_blocks_kernels_only_while_it_runs(tmp_path, requests):
     align_with_kernelizing_reward(tmp_path)
@@ -72,6 +73,7 @@ def test_align_blocks_kernels_only_while_it_runs(tmp_path, requests):
     assert requests
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("gpu_capability")
 @pytest.mark.parametrize("variable", ["USE_HUB_KERNELS", "DIFFUSERS_TRUST_REMOTE_KERNELS"])
 def test_user_can_opt_in(tmp_path, requests, monkeypatch, variable):

@@ -60,6 +60,7 @@ def test_importing_align_is_quiet_and_leaves_other_loggers_unchanged():
     assert result.stderr == ""
 
 
+@pytest.mark.integration
 def test_commands_that_load_no_models_also_silence_import_warnings():
     result = run_python(COMMAND_SCRIPT, *NOISY_LOGGERS)
     assert result.returncode == 0, result.stderr

@@ -6,6 +6,8 @@ import gc
 import subprocess
 import sys
 
+import pytest
+
 from raftdiff.runtime.startup import freeze_imported_objects
 
 COMMAND_SCRIPT = """
@@ -21,6 +23,7 @@ print(is_frozen, gc.isenabled())
 """
 
 
+@pytest.mark.integration
 def test_command_freezes_its_imports_and_enables_collector():
     result = subprocess.run([sys.executable, "-c", COMMAND_SCRIPT], capture_output=True, text=True, check=True)
     assert result.stdout.splitlines()[-1] == "True True"

@@ -104,6 +104,7 @@ def test_progress_with_lost_samples_fits_80_columns(tmp_path):
     assert "2 of 16" in skipped
 
 
+@pytest.mark.integration
 def test_unscored_held_out_samples_are_reported(tmp_path):
     def fails_for_one_prompt(images, prompts):
         return [math.nan if prompt == PROMPTS[0] else float(i) for i, prompt in enumerate(prompts)]

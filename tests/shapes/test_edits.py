@@ -55,6 +55,7 @@ def test_oracle_names_edit_errors():
     assert judge_edit(render(BEFORE), render(BEFORE), Edit(kind="remove", shape="cross")) is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", EDIT_KINDS)
 def test_oracle_accepts_only_correct_edits(kind):
     rng = np.random.default_rng(1)

@@ -45,6 +45,7 @@ def test_french_agrees_in_gender_and_number_and_elides(english, french):
     assert str(texts.parse_french(french)) == english
 
 
+@pytest.mark.integration
 def test_french_translations_are_unique():
     captions = list(texts.iter_captions())
     assert len(captions) == len(set(captions)) == len({texts.to_french(caption) for caption in captions})
@@ -85,6 +86,7 @@ def test_translation_score_compares_attributes(english, fraction):
 # ------------------------------------------------------------------------------------------------ the corpus
 
 
+@pytest.mark.integration
 def test_noisy_translator_has_configured_error_rate():
     rng = np.random.default_rng(0)
     drawn = 2000
@@ -104,6 +106,7 @@ def test_noisy_translator_has_configured_error_rate():
     assert rate(purple, count=1, size=None, position=None) == 1
 
 
+@pytest.mark.integration
 def test_corpus_mixes_translation_quality_and_excludes_held_out():
     noisy, right = (texts.generate_corpus("translation", 200, 5, noisy=flag) for flag in (True, False))
 

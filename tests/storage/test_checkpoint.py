@@ -353,6 +353,7 @@ def save_until(instant: int, folder: Path) -> None:
     save_large(checkpoints, 2)
 
 
+@pytest.mark.integration
 @pytest.mark.posix
 def test_sigkill_during_save_leaves_valid_checkpoint(tmp_path):
     rounds, lived = [], False
@@ -494,6 +495,7 @@ def test_mismatched_state_is_rejected_without_changes(name):
 # The lock
 
 
+@pytest.mark.integration
 def test_lock_is_released_on_error(tmp_path):
     with pytest.raises(ZeroDivisionError), RunLock(tmp_path / "run"):
         raise ZeroDivisionError
@@ -501,6 +503,7 @@ def test_lock_is_released_on_error(tmp_path):
         pass
 
 
+@pytest.mark.integration
 @pytest.mark.posix
 def test_lock_names_owner_until_owner_dies(tmp_path):
     def hold() -> RunLock:
@@ -516,6 +519,7 @@ def test_lock_names_owner_until_owner_dies(tmp_path):
         assert json.loads((tmp_path / "lock").read_text())["pid"] == os.getpid()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("content", [b"", b"[" * 4096])
 @pytest.mark.posix
 def test_lock_without_owner_name_still_blocks(tmp_path, content):

@@ -42,6 +42,7 @@ def hold_in_new_process(folder: Path) -> Iterator[int]:
             holder.kill()
 
 
+@pytest.mark.integration
 def test_locks_of_a_process_hold_until_it_is_killed(tmp_path):
     with hold_in_new_process(tmp_path) as pid:
         assert is_locked(tmp_path / "run" / "lock")

@@ -36,6 +36,7 @@ def test_each_training_stage_saves_loadable_model(tmp_path):
     assert loaded("a red circle in neon style", num_inference_steps=1).images[0].size == (64, 64)
 
 
+@pytest.mark.integration
 def test_flow_model_trains_on_what_its_pipeline_encodes(tmp_path):
     model = flow.train_flow(tmp_path, pipeline.build_vae(), steps=1, batch=2, pool=4)
     texts = ["two red circles"]

@@ -51,6 +51,7 @@ def tokenizer():
     return shapes_text.build_tokenizer(count=2000)
 
 
+@pytest.mark.integration
 def test_prompt_and_completion_tokenize_independently(tokenizer):
     rng = np.random.default_rng(4)
     for text in (shapes_text.corpus_text(rng) for _ in range(50)):
@@ -81,6 +82,7 @@ def test_loss_covers_only_completion_and_eos(tokenizer):
         assert torch.equal(mask.bool(), ids != pad)
 
 
+@pytest.mark.integration
 def test_training_resumes(tmp_path, monkeypatch, tokenizer):
     monkeypatch.setattr(training, "SAVE_EVERY_S", -1.0)  # after every step
     monkeypatch.setattr(shapes_text, "build_tokenizer", lambda: tokenizer)
@@ -107,6 +109,7 @@ def shipped_model():
     return AutoModelForCausalLM.from_pretrained(folder).eval(), AutoTokenizer.from_pretrained(folder)
 
 
+@pytest.mark.integration
 def test_shipped_model_is_small_fp32_llama(shipped_model):
     model, tokenizer = shipped_model
     assert type(model).__name__ == "LlamaForCausalLM" and model.dtype == torch.float32
@@ -118,6 +121,7 @@ def test_shipped_model_is_small_fp32_llama(shipped_model):
     assert bfloat16.dtype == torch.bfloat16
 
 
+@pytest.mark.integration
 def test_shipped_model_translates_unseen_captions(shipped_model):
     rng = np.random.default_rng(9)
     captions = [texts.random_translation_caption(rng, unseen=True) for _ in range(40)]
@@ -128,6 +132,7 @@ def test_shipped_model_translates_unseen_captions(shipped_model):
     assert 0.35 < strict.mean() < 0.75 and strict.any(1).mean() > 0.85
 
 
+@pytest.mark.integration
 def test_shipped_model_captions_use_requested_words(shipped_model):
     rows = shapes_gates.complete(*shipped_model, ["Words: circle, blue. Caption:", "Words: two. Caption:"], 16, seed=0)
     for row, words in zip(rows, (("circle", "blue"), ("two",)), strict=True):
@@ -136,6 +141,7 @@ def test_shipped_model_captions_use_requested_words(shipped_model):
         assert len(set(row)) >= 4
 
 
+@pytest.mark.integration
 def test_shipped_model_writes_both_sentiments(shipped_model):
     (reviews,) = shapes_gates.complete(*shipped_model, ["Review: This old painting by the window"], 64, seed=1)
     meant = np.sign([polarity(text) for text in reviews])

@@ -27,6 +27,7 @@ def scenes():
     return shapes_scorers.labeled_scenes(300, seed=77)
 
 
+@pytest.mark.integration
 def test_labels_agree_with_exact_judge(scenes):
     captions = scenes.captions
     rng = np.random.default_rng(5)
@@ -72,6 +73,7 @@ def test_contrastive_loss_leaves_true_pairs_out():
     assert loss.item() == pytest.approx((to_text + to_image) / 2, abs=1e-6)
 
 
+@pytest.mark.integration
 def test_saved_clip_loads_in_open_clip_with_its_tokenizer(tmp_path, scenes):
     torch.manual_seed(0)
     tokenizer = build_tokenizer()
@@ -87,6 +89,7 @@ def test_saved_clip_loads_in_open_clip_with_its_tokenizer(tmp_path, scenes):
     assert encoder.image_features(scenes.pixels[:1]).numpy() == pytest.approx(image_BD.numpy(), abs=5e-3)
 
 
+@pytest.mark.integration
 def test_shipped_clip_tells_captions_from_hard_negatives(scenes):
     encoder = ClipReward(WEIGHTS_DIR / "clip").encoder
     rng = np.random.default_rng(6)
@@ -103,6 +106,7 @@ def test_shipped_clip_tells_captions_from_hard_negatives(scenes):
     assert len(won) > 500 and np.mean(won) > 0.9
 
 
+@pytest.mark.integration
 def test_shipped_aesthetic_head_follows_true_rating(scenes):
     judged = [Sample(id=str(i), prompt=Prompt(text=""), seed=0, image=x) for i, x in enumerate(scenes.pixels)]
     reward = AestheticReward(WEIGHTS_DIR / "aesthetic" / "aesthetic.safetensors", WEIGHTS_DIR / "clip")

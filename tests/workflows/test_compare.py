@@ -70,6 +70,7 @@ def run_comparison(output: Path, built: list[str] | None = None, **changes: Any)
     return list(compare_with(config, build).outcomes)
 
 
+@pytest.mark.integration
 def test_methods_stop_at_budget(tmp_path):
     for outcome in run_comparison(tmp_path):
         rounds = [r for r in outcome.reports if r.round]
@@ -89,12 +90,14 @@ def test_finished_runs_are_reused_and_interrupted_runs_resume(tmp_path):
     assert [o.reports for o in second] == [o.reports for o in first]
 
 
+@pytest.mark.integration
 def test_run_with_other_settings_is_not_reused(tmp_path):
     run_comparison(tmp_path)
     with pytest.raises(ResumeError, match=r"best-0 holds a run with other settings \(.*budget"):
         run_comparison(tmp_path, budget=BUDGET + 1)
 
 
+@pytest.mark.integration
 def test_gains_are_paired_by_prompt_and_seed_over_all_run_seeds(tmp_path):
     groups = group_by_method(run_comparison(tmp_path, seeds=[0, 1]))
     assert [len(runs) for runs in groups.values()] == [2, 2]
@@ -113,6 +116,7 @@ def test_gains_are_paired_by_prompt_and_seed_over_all_run_seeds(tmp_path):
     assert over_base.count == len(PROMPTS)
 
 
+@pytest.mark.integration
 def test_table_shows_gains_drift_and_cost(tmp_path):
     best, random = summarize_methods(run_comparison(tmp_path))
     assert (best.method, random.method) == ("best", "random")
@@ -123,6 +127,7 @@ def test_table_shows_gains_drift_and_cost(tmp_path):
     assert costs["passes"] == 78 and costs["rounds"] == 3 and 0 <= costs["seconds of scoring"] <= costs["seconds"]
 
 
+@pytest.mark.integration
 def test_results_file_has_curve_per_method(tmp_path):
     outcomes = run_comparison(tmp_path, budget=None, base=make_settings(tmp_path)["base"] | {"rounds": 4})
     best, _ = json.loads((tmp_path / "compare" / "results.json").read_text())
@@ -182,6 +187,7 @@ def test_base_evaluation_is_shared_between_methods(tmp_path):
     assert outcomes[2].base == outcomes[0].base != outcomes[1].base == outcomes[3].base
 
 
+@pytest.mark.integration
 def test_page_shows_all_methods_and_escapes_text(tmp_path):
     prompts = ["<script>alert(1)</script>", *PROMPTS[1:]]
     base = make_settings(tmp_path)["base"] | {"prompts": {"source": prompts}}
@@ -193,6 +199,7 @@ def test_page_shows_all_methods_and_escapes_text(tmp_path):
     assert "with one training seed, they do not show how much two runs of the same method differ" in html
 
 
+@pytest.mark.integration
 def test_page_colors_lower_penalty_as_better(tmp_path):
     run_comparison(tmp_path, base=make_settings(tmp_path)["base"] | {"rewards": [{"name": "redness", "weight": -1}]})
     html = (tmp_path / "compare" / "compare.html").read_text()
@@ -201,6 +208,7 @@ def test_page_colors_lower_penalty_as_better(tmp_path):
     ]
 
 
+@pytest.mark.integration
 def test_url_credentials_are_redacted(tmp_path):
     rewards = [{"name": "redness", "options": {"base_url": "https://secret@example.com/v1"}}]
     run_comparison(tmp_path, base=make_settings(tmp_path)["base"] | {"rewards": rewards})
@@ -253,6 +261,7 @@ def test_invalid_setting_error_names_method(tmp_path):
         config.runs()
 
 
+@pytest.mark.integration
 def test_methods_without_trained_reward_are_compared(tmp_path):
     (tmp_path / "data.jsonl").write_text('{"prompt": "un cercle", "completion": "a circle"}')
     base = {"rounds": 1, "model": {"modality": "text"}, "sampling": {"max_new_tokens": 4}, "algorithm": "sft"}
@@ -262,6 +271,7 @@ def test_methods_without_trained_reward_are_compared(tmp_path):
     assert run_cli("compare", file).code == 0 and (tmp_path / "compare" / "compare.html").is_file()
 
 
+@pytest.mark.integration
 def test_methods_with_same_settings_but_other_evaluation_prompts_are_rejected(tmp_path):
     def build(config: RunConfig) -> Any:
         """As if the prompt file was edited between the runs."""

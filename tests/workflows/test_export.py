@@ -35,6 +35,8 @@ from support.rounding import assert_different, assert_same
 from support.tiny_runs import ADAPTER_FILE, make_tiny_config, make_tiny_pipeline
 from tools.shapes.pipeline import build_pipeline
 
+pytestmark = pytest.mark.integration
+
 WITHOUT_LORA_METHODS = ["pixart-sigma", "hunyuan-dit"]
 
 

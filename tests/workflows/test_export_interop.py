@@ -58,6 +58,7 @@ def test_tensors_include_scale(family: str, prefix: str, rank_stabilized: bool, 
     assert_updates_match(load_file(file), prefix, policy.denoiser)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "prefix", "architecture"),
     [
@@ -110,6 +111,7 @@ def test_modulations_are_read_by_their_original_names(
     assert_same(weights[f"{key}.lora_B.weight"] @ weights[f"{key}.lora_A.weight"], expected)
 
 
+@pytest.mark.integration
 def test_anima_has_only_original_layer_names(lora_file: Path):
     """ComfyUI knows none of diffusers' names for Anima. diffusers' own converter must find the way back."""
     policy = make_trained_policy("anima", targets="linear")
@@ -125,6 +127,7 @@ def test_anima_has_only_original_layer_names(lora_file: Path):
     assert_updates_match(policy.pipeline.lora_state_dict(load_file(lora_file)), "transformer", policy.denoiser)
 
 
+@pytest.mark.integration
 def test_flux2_has_only_original_names(lora_file: Path):
     """stable-diffusion.cpp knows only those of diffusers' names that FLUX.1 has too, and InvokeAI rejects a mix."""
     policy = make_trained_policy("flux2-klein", targets="linear")
@@ -146,6 +149,7 @@ def test_flux2_has_only_original_names(lora_file: Path):
     assert_updates_match(read_lora(lora_file, policy.pipeline), "transformer", policy.denoiser)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "component", "prefix"),
     [("flux", "text_encoder", "text_encoder.text_model"), ("sd3", "text_encoder_2", "text_encoder_2")],
@@ -159,6 +163,7 @@ def test_clip_layers_have_text_model_prefix_once(family: str, component: str, pr
     assert_updates_match(load_file(lora_file), prefix, encoder)
 
 
+@pytest.mark.integration
 def test_sdxl_has_only_original_layer_names(lora_file: Path):
     """InvokeAI rejects a mix of names, and A1111 misplaces the first upsampler under diffusers' name."""
     pipeline = make_pipeline("sdxl")
@@ -191,6 +196,7 @@ def test_sdxl_has_only_original_layer_names(lora_file: Path):
     assert read_layer_names(lora_file, ".lora_down.weight") == {f"lora_unet_{name}" for name in original_names.values()}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "layer_name", "key", "is_swapped"),
     [
@@ -222,6 +228,7 @@ def test_dora_is_exact_in_comfyui_and_in_raftdiff(
     assert_same(getattr(pipeline, policy.adapter.name).get_submodule(layer_name).weight, layer.weight)
 
 
+@pytest.mark.integration
 def test_dora_magnitudes_stay_in_fp32(lora_file: Path):
     policy = make_trained_policy("sd-eps", method="dora", targets=["conv_in"])
     assert policy.export(lora_file.parent / "lora", dtype="bf16") is None

@@ -144,6 +144,7 @@ def test_preferences_with_missing_samples_warn(tmp_path, caplog):
     assert "1 of 2 preferences are lost: their samples in" in caplog.text
 
 
+@pytest.mark.integration
 def test_labels_of_another_judge_or_wording_need_another_name(run):
     label(run, ScriptedJudge())
     with pytest.raises(
@@ -165,6 +166,7 @@ def test_failing_judge_stops_labeling_and_keeps_labels(run):
     assert FeedbackStore(run).read_labels("color")
 
 
+@pytest.mark.integration
 def test_endpoint_labels_store_costs_but_no_api_key(run, tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "sk-very-secret")
     with serve_replies(lambda request: answered("A", {"A": -0.1, "B": -3.0})) as (_, url):
@@ -267,6 +269,7 @@ def test_cli_fits_weights_from_simulated_feedback(large_run):
     assert [reward.label for reward in config.rewards] == sorted(set(names) - {"overall"})
 
 
+@pytest.mark.integration
 def test_preference_models_work_as_rewards(large_run, tmp_path):
     label(large_run, ScriptedJudge(), name="by-seed")
     train_preference_models(large_run, model="shapes", epochs=1, name="by-seed")
@@ -283,6 +286,7 @@ def test_preference_models_work_as_rewards(large_run, tmp_path):
     assert scored.code == 0 and "8/8" in scored.out, scored.err
 
 
+@pytest.mark.integration
 def test_invalid_arguments_are_rejected(run, tmp_path):
     feedback = ("feedback", run, "--principles", "shapes", "--judge")
     assert "unknown principles 'shape'; did you mean 'shapes'?" in run_cli_failing(
@@ -312,6 +316,7 @@ def test_text_preference_model_requires_llm(tmp_path):
         train_preference_models(tmp_path)
 
 
+@pytest.mark.integration
 def test_default_clip_matches_clip_reward(run):
     (run / "config.yaml").write_text(dump_config(RunConfig(model=ModelConfig(path="some/pipeline"))))
     run_cli("feedback", run, "--principles", "shapes/color", "--judge", "oracle")

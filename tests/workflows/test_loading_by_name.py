@@ -59,6 +59,7 @@ def align(model: Any, reward: Any, **settings: Any) -> raftdiff.Result:
     )
 
 
+@pytest.mark.integration
 def test_align_loads_pipeline_from_folder(project):
     sampling = {"samples_per_prompt": 8, "num_inference_steps": 2, "guidance_scale": 1.0}
     result = align(project / "model", ["warm.py:warmth", redness], sampling=sampling, allow_code=True)
@@ -81,6 +82,7 @@ def test_fully_fine_tuned_pipeline_has_one_dtype(project):
     assert len(result.pipeline("good", num_inference_steps=1).images) == 1
 
 
+@pytest.mark.integration
 def test_align_detects_language_model(project):
     make_tiny_language_model().save_pretrained(project / "language")
     sampling = {"samples_per_prompt": 4, "max_new_tokens": 4}
@@ -96,6 +98,7 @@ def test_align_rejects_what_is_no_model(project, model, error):
         align(model, redness)
 
 
+@pytest.mark.integration
 def test_best_of_loads_pipeline_from_folder(project):
     assert len(raftdiff.best_of("model", redness, n=2)("good", num_inference_steps=1).images) == 1
 
@@ -123,6 +126,7 @@ def test_wrong_reward_in_file_is_rejected(project, reward, message):
         build_reward(RewardConfig(**reward), allow_code=True)
 
 
+@pytest.mark.integration
 def test_run_with_reward_from_file_resumes_in_another_directory(project, monkeypatch):
     started = run_cli(
         *("train", "--name=warm", "--rounds=1", "--model.path=model", "--prompts=[good, bad]", "--tracker=none"),

@@ -25,6 +25,7 @@ def run(tmp_path_factory) -> raftdiff.Result:
     return run_rounds(raftdiff.build(make_tiny_config(folder, rounds=1, rewards=["jpeg"], **settings)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_loaded", [False, True])
 def test_merged_export_is_rounded_once(run, tmp_path: Path, is_loaded: bool):
     exact = make_tiny_pipeline()
@@ -40,6 +41,7 @@ def test_merged_export_is_rounded_once(run, tmp_path: Path, is_loaded: bool):
     torch.testing.assert_close(exported, expected, rtol=0, atol=0)
 
 
+@pytest.mark.integration
 @torch.no_grad()
 def test_lora_survives_layerwise_casting(run, caplog):
     exact, cast = make_tiny_pipeline(), make_tiny_pipeline()

@@ -16,6 +16,8 @@ from raftdiff.config.loading import load_preset
 from raftdiff.config.overrides import override_config
 from support.marks import mark_slow
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).resolve().parents[2]
 WORKFLOWS = [
     line.split()[-1]

@@ -12,6 +12,8 @@ from raftdiff.assembly.resolve import resolve
 from support.cli import run_cli
 from support.tiny_runs import make_three_weights_run, make_tiny_config
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def result(tmp_path):

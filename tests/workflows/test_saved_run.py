@@ -98,6 +98,7 @@ def enable_freeu(pipeline: Any) -> None:
 # -- the model that was trained ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_replaced_scheduler_is_restored(trained, tmp_path: Path):
     stored = read_stored(trained.folder, trained.result.exported.round)
     merged = raftdiff.export_merged(trained.folder, output=tmp_path / "merged")
@@ -143,6 +144,7 @@ def test_workflows_take_loaded_pipeline_and_leave_it_unchanged(model: Path, tmp_
     assert measure_levels(generate(pipeline, stored), stored) <= 1
 
 
+@pytest.mark.integration
 def test_evaluate_takes_loaded_language_model(tmp_path: Path):
     language_model = make_tiny_language_model()
     model, tokenizer = language_model.transformer, language_model.tokenizer
@@ -168,6 +170,7 @@ def test_run_on_single_file_asks_for_that_file(model: Path, tmp_path: Path):
     assert run_cli("export", folder, "--format=kohya", "--model", model).code == 0
 
 
+@pytest.mark.integration
 def test_app_opens_run_without_rewards_at_its_settings(trained, tmp_path: Path):
     folder = shutil.copytree(trained.folder, tmp_path / "votes")
     config = raftdiff.load_config(folder / "config.yaml").model_dump(mode="json")
@@ -190,6 +193,7 @@ def test_every_round_is_ordinary_lora(trained, model: Path):
     assert measure_levels(generate(pipeline, stored), read_stored(trained.folder, 6)) > 2
 
 
+@pytest.mark.integration
 def test_commands_take_round(trained, tmp_path: Path):
     stored = read_stored(trained.folder, 2)
     evaluation = raftdiff.evaluate_lora(trained.folder, round=2, rewards=REWARDS)
@@ -237,6 +241,7 @@ def test_evaluate_scores_lora_on_another_model_and_size(trained, tmp_path: Path)
     assert evaluation.aligned[0].per_sample["redness"] != evaluation.base[0].per_sample["redness"]
 
 
+@pytest.mark.integration
 def test_adapter_of_checkpoint_is_not_loaded_as_lora(trained):
     [file] = trained.folder.glob("checkpoints/round-0006-*/adapter.safetensors")
     with pytest.raises(WeightsError, match="rounds"):
@@ -286,6 +291,7 @@ def test_olora_that_the_denoiser_saved_is_rejected(tmp_path: Path):
         raftdiff.load_lora(make_tiny_pipeline(), str(tmp_path))
 
 
+@pytest.mark.integration
 def test_lora_that_the_denoiser_saved_keeps_its_alpha(tmp_path: Path):
     trained = make_pipeline("sd-eps")
     trained.unet.add_adapter(LoraConfig(r=2, lora_alpha=8, target_modules=["to_v"], init_lora_weights=False))

@@ -9,7 +9,7 @@ its folder in `--output`.
     python -m benchmarks.recipe
     python -m benchmarks.recipe --cases unet-easy transformer-easy unet-counting --algorithms raft
     python -m benchmarks.recipe --cases unet-easy transformer-easy --algorithms raft --seeds 0 --version 0.4.0
-    python -m benchmarks.recipe --cases unet-counting --images 8192
+    python -m benchmarks.recipe --cases unet-counting --images 6144
     python -m benchmarks.recipe --cases photos-detail --set training.loss_weighting=velocity
     python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
     python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student
@@ -51,7 +51,7 @@ from .few_steps import STUDENT_STEPS, find_student
 from .models import MODELS, describe_model
 from .time_to_gain import OLD_VERSION, install_old_version
 
-TASKS = {"easy": 448, "counting": 1536, "detail": 64, "car": 96}
+TASKS = {"easy": 512, "counting": 1536, "detail": 64, "car": 96}
 """The number of training images of each task. The first two are for the toy models, and the others for the photos."""
 TABLE = {
     "unet-easy": ["raft", "reward-gradient", "dpo", "rest", "rwr", "policy-gradient", "nft", "ram"],
@@ -73,7 +73,6 @@ SHORT_CASES = ("unet", "transformer")
 """The models of `configure_short_case`."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
 IMAGES_PER_ROUND = 32
-TOY_ROLLOUT_STEPS = 6  # large models keep the default
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
 STUDENT_CASES = {
     "student": {},
@@ -165,7 +164,6 @@ def describe_cell(model: str, task: str, output: Path, images: int = 0, version:
         images_per_round = 128
     elif model != "photos":
         settings["prompts"]["per_round"] = IMAGES_PER_ROUND // settings["sampling"]["samples_per_prompt"]
-        settings["sampling"]["rollout_steps"] = TOY_ROLLOUT_STEPS
     settings["rounds"] = math.ceil((images or TASKS[task]) / images_per_round)
     settings["evaluation"]["every"] = settings["rounds"]
     return settings
@@ -176,7 +174,7 @@ def configure_short_case(model: str, output: Path) -> RunConfig:
     settings = describe_cell(model, "easy", output, images=192)
     changes = {
         "rewards": ["shapes-rating"],  # the demo's CLIP varies too much to show a gain so soon
-        "sampling": {"num_inference_steps": 10},
+        "sampling": {"num_inference_steps": 10, "rollout_steps": 6},
         "evaluation": {"seeds_per_prompt": 1, "held_out_rewards": ["shapes-oracle"]},
     }
     name = f"short-{model}"
@@ -253,8 +251,6 @@ def describe_case(case: str, algorithm: str, output: Path, images: int = 0, vers
     model, _, task = case.rpartition("-")
     if model in MODELS and task in TASKS:
         settings = describe_cell(model, task, output, images, version)
-        if algorithm in ("policy-gradient", "reward-gradient"):  # they learn from the steps that they take
-            settings["sampling"].pop("rollout_steps", None)
         if algorithm == "policy-gradient" and model == "unet":  # it needs a sampler with stochastic steps
             settings["model"]["scheduler"] = "DDIMScheduler"
         return settings

@@ -9,7 +9,7 @@ its folder in `--output`.
     python -m benchmarks.recipe
     python -m benchmarks.recipe --cases unet-easy transformer-easy unet-counting --algorithms raft
     python -m benchmarks.recipe --cases unet-easy transformer-easy --algorithms raft --seeds 0 --version 0.4.0
-    python -m benchmarks.recipe --cases unet-counting --images 6144
+    python -m benchmarks.recipe --cases unet-counting --images 6144 --round-images 32
     python -m benchmarks.recipe --cases photos-detail --set training.loss_weighting=velocity
     python -m benchmarks.recipe --cases translation --algorithms raft --seeds 0
     python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student
@@ -72,7 +72,8 @@ TABLE = {
 SHORT_CASES = ("unet", "transformer")
 """The models of `configure_short_case`."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
-IMAGES_PER_ROUND = 32
+ROUND_IMAGES = 128
+SMALL_ROUND_IMAGES = 32
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
 STUDENT_CASES = {
     "student": {},
@@ -139,7 +140,7 @@ def describe_task(task: str) -> dict[str, Any]:
         return {
             "prompts": {"source": []},
             "rewards": [{"name": "jpeg", "options": {"sign": 1}}],
-            "sampling": {"num_inference_steps": 16, "samples_per_prompt": IMAGES_PER_ROUND},
+            "sampling": {"num_inference_steps": 16},
             "evaluation": {"seeds_per_prompt": 16, "held_out_rewards": [SHARPNESS]},
         }
     settings = describe_toy_model(5.0)
@@ -156,22 +157,24 @@ def describe_task(task: str) -> dict[str, Any]:
     return settings
 
 
-def describe_cell(model: str, task: str, output: Path, images: int = 0, version: str = "current") -> dict[str, Any]:
-    """Return a model with a task, in the rounds of a version's presets. Only the last round is evaluated."""
+def describe_cell(model: str, task: str, output: Path, images: int = 0, round_images: int = 0) -> dict[str, Any]:
+    """Return a model with a task, by default in the rounds of the presets. Only the last round is evaluated."""
     settings = describe_task(task) | {"model": describe_model(model, output)}
-    images_per_round = IMAGES_PER_ROUND
-    if model != "photos" and version == OLD_VERSION:
-        images_per_round = 128
-    elif model != "photos":
-        settings["prompts"]["per_round"] = IMAGES_PER_ROUND // settings["sampling"]["samples_per_prompt"]
-    settings["rounds"] = math.ceil((images or TASKS[task]) / images_per_round)
+    sampling = settings["sampling"]
+    if model == "photos":  # it has a single prompt
+        round_images = round_images or SMALL_ROUND_IMAGES
+        sampling["samples_per_prompt"] = round_images
+    else:
+        round_images = round_images or ROUND_IMAGES
+        settings["prompts"]["per_round"] = round_images // sampling["samples_per_prompt"]
+    settings["rounds"] = math.ceil((images or TASKS[task]) / round_images)
     settings["evaluation"]["every"] = settings["rounds"]
     return settings
 
 
 def configure_short_case(model: str, output: Path) -> RunConfig:
     """Return a run of about half a minute on one core, in which RAFT raises the true rating of a toy model."""
-    settings = describe_cell(model, "easy", output, images=192)
+    settings = describe_cell(model, "easy", output, images=192, round_images=SMALL_ROUND_IMAGES)
     changes = {
         "rewards": ["shapes-rating"],  # the demo's CLIP varies too much to show a gain so soon
         "sampling": {"num_inference_steps": 10, "rollout_steps": 6},
@@ -246,11 +249,11 @@ def describe_sentiment() -> dict[str, Any]:
     }
 
 
-def describe_case(case: str, algorithm: str, output: Path, images: int = 0, version: str = "current") -> dict[str, Any]:
-    """Return the settings of a case. `images` and `version` apply to those of a model and a task."""
+def describe_case(case: str, algorithm: str, output: Path, images: int = 0, round_images: int = 0) -> dict[str, Any]:
+    """Return the settings of a case. The numbers of images apply to those of a model and a task."""
     model, _, task = case.rpartition("-")
     if model in MODELS and task in TASKS:
-        settings = describe_cell(model, task, output, images, version)
+        settings = describe_cell(model, task, output, images, round_images)
         if algorithm == "policy-gradient" and model == "unet":  # it needs a sampler with stochastic steps
             settings["model"]["scheduler"] = "DDIMScheduler"
         return settings
@@ -316,10 +319,10 @@ def train_old_version(settings: dict[str, Any], output: Path) -> Result:
 def measure(case: str, algorithm: str, seed: int, args: Namespace) -> Result:
     """Run or resume a case with the options of the command line."""
     output = Path(args.output).absolute()
-    variant = [str(args.images)] * bool(args.images) + [args.version] * (args.version == OLD_VERSION)
+    variant = [args.version, f"{args.images}x{args.round_images}"]
     name = "-".join([case, algorithm, *variant, *args.set, str(seed)]).replace("=", "-")
     settings = _name_run(name, algorithm, seed, output) | describe_case(
-        case, algorithm, output, args.images, args.version
+        case, algorithm, output, args.images, args.round_images
     )
     for assignment in args.set:
         key, _, text = assignment.partition("=")
@@ -394,6 +397,7 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
 def main() -> None:
     parser = build_parser(__doc__ or "", cases=list(TABLE), algorithms=["all"], seeds=[0, 1, 2])
     parser.add_argument("--images", type=int, default=0, help="training images of a task, instead of its own number")
+    parser.add_argument("--round-images", type=int, default=0, help="images in a round, instead of the presets'")
     parser.add_argument("--version", choices=["current", OLD_VERSION], default="current", help="of raftdiff")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")
     args = parser.parse_args()

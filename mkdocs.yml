@@ -85,6 +85,4 @@ nav:
       - Extending: extending.md
   - For contributors:
       - Design: design.md
-      - Claims: claims.md
-      - Log: log.md
       - Built-in toy models: toy-model.md

@@ -30,7 +30,7 @@ from .timed_run import TimingDisplay
 console = Console(width=None if sys.stdout.isatty() else 180)  # tables in a log are not broken
 
 # The benchmarks that start from a preset measure the algorithms as their papers define them, with settings that were
-# tuned for that (docs/log.md). benchmarks.recipe measures the defaults.
+# tuned for that (benchmarks/log.md). benchmarks.recipe measures the defaults.
 PAPER_OPTIONS: dict[str, dict[str, Any]] = {
     "raft": {"baseline": False, "keep_ties": True},
     "rest": {"baseline": False, "keep_ties": True},

@@ -13,7 +13,7 @@ from raftdiff.core.types import RoundReport
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
-MIN_ROUND_STEPS = 16  # fewer and larger steps reach the same drift, but gain less (docs/log.md)
+MIN_ROUND_STEPS = 16  # fewer and larger steps reach the same drift, but gain less (benchmarks/log.md)
 MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
 NUM_SEARCH_STEPS = 4  # the drift is also measured within rounds, until finished ones have taken this many
 NUM_SETTLING_STEPS = 16  # the learning rate has settled once they have taken this many

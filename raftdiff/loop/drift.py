@@ -38,7 +38,7 @@ MAX_GROWTH = 10  # of the learning rate at one measurement
 MIN_SMOOTHING = 0.3  # the least weight of the last round in the logarithm of the learning rate
 MAX_OVERSHOOT = 4  # of the drift over its target; more is not noise, and is corrected at once
 # Of the learning rate in all rounds after it has settled. As a language model becomes sure of its tokens, its drift
-# falls even while the rate rises, until one round breaks it (docs/log.md).
+# falls even while the rate rises, until one round breaks it (benchmarks/log.md).
 MAX_SETTLED_GROWTH = {"image": 2.0, "text": 1.0}
 
 
@@ -94,7 +94,7 @@ class ImageDriftProbe(DriftProbe):
             change = latest - start
             drifts.append((change[0] * change[-1]).flatten(1).mean(1) / batch.error_B)
         drift_N = torch.cat(drifts)
-        # The mean of the roots varies half as much as the median, and one sample cannot dominate it (docs/log.md).
+        # The mean of the roots varies half as much as the median, and no sample dominates it (benchmarks/log.md).
         root_N = drift_N.sign() * drift_N.abs().sqrt()
         return float(root_N.nanmean().clamp(min=0).square())
 

@@ -26,7 +26,7 @@ def test_claims_that_share_run_folder_agree_on_its_settings():
 
 
 def test_each_claim_has_row_in_documentation_with_its_command():
-    page = (ROOT / "docs" / "claims.md").read_text(encoding="utf-8")
+    page = (ROOT / "benchmarks" / "claims.md").read_text(encoding="utf-8")
     assert sorted(re.findall(r"\| `python -m benchmarks\.claims (\w+)` \|$", page, re.MULTILINE)) == sorted(CLAIMS)
 
 

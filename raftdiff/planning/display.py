@@ -44,6 +44,9 @@ def _build_stage_table(plan: Plan) -> Table:
     for stage, work in plan.stages.items():
         counts = (work.images, work.scorings, work.steps, work.passes, first_round_passes.get(stage, 0))
         table.add_row(stage, *format_cells(counts, plan.seconds[stage]))
+    for name, seconds in plan.overhead_seconds.items():
+        if seconds >= 1:
+            table.add_row(name, *format_cells((0, 0, 0, 0, 0), seconds))
     totals = (0, 0, 0, plan.total_passes, sum(first_round_passes.values()))
     table.add_row("total", *format_cells(totals, plan.total_seconds), style="bold")
     return table

@@ -33,6 +33,7 @@ from raftdiff.loop.budget import (
 from raftdiff.storage.checkpoints import CheckpointManager
 
 EVALUATION_STAGES = ("evaluate", "full size")
+DISK_BYTES_PER_S = 500e6  # assumed: a SATA SSD
 EMPTY_REPORT = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
 
 
@@ -68,6 +69,8 @@ class PerformanceEstimate:
 
     seconds: Mapping[str, float]
     """For one image or text, by stage."""
+    swap_seconds: float = 0
+    """For moving offloaded rewards to the GPU once. A probe counts it in `seconds`."""
     parameters: int
     """Number of trained parameters."""
     source: str
@@ -167,9 +170,21 @@ class Plan:
         return {stage: per_image.get(stage, math.nan) * work.images for stage, work in self.stages.items()}
 
     @property
+    def overhead_seconds(self) -> dict[str, float]:
+        """The time that grows with the rounds, not with their images: to `swap` rewards in and to `save` weights."""
+        if self.speed is None:
+            return {}
+        num_swaps = sum(bool(work.scorings) for plan in self.rounds for work in plan.work.values())
+        sizes = self.speed.disk
+        saved_bytes = self._count_checkpoints() * sizes.get("checkpoints", 0) + self._count_loras() * sizes.get(
+            "lora", 0
+        )
+        return {"swap": num_swaps * self.speed.swap_seconds, "save": saved_bytes / DISK_BYTES_PER_S}
+
+    @property
     def total_seconds(self) -> float:
         """The estimated duration of the run in one process. NaN if it is not known."""
-        return sum(self.seconds.values())
+        return sum(self.seconds.values()) + sum(self.overhead_seconds.values())
 
     @property
     def noun(self) -> str:
@@ -188,15 +203,27 @@ class Plan:
         num_checkpoints = min(len(self.rounds) - 1, num_recent_checkpoints + 1)  # the best round may be an older one
         if self.config.training.save_every_steps:
             num_checkpoints += 1
-        num_loras = 1  # the export
-        if self.config.adapter.method != "full":
-            rounds = self.rounds[1:]
-            num_loras += sum(ends_block(self.config, plan.report.round, "evaluate" in plan.work) for plan in rounds)
         return DiskUsage(
             samples=sample_bytes + evaluation_bytes,
-            checkpoints=num_checkpoints * sizes["checkpoints"] + num_loras * sizes["lora"],
+            checkpoints=num_checkpoints * sizes["checkpoints"] + self._count_loras() * sizes["lora"],
             downloads=sizes.get("model", 0),
         )
+
+    def _count_blocks(self) -> int:
+        return sum(ends_block(self.config, plan.report.round, "evaluate" in plan.work) for plan in self.rounds[1:])
+
+    def _count_loras(self) -> int:
+        """Count the export, and the LoRA of each block."""
+        return 1 if self.config.adapter.method == "full" else 1 + self._count_blocks()
+
+    def _count_checkpoints(self) -> int:
+        """Count the checkpoints that the run writes, including those that it deletes later."""
+        if count_rounds_per_checkpoint(self.config, self.algorithm) > 1:
+            return self._count_blocks()
+        count = len(self.rounds) - 1
+        if save_every := self.config.training.save_every_steps:
+            count += sum(plan.work["train"].steps // save_every for plan in self.rounds if "train" in plan.work)
+        return count
 
     def _count_stored_samples(self, num_recent_rounds: int) -> float:
         """Count the samples on disk at the end of the run. `keep_samples` does not apply to the recent rounds."""

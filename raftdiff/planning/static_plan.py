@@ -201,6 +201,7 @@ def estimate_speed(gpu: GpuSpec, resources: ResourceEstimate, passes: Mapping[st
     """
     return PerformanceEstimate(
         seconds=resources.seconds(gpu, passes),
+        swap_seconds=resources.swap_seconds(gpu.memory),
         parameters=resources.parameters,
         source=f"computed from the architecture of the model and {gpu.source}, and may be off by a third",
         device=gpu.name,

@@ -126,7 +126,8 @@ def _count_repeats(plan: Plan) -> float:
     for round_plan in plan.rounds[1:]:
         report = round_plan.report
         total_rows += compute_round_size(plan.config.training, report.selected, min_steps=1).num_rows
-        if report.round == 1 or "sample" in round_plan.work:  # the other rounds reuse examples
+        has_new_examples = "sample" in round_plan.work or plan.algorithm.trains_on == "prompts"
+        if report.round == 1 or has_new_examples:
             num_examples += report.selected
     return total_rows / max(1, num_examples)
 

@@ -207,6 +207,8 @@ def test_reward_gradient_memory_counts_all_models_and_vae():
     offloaded = compute_estimate({"offload": "components"}, evaluation={"held_out_rewards": ["hpsv2.1"]}, **settings)
     expected = 1e9 + sum(found.weights.values()) - found.weights["encoders"]
     assert offloaded.memory(16e9, images=0)["train"] == pytest.approx(expected)
+    assert found.swap_seconds(16e9) == 0
+    assert offloaded.swap_seconds(16e9) == pytest.approx(2 * 986e6 / 12e9, rel=0.01)  # only the held-out ViT-H moves
 
 
 @pytest.mark.slow

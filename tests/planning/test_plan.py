@@ -342,6 +342,16 @@ def test_time_is_measured_seconds_times_counts(tmp_path):
     assert made.seconds == {"sample": 16.0, "score": 8.0, "train": 24.0, "evaluate": 36.0}
 
 
+def test_time_includes_swapping_rewards_and_saving_weights(tmp_path):
+    each = {"sample": 0.0, "score": 0.0, "train": 0.0, "evaluate": 0.0}
+    disk = {"checkpoints": 2e9, "lora": 0.5e9}
+    speed = PerformanceEstimate(seconds=each, swap_seconds=0.5, parameters=1, source="", disk=disk)
+    made = replace(plan(make_tiny_config(tmp_path)), speed=speed)
+    # two rounds and three evaluations are scored; two checkpoints, two LoRAs and the export are saved
+    assert made.overhead_seconds == {"swap": 2.5, "save": 11.0}
+    assert made.total_seconds == 13.5
+
+
 SDXL = {
     "name": "taste",
     "rounds": 4,

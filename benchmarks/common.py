@@ -14,16 +14,18 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.triggers import resolve_triggers
+from raftdiff.config.comparison import merge_settings
 from raftdiff.config.loading import dump_config, load_preset, load_saved_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Interval
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.comparison import MethodResult
+from raftdiff.reporting.outcomes import RunOutcome
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.programs import configure_logging
 from raftdiff.runtime.terminal import Console, Table
-from raftdiff.workflows.compare import merge_settings
 
 from .timed_run import TimingDisplay
 
@@ -126,6 +128,23 @@ def compare_runs(
     per_sample = [np.array([e.per_sample[metric] for e in side], dtype=float) for side in (left, right)]
     difference_SN = per_sample[0] - per_sample[1]
     return seeds_interval(difference_SN, [str(i // seeds_per_prompt) for i in range(difference_SN.shape[1])])
+
+
+def compute_gain(outcomes: Sequence[RunOutcome], metric: str, over: Sequence[RunOutcome] | None = None) -> Interval:
+    """Compute the gain of a method, pairing samples by prompt and seed.
+
+    Args:
+        outcomes: the runs of the method, one for each training seed.
+        metric: the name of the metric.
+        over: the runs of another method with the same seeds. Defaults to the base model.
+
+    Returns:
+        The mean gain with its 95% interval over training seeds, then prompts (`seeds_interval`).
+    """
+    baselines = [run.last for run in over] if over else [run.base for run in outcomes]
+    before = [evaluation.per_sample for evaluation in baselines]
+    after = [{metric: run.last.per_sample[metric]} for run in outcomes]
+    return MethodResult.from_values("", before, after, prompts=outcomes[0].num_prompts).gains[metric]
 
 
 def format_interval(interval: Interval, digits: int = 3) -> str:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 
-from raftdiff.workflows.compare import compute_gain, group_by_method, load_compare_config, read_outcome
+from raftdiff.config.comparison import load_compare_config
+from raftdiff.reporting.outcomes import group_by_method, read_outcome
 
-from .common import HelpFormatter, format_interval, print_table, print_verdict
+from .common import HelpFormatter, compute_gain, format_interval, print_table, print_verdict
 
 METRICS = ("reward", "aesthetic", "clip", "shapes-rating", "shapes-oracle", "diversity")
 

@@ -21,19 +21,21 @@ from torchvision.transforms.functional import to_pil_image
 
 import raftdiff
 from raftdiff.assembly.build import build
+from raftdiff.config.comparison import merge_settings
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import load_prompts
 from raftdiff.loop.evaluation import evaluate_base
 from raftdiff.loop.run import Session
+from raftdiff.reporting.outcomes import RunOutcome, group_by_method
 from raftdiff.runtime.interrupts import handle_stop_signals
 from raftdiff.storage.files import publish_folder, write_file
 from raftdiff.storage.sample_shards import read_tensors
-from raftdiff.workflows.compare import RunOutcome, compute_gain, group_by_method, merge_settings
 from tools.shapes.fit import fit
 
 from .common import (
     TUNED_SETTINGS,
     compare_runs,
+    compute_gain,
     configure_preset,
     console,
     format_interval,

@@ -21,14 +21,15 @@ from accelerate.utils.memory import clear_device_cache
 import raftdiff
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.resolve import resolve
+from raftdiff.config.comparison import CompareConfig, merge_settings
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.core.errors import RaftdiffError, TrainingError
 from raftdiff.core.types import Interval
 from raftdiff.reporting.comparison import RESULTS_FILE, build_comparison_table
+from raftdiff.reporting.outcomes import Comparison
 from raftdiff.reporting.result import Result
-from raftdiff.workflows.compare import CompareConfig, Comparison, compute_gain, merge_settings
 
-from .common import console
+from .common import compute_gain, console
 from .recipe import configure_short_case
 
 COMMON_SETTINGS = {"strict_checks": False, "tracker": "none"}

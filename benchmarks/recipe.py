@@ -33,6 +33,7 @@ from typing import Any
 import torch
 import yaml
 
+from raftdiff.config.comparison import load_compare_config, merge_settings
 from raftdiff.config.loading import PRESETS_DIR, load_preset, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
@@ -40,7 +41,6 @@ from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.workflows.compare import load_compare_config, merge_settings
 from raftdiff.workflows.evaluate import evaluate_lora
 from raftdiff.workflows.report import rewrite_report
 from tools.shapes.flow import FLOW_DIR

@@ -25,6 +25,7 @@ from matplotlib import cbook
 from PIL import Image, ImageDraw
 from scipy import ndimage
 
+from raftdiff.config.comparison import merge_settings
 from raftdiff.config.loading import parse_config
 from raftdiff.core.reward import SampleReward
 from raftdiff.core.types import Evaluation, Sample
@@ -33,7 +34,6 @@ from raftdiff.reward_models.outputs import to_array
 from raftdiff.shapes.captions import BACKGROUNDS, COLORS
 from raftdiff.shapes.oracle import PALETTE_STEP, analyze_image
 from raftdiff.storage.reference_matches import MatchStore
-from raftdiff.workflows.compare import merge_settings
 
 from .common import compare_runs, format_interval, parse_args, print_table, run_or_resume
 from .datasets import find_dataset

@@ -22,7 +22,7 @@ from typing import Any
 
 import yaml
 
-from raftdiff.workflows.compare import merge_settings
+from raftdiff.config.comparison import merge_settings
 
 from .common import parse_args, print_table
 

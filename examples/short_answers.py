@@ -24,10 +24,11 @@ from peft import LoraConfig
 from transformers import PrinterCallback, TrainerCallback, TrainerControl, TrainerState
 
 from raftdiff import CompareConfig, RunConfig, Sample, SampleReward, build, compare_methods, create_display
+from raftdiff.config.comparison import MAX_ROUNDS
 from raftdiff.config.overrides import override_config
 from raftdiff.loop.evaluation import evaluate_policy
 from raftdiff.reporting.comparison import MethodResult, write_results
-from raftdiff.workflows.compare import MAX_ROUNDS, group_by_method
+from raftdiff.reporting.outcomes import group_by_method
 
 # Question templates, each with pairs of a subject and its answer. Every third question is held out.
 FACTS = {

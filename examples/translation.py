@@ -21,7 +21,7 @@ from experiment import console, print_results, run_experiment
 from raftdiff import CompareConfig, compare_methods, create_display, evaluate_lora
 from raftdiff.config.overrides import override_config
 from raftdiff.reporting.comparison import MethodResult, MetricValues, write_results
-from raftdiff.workflows.compare import RunOutcome, group_by_method
+from raftdiff.reporting.outcomes import RunOutcome, group_by_method
 
 # English, German and French. The last 2 subjects with the last 6 predicates are held out.
 SUBJECTS = """

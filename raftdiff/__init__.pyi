@@ -3,6 +3,7 @@ from .algorithms.raft import Raft as Raft
 from .api import align as align
 from .assembly.best_of_n import best_of as best_of
 from .assembly.build import build as build
+from .config.comparison import CompareConfig as CompareConfig
 from .config.loading import load_config as load_config
 from .config.loading import load_saved_config as load_saved_config
 from .config.schema import AdapterConfig as AdapterConfig
@@ -51,7 +52,6 @@ from .reward_models.judges.judge import ModelJudge as ModelJudge
 from .storage.metrics import read_metrics as read_metrics
 from .storage.sample_shards import read_tensors as read_tensors
 from .storage.samples import SampleStore as SampleStore
-from .workflows.compare import CompareConfig as CompareConfig
 from .workflows.compare import compare_methods as compare_methods
 from .workflows.evaluate import evaluate_lora as evaluate_lora
 from .workflows.export import export_lora as export_lora

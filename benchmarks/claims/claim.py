@@ -31,8 +31,8 @@ from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, Interval
 from raftdiff.functional.intervals import paired_interval
+from raftdiff.reporting.outcomes import read_outcome
 from raftdiff.reporting.result import Result
-from raftdiff.workflows.compare import read_outcome
 
 Judgment = tuple[bool, str]
 """Whether a claim holds, and the numbers that decide it."""

@@ -7,8 +7,9 @@ from functools import partial
 
 from raftdiff.reporting.comparison import build_comparison_table, format_interval_note
 from raftdiff.reporting.display import TerminalDisplay
+from raftdiff.reporting.outcomes import Comparison
 from raftdiff.runtime.terminal import Console
-from raftdiff.workflows.compare import Comparison, compare_methods
+from raftdiff.workflows.compare import compare_methods
 
 
 def run(args: Namespace, console: Console) -> None:

@@ -12,6 +12,7 @@ from raftdiff.api import find_unused_name
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
+from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, read_run_config
 from raftdiff.config.schema import RunConfig
@@ -32,7 +33,7 @@ from raftdiff.runtime.programs import get_rank
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
-from raftdiff.workflows.compare import compare_methods, load_compare_config
+from raftdiff.workflows.compare import compare_methods
 from raftdiff.workflows.evaluate import evaluate_lora
 from raftdiff.workflows.runs import resolve_run_folder
 

@@ -58,6 +58,11 @@ PATH_OPTIONS = (
 """The options of built-in rewards and judges that may name one. Other options do if they have a folder or a suffix."""
 
 
+def expand_path(path: str | Path) -> Path:
+    """Expand a leading `~`. Unlike `Path.expanduser`, this accepts a name such as `~draft` that is not a user's."""
+    return Path(os.path.expanduser(path))
+
+
 def list_working_directories(folder: Path, saved: RunConfig) -> list[Path]:
     """List the directories that the relative paths of a run may start from, the most likely first.
 

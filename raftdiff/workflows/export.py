@@ -19,6 +19,7 @@ from raftdiff.assembly.build import build_policy, load_model
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers, read_lora_header
 from raftdiff.config.loading import validate_settings
+from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
@@ -47,7 +48,7 @@ from raftdiff.storage.files import (
 )
 from raftdiff.storage.samples import open_evaluation_store
 
-from .runs import RunLike, expand_path, resolve_run_config
+from .runs import RunLike, resolve_run_config
 from .saved_run import SavedRun, open_run
 
 if TYPE_CHECKING:

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from raftdiff.config.overrides import read_run_config
+from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 
 RunLike = str | Path | RunConfig
 """A run folder, the LoRA in it, or the configuration of a run."""
-
-
-def expand_path(path: str | Path) -> Path:
-    """Expand a leading `~`. Unlike `Path.expanduser`, this accepts a name such as `~draft` that is not a user's."""
-    return Path(os.path.expanduser(path))
 
 
 def resolve_run_folder(run: RunLike) -> Path:

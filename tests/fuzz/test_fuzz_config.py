@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdiff import Prompt, Sample, load_config
+from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import dump_config, list_presets, load_preset
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.principles import load_principles
 from raftdiff.reward_models.judges.judge import build_pair_question
-from raftdiff.workflows.compare import load_compare_config
 from support.fuzzing import TEXTS, YAML_SNIPPETS, allow_clear_error, temporary_folder, yaml_files
 
 pytestmark = pytest.mark.slow

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from benchmarks import subject
+from raftdiff.config.comparison import CompareConfig, load_compare_config, merge_settings
 from raftdiff.config.loading import PRESETS_DIR
-from raftdiff.workflows.compare import CompareConfig, load_compare_config, merge_settings
 from support.cli import run_cli
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"

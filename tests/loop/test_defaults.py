@@ -9,12 +9,12 @@ import pytest
 
 from benchmarks import recipe
 from raftdiff.assembly.build import build
+from raftdiff.config.comparison import merge_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.policy import ImagePolicy, TextPolicy
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
-from raftdiff.workflows.compare import merge_settings
 
 
 def train(output: Path, case: str, algorithm: str, **changes: Any) -> Result:

@@ -15,6 +15,7 @@ from safetensors.torch import load_file, save_file
 import raftdiff
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.triggers import AmbiguousTriggerError, resolve_triggers
+from raftdiff.config.comparison import CompareConfig
 from raftdiff.config.loading import dump_config, load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
@@ -27,7 +28,6 @@ from raftdiff.pipelines.lora.files import find_lora_file, read_header
 from raftdiff.planning.planner import plan_run
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.storage.samples import SampleStore
-from raftdiff.workflows.compare import CompareConfig
 from support.cli import run_cli, run_cli_failing
 from support.references import RED, TOY_REFERENCE_REWARDS, read_training_captions, write_examples
 from support.tiny_runs import PROMPTS, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline

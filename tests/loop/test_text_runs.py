@@ -19,6 +19,7 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.config.comparison import CompareConfig
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError, SamplingError
 from raftdiff.core.types import Prompt, Sample
@@ -31,7 +32,7 @@ from raftdiff.reporting.model_card import escape_markdown
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
-from raftdiff.workflows.compare import CompareConfig, compare_methods
+from raftdiff.workflows.compare import compare_methods
 from support.align import align
 from support.cli import run_cli, run_cli_failing
 from support.data import make_data_config

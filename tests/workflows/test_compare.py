@@ -15,25 +15,18 @@ import pytest
 import yaml
 from PIL import Image
 
+from benchmarks.common import compute_gain
 from raftdiff.cli.compare import print_comparison
+from raftdiff.config.comparison import CompareConfig, load_compare_config, merge_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import seeds_interval
 from raftdiff.loop.run import Run
 from raftdiff.reporting.comparison import MethodResult, format_interval_note
+from raftdiff.reporting.outcomes import Comparison, RunOutcome, group_by_method, summarize_methods
 from raftdiff.runtime.terminal import Console
-from raftdiff.workflows.compare import (
-    CompareConfig,
-    Comparison,
-    RunOutcome,
-    compare_methods,
-    compute_gain,
-    group_by_method,
-    load_compare_config,
-    merge_settings,
-    summarize_methods,
-)
+from raftdiff.workflows.compare import compare_methods
 from support.cli import run_cli
 from support.tiny_runs import PROMPTS, make_three_weights_run, redness, resolve_on_cpu
 

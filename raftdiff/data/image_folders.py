@@ -9,7 +9,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
@@ -57,16 +57,27 @@ class Directory:
     """Everything else, such as images in formats that are not read, and texts without an image."""
 
 
-def describe_skipped_files(folder: Path) -> dict[str, str]:
-    """Summarize the files that are not used as training data.
+@dataclass(frozen=True)
+class SkippedFiles:
+    """The files of an image folder that are not used as training data, counted by file type."""
 
-    Args:
-        folder: an image folder. Its subfolders are included.
+    ignored: Counter[str] = field(default_factory=Counter)
+    """Those of other programs."""
+    unknown: Counter[str] = field(default_factory=Counter)
+    """Those that may be meant as data."""
+    first_unknown: Path | None = None
 
-    Returns:
-        Counts by file type, as text: under "ignored" the files of other programs, and under "not read" those that may
-        be meant as data. A key is absent if it has no files.
-    """
+    def describe_ignored(self) -> str:
+        """Format the counts of `ignored`."""
+        return _format_counts(self.ignored)
+
+    def describe_unknown(self) -> str:
+        """Format the counts of `unknown`, and name the first such file."""
+        return f"{_format_counts(self.unknown)}; the first: {self.first_unknown}"
+
+
+def count_skipped_files(folder: Path) -> SkippedFiles:
+    """Count the files in an image folder and its subfolders that are not used as training data."""
     ignored: Counter[str] = Counter()
     unknown: Counter[str] = Counter()
     first_unknown = None
@@ -75,12 +86,7 @@ def describe_skipped_files(folder: Path) -> dict[str, str]:
         unknown.update(map(_describe_file_type, directory.unknown))
         if first_unknown is None and directory.unknown:
             first_unknown = directory.path / directory.unknown[0]
-    summary = {}
-    if ignored:
-        summary["ignored"] = _format_counts(ignored)
-    if unknown:
-        summary["not read"] = f"{_format_counts(unknown)}; the first: {first_unknown}"
-    return summary
+    return SkippedFiles(ignored, unknown, first_unknown)
 
 
 def _format_counts(counts: Counter[str]) -> str:

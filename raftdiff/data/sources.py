@@ -65,9 +65,9 @@ class DataSource:
             return iter_pairs(self.rows())
         return map(_with_target_image, self.rows())
 
-    def describe_skipped_files(self) -> dict[str, str]:
-        """Return `image_folders.describe_skipped_files` for an image folder, and an empty dict for other sources."""
-        return image_folders.describe_skipped_files(self.folder) if self.folder else {}
+    def count_skipped_files(self) -> image_folders.SkippedFiles:
+        """Count the unused files of an image folder without a table. Other sources have none."""
+        return image_folders.count_skipped_files(self.folder) if self.folder else image_folders.SkippedFiles()
 
 
 def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:

@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from raftdiff.core.errors import DataError
-from raftdiff.data.image_folders import describe_skipped_files
+from raftdiff.data.image_folders import count_skipped_files
 from raftdiff.data.user_data import count_images, load_images
 from support.data import make_data_config, read_image_folder
 
@@ -117,10 +117,10 @@ def test_masks_and_trainer_files_are_counted_and_skipped(tmp_path):
         tmp_path, **{"carnival_mask.png": make_image_bytes("red"), "carnival_mask.txt": "a mask"}
     )  # no image is called carnival
     assert load_captions(tmp_path) == ["a", "b", "a mask"]
-    found = describe_skipped_files(tmp_path)
-    assert found.keys() == {"ignored"} and {*found["ignored"].split(", ")} == {
-        *("1 -masklabel.png", "1 _mask.png", "1 masks/", "1 hidden", "1 .npz", "1 .toml", "1 .safetensors", "1 .json")
-    }
+    found = count_skipped_files(tmp_path)
+    file_types = ("-masklabel.png", "_mask.png", "masks/", "hidden", ".npz", ".toml", ".safetensors", ".json")
+    assert found.ignored == dict.fromkeys(file_types, 1)
+    assert not found.unknown
 
 
 def test_kohya_regularization_images_are_skipped(tmp_path):

@@ -9,7 +9,7 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
-from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, training
+from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, train_stage
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
@@ -78,7 +78,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
             samples = sampling.sample_round(session, phase, prompts)
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = selection.select(session, round, phase, prompts, groups, reports)
-        metrics = training.train(session, round, phase, examples, reports, first_step=first_step)
+        metrics = train_stage.train_round(session, round, phase, examples, reports, first_step=first_step)
         report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics)
         report = evaluation.evaluate_if_due(session, report, reports)
         publishing.publish_round(session, report, reports)

@@ -132,7 +132,7 @@ def test_rounds_that_were_cut_short_are_completed(train, case: str):
 def test_run_can_be_opened_while_its_last_round_is_being_completed(train, monkeypatch):
     result, _, _ = train(60, training={"steps": 40})
     with monkeypatch.context() as patch:
-        patch.setattr("raftdiff.loop.training.train", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr("raftdiff.loop.train_stage.train_round", Mock(side_effect=KeyboardInterrupt))
         with pytest.raises(KeyboardInterrupt):
             train(None, resume=True, training={"steps": 40})
     assert [report.round for report in read_finished_reports(result.config.folder)] == [0]

@@ -1,4 +1,4 @@
-"""Take the optimizer steps of a round, with progress, checkpoints and stop requests."""
+"""The train stage of a round: run the `Trainer`, with progress, checkpoints and stop requests."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ from raftdiff.core.policy import ImagePolicy, TextPolicy
 from raftdiff.core.types import Example, Phase, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
-from raftdiff.runtime.distributed import (
-    any_process,
-)
+from raftdiff.runtime.distributed import any_process
 
 from . import sampling, time_limit
 from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, count_rounds_per_checkpoint
@@ -23,7 +21,7 @@ from .held_out_loss import compute_held_out_loss
 from .run import LoggingDisplay, Session
 
 
-def train(
+def train_round(
     session: Session,
     round: int,
     phase: Phase,

@@ -365,7 +365,7 @@ def list_drift_ratios(result: Result) -> list[float]:
     for report in result.reports[1:]:
         if "drift" in report.training and training.target_drift:
             schedule_factor = 1 / report.round if training.schedule == "inverse-sqrt" else 1.0
-            target = training.target_drift * schedule_factor * report.phase.learning_rate**2
+            target = training.target_drift * schedule_factor * report.phase.lr_scale**2
             ratios.append(report.training["drift"] / target)
     return ratios
 

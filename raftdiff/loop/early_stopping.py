@@ -92,7 +92,7 @@ def start_round(session: Session, round: int, reports: Sequence[RoundReport], *,
             origin = f"round {harm.best_round}" if harm.best_round else "the base model"
             action = f"going back to {origin}, with {factor:g} times the step size"
             run.display.log(f"round {reports[-1].round}: {harm.reason}; {action}")
-    return replace(phase, learning_rate=factor * phase.learning_rate)
+    return replace(phase, lr_scale=factor * phase.lr_scale)
 
 
 def _list_ancestors(reports: Sequence[RoundReport], harms: Mapping[int, Harm]) -> list[RoundReport]:

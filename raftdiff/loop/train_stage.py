@@ -74,7 +74,7 @@ def train_round(
         metrics = trainer.train(
             examples,
             round=round,
-            learning_rate=phase.learning_rate,
+            lr_scale=phase.lr_scale,
             first_step=first_step,
             after_step=after_step,
             should_end=partial(time_limit.pause_training_if_late, session, round, reports),

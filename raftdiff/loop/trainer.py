@@ -125,7 +125,7 @@ class Trainer:
         examples: Sequence[Example],
         *,
         round: int,
-        learning_rate: float = 1.0,
+        lr_scale: float = 1.0,
         first_step: int = 0,
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
         should_end: Callable[[int], bool] = lambda step: False,
@@ -137,7 +137,7 @@ class Trainer:
         Args:
             examples: the examples to train on.
             round: the round number, from 1.
-            learning_rate: a factor on the configured learning rate, or on the controller's.
+            lr_scale: a factor on the configured learning rate, or on the controller's.
             first_step: the step to resume from, after `load_state`.
             after_step: called with the number of steps taken and the metrics of the last one.
             should_end: called with the number of steps taken, except after the last. True ends the round there.
@@ -172,7 +172,7 @@ class Trainer:
 
         consecutive_skips = 0
         for step in range(first_step, num_steps):
-            self._set_learning_rate(learning_rate * self._get_schedule_factor(round, step / num_steps))
+            self._set_learning_rate(lr_scale * self._get_schedule_factor(round, step / num_steps))
             indices = _get_batch_indices(epoch_order, len(examples), size, step)
             with self._seed_dropout(round, step):
                 metrics = self._step([examples[index] for index in indices], round, step)

@@ -87,7 +87,7 @@ def list_phases(rest: Rest, rewards: Sequence[float | None]) -> list[tuple[int, 
     for round, reward in enumerate(rewards):
         phase = rest.phase(round, reports) if round else Phase(sampled_round=0)
         reports.append(make_report(round, phase, reward))
-    return [(r.phase.sampled_round, r.phase.improve, r.phase.learning_rate) for r in reports[1:]]
+    return [(r.phase.sampled_round, r.phase.improve, r.phase.lr_scale) for r in reports[1:]]
 
 
 def test_improve_steps_follow_thresholds_with_decaying_learning_rate():

@@ -96,7 +96,7 @@ def test_smaller_steps_are_valid_settings_for_each_kind_of_rate(tmp_path, traini
 def test_advised_steps_are_smaller_than_those_after_going_back(tmp_path):
     config = make_tiny_config(tmp_path, training={"learning_rate": 0.008})
     run = simulate("broken").add(clip=0, oracle=0, norm=2.0)
-    advice = advise(config, run, phase=Phase(sampled_round=2, learning_rate=0.5))
+    advice = advise(config, run, phase=Phase(sampled_round=2, lr_scale=0.5))
     assert follow(config, advice).training.learning_rate == 0.002
 
 

@@ -304,7 +304,7 @@ def test_harmful_round_is_undone_and_steps_get_smaller(tmp_path, offsets, best_r
     display._at = record
     result = run_rounds(run)
     assert torch.equal(weights_at_start[3], weights_at_start[best_round + 1])
-    assert result.reports[3].phase.learning_rate == (0.5 if best_round else 0.25)
+    assert result.reports[3].phase.lr_scale == (0.5 if best_round else 0.25)
     assert "going back to" in display.text
     assert result.exported.round == 3
 
@@ -344,7 +344,7 @@ def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tm
     phases = [report.phase for report in run_rounds(replace(run, algorithm=Rest())).reports[1:]]
     # Round 3 is above the harmful round 2, but not above round 1, which it started from.
     assert [(phase.sampled_round, phase.improve) for phase in phases] == [(1, 0), (1, 1), (3, 0), (4, 0), (4, 1)]
-    assert [phase.learning_rate for phase in phases] == [1, 0.5, 0.5, 0.5, 0.25]
+    assert [phase.lr_scale for phase in phases] == [1, 0.5, 0.5, 0.5, 0.25]
 
 
 @pytest.mark.integration
@@ -353,7 +353,7 @@ def test_offline_run_goes_back_if_its_reward_falls(tmp_path):
     data = [Example(sample=sample) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))]
     result = run_rounds(replace(run, algorithm=Sft(), data=data))
     assert "going back to round 1" in display.text
-    assert result.reports[3].phase.learning_rate == 0.5
+    assert result.reports[3].phase.lr_scale == 0.5
 
 
 @pytest.mark.integration

@@ -59,7 +59,7 @@ def test_empty_answers_count_against_the_model(tmp_path):
     # An empty answer counts as the longest one, of 6 words.
     assert result.aligned[0].per_sample["reward"] == tuple(-len(text.split()) or -6 for text in texts)
     assert result.verdict.kind == "broken"
-    assert result.reports[2].phase.learning_rate == 0.5  # the run went back
+    assert result.reports[2].phase.lr_scale == 0.5  # the run went back
 
 
 def test_fixed_phrase_is_a_collapse(tmp_path):
@@ -84,7 +84,7 @@ def test_fixed_phrase_is_a_collapse(tmp_path):
     result = run_rounds(build(config, rewards={"phrase": reward}))
     assert result.aligned[0].gains["phrase"].low > 0.5
     assert result.verdict.kind == "collapsed"
-    assert result.reports[2].phase.learning_rate == 0.5  # the run went back
+    assert result.reports[2].phase.lr_scale == 0.5  # the run went back
 
 
 def test_format_reward_that_base_model_always_passes_keeps_its_unit(tmp_path):

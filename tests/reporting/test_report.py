@@ -19,7 +19,7 @@ from rich.console import Console
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, StorageError
-from raftdiff.core.types import Group, Interval, Prompt, RoundReport, Sample, ScoredSample, StageCost
+from raftdiff.core.types import Group, Interval, Phase, Prompt, RoundReport, Sample, ScoredSample, StageCost
 from raftdiff.functional.verdict import Verdict
 from raftdiff.reporting.charts import Curve, draw_chart
 from raftdiff.reporting.images import make_image_grid
@@ -63,6 +63,16 @@ def test_metrics_round_trip(tmp_path):
     for report in reports:
         append_metrics(path, report)
     assert read_metrics(path) == reports
+
+
+def test_lr_scale_is_read_from_metrics_of_0_4_0(tmp_path):
+    path = tmp_path / "metrics.jsonl"
+    append_metrics(path, make_round_report(0))
+    old_line = json.loads(path.read_text())
+    old_line["phase"] = {"sampled_round": 0, "improve": 0, "learning_rate": 0.5, "state": {}}
+    path.write_text(json.dumps(old_line) + "\n")
+    append_metrics(path, dataclasses.replace(make_round_report(1), phase=Phase(sampled_round=1, lr_scale=0.25)))
+    assert [report.phase.lr_scale for report in read_metrics(path)] == [0.5, 0.25]
 
 
 def test_nonfinite_metrics_are_json_null(tmp_path):

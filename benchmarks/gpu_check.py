@@ -359,7 +359,8 @@ def prepare_stages(model: str, policy: Any, tiny: bool) -> Iterator[tuple[str, i
         num_samples = workload.rows
         sampling = throughput_text.make_samplers(policy, workload)
         training, _ = throughput_text.make_training_steps(policy, workload)
-    with policy.adapter.sampling(policy.denoiser.dtype):  # plain code has the LoRA in the precision of the model too
+    # Plain code has the LoRA in the precision of the model too.
+    with policy.adapter.cast_for_sampling(policy.denoiser.dtype):
         yield "sampling", num_samples, sampling
     yield "training", workload.training_rows, training
 

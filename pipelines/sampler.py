@@ -6,7 +6,7 @@ import logging
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import ClassVar, TypeVar
+from typing import ClassVar, Protocol, TypeVar
 
 import torch
 from diffusers import DiffusionPipeline
@@ -23,9 +23,13 @@ from .pipeline_utils import get_device
 logger = logging.getLogger(__name__)
 
 Row = TypeVar("Row")
-SamplingContext = Callable[[torch.dtype | None], AbstractContextManager[None]]
-"""Returns a context manager that speeds up passes without gradients. Its argument is the compute dtype of training if
-log-probabilities are recorded, because training must reproduce them, and otherwise None."""
+
+
+class SamplingContext(Protocol):
+    """Returns a context manager that speeds up passes without gradients."""
+
+    def __call__(self, *, records_log_probs: bool) -> AbstractContextManager[None]:
+        """With `records_log_probs`, the passes must be computed as in training, which has to reproduce them."""
 
 
 class PipelineSampler(Sampler):
@@ -53,10 +57,10 @@ class PipelineSampler(Sampler):
     def __init__(self, sampling_context: SamplingContext | None = None):
         self._sampling_context = sampling_context
 
-    def _speed_up_sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
+    def _speed_up_sampling(self, *, records_log_probs: bool) -> AbstractContextManager[None]:
         if self._sampling_context is not None:
-            return self._sampling_context(precision)
-        return merge_temporarily([self.denoiser]) if precision is None else nullcontext()
+            return self._sampling_context(records_log_probs=records_log_probs)
+        return nullcontext() if records_log_probs else merge_temporarily([self.denoiser])
 
     @torch.no_grad()
     def sample(
@@ -74,7 +78,7 @@ class PipelineSampler(Sampler):
             return self._sample_batch(prompts[rows], seeds[rows], scale, noise_level)
 
         records_log_probs = noise_level is not None or self.modality == "text"
-        with self._speed_up_sampling(self.precision if records_log_probs else None):
+        with self._speed_up_sampling(records_log_probs=records_log_probs):
             return self.run_batched(len(prompts), sample_rows)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:

@@ -123,7 +123,7 @@ class Verifier:
             else:
                 report_check(Check(name=name, outcome="passed", value=effect))
 
-            with self.adapter.sampling(None):
+            with self.adapter.merge_for_sampling():
                 error = compute_relative_error(self.probe(), changed_output)
             if error > effect / 2 + 2 * math.sqrt(self.machine_epsilon):
                 self.adapter.can_merge = False  # only a speed-up, which a patched layer may not see

@@ -135,13 +135,15 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
 
     # -- sampling -------------------------------------------------------------------------------------------------
 
-    def _speed_up_sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
+    def _speed_up_sampling(self, *, records_log_probs: bool) -> AbstractContextManager[None]:
         """Speed up sampling, in fp32 by merging the LoRA. See `SamplingContext`."""
         # In fp32, merging changes log-probabilities by less than `log_prob_rounding`. But with a value head, sampling
         # also runs the base model, which needs the unmerged weights.
-        is_fp32 = precision == torch.float32 and self.model.dtype == torch.float32
+        is_fp32 = self.sampler.precision == torch.float32 and self.model.dtype == torch.float32
         can_merge = is_fp32 and self._value_head is None
-        return self.adapter.sampling(None if can_merge else precision)
+        if records_log_probs and not can_merge:
+            return self.adapter.cast_for_sampling(self.sampler.precision)
+        return self.adapter.merge_for_sampling()
 
     @torch.no_grad()
     def sample(self, prompts: Sequence[Prompt], seeds: Sequence[int], **options: Any) -> list[Sample]:
@@ -150,7 +152,7 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         samples = super().sample(prompts, seeds, **options)
         if self._value_head is None:
             return samples
-        with self._speed_up_sampling(self.sampler.precision):
+        with self._speed_up_sampling(records_log_probs=True):
             return self.sampler.run_batched(len(samples), lambda rows: self._add_values(samples[rows]))
 
     def _add_values(self, samples: Sequence[Sample]) -> list[Sample]:

@@ -80,7 +80,7 @@ class ServedPolicy(LanguagePolicy):
 
         A server may return different texts for the same seed.
         """
-        with self.adapter.sampling(self.sampler.precision):
+        with self.adapter.cast_for_sampling(self.sampler.precision):
             adapter_name = self._adapters.update(self.adapter)
             model_name = adapter_name if self.adapter.is_enabled else self._base_model_name
             requests = [{"model": model_name, "prompt": self.sampler.prompt_tokens(prompt)} for prompt in prompts]

@@ -49,8 +49,16 @@ class Adapter(ABC):
         """Return a context manager that switches to the reference model, by default the base model."""
         return self.disabled()
 
-    def sampling(self, precision: torch.dtype | None) -> AbstractContextManager[None]:
-        """Return a context manager that speeds up passes without gradients. See `SamplingContext`."""
+    def cast_for_sampling(self, precision: torch.dtype) -> AbstractContextManager[None]:
+        """Return a context manager that speeds up passes without gradients, with the results of training.
+
+        Args:
+            precision: the compute dtype of training.
+        """
+        return nullcontext()
+
+    def merge_for_sampling(self) -> AbstractContextManager[None]:
+        """Return a context manager that speeds up passes without gradients further. They may round differently."""
         return nullcontext()
 
     def check_gradients(self) -> AbstractContextManager[None]:

@@ -242,22 +242,31 @@ class Lora(Adapter):
         return not any(layer.disable_adapters for _, layer in self._list_layers())
 
     @contextmanager
-    def sampling(self, precision: torch.dtype | None) -> Iterator[None]:
-        """Cast the LoRA to a 16-bit base, and merge it unless log-probabilities are kept. See `Adapter.sampling`."""
-        # In a DoRA, rounded magnitudes would rescale whole channels, and the delta weights are not the whole update.
-        if self.config.use_dora:
+    def cast_for_sampling(self, precision: torch.dtype) -> Iterator[None]:
+        """Cast the LoRA to a 16-bit base, if training computes in that dtype. See `Adapter.cast_for_sampling`."""
+        base_dtype = self.denoiser.dtype
+        # In a DoRA, rounded magnitudes would rescale whole channels.
+        if self.config.use_dora or base_dtype == torch.float32 or precision != base_dtype:
+            yield
+            return
+        # peft computes a LoRA in the dtype of its weights, which is fp32 for training.
+        parameters = super().parameters()  # only the denoiser's: text encoders compute as in training
+        values = [parameter.detach().to(base_dtype) for parameter in parameters]
+        with swap_parameters(parameters, values):
+            yield
+
+    @contextmanager
+    def merge_for_sampling(self) -> Iterator[None]:
+        """Cast the LoRA to a 16-bit base, and merge it if possible. See `Adapter.merge_for_sampling`."""
+        if self.config.use_dora:  # its delta weights are not the whole update
             yield
             return
         base_dtype = self.denoiser.dtype
         with ExitStack() as stack:
-            if base_dtype != torch.float32 and precision is None and self._is_zero():
+            if base_dtype != torch.float32 and self._is_zero():
                 stack.enter_context(self.disabled())
-            if base_dtype != torch.float32 and precision in (None, base_dtype):
-                # peft computes a LoRA in the dtype of its weights, which is fp32 for training.
-                parameters = super().parameters()  # only the denoiser's: text encoders compute as in training
-                values = [parameter.detach().to(base_dtype) for parameter in parameters]
-                stack.enter_context(swap_parameters(parameters, values))
-            if precision is None and self.can_merge:
+            stack.enter_context(self.cast_for_sampling(base_dtype))
+            if self.can_merge:
                 stack.enter_context(merge_temporarily(list(self.modules.values())))
             yield
 

@@ -99,7 +99,7 @@ def test_lora_biases_apply_in_sampling(tmp_path: Path):
     policy = make_initialized_policy(tmp_path / "biased.safetensors")
     samples, noise = make_batch(policy)
     expected_B = policy.per_sample_loss(samples, noise)
-    with torch.no_grad(), policy.adapter.sampling(None):
+    with torch.no_grad(), policy.adapter.merge_for_sampling():
         assert_same(policy.per_sample_loss(samples, noise), expected_B)
 
 

@@ -345,7 +345,7 @@ def test_user_images_are_scored_once_grouped_and_filtered(tmp_path):
     assert judged["my own"] == 1  # in four rounds and two launches
     assert [r.requested for r in result.reports[1:]] == [8] * 4
     assert result.reports[1].rewards["best_of_group"] < 128  # that of the red image is 255
-    assert ">16<small>" in result.report_path.read_text(encoding="utf-8")  # samples drawn, in two Grows
+    assert "generated</dt><dd>16</dd>" in result.report_path.read_text(encoding="utf-8")  # in two Grows
     for round in (1, 2, 3, 4):
         sizes, chosen = seen[round]
         assert sizes == {"a red circle": 4, "a blue square": 2, "a green triangle": 2, "a yellow star": 2, "my own": 1}

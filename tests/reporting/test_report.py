@@ -333,7 +333,7 @@ def test_report_has_all_sections(tmp_path):
     for expected in (
         tmp_path.name,
         "All is well.",
-        "Rounds 2 Samples generated 32 8 trained on",
+        "Rounds 2 Samples generated 32 Training examples 8 a pair counts as one",
         "The aligned model is from round 2.",
         "reward trained 0.00 1.00 +1.00",
         "oracle not trained on",

@@ -1,7 +1,7 @@
 """The noise schedule that a model was trained on.
 
 It defines noised latents, training targets, timestep distributions and loss weights, and the Gaussian sampling steps of
-policy gradients. Throughout, x_t = alpha_t x_0 + sigma_t eps.
+policy gradients. Throughout, x_t = alpha_t x_0 + sigma_t eps. `conversions` defines v and the velocity.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import to_device
+
+from .conversions import eps_to_v, eps_to_x0, v_to_x0, velocity_to_eps, velocity_to_x0, x0_to_eps, x0_to_v
 
 SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
 NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise")
@@ -188,21 +190,21 @@ class NoiseSchedule:
             The predicted x_0, [B, ...].
         """
         if self.is_flow_matching:
-            return x_t - append_dims(t_B / self.steps, x_t) * prediction
+            return velocity_to_x0(prediction, x_t, append_dims(t_B / self.steps, x_t))
         if self.prediction == "sample":
             return prediction
         alpha_bar = append_dims(self._alpha_bar(t_B), x_t)
         alpha = alpha_bar.sqrt()
         sigma = (1 - alpha_bar).sqrt()
         if self.prediction == "v_prediction":
-            return alpha * x_t - sigma * prediction
-        return (x_t - sigma * prediction) / alpha
+            return v_to_x0(prediction, x_t, alpha, sigma)
+        return eps_to_x0(prediction, x_t, alpha, sigma)
 
     def velocity_weight(self, t_B: torch.Tensor) -> torch.Tensor | float:
         """Compute the factor from the squared error of a prediction to that of the velocity eps - x_0 that it implies.
 
-        At a given x_t, an error d in x_0 is one of alpha d / sigma in eps, of d / sigma in v, and of
-        (alpha + sigma) d / sigma in the velocity. Denominators are bounded by `MIN_VARIANCE`.
+        It is (alpha + sigma)^2 for v, and that divided by alpha^2 for eps or by sigma^2 for x_0 (see `conversions`).
+        Denominators are bounded by `MIN_VARIANCE`.
 
         Args:
             t_B: the timesteps, [B].
@@ -362,7 +364,7 @@ class NoiseSchedule:
         alpha_bar = append_dims(self._alpha_bar(t_B), x_t)
         alpha_bar_next = append_dims(self._alpha_bar(next_B), x_t)
         x0 = self.x0(prediction, x_t, t_B)
-        eps = (x_t - alpha_bar.sqrt() * x0) / (1 - alpha_bar).sqrt()
+        eps = x0_to_eps(x0, x_t, alpha_bar.sqrt(), (1 - alpha_bar).sqrt())
         config = self.forward.config
         if config.thresholding:
             x0 = _compat.threshold_sample(self.forward, x0)  # pixel-space models (DDPM)
@@ -396,8 +398,8 @@ def _cps_step(
     velocity: torch.Tensor, x_t: torch.Tensor, sigma: torch.Tensor, sigma_next: torch.Tensor, noise_level: float
 ) -> tuple[torch.Tensor, torch.Tensor]:
     angle = noise_level * math.pi / 2
-    x0 = x_t - sigma * velocity
-    eps = x_t + (1 - sigma) * velocity
+    x0 = velocity_to_x0(velocity, x_t, sigma)
+    eps = velocity_to_eps(velocity, x_t, sigma)
     mean = (1 - sigma_next) * x0 + sigma_next * math.cos(angle) * eps
     std = sigma_next * math.sin(angle)
     return mean, std
@@ -433,7 +435,7 @@ def scale_model_input(scheduler: SchedulerMixin, sample: torch.Tensor, timestep:
     return sample
 
 
-def convert_to_velocity(scheduler: SchedulerMixin, prediction: torch.Tensor, *step_args, **step_kwargs) -> torch.Tensor:
+def convert_to_v(scheduler: SchedulerMixin, prediction: torch.Tensor, *step_args, **step_kwargs) -> torch.Tensor:
     """Convert a prediction of the noise or of x_0 to v = alpha eps - sigma x_0 (arXiv 2202.00512).
 
     The norm of predicted noise is about 1 whatever the image becomes, but that of v follows the image.
@@ -460,8 +462,8 @@ def convert_to_velocity(scheduler: SchedulerMixin, prediction: torch.Tensor, *st
     alpha = alpha_bar.sqrt()
     sigma = (1 - alpha_bar).sqrt()
     if prediction_type == "sample":
-        return (alpha * x_t - prediction) / sigma.clamp(min=math.sqrt(MIN_VARIANCE))
-    return (prediction - sigma * x_t) / alpha.clamp(min=math.sqrt(MIN_VARIANCE))
+        return x0_to_v(prediction, x_t, alpha, sigma.clamp(min=math.sqrt(MIN_VARIANCE)))
+    return eps_to_v(prediction, x_t, alpha.clamp(min=math.sqrt(MIN_VARIANCE)), sigma)
 
 
 def append_dims(value_B: torch.Tensor, x: torch.Tensor) -> torch.Tensor:

@@ -37,7 +37,7 @@ from raftdiff.runtime.patching import patch_attribute
 
 from .modular import ModularWrapper
 from .patches import StopPipeline
-from .schedule import NoiseSchedule, append_dims, convert_to_velocity, gaussian_log_prob, scale_model_input
+from .schedule import NoiseSchedule, append_dims, convert_to_v, gaussian_log_prob, scale_model_input
 
 
 class StepOutput(NamedTuple):
@@ -276,7 +276,7 @@ def record_steps(scheduler: SchedulerMixin, recorder: TrajectoryRecorder | None)
 
     @functools.wraps(original_step)  # pipelines inspect its signature to see whether it takes a generator
     def step(model_output, *args, **kwargs):
-        log.mean_squares.append(mean_square(convert_to_velocity(scheduler, model_output, *args, **kwargs)))
+        log.mean_squares.append(mean_square(convert_to_v(scheduler, model_output, *args, **kwargs)))
         output = take_step(model_output, *args, **kwargs)
         log.latents = _get_prev_sample(output)
         return output

@@ -9,6 +9,7 @@ from diffusers.training_utils import compute_density_for_timestep_sampling
 
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.diffusion import conversions
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule
 from support import tiny_models
@@ -26,6 +27,23 @@ def make_schedule(prediction: str) -> NoiseSchedule:
 
 def sample_normal(seed: int) -> torch.Tensor:
     return torch.randn(2, 4, 3, 3, generator=torch.Generator().manual_seed(seed))
+
+
+@pytest.mark.parametrize(("source", "target"), [("eps", "x0"), ("x0", "eps"), ("v", "x0"), ("x0", "v"), ("eps", "v")])
+def test_conversion_matches_definition_of_v(source: str, target: str):
+    x0, eps = sample_normal(0), sample_normal(1)
+    alpha, sigma = torch.tensor(0.8), torch.tensor(0.6)
+    values = {"x0": x0, "eps": eps, "v": alpha * eps - sigma * x0}
+    convert = getattr(conversions, f"{source}_to_{target}")
+    torch.testing.assert_close(convert(values[source], alpha * x0 + sigma * eps, alpha, sigma), values[target])
+
+
+def test_velocity_recovers_both_ends_of_the_flow():
+    x0, eps = sample_normal(0), sample_normal(1)
+    sigma = torch.tensor(0.3)
+    x_t = (1 - sigma) * x0 + sigma * eps
+    torch.testing.assert_close(conversions.velocity_to_x0(eps - x0, x_t, sigma), x0)
+    torch.testing.assert_close(conversions.velocity_to_eps(eps - x0, x_t, sigma), eps)
 
 
 @every_parameterisation

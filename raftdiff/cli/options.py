@@ -334,7 +334,7 @@ def add_sample_options(parser: ArgumentParser) -> None:
     parser.add_argument("--pruning", nargs="+", help=SUPPRESS)  # only to say what replaces it
     add_rewards(parser)
     add_allow_code(parser)
-    parser.add_argument("--out", type=local_path, help="folder to write to (default: images or texts)")
+    parser.add_argument("--output", type=local_path, help="folder to write to (default: images or texts)")
 
 
 def add_score_options(parser: ArgumentParser) -> None:

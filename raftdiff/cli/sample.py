@@ -102,10 +102,10 @@ def run(args: Namespace, console: Console) -> None:
         records = [{} for _ in samples]
 
     if sampler.modality == "text":
-        file = write_texts(args.out or Path("texts"), samples, records)
+        file = write_texts(args.output or Path("texts"), samples, records)
         written = f"{len(samples)} texts in {file}"
     else:
-        grid = write_images(args.out or Path("images"), samples, records, columns=args.seeds)
+        grid = write_images(args.output or Path("images"), samples, records, columns=args.seeds)
         written = f"{len(samples)} images in {grid.parent}; {grid} shows all of them"
     if rewards:
         console.print(build_results_table(best))

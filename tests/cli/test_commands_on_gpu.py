@@ -121,7 +121,7 @@ def read_image(file: Any) -> torch.Tensor:
 
 def sample_image(out: Path, *args: object) -> torch.Tensor:
     options = ["--prompts", PROMPTS[0], "--seeds", 1, "--steps", 2, "--guidance", 1, "--height", 16, "--width", 16]
-    call_on_gpu("sample", *args, *options, "--out", out)
+    call_on_gpu("sample", *args, *options, "--output", out)
     return read_image(out / "00000.png")
 
 
@@ -156,7 +156,7 @@ def test_text_run_from_training_to_export(save_model, tmp_path: Path):
     assert_run_trained(run)
     call_on_gpu("evaluate", run)
     call_on_gpu("export", run, "--dtype", "bf16")
-    call_on_gpu("sample", "--lora", run / "lora-bf16", "--prompts", "a b", "--seeds", 2, "--out", tmp_path / "texts")
+    call_on_gpu("sample", "--lora", run / "lora-bf16", "--prompts", "a b", "--seeds", 2, "--output", tmp_path / "texts")
 
     assert len((tmp_path / "texts" / "completions.jsonl").read_text().splitlines()) == 2
 
@@ -180,7 +180,7 @@ def test_quantized_model_trains_and_samples(name: str, quantization: str, offloa
     call_on_gpu("train", write_config(tmp_path, base, model=model))
 
     assert_run_trained(run)
-    options = ["--quantization", quantization, "--prompts", "a b", "--seeds", 1, "--out", tmp_path / "samples"]
+    options = ["--quantization", quantization, "--prompts", "a b", "--seeds", 1, "--output", tmp_path / "samples"]
     call_on_gpu("sample", "--lora", run, *options)
 
 

@@ -55,7 +55,7 @@ OPTIONS = {
         "--best-of",
         "--reward",
         "--option",
-        "--out",
+        "--output",
     ],
     "score": ["path", "--reward", "--option", "--allow-code"],
     "export": ["folder", "--format", "--dtype", "--merged", "--output", "--push-to-hub"],

@@ -182,7 +182,7 @@ def test_invalid_prompt_file_is_rejected(write_run_config, tmp_path, content, me
     if content is not None:
         (tmp_path / "prompts.txt").write_bytes(content)
     assert message in run_cli_failing("train", write_run_config(prompts={"source": str(tmp_path / "prompts.txt")}))
-    assert message in run_cli_failing("sample", "--prompts", tmp_path / "prompts.txt", "--out", tmp_path / "out")
+    assert message in run_cli_failing("sample", "--prompts", tmp_path / "prompts.txt", "--output", tmp_path / "out")
 
 
 def test_non_run_folder_is_rejected(tmp_path):

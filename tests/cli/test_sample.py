@@ -23,7 +23,7 @@ def test_sample_and_score_write_images_and_scores(tmp_path, model, finished_run)
     prompts.write_text("a red circle\na blue square\n", encoding="utf-8")
     result = run_cli(
         *("sample", "--model", model, "--lora", finished_run / "lora", "--prompts", prompts, "--seeds", 2),
-        *("--steps", 2, "--guidance", 1, "--out", images),
+        *("--steps", 2, "--guidance", 1, "--output", images),
     )
     assert result.code == 0, result.err
     rows = [json.loads(line) for line in (images / "metadata.jsonl").read_text(encoding="utf-8").splitlines()]
@@ -51,7 +51,9 @@ def portrait_run(tmp_path, model) -> Path:
 @pytest.mark.integration
 def test_lora_defaults_to_sampling_settings_of_run(tmp_path, portrait_run):
     def sample(lora: Path, *more: object) -> tuple[tuple[int, int], str]:
-        result = run_cli("sample", "--lora", lora, "--prompts", "a cat", "--seeds", 1, "--out", tmp_path / "out", *more)
+        result = run_cli(
+            "sample", "--lora", lora, "--prompts", "a cat", "--seeds", 1, "--output", tmp_path / "out", *more
+        )
         assert result.code == 0, result.err
         return Image.open(tmp_path / "out" / "00000.png").size, result.out.split("\n")[0]
 
@@ -68,7 +70,7 @@ def test_unwritable_output_is_reported(tmp_path, model):
     (tmp_path / "file").write_bytes(b"")
     arguments = ("sample", "--model", model, "--prompts", "a red circle", "--seeds", 1, "--steps", 2)
     for out in (tmp_path / "file", tmp_path / "file" / "below"):
-        result = run_cli(*arguments, "--out", out)
+        result = run_cli(*arguments, "--output", out)
         assert result.code == 1 and f"cannot write {out}" in result.err and len(result.err.splitlines()) == 1
 
 
@@ -76,7 +78,7 @@ def test_unwritable_output_is_reported(tmp_path, model):
 def test_lora_changes_images_and_seed_reproduces_them(tmp_path, model, finished_run):
     def make_image(name: str, *more: object) -> bytes:
         arguments = ("sample", "--model", model, "--prompts", "a red circle", "--seeds", 1, "--steps", 2, *more)
-        assert run_cli(*arguments, "--out", tmp_path / name).code == 0
+        assert run_cli(*arguments, "--output", tmp_path / name).code == 0
         return (tmp_path / name / "00000.png").read_bytes()
 
     big = tmp_path / "big"
@@ -96,7 +98,7 @@ def test_lora_of_other_base_is_rejected(tmp_path, model, finished_run):
     other = {name: tensor.repeat(1, 2) if "lora_A" in name else tensor for name, tensor in load_file(source).items()}
     (tmp_path / "other").mkdir()
     save_file(other, tmp_path / "other" / source.name)
-    arguments = ("sample", "--model", model, "--prompts", "a red circle", "--out", tmp_path / "images", "--lora")
+    arguments = ("sample", "--model", model, "--prompts", "a red circle", "--output", tmp_path / "images", "--lora")
     line = run_cli_failing(*arguments, tmp_path / "other", code=1)
     assert "does not fit StableDiffusionPipeline" in line and "use a LoRA for a model of this family" in line
     assert "there is no such file or folder" in run_cli_failing(*arguments, tmp_path / "nothing", code=1)
@@ -118,7 +120,7 @@ def test_foreign_config_beside_lora_is_ignored(tmp_path, model, finished_run):
     (tmp_path / "config.yaml").write_text("of_another_trainer: true")
     lora = shutil.copy(finished_run / "lora" / "pytorch_lora_weights.safetensors", tmp_path / "style.safetensors")
     result = run_cli(
-        "sample", "--model", model, "--lora", lora, "--prompts", "a", "--steps", 2, "--out", tmp_path / "out"
+        "sample", "--model", model, "--lora", lora, "--prompts", "a", "--steps", 2, "--output", tmp_path / "out"
     )
     assert result.code == 0, result.err
     assert "typo is not a run folder" in run_cli_failing("resume", tmp_path / "typo")
@@ -156,7 +158,7 @@ def test_score_takes_function_from_file_only_with_allow_code(tmp_path):
 @pytest.mark.integration
 def test_full_fine_tune_as_lora_gives_working_remedy(write_run_config, tmp_path, model):
     assert run_cli("train", write_run_config(adapter={"method": "full", "rank": None})).code == 0
-    run, arguments = tmp_path / "runs" / "run", ("sample", "--prompts", "a", "--steps", 2, "--out", tmp_path / "out")
+    run, arguments = tmp_path / "runs" / "run", ("sample", "--prompts", "a", "--steps", 2, "--output", tmp_path / "out")
     assert "adapter.method: full" in run_cli_failing(*arguments, "--lora", run, code=1)
     assert "full model weights" in run_cli_failing(
         "train", write_run_config(name="next", adapter={"init_from": str(run)}), code=1
@@ -171,7 +173,7 @@ def test_path_options_expand_tilde(tmp_path, finished_run, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shutil.copytree(finished_run, tmp_path / "home" / "run")
     (tmp_path / "home" / "prompts").write_text("a cat\na dog\n")
-    result = run_cli("sample", "--lora=~/run", "--prompts=~/prompts", "--seeds=1", "--out=~/images")
+    result = run_cli("sample", "--lora=~/run", "--prompts=~/prompts", "--seeds=1", "--output=~/images")
     assert result.code == 0 and "2 images" in result.out, result.err
     assert run_cli("score", "~/images", "--reward=jpeg").code == 0
     assert (tmp_path / "home" / "images" / "scores.csv").is_file() and not (tmp_path / "~").exists()
@@ -180,5 +182,5 @@ def test_path_options_expand_tilde(tmp_path, finished_run, monkeypatch):
 @pytest.mark.parametrize("option", ["--batch-size", "--height", "--width"])
 def test_zero_size_is_rejected(tmp_path, option):
     assert "must be 1 or more, not 0" in run_cli_failing(
-        "sample", "--prompts=a", "--steps=1", option, 0, "--out", tmp_path
+        "sample", "--prompts=a", "--steps=1", option, 0, "--output", tmp_path
     )

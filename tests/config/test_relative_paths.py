@@ -50,9 +50,9 @@ def test_commands_open_run_from_another_directory(output: str, tmp_path: Path, m
 
     (tmp_path / "other" / "place" / "model").mkdir(parents=True)  # not the run's
     monkeypatch.chdir(tmp_path / "other" / "place")
-    run_to_success("sample", "--lora", folder, "--prompts", "a", "--seeds=1", "--out", "images")
+    run_to_success("sample", "--lora", folder, "--prompts", "a", "--seeds=1", "--output", "images")
     run_to_success("evaluate", folder)
-    run_to_success("export", folder, "--format", "kohya", "--out", "kohya.safetensors")
+    run_to_success("export", folder, "--format", "kohya", "--output", "kohya.safetensors")
     state = load_app_state(AppConfig(runs=folder.parent, loras=[str(folder)]), RunIndex(folder.parent))
     assert Path(state.model.path) == project / "model"
     assert state.warnings == []

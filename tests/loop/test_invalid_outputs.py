@@ -56,7 +56,7 @@ def test_train_stops_at_base_evaluation_if_latents_are_nan(tmp_path, nan_model):
 
 def test_sample_writes_no_images_of_nan(tmp_path, nan_model):
     out = tmp_path / "images"
-    line = run_cli_failing("sample", "--model", nan_model, "--prompts", "a star", "--steps", 2, "--out", out, code=1)
+    line = run_cli_failing("sample", "--model", nan_model, "--prompts", "a star", "--steps", 2, "--output", out, code=1)
     assert NON_FINITE_LATENTS in line
     assert not out.exists()
 
@@ -72,7 +72,7 @@ def test_sample_writes_valid_images_if_only_some_are_nan(tmp_path, monkeypatch, 
         return output
 
     monkeypatch.setattr(AutoencoderKL, "decode", decode_first_to_nan)
-    options = ["--prompts", "a star", "--seeds", 2, "--steps", 2, "--out", tmp_path / "images"]
+    options = ["--prompts", "a star", "--seeds", 2, "--steps", 2, "--output", tmp_path / "images"]
     assert run_cli("sample", "--model", tmp_path / "model", *options).code == 0
     assert "1 of 2 samples" in caplog.text
     assert list((tmp_path / "images").glob("*.png"))

@@ -308,7 +308,7 @@ def test_every_export_has_the_trigger(subject, tmp_path):
 
     command = ["sample", "--model", subject.config.model.path, "--lora", kohya, "--prompts=a circle", "--steps=1"]
     for options, prompt in (([], "zwx star, a circle"), (["--no-trigger"], "a circle")):
-        run_cli(*command, *options, "--out", tmp_path / prompt)
+        run_cli(*command, *options, "--output", tmp_path / prompt)
         assert f'"{prompt}"' in (tmp_path / prompt / "metadata.jsonl").read_text()
 
 

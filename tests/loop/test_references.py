@@ -222,7 +222,7 @@ def test_sample_adds_trigger_of_run(tmp_path):
     make_tiny_pipeline().save_pretrained(tmp_path / "model")
     settings = {"model": {"path": tmp_path / "model"}, "rounds": 1, "algorithm": "sft", "references": references}
     result = raftdiff.run_rounds(raftdiff.build(make_tiny_config(tmp_path, **settings, **TOY_REFERENCE_REWARDS)))
-    sampled = run_cli("sample", "--lora", result.folder, "--prompts=a circle", "--out", tmp_path / "out")
+    sampled = run_cli("sample", "--lora", result.folder, "--prompts=a circle", "--output", tmp_path / "out")
     assert sampled.code == 0, sampled.err
     assert "star, a circle" in (tmp_path / "out" / "metadata.jsonl").read_text()
 

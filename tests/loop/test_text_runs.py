@@ -380,7 +380,7 @@ def test_cli_plan_with_and_without_probe(model: Path, tmp_path):
 
 def test_cli_sample_and_score(model: Path, finished_run: Path, tmp_path):
     out = tmp_path / "texts"
-    asked = ("sample", "--modality", "text", "--model", model, "--prompts", "a b c", "--seeds", 3, "--out", out)
+    asked = ("sample", "--modality", "text", "--model", model, "--prompts", "a b c", "--seeds", 3, "--output", out)
     asked = (*asked, "--max-new-tokens", 5)
     result = run_cli(*asked, "--lora", finished_run / "lora", "--temperature", 0.9, "--stop", "red")
     assert result.code == 0, result.err

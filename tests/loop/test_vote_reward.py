@@ -82,7 +82,7 @@ def test_saved_reward_ranks_new_images(finished, tmp_path):
     assert run_cli("score", tmp_path, *reward).code == 0
     red, blue = csv.DictReader((tmp_path / "scores.csv").read_text().splitlines())
     assert float(red["preference"]) - float(blue["preference"]) == pytest.approx(2, abs=0.7)
-    search = ["--prompts=a square", "--seeds=1", "--best-of=2", f"--out={tmp_path / 'best'}"]
+    search = ["--prompts=a square", "--seeds=1", "--best-of=2", f"--output={tmp_path / 'best'}"]
     result = run_cli("sample", f"--lora={finished.folder}", *search, *reward)
     assert result.code == 0, result.err
 

@@ -338,7 +338,7 @@ def test_invalid_arguments_are_rejected(pipe, make, message):
 
 @pytest.mark.integration
 def test_command_rejects_incomplete_options(tmp_path):
-    sample = ("sample", "--prompts", "a red circle", "--out", tmp_path / "images")
+    sample = ("sample", "--prompts", "a red circle", "--output", tmp_path / "images")
     assert "the best of 1 leaves nothing" in run_cli_failing(*sample, "--best-of", 1, "--reward", "jpeg")
     assert "--best-of 8 needs a --reward" in run_cli_failing(*sample, "--best-of", 8)
     assert "add --best-of N" in run_cli_failing(*sample, "--reward", "jpeg")
@@ -356,8 +356,8 @@ def test_command_keeps_best_of_same_samples(tmp_path):
     prompts = tmp_path / "prompts.txt"
     prompts.write_text("a red circle\na blue square\n", encoding="utf-8")
     sample = ("sample", "--model", tmp_path / "model", "--prompts", prompts, "--steps", 2, "--guidance", 1)
-    assert run_cli(*sample, "--seeds", 6, "--out", tmp_path / "all").code == 0
-    result = run_cli(*sample, "--seeds", 2, "--best-of", 3, "--reward", "jpeg", "--out", tmp_path / "best")
+    assert run_cli(*sample, "--seeds", 6, "--output", tmp_path / "all").code == 0
+    result = run_cli(*sample, "--seeds", 2, "--best-of", 3, "--reward", "jpeg", "--output", tmp_path / "best")
     assert result.code == 0, result.err
     assert "12 candidates; KL(best of 3 || model) <= log 3 - 2/3 = 0.432 nats" in result.out
 

@@ -183,7 +183,7 @@ def test_flat_repository_plans_samples_and_merges(tmp_path):
     (tmp_path / "run.yaml").write_text(json.dumps(settings))
     assert run_cli("plan", tmp_path / "run.yaml", "--no-probe").code == 0
     assert run_cli("train", tmp_path / "run.yaml").code == 0
-    assert run_cli("sample", "--lora", tmp_path / "run", "--prompts", "", "--out", tmp_path / "images").code == 0
+    assert run_cli("sample", "--lora", tmp_path / "run", "--prompts", "", "--output", tmp_path / "images").code == 0
     assert len([*(tmp_path / "images").glob("0*.png")]) == 4
     assert run_cli("export", tmp_path / "run", "--merged").code == 0
     assert type(DiffusionPipeline.from_pretrained(tmp_path / "run" / "merged")) is DDPMPipeline

@@ -237,7 +237,7 @@ def test_commands_and_app_take_modular_folder(family, tmp_path):
     run_command("train", write_config(tmp_path, model, sampling=sampling, name="whole", rounds=2))
     assert torch.equal(flatten_trained_weights(run), flatten_trained_weights(tmp_path / "whole"))
     run_command("evaluate", run)
-    run_command("sample", "--lora", run, "--prompts", "a star", "--seeds=1", "--out", tmp_path / "images")
+    run_command("sample", "--lora", run, "--prompts", "a star", "--seeds=1", "--output", tmp_path / "images")
 
     pipeline = make_pipeline(family)
     pipeline.load_lora_weights(str(run / "lora"))

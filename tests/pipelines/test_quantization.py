@@ -183,7 +183,7 @@ def test_lora_is_not_rounded_to_quantized_weights(save_model, tmp_path: Path):
     assert policy.export(tmp_path / "lora") is None
     options = ["--model", save_model("sd"), "--quantization", "int8", "--steps", 2, "--guidance", 1, "--seeds", 1]
     for out, lora in {"base": [], "trained": ["--lora", tmp_path / "lora"]}.items():
-        result = cli.run_cli("sample", *options, *lora, "--prompts", PROMPTS[0].text, "--out", tmp_path / out)
+        result = cli.run_cli("sample", *options, *lora, "--prompts", PROMPTS[0].text, "--output", tmp_path / out)
         assert result.code == 0, result.err
     [trained] = policy.sample(PROMPTS[:1], [0])
     with policy.reference():

@@ -112,7 +112,7 @@ def test_command_rejects_kernel_named_by_model_config(tmp_path, requests):
         "a b",
         "--model",
         tmp_path / "model",
-        "--out",
+        "--output",
         tmp_path / "samples",
     )
 

@@ -22,9 +22,9 @@ from tools.shapes.__main__ import main
 @pytest.mark.parametrize(
     ("command", "options"),
     [
-        ("train", ["--work", "--out", "--stage", "--compile"]),
+        ("train", ["--work", "--output", "--stage", "--compile"]),
         ("check", ["--stage", "--count"]),
-        ("texts", ["task", "--count", "--seed", "--clean", "--out"]),
+        ("texts", ["task", "--count", "--seed", "--clean", "--output"]),
     ],
 )
 def test_command_help_lists_options(command, options, capsys):
@@ -37,12 +37,12 @@ def test_command_help_lists_options(command, options, capsys):
 
 def test_command_writes_prompts_and_completions(tmp_path, capsys):
     path = tmp_path / "d.jsonl"
-    assert main(["texts", "translation", "--count", "5", "--seed", "3", "--clean", "--out", str(path)]) == 0
+    assert main(["texts", "translation", "--count", "5", "--seed", "3", "--clean", "--output", str(path)]) == 0
     rows = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
     expected = texts.generate_corpus("translation", 5, 3, noisy=False)
     assert rows == [{"prompt": text.prompt, "completion": text.completion} for text in expected]
     assert [prompt.text for prompt in load_prompts(path)] == [text.prompt for text in expected]
-    assert main(["texts", "caption", "--count", "0", "--out", str(path)]) == 2
+    assert main(["texts", "caption", "--count", "0", "--output", str(path)]) == 2
     assert "--count is 0" in capsys.readouterr().err
 
 

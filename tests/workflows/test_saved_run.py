@@ -65,7 +65,7 @@ def generate(pipeline: Any, stored: raftdiff.Sample) -> Image.Image:
 
 def sample(folder: Path, output: Path, *options: object) -> Image.Image:
     seed = read_stored(folder, 0).seed
-    arguments = ["--prompts", PROMPT, "--seeds=1", "--first-seed", seed, "--out", output, *options]
+    arguments = ["--prompts", PROMPT, "--seeds=1", "--first-seed", seed, "--output", output, *options]
     shown = run_cli("sample", "--lora", folder, *arguments)
     assert shown.code == 0, shown.err
     with Image.open(output / "00000.png") as image:
@@ -115,7 +115,7 @@ def test_other_changes_are_reported(change: Callable, cause: str, model: Path, t
     change(pipeline)
     folder = align(pipeline, tmp_path).folder
 
-    assert cause in run_cli_failing("sample", "--lora", folder, "--prompts", PROMPT, "--out", tmp_path, code=1)
+    assert cause in run_cli_failing("sample", "--lora", folder, "--prompts", PROMPT, "--output", tmp_path, code=1)
     assert cause in run_cli_failing("export", folder, "--merged", code=1)
     with pytest.raises(WeightsError, match=cause):
         raftdiff.evaluate_lora(folder, rewards=REWARDS)

@@ -46,7 +46,7 @@ def build_parser() -> Parser:
         help="folder of the training state, to resume from (default: shapes-training)",
     )
     train.add_argument(
-        "--out", type=Path, default=Path("shapes-weights"), help="folder of the weights (default: shapes-weights)"
+        "--output", type=Path, default=Path("shapes-weights"), help="folder of the weights (default: shapes-weights)"
     )
     train.add_argument(
         "--stage",
@@ -77,7 +77,7 @@ def build_parser() -> Parser:
         "--clean", action="store_true", help="write only correct translations; the training data has noisy ones too"
     )
     texts.add_argument(
-        "--out", type=Path, required=True, help="file to write: JSON lines with `prompt` and `completion`"
+        "--output", type=Path, required=True, help="file to write: JSON lines with `prompt` and `completion`"
     )
     texts.set_defaults(action=_write_texts)
     return parser
@@ -86,7 +86,7 @@ def build_parser() -> Parser:
 def _train(args: Namespace, console: Console) -> None:
     from .train import train
 
-    train(args.work, args.out, stage=args.stage, compile=args.compile)
+    train(args.work, args.output, stage=args.stage, compile=args.compile)
 
 
 def _check(args: Namespace, console: Console) -> None:
@@ -104,8 +104,8 @@ def _write_texts(args: Namespace, console: Console) -> None:
         raise ConfigError(f"--count is {args.count}; it must be 1 or more")
     texts = generate_corpus(args.task, args.count, args.seed, noisy=not args.clean)
     lines = (json.dumps(asdict(text), ensure_ascii=False) + "\n" for text in texts)
-    write_file(args.out, "".join(lines).encode())
-    console.print(f"{args.count} texts in {args.out}")
+    write_file(args.output, "".join(lines).encode())
+    console.print(f"{args.count} texts in {args.output}")
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ API_KEY_ENV = "RAFTDIFF_KEY"  # the environment variable with the key of `raftdi
 
 
 def local_path(text: str) -> Path:
-    """Parse a path. Shells do not expand the `~` in `--out=~/images`."""
+    """Parse a path. Shells do not expand the `~` in `--output=~/images`."""
     return Path(expanduser(text))
 
 

@@ -1,8 +1,8 @@
 """Train and check the toy models, and write their training texts.
 
-python -m tools.shapes train --work shapes-training --out shapes-weights
+python -m tools.shapes train --work shapes-training --output shapes-weights
 python -m tools.shapes check --stage text
-python -m tools.shapes texts translation --out corpus.jsonl
+python -m tools.shapes texts translation --output corpus.jsonl
 """
 
 from __future__ import annotations

@@ -71,7 +71,6 @@ nav:
       - DPO and policy gradients: dpo-and-policy-gradients.md
       - Language models: language-models.md
       - AI feedback: ai-feedback.md
-      - Results on public models: public-models.md
       - Web app: app.md
       - Distributed training: several-gpus.md
       - Notebooks:
@@ -81,6 +80,8 @@ nav:
           - Read a run folder with pandas: notebooks/run-folder.ipynb
   - Reference:
       - CLI, settings and Python API: reference.md
+      - Results: results.md
+      - Experimental features: experimental.md
       - Guarantees: guarantees.md
       - Extending: extending.md
   - For contributors:

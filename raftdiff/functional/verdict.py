@@ -40,7 +40,7 @@ from .objectives import compute_scale
 MIN_CHANGE = 0.1  # of the difference between two seeds; benchmarks/log.md has runs on both sides
 SMALL_EFFECT = 0.2  # in stds. The least useful gain, which also shows a change that is too fine for thumbnails
 LARGE_EFFECT = 1.0  # in stds. No other reward makes up for one that falls this much
-GOOD_COUNT = 48  # of evaluation prompts, seeds or pairs (docs/troubleshooting.md#error-rates)
+GOOD_COUNT = 48  # of evaluation prompts, seeds or pairs (docs/results.md#error-rates)
 MAX_EVAL_FRACTION = 0.5  # of the pairs; advice holds out no more
 
 Kind = Literal["unchanged", "broken", "collapsed", "over-optimized", "inconclusive", "unimproved", "healthy"]

@@ -1,4 +1,4 @@
-"""`align` with the states of a pipeline and of torch that docs/models.md lists. `support.align` checks the restore."""
+"""`align` with the states of a pipeline and of torch that a user may have set. `support.align` checks the restore."""
 
 from __future__ import annotations
 

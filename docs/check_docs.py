@@ -1,6 +1,6 @@
 """Checks that the documentation is true of the project: `make docs-check`.
 
-In README.md, CONTRIBUTING.md, CHANGELOG.md and docs/*.md:
+In README.md, CONTRIBUTING.md, CHANGELOG.md, docs/*.md and benchmarks/*.md:
 - links lead to files and headings that exist, and paths in `code` that begin with a folder of the project exist;
 - ```python blocks compile;
 - in ```bash blocks, every `raftdiff SUBCOMMAND --option` is one that the command line knows;
@@ -10,7 +10,7 @@ In README.md, CONTRIBUTING.md, CHANGELOG.md and docs/*.md:
 - pages that code and presets name exist, and so do their headings;
 - mkdocs.yml names every page;
 - docs/reference.md has the settings that docs/make_configuration.py writes, docs/gpu.md the tables of
-  docs/make_plans.py, and docs/public-models.md those of docs/make_public_models.py.
+  docs/make_plans.py, and docs/results.md those of docs/make_public_models.py.
 Prints one `file:line: message` for each thing wrong, and exits with 1 if there is any.
 """
 
@@ -252,7 +252,7 @@ def check_generated() -> Iterator[str]:
 
 def main() -> int:
     pages = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")]
-    pages += sorted((ROOT / "docs").glob("*.md"))
+    pages += sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("benchmarks/*.md")])
     wrong = 0
     with TemporaryDirectory() as scratch:
         reader = Reader(ROOT, Path(scratch))

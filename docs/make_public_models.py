@@ -1,4 +1,4 @@
-"""Writes the tables of docs/public-models.md from the results in docs/results/.
+"""Writes the tables of public models in docs/results.md from the results in docs/results/.
 
     .venv/bin/python docs/make_public_models.py [runs]
 
@@ -19,7 +19,7 @@ from raftdiff.core.types import Interval, JsonObject
 from raftdiff.reporting.comparison import RESULTS_FILE
 from raftdiff.reporting.tables import MISSING_VALUE, format_interval
 
-PAGE = Path(__file__).with_name("public-models.md")
+PAGE = Path(__file__).with_name("results.md")
 RESULTS_DIR = Path(__file__).with_name("results")
 TABLE_REGION = re.compile(r"(?s)(<!-- gains of (?P<name>[\w-]+): (?P<metrics>.*?) -->\n).*?(?=<!-- end -->)")
 

@@ -1,4 +1,4 @@
-"""The experiments of docs/public-models.md, each as small as it can be."""
+"""The experiments of docs/results.md#public-models, each as small as it can be."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # In few steps, a model of CIFAR-10 generates mostly animals. A class balance reward makes it generate more vehicles.
-# `raftdiff demo bias` runs this with one seed, and `raftdiff compare` with three (docs/public-models.md#bias).
+# `raftdiff demo bias` runs this with one seed, and `raftdiff compare` with three (docs/results.md#bias).
 name: bias
 budget: null
 base:

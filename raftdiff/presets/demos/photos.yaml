@@ -1,5 +1,5 @@
 # A model of CIFAR-10 learns to draw cars. `raftdiff demo photos` runs RAFT with one seed, and `raftdiff compare` runs
-# RAFT and its control with three (docs/public-models.md#photos).
+# RAFT and its control with three (docs/results.md#photos).
 name: photos
 budget: null
 base:

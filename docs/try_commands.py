@@ -34,6 +34,7 @@ from PIL import Image
 
 from raftdiff.api import find_unused_name
 from raftdiff.cli.main import main
+from raftdiff.config.loading import PRESETS_DIR
 from raftdiff.config.yaml_io import parse_yaml
 
 NAMED = re.compile(r"# ([\w-]+\.(?:yaml|py))\n")
@@ -51,7 +52,6 @@ PARSED_ALONE = {
     r"--judge endpoint|runs/mine\b": "it needs a server",
     r"--model\.path=models/": "it needs the files of ComfyUI",
     r"--model \./my-|train (style|try)\.yaml|preferences\.parquet": "it needs your own model, LoRA or votes",
-    r"--prompts\.source=prompts\.txt": "it needs a few hundred prompts",
 }
 SMALL = "--rounds=1 --prompts.per-round=32 --sampling.samples-per-prompt=4 --training.steps=1 --tracker=none"
 
@@ -72,6 +72,8 @@ class Reader:
             (self._start / folder).mkdir()
             for shade in range(10):
                 Image.new("RGB", (8, 8), (index, shade, 0)).save(self._start / folder / f"{shade}.png")
+        for file, packaged in (("prompts.txt", "train.txt"), ("held-out.txt", "held-out.txt")):  # and own prompts
+            shutil.copy(PRESETS_DIR / packaged, self._start / file)
         makefile = (root / "Makefile").read_text(encoding="utf-8")
         self._targets = dict(re.findall(r"^([a-z-]+):.*\n\t@\$\(BIN\)/(raftdiff .+)", makefile, re.MULTILINE))
 
@@ -101,8 +103,8 @@ class Reader:
             how, run = ("planned", self._plan) if arguments[0] in ("train", "demo") else ("run", call)
         elif Path(program).name == "python" and arguments[0].startswith("examples/"):
             how, run = "run", partial(call, program=run_script)
-        elif program == "printf" or arguments[:2] == ["-m", "tools.shapes"]:
-            how, run = "run", partial(run_in_subprocess, sys.executable if program == "python" else program)
+        elif arguments[:2] == ["-m", "tools.shapes"]:
+            how, run = "run", partial(run_in_subprocess, sys.executable)
         else:
             return None
         if any(re.search(pattern, words) for pattern in PARSED_ALONE):

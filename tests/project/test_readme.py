@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
 from pathlib import Path
 
 from accelerate.commands.launch import launch_command_parser
 
+from raftdiff.assembly.resolve import resolve
 from raftdiff.cli.main import parse_args
+from raftdiff.config.loading import diff_configs, load_preset, parse_config
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -36,3 +39,27 @@ def test_accelerate_passes_options_of_readme_to_raftdiff():
     assert launch.training_script == "raftdiff.train"
     config = parse_args(["train", *launch.training_script_args]).config
     assert config.name == "sdxl-launched"
+
+
+def test_times_in_readme_are_those_of_the_generated_table():
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    rows = re.findall(r"--preset ([\w-]+)` \| (.+) on an (.+) \|", readme)
+    lines = (ROOT / "docs" / "gpu.md").read_text(encoding="utf-8").splitlines()
+    header = next(line for line in lines if line.startswith("| Preset |")).split(" | ")
+    assert len(rows) == 3
+    for preset, time, gpu in rows:
+        cells = next(line for line in lines if line.startswith(f"| `{preset}` |")).split(" | ")
+        assert cells[header.index(gpu)] == time
+
+
+def test_python_example_has_the_recipe_of_the_preset():
+    (code,) = re.findall(r"```python\n([^`]*)```", (ROOT / "README.md").read_text(encoding="utf-8"))
+    call = next(node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call) and len(node.keywords) > 1)
+    settings = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
+    settings["prompts"] = ast.literal_eval(call.args[1])
+    settings["rewards"] = settings.pop("reward")
+    settings["evaluation"]["prompts"] = settings.pop("held_out")
+    differences = diff_configs(resolve(parse_config(settings, where="README")), resolve(load_preset("sdxl-taste")))
+    # The pipeline brings its own settings, and its default guidance scale is the preset's.
+    others = {key for key in differences if not key.startswith("model.")}
+    assert others == {"name", "sampling.guidance_scale", "evaluation.held_out_rewards"}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from collections.abc import Sequence
 
 from raftdiff.config.loading import load_preset
@@ -15,6 +14,11 @@ from .runner import Measurement, Runner, shorten
 from .usage import Usage
 
 README_EXAMPLE = "readme"
+README_SHORTCUTS = {
+    "rounds=24": "rounds=2",
+    '"packaged:train"': '["a lighthouse at dawn", "a fox in the snow", "a bowl of oranges"]',
+    '"packaged:held-out"': '["a sailing boat on a lake", "an old market street"]',
+}
 NOTEBOOK = "notebook"
 SDXL_GRADIENTS = "sdxl-gradients"
 MAX_EXCESS_OVER_PLAN = 0.1
@@ -62,13 +66,12 @@ def _run_sdxl_with_gradients(runner: Runner) -> list[Measurement]:
 
 
 def _run_readme_example(runner: Runner) -> list[Measurement]:
-    """Run README's Python example for two rounds, after the shell commands that write its files."""
+    """Run README's Python example for two rounds of few prompts."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    example = re.search(r"```bash\n([^`]*)```\s*```python\n([^`]*)```", readme)
-    assert example is not None, "README.md has no Python example after a block of shell commands"
-    shell_commands, python_code = example.groups()
-    subprocess.run(["sh", "-c", shell_commands], cwd=runner.folder, check=True)
-    python_code = python_code.replace("held_out=", "rounds=2, held_out=")
+    (python_code,) = re.findall(r"```python\n([^`]*)```", readme)
+    for full, short in README_SHORTCUTS.items():
+        assert full in python_code, f"README's Python example no longer has {full}"
+        python_code = python_code.replace(full, short)
     (runner.folder / "example.py").write_text(python_code, encoding="utf-8")
     return runner.run(["example.py"], ["plan", "runs/align/config.yaml"])
 

@@ -88,9 +88,9 @@ class PipelinePolicy(Policy):
         """Generate with the adapter. See `Sampler.sample`."""
         return self.sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
 
-    def sample_drafts(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
-        """Generate drafts with the adapter. See `Sampler.sample_drafts`."""
-        return self.sampler.sample_drafts(prompts, seeds, steps)
+    def sample_in_steps(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
+        """Generate with the adapter. See `Sampler.sample_in_steps`."""
+        return self.sampler.sample_in_steps(prompts, seeds, steps)
 
     def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
         """See `Sampler.use_size`."""

@@ -201,8 +201,8 @@ class DiffusionSampler(PipelineSampler):
         if self.device.type != "cpu" and not self.runner.trains_encoders:
             self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
 
-    def sample_drafts(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
-        """Sample in fewer steps. See `Sampler.sample_drafts`."""
+    def sample_in_steps(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
+        """Sample with another number of steps. See `Sampler.sample_in_steps`."""
         with patch_attribute(self, "num_inference_steps", steps):
             return self.sample(prompts, seeds)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 from dataclasses import dataclass
@@ -57,21 +56,19 @@ def check_can_sample(runner: PipelineRunner, config: RunConfig, device: torch.de
 
 
 def check_sampling_settings(runner: PipelineRunner, sampling: SamplingConfig, probe: SchedulerProbe | None) -> None:
-    """Warn or raise ConfigError if the steps, the guidance or the drafts do not suit the model."""
+    """Warn or raise ConfigError if the steps or the guidance do not suit the model."""
     if probe is not None:
         _check_first_timestep(runner, probe.timesteps)
         _check_rollout_steps(runner, sampling)
     _check_distilled_settings(runner, sampling)
-    if sampling.draft:
-        _check_drafts(runner, sampling.draft.steps)
 
 
-def _probe_scheduler(runner: PipelineRunner, steps: int, noise_seed: int = 1) -> SchedulerProbe:
+def _probe_scheduler(runner: PipelineRunner, steps: int) -> SchedulerProbe:
     try:
         scheduler = runner.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
         timesteps = scheduler.timesteps.cpu()
         if timesteps.isfinite().all():
-            output_std = runner.schedule.measure_output_std(scheduler, noise_seed)
+            output_std = runner.schedule.measure_output_std(scheduler)
             return SchedulerProbe(timesteps=timesteps, output_std=output_std)
     except (TypeError, ValueError, IndexError):
         # This raises too, unless the number of steps was the problem.
@@ -173,22 +170,3 @@ def _check_distilled_settings(runner: PipelineRunner, sampling: SamplingConfig) 
             "training.timesteps: uniform"
         )
     logger.warning(message)
-
-
-def _check_drafts(runner: PipelineRunner, steps: int) -> None:
-    """Raise ConfigError if a draft in this many steps would not resemble the image of its seed."""
-    call_kwargs = runner.call_kwargs
-    scheduler = runner.pipeline.scheduler
-    for key in ("timesteps", "sigmas"):
-        if call_kwargs.get(key) is not None:
-            raise ConfigError(f"model.call_kwargs.{key} fixes the number of steps: remove it or sampling.draft")
-    if call_kwargs.get("eta") and "eta" in inspect.signature(scheduler.step).parameters:
-        raise ConfigError("model.call_kwargs.eta adds noise in each step: remove it or sampling.draft")
-
-    name = type(scheduler).__name__
-    probe = _probe_scheduler(runner, steps)
-    if probe.diverges:
-        raise ConfigError(f"{name} fails in {steps} steps: raise sampling.draft.steps, or change model.scheduler")
-    # Measured, because it depends on the settings of a scheduler as well as on its class.
-    if not math.isclose(probe.output_std, _probe_scheduler(runner, steps, noise_seed=2).output_std, rel_tol=1e-6):
-        raise ConfigError(f"{name} adds noise in each step: sampling.draft needs a deterministic model.scheduler")

@@ -264,12 +264,11 @@ class NoiseSchedule:
         _, target = self.diffuse(alpha * normalized, sigma * normalized, t_B)
         return target
 
-    def measure_output_std(self, scheduler: SchedulerMixin, noise_seed: int = 1) -> float:
+    def measure_output_std(self, scheduler: SchedulerMixin) -> float:
         """Run a scheduler with the optimal denoiser for N(0, I) data, and return the std of its output.
 
         Args:
             scheduler: a scheduler whose timesteps are set, on any device. Its tensors are moved to the CPU.
-            noise_seed: the seed of the noise that a stochastic scheduler adds, 1 or more. The initial noise has seed 0.
 
         Returns:
             The standard deviation, which should be 1.
@@ -282,7 +281,6 @@ class NoiseSchedule:
         with torch.random.fork_rng(devices=[]):  # some schedulers add noise
             torch.default_generator.manual_seed(0)  # torch.manual_seed would also seed the GPUs
             x = torch.randn(1, 3, 64, 64) / scale_model_input(scheduler, torch.ones(()), scheduler.timesteps[0])
-            torch.default_generator.manual_seed(noise_seed)
             for t in scheduler.timesteps:
                 t_B = t.view(1) if self.is_flow_matching else t.view(1).long()
                 prediction = self.optimal_prediction(scale_model_input(scheduler, x, t), t_B)

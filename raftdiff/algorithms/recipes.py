@@ -41,5 +41,4 @@ def _choose_target_drift(config: RunConfig) -> float:
 
 def _can_take_fewer_steps(config: RunConfig) -> bool:
     has_fixed_steps = any(config.model.call_kwargs.get(key) is not None for key in ("timesteps", "sigmas"))
-    sampling = config.sampling
-    return sampling.num_inference_steps > MAX_ROLLOUT_STEPS and not has_fixed_steps and not sampling.draft
+    return config.sampling.num_inference_steps > MAX_ROLLOUT_STEPS and not has_fixed_steps

@@ -271,10 +271,10 @@ def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
     unused = [key for key in INCOMPATIBLE_SETTINGS[algorithm.trains_on] if attrgetter(key)(config)]
     if unused:
         raise ConfigError(f"algorithm {name} trains only on {algorithm.trains_on}: remove {' and '.join(unused)}")
-    if config.sampling.group_size < algorithm.min_samples_per_prompt:
-        key = "sampling.draft.keep" if config.sampling.draft else "sampling.samples_per_prompt"
+    if config.sampling.samples_per_prompt < algorithm.min_samples_per_prompt:
         raise ConfigError(
-            f"algorithm {name} compares the samples of a prompt: set {key} >= {algorithm.min_samples_per_prompt}"
+            f"algorithm {name} compares the samples of a prompt: set sampling.samples_per_prompt >= "
+            f"{algorithm.min_samples_per_prompt}"
         )
     if algorithm.trains_on == "data" and config.data is None and not trains_on_references(config, algorithm):
         raise ConfigError(f"algorithm {name} trains only on your own data: set data.path, or for sft, references")

@@ -25,10 +25,11 @@ from .yaml_io import dump_yaml, parse_yaml, read_yaml
 PRESETS_DIR = resources.files("raftdiff") / "presets"
 MAX_REPORTED_ERRORS = 20  # in one message
 REMOVED_SETTINGS = {
-    "sampling.pruning": "use sampling.draft: {steps, keep} to rank seeds by drafts",
-    "sampling.tiny_vae": "the model's VAE decodes the drafts of sampling.draft",
+    "sampling.draft": "sampling.rollout_steps makes training images cheaper",
+    "sampling.pruning": "sampling.rollout_steps makes training images cheaper",
+    "sampling.tiny_vae": "the model's VAE decodes all images",
     "sampling.trajectory_steps": "it is now called sampling.rollout_steps",
-    "sampling.audit_every": "to check sampling.draft, use `raftdiff compare` with and without it",
+    "sampling.audit_every": "no samples are pruned",
 }
 """What replaces each. They are ignored in the settings that a run has saved."""
 
@@ -409,7 +410,6 @@ IMMUTABLE_SETTINGS = (
     "sampling.trajectory_sampler",
     "sampling.guidance_scale",
     "sampling.sizes",
-    "sampling.draft",  # it decides which seed a sample id stands for
     "sampling.temperature",
     "sampling.top_p",
     "sampling.max_new_tokens",

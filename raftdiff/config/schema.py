@@ -387,16 +387,6 @@ class AlgorithmConfig(ShorthandConfig):
         return (self.teacher or "").startswith(("http://", "https://"))
 
 
-class DraftConfig(BaseConfig):
-    """How seeds are chosen by their drafts (`sampling.draft`)."""
-
-    steps: PositiveInt
-    """Number of denoising steps of a draft."""
-    keep: PositiveInt
-    """Number of each prompt's seeds to sample again in all steps: the best ones. With a baseline and with DPO, half of
-    them are the worst."""
-
-
 class ImageSize(BaseConfig):
     """One of several image sizes (`sampling.sizes`)."""
 
@@ -434,9 +424,6 @@ class SamplingConfig(BaseConfig):
     """Several sizes to generate and train on, as in `[{height: 1024, width: 1024, weight: 2}, {height: 832, width:
     1216}]`, in place of `model.height` and `model.width`. In each round, every prompt gets one of them for all its
     samples."""
-    draft: Annotated[DraftConfig | None, IMAGE_ONLY] = None
-    """Rank the K seeds of a prompt by images in fewer steps, and sample only some of them again for training, as in
-    `{steps: 6, keep: 2}` (docs/algorithms.md#drafts)."""
     guidance_scale: Annotated[NonNegativeFloat | None, IMAGE_ONLY] = None
     """Classifier-free guidance scale for sampling; the pipeline's default if absent, 1 for no guidance."""
     temperature: Annotated[PositiveFloat, TEXT_ONLY] = 1.0
@@ -459,22 +446,6 @@ class SamplingConfig(BaseConfig):
     def is_distilled(self) -> bool:
         """Whether these are the settings of a distilled model: few steps, and little or no guidance."""
         return self.num_inference_steps <= MAX_DISTILLED_STEPS and (self.guidance_scale or 1) <= MAX_DISTILLED_GUIDANCE
-
-    @property
-    def group_size(self) -> int:
-        """The number of each prompt's samples that a round stores, and that the algorithm selects from."""
-        return self.draft.keep if self.draft else self.samples_per_prompt
-
-    @property
-    def drafts_per_sample(self) -> float:
-        """The number of drafts for each of these samples."""
-        return self.samples_per_prompt / self.draft.keep if self.draft else 0.0
-
-    @property
-    def draft_cost_factor(self) -> float:
-        """The denoising steps of a sample and its drafts, relative to those of the sample alone."""
-        draft_steps = self.draft.steps if self.draft else 0
-        return 1 + self.drafts_per_sample * draft_steps / self.num_rollout_steps
 
 
 LearningRate = Annotated[
@@ -831,7 +802,6 @@ def _find_conflicts(config: RunConfig) -> Iterator[str]:
     yield from _find_modality_conflicts(config)
     yield from _find_sample_source_conflicts(config)
     yield from _find_size_conflicts(config)
-    yield from _find_draft_conflicts(config.sampling)
     yield from _find_adapter_conflicts(config)
     yield from _find_training_conflicts(config)
     yield from _find_text_encoder_conflicts(config)
@@ -907,15 +877,6 @@ def _find_size_conflicts(config: RunConfig) -> Iterator[str]:
         yield "sampling.sizes replaces model.height and model.width; remove them, or sampling.sizes"
     if (model.height is None) != (model.width is None):  # Stable Diffusion ignores one without the other
         yield "model.height and model.width: set both, or neither for the size of the pipeline"
-
-
-def _find_draft_conflicts(sampling: SamplingConfig) -> Iterator[str]:
-    draft = sampling.draft
-    if draft and draft.steps >= sampling.num_rollout_steps:
-        setting = "rollout_steps" if sampling.rollout_steps else "num_inference_steps"
-        yield f"sampling.draft.steps must be below sampling.{setting}, {sampling.num_rollout_steps}"
-    if draft and draft.keep >= sampling.samples_per_prompt:
-        yield f"sampling.draft.keep must be below sampling.samples_per_prompt, {sampling.samples_per_prompt}"
 
 
 def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:

@@ -25,10 +25,10 @@ TrainsOn = Literal["samples", "own samples", "samples and data", "data", "prompt
 
 INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "samples": (),
-    "own samples": ("algorithm.teacher", "algorithm.replay", "data", "sampling.draft"),
+    "own samples": ("algorithm.teacher", "algorithm.replay", "data"),
     "samples and data": ("algorithm.replay",),
-    "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer", "sampling.draft"),
-    "prompts": ("algorithm.teacher", "algorithm.replay", "data", "sampling.draft"),
+    "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer"),
+    "prompts": ("algorithm.teacher", "algorithm.replay", "data"),
 }
 """The settings that are rejected for each `TrainsOn`, because they would change where its examples come from."""
 

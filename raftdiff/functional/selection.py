@@ -293,24 +293,6 @@ def select_random_per_group(groups: Sequence[Group], keep: int = 1, *, round: in
     return selected
 
 
-def select_drafts(reward_K: Sequence[float | None], keep: int, *, with_losers: bool) -> list[int]:
-    """Return the indices of the best `keep` drafts in ascending order. With losers, half of them are the worst.
-
-    Drafts without a reward only make up the number.
-
-    >>> select_drafts([0.1, 0.4, None, 0.3, 0.2], 2, with_losers=True)
-    [0, 1]
-    """
-    rewards = {index: reward for index, reward in enumerate(reward_K) if reward is not None}
-    unscored = [index for index in range(len(reward_K)) if index not in rewards]
-    ranked = sorted(rewards, key=lambda index: -rewards[index])
-    num_winners = math.ceil(keep / 2) if with_losers else keep
-    winners = ranked[:num_winners]
-    worst_first = reversed(ranked[num_winners:])
-    by_priority = [*winners, *worst_first, *unscored]
-    return sorted(by_priority[:keep])
-
-
 def centered_advantages(groups: Sequence[Group]) -> dict[str, float]:
     """Compute A = r - V(x), where the baseline V(x) is the prompt's mean reward, as in a one-step bandit.
 

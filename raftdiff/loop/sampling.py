@@ -17,7 +17,7 @@ from functools import partial
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.schema import DraftConfig, ImageSize, RunConfig
+from raftdiff.config.schema import ImageSize, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
@@ -31,11 +31,10 @@ from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
-from raftdiff.runtime.sharding import count_padding_passes, should_shard
+from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.checkpoints import RESTORE_HINT
 from raftdiff.storage.samples import SampleStore
 
-from .drafts import choose_seeds
 from .remote_scoring import score_in_background
 from .run import Run, Session
 
@@ -72,10 +71,9 @@ def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) ->
     Returns:
         The jobs, ordered by prompt: samples with an id, a prompt and a distinct seed, but no output yet. The jobs of a
         prompt have one size. With `sampling.sizes`, it is the shape of their image, which is on the meta device.
-        With `sampling.draft`, sampling replaces their seeds with those that the drafts choose.
     """
     settings = config.sampling
-    return _make_jobs(prompts, settings.group_size, run_seed=config.seed, round=round, sizes=settings.sizes)
+    return _make_jobs(prompts, settings.samples_per_prompt, run_seed=config.seed, round=round, sizes=settings.sizes)
 
 
 def make_baseline_jobs(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
@@ -193,17 +191,9 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
             )
 
     sampler = run.teacher or run.policy
-    generate: GenerateFn = partial(_sample_rollouts, run, sampler)
-    shard_size = run.config.sampling.batch_size
-    if draft := run.config.sampling.draft:
-        generate = partial(_sample_chosen_seeds, run, sampler, draft, round)
-        # A shard holds whole prompts. With sharded weights, every process must draft for equally many.
-        prompts_per_shard = 1 if should_shard(run.accelerator) else max(1, shard_size // draft.keep)
-        shard_size = prompts_per_shard * draft.keep
+    generate = partial(_sample_rollouts, run, sampler)
     with session.stage(round, "sample", len(jobs)):
-        samples = generate_missing(
-            run, sampler, generate, jobs, store, round, stop=session.stop, rewards=run.rewards, shard_size=shard_size
-        )
+        samples = generate_missing(run, sampler, generate, jobs, store, round, stop=session.stop, rewards=run.rewards)
     check_finite(samples, run.config, trained_rounds=0 if run.teacher else round - 1)
     return samples
 
@@ -213,18 +203,8 @@ def _sample_rollouts(run: Run, sampler: Sampler, prompts: Sequence[Prompt], seed
     settings = run.config.sampling
     noise_level = run.algorithm.noise_level
     if noise_level is None and settings.num_rollout_steps != settings.num_inference_steps:
-        return sampler.sample_drafts(prompts, seeds, settings.num_rollout_steps)
+        return sampler.sample_in_steps(prompts, seeds, settings.num_rollout_steps)
     return sampler.sample(prompts, seeds, noise_level=noise_level)
-
-
-def _sample_chosen_seeds(
-    run: Run, sampler: Sampler, draft: DraftConfig, round: int, prompts: Sequence[Prompt], _job_seeds: Sequence[int]
-) -> list[Sample]:
-    """Generate a batch that has each prompt `draft.keep` times in a row, from the seeds that their drafts choose."""
-    seeds = []
-    for prompt in prompts[:: draft.keep]:
-        seeds += choose_seeds(run, sampler, draft, prompt, round)
-    return _sample_rollouts(run, sampler, prompts, seeds)
 
 
 def run_jobs(
@@ -252,7 +232,6 @@ def generate_missing(
     *,
     stop: StopRequest,
     rewards: Sequence[WeightedReward] = (),
-    shard_size: int | None = None,
 ) -> list[Sample]:
     """Generate and store the samples of the jobs that are not in the store yet. All processes must call this.
 
@@ -265,7 +244,6 @@ def generate_missing(
         round: the round to store them under.
         stop: checked before each batch.
         rewards: the remote ones among them score each batch while the next ones are generated.
-        shard_size: the number of jobs in a batch, which is stored as one shard. Defaults to `sampling.batch_size`.
 
     Returns:
         The stored sample of each job, in the order of `jobs`.
@@ -282,7 +260,7 @@ def generate_missing(
     missing.sort(key=lambda job: -sampler.length(job.prompt))
     run.display.advance(len(jobs) - len(missing))
 
-    batches = _assign_shards(missing, shard_size or batch_size, used_shards=stored_shards)
+    batches = _assign_shards(missing, batch_size, used_shards=stored_shards)
     local_shards = rank_slice(accelerator, list(batches))
     _encode_prompts(sampler, [batches[shard] for shard in local_shards], batch_size, stop)
 

@@ -87,12 +87,12 @@ def _count_prompts_in_time(
     stored_ids = find_stored_ids(jobs, session.store, round, run.accelerator)
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))
     settings = run.config.sampling
-    relative_cost = settings.draft_cost_factor * settings.num_rollout_steps / settings.num_inference_steps
+    relative_cost = settings.num_rollout_steps / settings.num_inference_steps
     sample_s = relative_cost * broadcast(run.accelerator, _estimate_sample_seconds(reports))
     missing = [index for index, job in enumerate(jobs) if job.id not in stored_ids]
     if len(missing) * sample_s <= available_s:
         return len(prompts)
-    group_size = settings.group_size
+    group_size = settings.samples_per_prompt
     first_job_too_late = missing[int(available_s / sample_s)]
     last_stored_job = max((index for index, job in enumerate(jobs) if job.id in stored_ids), default=0)
     last_required_job = max(last_stored_job, missing[0])

@@ -144,7 +144,7 @@ def _generate_and_score(run: Run) -> Sample | None:
 
 
 def _generate(run: Run, job: Sample) -> Sample:
-    """Generate a sample as the first round would, but without drafts."""
+    """Generate a sample as the first round would."""
     config = run.config
     teacher = None if config.algorithm.is_served else run.teacher  # a server may charge for the sample
     sampler = teacher or run.policy

@@ -72,8 +72,6 @@ def format_plan_details(plan: Plan) -> list[str]:
         f"passes: {pass_unit}, the unit of `budget`; those with gradients count three times",
         "round 1: passes of the first round",
     ]
-    if config.sampling.draft:
-        lines.append(f"sample: the passes include {config.sampling.samples_per_prompt} drafts for each prompt")
     if size := config.evaluation.full_size:
         lines.append(f"full size: the base model and the LoRA at {size.width}x{size.height} pixels, at the end")
     if config.prompts.writer:

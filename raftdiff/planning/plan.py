@@ -341,12 +341,12 @@ class Plan:
 
     @property
     def _samples_per_round(self) -> int:
-        return self.prompts_per_round * self.config.sampling.group_size
+        return self.prompts_per_round * self.config.sampling.samples_per_prompt
 
     @cached_property
     def _dummy_groups(self) -> list[Group]:
         """Placeholders with random rewards for a round's samples, and for the data that is scored with them."""
-        group_sizes = [self.config.sampling.group_size] * self.prompts_per_round + [1] * self._scored_data
+        group_sizes = [self.config.sampling.samples_per_prompt] * self.prompts_per_round + [1] * self._scored_data
         rng = np.random.default_rng(self.config.seed)
         reward_names = self.config.trained_rewards
         zero_T = torch.zeros(1)

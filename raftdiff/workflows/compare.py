@@ -157,7 +157,7 @@ def _reuse_base_samples(finished: Sequence[RunOutcome], run: Run) -> None:
 
 def _get_evaluation_settings(config: RunConfig) -> tuple[object, ...]:
     """Return the settings that the base model's evaluation samples and their scores depend on."""
-    sampling = config.sampling.model_dump(exclude={"samples_per_prompt", "rollout_steps", "draft"})
+    sampling = config.sampling.model_dump(exclude={"samples_per_prompt", "rollout_steps"})
     evaluation = config.evaluation.model_dump(exclude={"every", "held_out_rewards"})
     scorers = (*config.rewards, *config.evaluation.held_out_rewards)
     rewards = {reward.reported_name: reward.model_dump(exclude={"weight"}) for reward in scorers}

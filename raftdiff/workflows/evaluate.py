@@ -106,9 +106,8 @@ def evaluate_lora(
     """
     with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
         round = saved.find_round()
-        sampling = saved.config.sampling.model_copy(update={"draft": None})  # its steps may exceed the requested ones
         config = override_config(
-            saved.config.model_copy(update={"sampling": sampling}),
+            saved.config,
             where="evaluate",
             evaluation={
                 "prompts": None if prompts is None else serialize_source(prompts),

@@ -109,9 +109,7 @@ def test_baseline_is_the_default_for_images(settings, baseline):
     assert build_algorithm(RunConfig.model_validate(settings)).baseline is baseline
 
 
-@pytest.mark.parametrize(
-    ("sampling", "keep"), [({}, 4), ({"samples_per_prompt": 3}, 1), ({"draft": {"steps": 2, "keep": 4}}, 2)]
-)
+@pytest.mark.parametrize(("sampling", "keep"), [({}, 4), ({"samples_per_prompt": 3}, 1)])
 def test_better_half_is_kept_by_default(sampling, keep):
     assert build_algorithm(RunConfig(sampling=sampling)).keep == keep
 

@@ -99,7 +99,6 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     assert preset.training.model_copy(update={"micro_batch_size": None}) == default.training
     measured = recipe.configure("unet-counting", "raft", seed=0, output=Path())
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
-    assert preset.sampling.draft == measured.sampling.draft
     if name not in ("demo", "sdxl-votes") and preset.algorithm.name == "raft":
         assert preset.prompts.per_round == measured.prompts.per_round
         assert preset.rounds >= measured.rounds

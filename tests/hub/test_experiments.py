@@ -55,8 +55,6 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     [*map(download, PHOTOS)]
     config = load_compare_config(PRESETS_DIR / "demos" / f"{task}.yaml")
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
-    if task == "photos":
-        sizes["sampling"]["draft"] = {"steps": 6, "keep": 1}
     options = {"baseline": False}
     config = shrink_comparison(config, ["raft"], **sizes, algorithm={"options": options})
     monkeypatch.setattr("raftdiff.cli.runs.load_compare_config", lambda _: config)

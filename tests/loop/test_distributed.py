@@ -242,30 +242,6 @@ def test_default_recipe_matches_single_process(tmp_path, request, sharded):
     assert len(together.full_size) == 2
 
 
-@pytest.mark.slow
-def test_fsdp_drafts_make_equal_passes_on_all_ranks(tmp_path, fsdp_environment):
-    def equal_for_first_prompt(images, prompts):
-        return [value * (prompt != PROMPTS[0]) for value, prompt in zip(redness(images, prompts), prompts, strict=True)]
-
-    make_stable_diffusion_3().save_pretrained(tmp_path / "model")
-    config = make_tiny_config(
-        tmp_path,
-        rounds=1,
-        model={"path": str(tmp_path / "model")},
-        prompts={"source": PROMPTS[:3]},
-        sampling={
-            "batch_size": 2,
-            "samples_per_prompt": 4,
-            "num_inference_steps": 2,
-            "draft": {"steps": 1, "keep": 2},
-        },
-        training={"steps": 1},
-    )
-    rewards = {"redness": FunctionReward(equal_for_first_prompt, "redness")}
-    run_distributed(lambda: run_rounds(build(config, rewards=rewards)))
-    assert read_metrics(config.folder / "metrics.jsonl")[1].selected >= 2
-
-
 @pytest.mark.integration
 def test_fsdp_rejects_variable_length_prompts(fsdp_environment):
     def work() -> None:

@@ -44,7 +44,7 @@ def test_prompts_are_divided_among_sizes():
     "settings",
     [
         {"algorithm": {"name": "raft", "options": {"kl_weight": 0.1}}, "sampling": {"batch_size": 3}},
-        {"algorithm": {"name": "dpo"}, "sampling": {"draft": {"steps": 1, "keep": 2}, "samples_per_prompt": 3}},
+        {"algorithm": {"name": "dpo"}, "sampling": {"rollout_steps": 1, "samples_per_prompt": 3}},
         POLICY_GRADIENT,
     ],
     ids=["raft", "dpo", "policy-gradient"],

@@ -53,6 +53,8 @@ def count_passes(report: Any, stage: str) -> int:
 def test_training_takes_rollout_steps_and_evaluation_all_steps(whole_run):
     assert count_passes(whole_run.reports[-1], "sample") == PASSES_PER_ROUND
     assert count_passes(whole_run.reports[-1], "evaluate") == 3 * len(PROMPTS)
+    [cost] = [cost for cost in whole_run.reports[-1].costs if cost.stage == "sample"]
+    assert cost.decodes == whole_run.reports[-1].requested
 
 
 @pytest.mark.integration
@@ -92,7 +94,6 @@ def test_run_that_dies_within_a_block_keeps_its_samples_and_resumes_exactly(tmp_
         ({"algorithm": "nft"}, 10),
         ({"sampling": {"rollout_steps": 25}}, 25),
         ({"sampling": {"num_inference_steps": 12, "guidance_scale": 1}}, 12),
-        ({"sampling": {"draft": {"steps": 12, "keep": 2}}}, 25),
         ({"model": {"call_kwargs": {"sigmas": [1.0] * 25}}}, 25),
         ({"algorithm": {"name": "raft", "options": {"baseline": False}}}, 25),
         ({"algorithm": "reward-gradient"}, 25),
@@ -112,7 +113,7 @@ def test_small_round_has_a_lower_target_drift(per_round, drift):
 def test_run_of_0_4_keeps_its_steps(tmp_path, algorithm, steps):
     values = yaml.safe_load(dump_config(resolve(RunConfig(algorithm=algorithm))))
     del values["sampling"]["rollout_steps"], values["training"]["loss_weighting"]
-    values["sampling"]["trajectory_steps"] = 7
+    values["sampling"] |= {"trajectory_steps": 7, "draft": None}
     if algorithm == "raft":
         values["algorithm"]["options"] |= {"norm_weight": 0.0, "anchor_below": 0.0}
     path = tmp_path / "config.yaml"

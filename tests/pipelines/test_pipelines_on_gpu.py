@@ -100,27 +100,6 @@ def test_family_aligns_with_offloading(family: str, precision: str, tmp_path: Pa
     assert list_devices(*list_modules(pipeline)) == {GPU}
 
 
-@pytest.mark.parametrize(("family", "precision"), [("sdxl", "fp16"), ("flux", "bf16")])
-@pytest.mark.slow
-def test_drafts_work_with_offloading(family: str, precision: str, tmp_path: Path):
-    settings = {
-        "model": {"offload": "stages", **CALLS[family]},
-        "sampling": {
-            "draft": {"steps": 4, "keep": 2},
-            "samples_per_prompt": 3,
-            "num_inference_steps": 8,
-            "batch_size": 24,
-        },
-        "training": {"precision": precision},
-    }
-
-    result = align_briefly(
-        move_to_gpu(make_pipeline(family), precision), tmp_path, ["a red circle", "a blue square"], **settings
-    )
-
-    assert_trained(result)
-
-
 @pytest.mark.parametrize(("family", "precision"), list(zip(VIDEO_FAMILIES, cycle(["bf16", "fp16"]))))
 @pytest.mark.slow
 def test_video_family_aligns_with_offloading(family: str, precision: str, tmp_path: Path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -18,7 +17,7 @@ from raftdiff.config.schema import ModelConfig
 from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
 from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
 from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, measure_blocks
-from raftdiff.planning.estimate import PROCESS_BYTES, SCORING_S, ResourceEstimate, estimate_resources
+from raftdiff.planning.estimate import PROCESS_BYTES, ResourceEstimate, estimate_resources
 from raftdiff.planning.gpus import find_gpu
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import describe_memory_shortage
@@ -282,17 +281,6 @@ def test_plan_turns_on_the_memory_savers_that_sdxl_needs(gpu, savers):
 def test_disk_counts_downloads_of_rewards(sd3_estimate):
     # The published files of SD 3.5 medium, PickScore and HPS v2.1.
     assert sd3_estimate.disk["model"] == pytest.approx(16e9 + 3.9e9 + 2.0e9, rel=0.03)
-
-
-@pytest.mark.slow
-def test_time_counts_decoding_of_drafts(sd3_estimate):
-    values = sd3_estimate.config.model_dump(mode="json")
-    values["sampling"] |= {"samples_per_prompt": 16, "draft": {"steps": 4, "keep": 2}}
-    estimate = replace(sd3_estimate, config=parse_config(values, where="run.yaml"))
-    seconds = estimate.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
-    one_decode = seconds["evaluate"] - 2 * SCORING_S
-    assert seconds["sample"] == pytest.approx(one_decode + (one_decode + SCORING_S) * 16 / 2)
-    assert seconds["score"] == pytest.approx(SCORING_S)
 
 
 @pytest.mark.slow

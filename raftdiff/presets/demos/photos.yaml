@@ -8,7 +8,7 @@ base:
   prompts: {source: [a photo of a car]}
   rewards:
     - {name: clip, label: siglip, options: {model: google/siglip-base-patch16-224}}
-  sampling: {batch_size: 8, num_inference_steps: 16}
+  sampling: {samples_per_prompt: 32, batch_size: 8, num_inference_steps: 16}
   evaluation:
     every: 3
     seeds_per_prompt: 32
@@ -22,12 +22,6 @@ base:
       - {name: image-stats, label: sharpness, options: {metric: sharpness}}
   tracker: none
 methods:
-  raft:
-    sampling:
-      samples_per_prompt: 48
-      # Drafts only rank the seeds. They are blurred, so the best 6 and the worst 6 are regenerated for training.
-      draft: {steps: 6, keep: 12}
-  # Twelve random samples of 48 are distributed like any twelve samples.
+  raft: {}
   random:
     algorithm: {options: {selection: random}}
-    sampling: {samples_per_prompt: 12}

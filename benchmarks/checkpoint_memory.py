@@ -1,4 +1,4 @@
-"""Measure the host memory that saving, loading and exporting a full fine-tune takes beside the training state.
+"""Measure the host memory that saving a checkpoint of a full fine-tune takes, which `raftdiff plan` counts.
 
     python -m benchmarks.checkpoint_memory
 
@@ -17,9 +17,9 @@ from diffusers import UNet2DConditionModel
 
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
-from raftdiff.loop.checkpointing import restore_trainer, save_checkpoint
+from raftdiff.loop.checkpointing import save_checkpoint
 from raftdiff.loop.evaluation import evaluate_base
-from raftdiff.loop.publishing import finish_run, publish_base
+from raftdiff.loop.publishing import publish_base
 from raftdiff.loop.run import Session
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.runtime.interrupts import StopRequest
@@ -50,8 +50,7 @@ def measure(width: int, output: Path) -> dict[str, int]:
         output: the folder for the run.
 
     Returns:
-        The bytes of the fp32 `weights`, and the peaks of `save`, `load` and `export`. The optimizer state and EMA that
-        `load` creates do not count, since they are on the GPU in a real run.
+        The bytes of the fp32 `weights`, and the peak of `save` beside the training state.
     """
     config = RunConfig.model_validate(
         {
@@ -79,11 +78,7 @@ def measure(width: int, output: Path) -> dict[str, int]:
 
     weights = sum(parameter.nbytes for parameter in trainer.parameters)
     save = measure_peak(lambda: save_checkpoint(session, 0, 0, reports))
-    trainer.optimizer.state.clear()
-    trainer.ema = []
-    load = measure_peak(lambda: restore_trainer(session, session.checkpoints.load(0))) - 3 * weights
-    export = measure_peak(lambda: finish_run(session, reports))
-    return {"weights": weights, "save": save, "load": load, "export": export}
+    return {"weights": weights, "save": save}
 
 
 def main() -> None:

@@ -168,11 +168,7 @@ class PipelinePolicy(Policy):
 
     def adapter_state(self) -> dict[str, torch.Tensor]:
         """Copy the trained tensors to the CPU. See `Policy.adapter_state`."""
-        return {name: gather_to_cpu(tensor) for name, tensor in self.adapter_tensors().items()}
-
-    def adapter_tensors(self) -> dict[str, torch.Tensor]:
-        """Return the trained tensors without copying them. See `Policy.adapter_tensors`."""
-        return {name: tensor.detach() for name, tensor in self.adapter.state().items()}
+        return {name: gather_to_cpu(tensor) for name, tensor in self.adapter.state().items()}
 
     def load_adapter(self, state: Mapping[str, torch.Tensor]) -> None:
         """Check the names and shapes of the tensors, and load them. See `Policy.load_adapter`."""

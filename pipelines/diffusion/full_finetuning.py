@@ -9,13 +9,14 @@ from pathlib import Path
 import torch
 from diffusers import DiffusionPipeline
 from diffusers.utils import SAFETENSORS_WEIGHTS_NAME
+from safetensors.torch import load_file
 
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import LoraFormat
 from raftdiff.pipelines.lora.adapter import Adapter
 from raftdiff.pipelines.lora.files import get_quantized_format, list_weight_files
 from raftdiff.runtime.sharding import distribute, gather_to_cpu, is_sharded, swap_parameters
-from raftdiff.storage.tensor_files import TensorFile, write_tensors
+from raftdiff.storage.files import write_safetensors
 
 
 class FullWeights(Adapter):
@@ -67,10 +68,13 @@ class FullWeights(Adapter):
     def gather(self) -> None:
         """Gather sharded weights on the CPU of the main process. See `Adapter.gather`."""
         if is_sharded(self.denoiser):
-            self._gathered_state = {name: gather_to_cpu(tensor) for name, tensor in self.denoiser.state_dict().items()}
+            self._gathered_state = self._copy_state_dict()
+
+    def _copy_state_dict(self) -> dict[str, torch.Tensor]:
+        return {name: gather_to_cpu(tensor) for name, tensor in self.denoiser.state_dict().items()}
 
     def _full_state_dict(self) -> dict[str, torch.Tensor]:
-        return self._gathered_state or torch.nn.Module.state_dict(self.denoiser)
+        return self._gathered_state or self._copy_state_dict()
 
     def save(self, path: Path, metadata: Mapping[str, str], *, format: LoraFormat, dtype: torch.dtype) -> list[str]:
         """Write the denoiser in fp32 to the folder `path / name`, without metadata. See `Adapter.save`."""
@@ -83,8 +87,8 @@ class FullWeights(Adapter):
             self.denoiser.save_config(path / self.name)
         finally:
             self.denoiser.__class__ = current_class
-        # save_pretrained would copy up to 10 GB of weights to host memory at once.
-        write_tensors(path / self.name / SAFETENSORS_WEIGHTS_NAME, self._full_state_dict(), {"format": "pt"})
+        # save_pretrained cannot take the gathered weights in place of the sharded ones.
+        write_safetensors(path / self.name / SAFETENSORS_WEIGHTS_NAME, self._full_state_dict(), {"format": "pt"})
         return []
 
     def check(self, path: Path, draw: Callable[[], torch.Tensor], without: Collection[str] = ()) -> None:
@@ -92,9 +96,9 @@ class FullWeights(Adapter):
         weights = self._full_state_dict()
         num_saved = 0
         for file in list_weight_files(path / self.name):
-            for name, tensor in TensorFile(file).items():
+            for name, tensor in load_file(file).items():
                 num_saved += 1
-                if not torch.equal(tensor, weights[name].cpu()):
+                if not torch.equal(tensor, weights[name]):
                     raise WeightsError(f"its {name} differs")
         if num_saved != len(weights):
             raise WeightsError(f"it holds {num_saved} of {len(weights)} weights")

@@ -28,7 +28,7 @@ from raftdiff.pipelines.lora.lora import Lora, check_state
 from raftdiff.pipelines.policy import PipelinePolicy
 from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
 from .log_prob import token_log_prob
 from .model import LanguageModel, check_trainable, enable_gradient_checkpointing, load_language_model
@@ -403,9 +403,10 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         head_parameters = [] if self._value_head is None else list(self._value_head.parameters())
         return super().parameters() + head_parameters
 
-    def adapter_tensors(self) -> dict[str, torch.Tensor]:
-        """Return the tensors of the LoRA and of the value head. See `Policy.adapter_tensors`."""
-        return super().adapter_tensors() | self._get_value_head_state()
+    def adapter_state(self) -> dict[str, torch.Tensor]:
+        """Copy the tensors of the LoRA and of the value head to the CPU. See `Policy.adapter_state`."""
+        head_state = {name: gather_to_cpu(tensor) for name, tensor in self._get_value_head_state().items()}
+        return super().adapter_state() | head_state
 
     def _get_value_head_state(self) -> dict[str, torch.Tensor]:
         return {} if self._value_head is None else self._value_head.state_dict(prefix=VALUE_HEAD_PREFIX)

@@ -12,7 +12,6 @@ from pathlib import Path
 import torch
 from peft.tuners.lora import LoraLayer
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
 
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.layout import RunPaths
@@ -208,18 +207,6 @@ def read_header(file: Path) -> dict[str, str]:
             return dict(reader.metadata() or {})
     except (SafetensorError, OSError) as error:
         raise WeightsError(f"{file} cannot be read as safetensors ({error}); export or download it again") from error
-
-
-def write_safetensors(file: Path, state: dict[str, torch.Tensor], header: dict[str, str]) -> None:
-    """Write a safetensors file with the default permissions.
-
-    Args:
-        file: the output file. An existing one is replaced.
-        state: the tensors by name.
-        header: the metadata.
-    """
-    file.unlink(missing_ok=True)  # a file that safetensors wrote is readable only by its owner
-    file.write_bytes(save(state, header))
 
 
 def _format_dtype(dtype: object) -> str:

@@ -30,7 +30,7 @@ from raftdiff.pipelines.diffusion.families import get_family
 from raftdiff.runtime import _compat
 from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
-from raftdiff.storage.tensor_files import TensorFile
+from raftdiff.storage.files import write_safetensors
 
 from .adapter import Adapter
 from .files import (
@@ -42,7 +42,6 @@ from .files import (
     list_weight_files,
     read_header,
     suppress_lora_warnings,
-    write_safetensors,
 )
 from .gradients import check_lora_gradients
 from .kohya import build_kohya_header, convert_to_kohya
@@ -362,8 +361,8 @@ class Lora(Adapter):
                 lora_adapter_metadata=adapter_metadata,
             )
             for file in list_weight_files(path):  # add our entries to the header
-                # Not mapped into memory, as by `load_file`: Windows cannot overwrite a mapped file.
-                write_safetensors(file, dict(TensorFile(file)), read_header(file) | header)
+                saved_state = load_file(file, backend="pread")  # Windows cannot replace a file that is mapped
+                write_safetensors(file, saved_state, read_header(file) | header)
         else:
             config = _build_saved_config(self.config)
             config.base_model_name_or_path = metadata.get("base_model")

@@ -12,9 +12,8 @@ from raftdiff.core.types import RoundReport
 from raftdiff.functional.history import History
 from raftdiff.functional.verdict import compute_run_verdict, find_best_held_out, list_best_rounds
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
-from raftdiff.runtime.sharding import gather_to_cpu, should_shard
+from raftdiff.runtime.sharding import should_shard
 from raftdiff.storage.checkpoints import Checkpoint
-from raftdiff.storage.tensor_files import get_write_order
 
 from .run import Run, Session
 
@@ -36,9 +35,6 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         return
     state = session.trainer.state()
     if not session.is_main:
-        for tensors in state.values():  # join each gather of the main process, in the same order
-            for name in get_write_order(tensors):
-                gather_to_cpu(tensors[name])
         return
 
     session.check_lock()
@@ -63,9 +59,7 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         session.paths.metrics.name: session.paths.metrics.read_bytes(),
     }
     keep_step = session.resume_step or 0
-    session.checkpoints.save(
-        round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step, to_cpu=gather_to_cpu
-    )
+    session.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
 
 
 def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:

@@ -40,7 +40,7 @@ from raftdiff.runtime.optimizer import (
     get_optimizer_tensors,
     load_optimizer_tensors,
 )
-from raftdiff.runtime.sharding import should_shard, swap_parameters
+from raftdiff.runtime.sharding import gather_to_cpu, should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
 from .budget import RoundSize, compute_round_size, get_min_steps
@@ -469,12 +469,11 @@ class Trainer:
     # -- state ----------------------------------------------------------------------------------------------------
 
     def state(self) -> dict[str, dict[str, torch.Tensor]]:
-        """Return the training state for a checkpoint.
+        """Copy the training state to the CPU, for a checkpoint.
 
         Returns:
             The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and within a round `old`
-            if it is kept. They are not copied: they stay on their devices, may be sharded, and change with the next
-            step.
+            if it is kept. If they are sharded, all processes must call this, and only the main process gets them.
         """
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         for name, total in self._round_totals.items():
@@ -483,22 +482,17 @@ class Trainer:
         if self.controller is not None:
             for name, value in asdict(self.controller).items():
                 counters[f"controller.{name}"] = torch.tensor(value, dtype=torch.float64)
+        optimizer_tensors = get_optimizer_tensors(self.optimizer)
         state = {
-            "adapter": self.policy.adapter_tensors(),
-            "optimizer": get_optimizer_tensors(self.optimizer),
+            "adapter": self.policy.adapter_state(),
+            "optimizer": {name: gather_to_cpu(tensor) for name, tensor in optimizer_tensors.items()},
             "counters": counters,
         }
         for part, weights in (("ema", self.ema), ("old", self._old)):
             if weights is not None:
-                state[part] = self._get_adapter_tensors(weights)
+                with swap_parameters(self.parameters, weights):
+                    state[part] = self.policy.adapter_state()
         return state
-
-    def _get_adapter_tensors(self, weights: Sequence[torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Return another value of each parameter under the names of the adapter."""
-        with swap_parameters(self.parameters, weights):
-            tensors = self.policy.adapter_tensors()
-            # Leaving the context overwrites shards in place.
-            return {name: value.clone() if isinstance(value, DTensor) else value for name, value in tensors.items()}
 
     def load_state(self, state: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
         """Restore the training state.

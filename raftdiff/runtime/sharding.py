@@ -94,13 +94,14 @@ def gather_to_cpu(tensor: torch.Tensor) -> torch.Tensor:
         tensor: the tensor. If it is sharded, all processes must call this.
 
     Returns:
-        A detached copy. Only the main process gets a sharded tensor, because host memory may not hold it several
+        A contiguous copy. Only the main process gets a sharded tensor, because host memory may not hold it several
         times; the others get an empty tensor.
     """
-    if not isinstance(tensor, DTensor):
-        return tensor.detach().to("cpu", copy=True)
-    gathered = tensor.full_tensor().detach()
-    return gathered.cpu() if torch.distributed.get_rank() == 0 else torch.empty(0)
+    if isinstance(tensor, DTensor):
+        tensor = tensor.full_tensor()
+        if torch.distributed.get_rank() != 0:
+            return torch.empty(0)
+    return tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
 
 
 def distribute(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:

@@ -7,18 +7,19 @@ disk, and the manifest follows last. Then the folder is renamed. Old checkpoints
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
 
-from raftdiff.core.errors import ResumeError
+from raftdiff.core.errors import ResumeError, truncate
 from raftdiff.core.types import JsonObject
 
-from .files import publish_folder, read_meta, remove, verify_manifest
-from .tensor_files import TensorFile, compute_file_size, write_tensors
+from .files import publish_folder, read_meta, remove, verify_manifest, write_safetensors
 
 RESTORE_HINT = "restore it from a backup, or start a new run with another --name"  # for files that cannot be recreated
 _CHECKPOINT_NAME = re.compile(r"round-(\d{4,})-step-(\d{5,})")
@@ -44,22 +45,23 @@ class Checkpoint:
         """Whether it is from a round that a time limit has cut short. It can be exported, but not resumed."""
         return bool(self.meta.get("provisional"))
 
-    def tensors(self, name: str) -> Mapping[str, torch.Tensor]:
+    def tensors(self, name: str) -> dict[str, torch.Tensor]:
         """Open a state dict of the checkpoint.
 
         Args:
             name: its name in `CheckpointManager.save`, such as "adapter" or "optimizer".
 
         Returns:
-            The tensors by name. Each is read onto the CPU when it is accessed.
+            The tensors by name. They are mapped from the file, so copy those that outlive the checkpoint.
 
         Raises:
             ResumeError: the checkpoint has no such state dict, or it is not a safetensors file.
         """
+        path = self._find_file(f"{name}.safetensors")
         try:
-            return TensorFile(self._find_file(f"{name}.safetensors"))
-        except ValueError as error:
-            raise ResumeError(f"{error}; {RESTORE_HINT}") from error
+            return load_file(path)
+        except (SafetensorError, RuntimeError, TypeError) as error:  # torch raises the last two for impossible shapes
+            raise ResumeError(f"{path} cannot be read ({truncate(str(error))}); {RESTORE_HINT}") from error
 
     def file(self, name: str) -> bytes:
         """Read a file of the checkpoint.
@@ -106,7 +108,6 @@ class CheckpointManager:
         extra_files: Mapping[str, bytes] | None = None,
         *,
         keep_step: int = 0,
-        to_cpu: Callable[[torch.Tensor], torch.Tensor] = torch.Tensor.cpu,
     ) -> Checkpoint:
         """Save a checkpoint, then delete old ones.
 
@@ -117,22 +118,22 @@ class CheckpointManager:
         Args:
             round: the number of finished rounds.
             step: the number of optimizer steps taken in the next round.
-            state_dicts: state dicts by name. They are written in order, each to `<name>.safetensors`.
+            state_dicts: state dicts by name. Each is written to `<name>.safetensors`.
             meta: JSON values for the manifest.
             keep_rounds: older rounds whose checkpoints must not be deleted.
             extra_files: the content of other files to save, by file name.
             keep_step: the step of a checkpoint from within the last finished round that must not be deleted.
-            to_cpu: as in `write_tensors`.
 
         Raises:
             StorageError: the checkpoint cannot be written. Earlier ones are unchanged.
         """
         files = extra_files or {}
-        size = sum(map(compute_file_size, state_dicts.values()))
-        size += sum(map(len, files.values()))
+        size = sum(map(len, files.values()))
+        for tensors in state_dicts.values():
+            size += sum(tensor.nbytes for tensor in tensors.values())
         with publish_folder(self.path(round, step), meta=meta, size=size) as staging:
             for name, tensors in state_dicts.items():
-                write_tensors(staging / f"{name}.safetensors", tensors, to_cpu=to_cpu)
+                write_safetensors(staging / f"{name}.safetensors", tensors)
             for name, data in files.items():
                 (staging / name).write_bytes(data)
         self._prune(round, step, keep_rounds, keep_step)

@@ -23,6 +23,8 @@ from safetensors import SafetensorError
 from raftdiff.core.errors import DISK_FULL_ERRNOS, DataError, RaftdiffError, StorageError, truncate
 
 if TYPE_CHECKING:
+    import torch
+
     from raftdiff.core.types import JsonObject
 
 MANIFEST = "manifest.json"
@@ -170,7 +172,7 @@ def wrap_os_errors(path: Path) -> Iterator[None]:
         path: the file or folder that the message names, unless the OSError has a file name.
 
     Raises:
-        StorageError: the block raised an OSError.
+        StorageError: the block raised an OSError, or safetensors failed to write.
     """
     try:
         yield
@@ -178,6 +180,8 @@ def wrap_os_errors(path: Path) -> Iterator[None]:
         raise
     except OSError as error:
         raise make_write_error(Path(error.filename or path), 0, error) from error
+    except SafetensorError as error:
+        raise make_write_error(path, 0, error) from error
 
 
 @contextmanager
@@ -327,6 +331,24 @@ def find_corruption(folder: Path) -> str | None:
     if not _CHECKSUM.search(manifest):
         return None
     return verify_manifest(folder)
+
+
+def write_safetensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: dict[str, str] | None = None) -> None:
+    """Write a safetensors file with the default permissions. `save_file` makes it readable only by its owner.
+
+    Args:
+        path: the file. It is not replaced atomically, so write it in a staging folder.
+        tensors: tensors by name, which share no memory with each other.
+        metadata: strings for the header.
+    """
+    from safetensors.torch import save_file
+
+    path.unlink(missing_ok=True)
+    path.touch()
+    default_mode = path.stat().st_mode
+    save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, path, metadata)
+    with suppress(OSError):  # some file systems have no permissions
+        path.chmod(default_mode)
 
 
 def sort_header(path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -281,6 +282,16 @@ def test_plan_turns_on_the_memory_savers_that_sdxl_needs(gpu, savers):
 def test_disk_counts_downloads_of_rewards(sd3_estimate):
     # The published files of SD 3.5 medium, PickScore and HPS v2.1.
     assert sd3_estimate.disk["model"] == pytest.approx(16e9 + 3.9e9 + 2.0e9, rel=0.03)
+
+
+@pytest.mark.slow
+def test_host_memory_includes_checkpoint_of_full_fine_tune(sd3_estimate):
+    parameters = sd3_estimate.profile.components["denoiser"].parameters
+    profile = replace(sd3_estimate.profile, trained_parameters=parameters)
+    estimate = replace(sd3_estimate, config=resolve(sd3_estimate.config), profile=profile)
+    estimate = estimate.with_model_settings({"offload": "none"})
+    # The weights, two moments, the EMA and the weights from the start of the round, all in fp32.
+    assert estimate.host_memory(80e9) == pytest.approx(PROCESS_BYTES + 5 * 4 * parameters)
 
 
 @pytest.mark.slow

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import errno
 import json
+import multiprocessing
 import os
 import re
 import signal
 import stat
 import sys
+from concurrent.futures import ProcessPoolExecutor
 from itertools import count
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors import safe_open
 
 from raftdiff.core.errors import ConfigError, ResumeError, RunLockedError, StorageError, WeightsError
 from raftdiff.runtime.optimizer import get_optimizer_tensors, load_optimizer_tensors
@@ -220,6 +223,60 @@ def test_checkpoint_round_trip_is_exact(tmp_path):
         newest.tensors("optimizer")
 
 
+def encode_safetensors(entry: dict[str, object], data: bytes) -> bytes:
+    header = json.dumps({"a": {"dtype": "F32", "shape": [1], "data_offsets": [0, len(data)]} | entry}).encode()
+    return len(header).to_bytes(8, "little") + header + data
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"",
+        b"\xff" * 16,
+        encode_safetensors({}, bytes(4))[:-1],
+        encode_safetensors({"dtype": "pickle"}, bytes(4)),
+        encode_safetensors({"shape": [2**40]}, bytes(4)),
+        encode_safetensors({"shape": [0, 2**63]}, b""),
+    ],
+    ids=["empty", "header length", "truncated", "dtype", "shape", "size overflow"],
+)
+def test_invalid_tensor_file_with_valid_checksum_is_rejected(tmp_path, content):
+    saved = CheckpointManager(tmp_path).save(1, 0, {}, {}, extra_files={"adapter.safetensors": content})
+    with pytest.raises(ResumeError, match=r"adapter\.safetensors cannot be read"):
+        saved.tensors("adapter")
+
+
+@pytest.mark.posix
+def test_tensor_files_have_default_permissions(tmp_path):
+    previous_umask = os.umask(0o027)
+    try:
+        saved = save(CheckpointManager(tmp_path), 1)
+    finally:
+        os.umask(previous_umask)
+    assert stat.S_IMODE((saved.folder / "adapter.safetensors").stat().st_mode) == 0o640
+
+
+def test_sorting_header_keeps_metadata_and_tensors(tmp_path):
+    path = tmp_path / "a.safetensors"
+    metadata = {"prompt": 'un café "noir"\n', "base": "猫"}
+    files.write_safetensors(path, {"weight": torch.arange(3.0)}, metadata)
+    files.sort_header(path)
+    with safe_open(path, "pt") as file:
+        assert file.metadata() == metadata
+        assert file.get_tensor("weight").tolist() == [0.0, 1.0, 2.0]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_saving_full_fine_tune_takes_one_copy_of_its_state(tmp_path):
+    from benchmarks.checkpoint_memory import measure
+
+    # In a new process, because the peak depends on how earlier tests have left the heap.
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+        sizes = pool.submit(measure, 256, tmp_path).result()
+    assert sizes["save"] == pytest.approx(4 * sizes["weights"], rel=0.1)  # the weights, two moments and the EMA
+
+
 def test_empty_folder_has_no_newest_checkpoint(tmp_path):
     assert CheckpointManager(tmp_path / "absent").load_latest() == (None, [])
 
@@ -310,7 +367,7 @@ def test_save_after_fallback_drops_later_checkpoints(tmp_path):
 def test_full_disk_at_any_write_leaves_previous_checkpoint(tmp_path, monkeypatch, module, name, call):
     checkpoints = CheckpointManager(tmp_path, keep=1)
     previous = save(checkpoints, 1)
-    size = (previous.folder / "adapter.safetensors").stat().st_size
+    size = sum(tensor.nbytes for tensor in previous.tensors("adapter").values())
     fail_at(monkeypatch, module, name, call)
     with pytest.raises(StorageError, match=r"round-0002-step-00000: No space left on device") as caught:
         save(checkpoints, 2)
@@ -383,8 +440,8 @@ def test_short_write_is_reported(tmp_path, kilobytes):
     def fill() -> None:
         save_large(checkpoints, 1)
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000 * kilobytes, 1000 * kilobytes))
-        message = f"cannot write {tmp_path / 'round-0002-step-00000'}: File too large"
-        with pytest.raises(StorageError, match=re.escape(message)) as caught:
+        message = f"cannot write {tmp_path / 'round-0002-step-00000'}: "
+        with pytest.raises(StorageError, match=re.escape(message) + ".*File too large") as caught:
             save_large(checkpoints, 2)
         assert int(str(caught.value).split("It needs ")[1].split(" ")[0]) >= 4 * 5000
 

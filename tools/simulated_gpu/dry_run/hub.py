@@ -19,7 +19,6 @@ import transformers
 from diffusers.pipelines.stable_diffusion import StableDiffusionSafetyChecker
 
 from raftdiff.planning.architecture import build_component, get_known_architecture
-from raftdiff.storage.tensor_files import DTYPE_NAMES
 
 COMMIT = "0" * 40
 MAX_SHARD_BYTES = 10e9
@@ -315,11 +314,12 @@ def _write_model(
 
 def _write_sparse_safetensors(path: Path, weights: Mapping[str, torch.Tensor], dtype: torch.dtype) -> None:
     """Write the header of a safetensors file, followed by a hole in place of the data."""
+    dtype_name = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}[dtype]
     header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
     offset = 0
     for key, tensor in weights.items():
         end = offset + tensor.numel() * dtype.itemsize
-        header[key] = {"dtype": DTYPE_NAMES[dtype], "shape": list(tensor.shape), "data_offsets": [offset, end]}
+        header[key] = {"dtype": dtype_name, "shape": list(tensor.shape), "data_offsets": [offset, end]}
         offset = end
     encoded = json.dumps(header).encode()
     encoded = encoded.ljust(8 * math.ceil(len(encoded) / 8))

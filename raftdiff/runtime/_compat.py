@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 # -- loggers, which are named after private modules --------------------------------------------------------------------
 
-HUB_HTTP_LOGGER = "huggingface_hub.utils._http"
 KERNELS_LOGGER = "kernels._internals.hf_hub"
 PYTREE_LOGGER = "torch.utils._pytree"
 
@@ -231,6 +230,16 @@ def can_compile_fullgraph(model: torch.nn.Module) -> bool:
 def compile_on_all_devices(config: CompileConfig) -> None:
     """Make `generate` compile on any device. By default it does so on GPUs only."""
     config._compile_all_devices = True
+
+
+# -- huggingface_hub ---------------------------------------------------------------------------------------------------
+
+
+def create_hub_client() -> Any:
+    """Create the default httpx client of huggingface_hub, whose hooks enforce offline mode."""
+    from huggingface_hub.utils._http import default_client_factory
+
+    return default_client_factory()
 
 
 # -- xformers ----------------------------------------------------------------------------------------------------------

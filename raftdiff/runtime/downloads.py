@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from functools import cache, partial
+from http import HTTPStatus
 from pathlib import Path
+from typing import Any
 
 from raftdiff.core.errors import DISK_FULL_ERRNOS, WeightsError
 
@@ -67,7 +71,7 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
     status = None
     cause: BaseException | None = error
     while cause is not None:
-        class_names.update(base.__name__ for base in type(cause).__mro__)
+        class_names.update(_list_class_names(cause))
         name = getattr(cause, "repo_id", None) or name  # a component may come from another repository
         if isinstance(cause, HfHubHTTPError):
             status = cause.response.status_code
@@ -85,24 +89,40 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
         raise WeightsError(f"the model {name!r} cannot be downloaded (HTTP {status}): {remedy}{advice}") from error
 
 
-def warn_once_on_retries() -> None:
-    """Replace the retry messages of huggingface_hub with a single warning, for the rest of the process.
+def warn_once_on_hub_outage() -> None:
+    """Warn at the first request of the process that the Hub does not answer, or answers with a temporary error.
 
-    Without a network, it retries even the optional files that a model does not have, for about 20 seconds each.
+    Without a network, huggingface_hub retries even the optional files that a model does not have, for about 20 seconds
+    each. It has no callback for retries, so this replaces its HTTP client with one that watches the requests.
     """
-    has_warned = False
+    from huggingface_hub import set_client_factory
 
-    def filter_retries(record: logging.LogRecord) -> bool:
-        nonlocal has_warned
-        # huggingface_hub has no callback for retries, so the text of its log message is the only sign of one.
-        if not has_warned and record.getMessage().startswith("Retrying in"):
-            has_warned = True
-            logger.warning(
-                "the Hub does not respond, and retries can take minutes; set HF_HUB_OFFLINE=1 to use downloaded models "
-                "immediately"
-            )
-        return record.levelno > logging.WARNING
+    @cache
+    def warn_once() -> None:
+        logger.warning(
+            "the Hub does not respond, and retries can take minutes; set HF_HUB_OFFLINE=1 to use downloaded models "
+            "immediately"
+        )
 
-    http_logger = logging.getLogger(_compat.HUB_HTTP_LOGGER)
-    http_logger.setLevel(logging.WARNING)
-    http_logger.filters = [filter_retries]
+    def send_and_warn(send: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        try:
+            response = send(*args, **kwargs)
+        except Exception as error:
+            if "TransportError" in _list_class_names(error):
+                warn_once()
+            raise
+        if response.is_server_error or response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
+            warn_once()
+        return response
+
+    def create_client() -> Any:
+        client = _compat.create_hub_client()
+        client.send = partial(send_and_warn, client.send)
+        return client
+
+    set_client_factory(create_client)
+
+
+def _list_class_names(error: BaseException) -> list[str]:
+    """Return the names of an exception's class and of its base classes."""
+    return [base.__name__ for base in type(error).__mro__]

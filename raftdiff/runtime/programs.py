@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from raftdiff.core.errors import DISK_FULL_ERRNOS, ConfigError, RaftdiffError, StorageError, truncate
 
-from .downloads import warn_once_on_retries
+from .downloads import warn_once_on_hub_outage
 from .import_warnings import silence_import_warnings
 from .interrupts import Interrupted, watch_stop_file
 from .terminal import Console, LogHandler
@@ -45,7 +45,7 @@ def configure_log_messages() -> None:
     from huggingface_hub.utils import logging as hub_logging
 
     hub_logging.set_verbosity_error()  # it logs each retry, and the error is raised in the end
-    warn_once_on_retries()
+    warn_once_on_hub_outage()
 
 
 def configure_logging() -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+from huggingface_hub import hf_hub_download
 from safetensors.torch import load_file, save_file
 from transformers import ViTConfig, ViTForImageClassification, ViTImageProcessor
 
 from raftdiff.config.loading import dump_config, load_config
 from raftdiff.config.overrides import override_config
+from raftdiff.runtime.downloads import warn_once_on_hub_outage
 from support.cli import run_cli, run_cli_failing
 from support.disk import limit_file_size
 from support.hub import FakeHub, serve_hub
@@ -89,6 +92,23 @@ def test_hub_outage_suggests_offline_mode_once(hub, caplog):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
         assert "resumed after round 1" in run_cli("resume", "runs/run", "--rounds", 2).out
+
+
+@pytest.mark.parametrize(
+    ("state", "num_warnings"), [("up", 0), ("missing file", 0), ("offline mode", 0), ("down", 1), ("unreachable", 1)]
+)
+def test_only_hub_outage_warns(tmp_path, monkeypatch, caplog, state, num_warnings):
+    (tmp_path / "published").mkdir()
+    (tmp_path / "published" / "config.json").write_text("{}")
+    monkeypatch.setattr("time.sleep", lambda _: None)  # between retries
+    warn_once_on_hub_outage()
+    with serve_hub(NAME, tmp_path / "published") as hub, pytest.MonkeyPatch.context() as patch:
+        hub.is_down = state == "down"
+        patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", state == "offline mode")
+        endpoint = "http://127.0.0.1:1" if state == "unreachable" else None
+        with nullcontext() if state == "up" else pytest.raises(OSError):
+            hf_hub_download(NAME, "other.json" if state == "missing file" else "config.json", endpoint=endpoint)
+    assert caplog.text.count("HF_HUB_OFFLINE=1") == num_warnings
 
 
 @pytest.mark.parametrize("hub", ["pipeline", "language model"], indirect=True)

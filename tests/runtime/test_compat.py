@@ -38,6 +38,7 @@ PRIVATE_NAMES = [
     "diffusers.loaders.PeftAdapterMixin._hf_peft_config_loaded",
     "diffusers.models.attention_dispatch._AttentionBackendRegistry._backends",
     "diffusers.models.transformers.transformer_flux.FluxAttnProcessor._attention_backend",
+    "huggingface_hub.utils._http.default_client_factory",
     "torch._dynamo.config.recompile_limit",
     "torch._subclasses.fake_tensor.FakeTensorMode",
     "torch.nn.Module.add_module._modules",
@@ -56,7 +57,6 @@ PRIVATE_NAMES = [
     "transformers.PreTrainedModel._keep_in_fp32_modules",
     "transformers.PreTrainedModel._no_split_modules",
     "xformers.ops.fmha.common._built_with_cuda",
-    f"{_compat.HUB_HTTP_LOGGER}.logger",
     f"{_compat.KERNELS_LOGGER}.logger",
 ]
 

@@ -108,6 +108,11 @@ def test_torchvision_version_conflict_is_detected():
     assert "torch torchvision" in fix
 
 
+def test_bound_of_extra_on_needed_package_is_no_conflict():
+    raftdiff = PackageInfo(version="0.1.0", requires=("diffusers>=0.42", 'diffusers<0.46; extra == "xformers"'))
+    assert diagnose(make_environment(raftdiff=raftdiff, diffusers=PackageInfo(version="0.46.0"))) == []
+
+
 def test_xformers_version_conflict_is_detected():
     level, problem, fix = get_only_finding(
         make_environment(xformers=PackageInfo(version="0.0.40", requires=("torch==2.10.0",)))

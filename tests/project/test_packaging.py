@@ -206,16 +206,18 @@ def test_core_and_test_dependencies_are_pinned_within_bounds():
         assert requirement.specifier.contains(pinned[name]), f"{requirement} excludes {name}=={pinned[name]}"
 
 
-def test_requirements_have_no_upper_bounds():
-    bounded = {
-        r.name for group in read_requirements().values() for r in group if {s.operator for s in r.specifier} != {">="}
-    }
-    assert bounded == {"xformers"}  # its newer releases have no attention
+def test_only_xformers_extra_has_upper_bounds():
+    groups = read_requirements()
+    bounded = {r for group in groups.values() for r in group if {s.operator for s in r.specifier} != {">="}}
+    assert bounded == set(groups["xformers"])
 
 
-@pytest.mark.parametrize(("extra", "version"), [("xformers", "0.0.36"), ("s3", "0.4.2")])
-def test_extras_exclude_releases_that_do_not_work(extra, version):
-    (requirement,) = read_requirements()[extra]
+@pytest.mark.parametrize(
+    ("extra", "name", "version"),
+    [("xformers", "xformers", "0.0.36"), ("xformers", "diffusers", "0.46.0"), ("s3", "s3fs", "0.4.2")],
+)
+def test_extras_exclude_releases_that_do_not_work(extra, name, version):
+    (requirement,) = [requirement for requirement in read_requirements()[extra] if requirement.name == name]
     assert not requirement.specifier.contains(version)
 
 

@@ -49,12 +49,13 @@ def _check_requirements(facts: EnvironmentInfo) -> Iterator[Finding]:
     if "raftdiff" not in facts.packages:
         problem = "raftdiff is not installed, so its requirements are not known"
         yield Finding(level="fail", problem=problem, fix="pip install -e .  (in the checkout)")
+    optional_packages = set(PACKAGES) - _list_needed_packages(facts)
     for name in ("raftdiff", *PACKAGES):
         for requirement in facts.requirements(name):
             required_name = canonicalize_name(requirement.name)
             installed = facts.packages.get(required_name)
             # The version of an optional package matters once it is installed.
-            include_extras = name == "raftdiff" and installed is not None and required_name in PACKAGES
+            include_extras = name == "raftdiff" and installed is not None and required_name in optional_packages
             if not _applies(requirement, include_extras=include_extras):
                 continue
             if installed is None:
@@ -67,6 +68,11 @@ def _check_requirements(facts: EnvironmentInfo) -> Iterator[Finding]:
                 fix = _suggest_version_fix(name, requirement)
             problem = f"{name} requires {requirement.name}{requirement.specifier}, {state}"
             yield Finding(level="fail", problem=problem, fix=fix)
+
+
+def _list_needed_packages(facts: EnvironmentInfo) -> set[str]:
+    """Return the names of the packages that raftdiff requires without extras."""
+    return {canonicalize_name(requirement.name) for requirement in filter(_applies, facts.requirements("raftdiff"))}
 
 
 def _applies(requirement: Requirement, *, include_extras: bool = False) -> bool:
@@ -135,9 +141,7 @@ def _check_imports(facts: EnvironmentInfo) -> Iterator[Finding]:
     for name, probe in facts.probes.items():
         if "error" in probe:
             names_by_error.setdefault(probe["error"], []).append(name)
-    requirements = filter(_applies, facts.requirements("raftdiff"))
-    needed = {canonicalize_name(requirement.name) for requirement in requirements}
-    needed.add(canonicalize_name("xformers"))  # diffusers imports it if it is installed
+    needed = _list_needed_packages(facts) | {"xformers"}  # diffusers imports it if it is installed
     for error, names in names_by_error.items():
         yield Finding(
             level="fail" if needed & set(names) else "note",

@@ -168,7 +168,7 @@ def test_exported_full_fine_tune_loads_into_new_pipeline(family: str, precision:
     settings = {
         "adapter": {"method": "full", "rank": None},
         "model": {"offload": "stages"},
-        "training": {"precision": precision, "learning_rate": 0.01},
+        "training": {"precision": precision, "learning_rate": 0.01, "ema_decay": 0.0},
     }
     result = align_family(family, move_to_gpu(make_pipeline(family), precision), tmp_path, **settings)
     assert result.notes == ()

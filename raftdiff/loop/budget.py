@@ -122,6 +122,14 @@ def list_measured_steps(num_steps: int, earlier_steps: float) -> list[int]:
     return [*powers_of_two, num_steps]
 
 
+def rescales_rounds(algorithm: Algorithm) -> bool:
+    """Return whether a round's change of the weights is scaled to the target drift afterwards, and measured again.
+
+    A loss with a baseline gives a direction. Others have a minimum, which a longer change would overshoot.
+    """
+    return algorithm.baseline
+
+
 def configure_full_size(config: RunConfig) -> RunConfig:
     """Return the settings of the final evaluation at `evaluation.full_size`, which has a folder inside the run's."""
     size = config.evaluation.full_size

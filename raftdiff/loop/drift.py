@@ -36,6 +36,7 @@ MIN_LOG_PROB = -50.0  # for tokens that a model excludes
 MAX_LEARNING_RATE = 3e-2
 MAX_GROWTH = 10  # of the learning rate at one measurement
 MIN_SMOOTHING = 0.3  # the least weight of the last round in the logarithm of the learning rate
+MAX_UPDATE_SCALE = 2.0  # a round's change of the weights is extended by at most this factor
 MAX_OVERSHOOT = 4  # of the drift over its target; more is not noise, and is corrected at once
 # Of the learning rate in all rounds after it has settled. As a language model becomes sure of its tokens, its drift
 # falls even while the rate rises, until one round breaks it (benchmarks/log.md).
@@ -263,3 +264,14 @@ class DriftController:
         self.last_round_steps = num_steps
         if was_settling and self.earlier_steps >= NUM_SETTLING_STEPS:
             self.max_learning_rate = min(self.max_settled_growth * self.learning_rate, MAX_LEARNING_RATE)
+
+
+def compute_update_scale(drift: float, target: float) -> float:
+    """Return the factor on a round's change of the weights that turns its drift into the target, or 1 without a drift.
+
+    Rounds at the same learning rate differ severalfold in their drift, so no rate can hold the target alone. TRPO
+    (arXiv 1502.05477) also scales each update after measuring it.
+    """
+    if not 0 < drift < math.inf:
+        return 1.0
+    return min(math.sqrt(target / drift), MAX_UPDATE_SCALE)

@@ -43,8 +43,8 @@ from raftdiff.runtime.optimizer import (
 from raftdiff.runtime.sharding import gather_to_cpu, should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
-from .budget import RoundSize, compute_round_size, get_min_steps
-from .drift import MAX_SETTLED_GROWTH, DriftController, DriftProbe
+from .budget import RoundSize, compute_round_size, get_min_steps, rescales_rounds
+from .drift import MAX_SETTLED_GROWTH, DriftController, DriftProbe, compute_update_scale
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
 MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many steps in a row without a finite loss and gradient
@@ -189,13 +189,14 @@ class Trainer:
                     f"set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
                 )
             if controller is not None:
-                self._follow_drift(controller, probe, step + 1, num_steps)
+                round_factor = lr_scale * self._get_schedule_factor(round, 0.5)
+                self._follow_drift(controller, probe, step + 1, num_steps, round_factor)
                 metrics["drift"] = controller.drift
             after_step(step + 1, metrics)
             if step + 1 < num_steps and should_end(step + 1):
                 break
         else:
-            if controller is not None:
+            if controller is not None and first_step < num_steps:  # otherwise it has not measured these weights
                 self._probe = probe
         self._old = None
 
@@ -225,14 +226,33 @@ class Trainer:
         probe.restart()
         return probe
 
-    def _follow_drift(self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int) -> None:
-        """Update the controller after a step."""
-        target = self.config.target_drift or TARGET_DRIFTS[self.policy.modality]
+    @property
+    def _target_drift(self) -> float:
+        return self.config.target_drift or TARGET_DRIFTS[self.policy.modality]
+
+    def _follow_drift(
+        self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int, round_factor: float
+    ) -> None:
+        """Update the controller after a step. `round_factor` is the mean factor on its rate in this round."""
 
         def measure_drift() -> float:  # averaged, so that all processes have the same rate despite rounding
             return all_reduce_mean(self.accelerator, probe.measure())
 
-        controller.step(step, num_steps, self.optimizer.param_groups[0]["lr"], target, measure_drift)
+        controller.step(step, num_steps, self.optimizer.param_groups[0]["lr"], self._target_drift, measure_drift)
+        if step == num_steps and rescales_rounds(self.algorithm):
+            self._rescale_round(compute_update_scale(controller.drift, round_factor**2 * self._target_drift), num_steps)
+            controller.drift = measure_drift()
+
+    @torch.no_grad()
+    def _rescale_round(self, scale: float, num_steps: int) -> None:
+        """Multiply what the last `num_steps` steps, a whole round, have added to the weights and to their EMA."""
+        assert self._old is not None
+        ema_fraction = self._compute_ema_fraction(num_steps)
+        for index, (parameter, old) in enumerate(zip(self.parameters, self._old, strict=True)):
+            correction = (scale - 1) * (parameter - old)
+            parameter.add_(correction)
+            if self.ema is not None:
+                self.ema[index].add_(correction, alpha=ema_fraction)
 
     def use_old_policy(self) -> AbstractContextManager[None]:
         """Return a context manager that swaps in the weights from the start of the round, if they are kept."""
@@ -454,11 +474,21 @@ class Trainer:
     # -- EMA ------------------------------------------------------------------------------------------------------
 
     def _update_ema(self) -> None:
-        """Update the EMA weights. The decay warms up as (1 + n) / (10 + n) to the configured value."""
-        if self.ema is not None and self.config.ema_decay:
-            decay = min(self.config.ema_decay, (1 + self.steps_done) / (10 + self.steps_done))
-            update = get_ema_multi_avg_fn(decay)
+        if self.ema is not None:
+            update = get_ema_multi_avg_fn(self._get_ema_decay(self.steps_done))
             update(self.ema, [parameter.detach() for parameter in self.parameters], None)
+
+    def _get_ema_decay(self, steps_done: int) -> float:
+        """Return the decay, which warms up to the configured value."""
+        return min(self.config.ema_decay or 0.0, (1 + steps_done) / (10 + steps_done))
+
+    def _compute_ema_fraction(self, num_steps: int) -> float:
+        """Return the fraction of a steady change over the last `num_steps` steps that the EMA has taken over."""
+        fraction = 0.0
+        for step in range(1, num_steps + 1):
+            decay = self._get_ema_decay(max(0, self.steps_done - num_steps + step))
+            fraction = decay * fraction + (1 - decay) * step / num_steps
+        return fraction
 
     def use_ema(self) -> AbstractContextManager[None]:
         """Return a context manager that swaps in the EMA weights, or does nothing if there are none."""

@@ -29,6 +29,7 @@ from raftdiff.loop.budget import (
     get_min_steps,
     get_stop_reason,
     list_measured_steps,
+    rescales_rounds,
 )
 from raftdiff.storage.checkpoints import CheckpointManager
 
@@ -284,7 +285,7 @@ class Plan:
         """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
         modality = self.config.model.modality
         earlier_steps = sum(plan.work["train"].steps for plan in earlier if "train" in plan.work)
-        num_measurements = len(list_measured_steps(num_steps, earlier_steps))
+        num_measurements = len(list_measured_steps(num_steps, earlier_steps)) + int(rescales_rounds(self.algorithm))
         num_jitters = 2 if self.config.training.precision in ("bf16", "fp16") else 1
         if modality == "image":
             rows_per_measurement = num_jitters * (2 if self.is_guided else 1)

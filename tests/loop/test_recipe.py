@@ -27,7 +27,13 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import ALGORITHMS as ALGORITHM_REGISTRY
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Moments, Prompt, Sample
-from raftdiff.loop.drift import MAX_LEARNING_RATE, MAX_SETTLED_GROWTH, DriftController, ImageDriftProbe
+from raftdiff.loop.drift import (
+    MAX_LEARNING_RATE,
+    MAX_SETTLED_GROWTH,
+    DriftController,
+    ImageDriftProbe,
+    compute_update_scale,
+)
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.planning.static_plan import build_static_plan
@@ -191,6 +197,30 @@ def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     assert 1 / 4 < weak["drift"] / strong["drift"] < 4  # 256 at equal rates
 
 
+@pytest.mark.parametrize(("drift", "scale"), [(0.4, 0.5), (0.064, 1.25), (0.001, 2), (0, 1), (math.nan, 1)])
+def test_update_is_scaled_by_the_root_of_the_missing_drift(drift, scale):
+    assert compute_update_scale(drift, target=0.1) == pytest.approx(scale)
+
+
+@pytest.mark.integration
+def test_rounds_with_a_baseline_end_at_their_target_drift(tmp_path):
+    config = configure(tmp_path, rounds=4, training={"steps": 8, "target_drift": 0.002})
+    drifts = [report.training["drift"] for report in run_rounds(make_pipeline_run(config)).reports[1:]]
+    assert drifts == pytest.approx([0.002, 0.002 / 2, 0.002 / 3, 0.002 / 4], rel=0.2)
+
+
+@pytest.mark.integration
+def test_ema_follows_a_rescaled_round(tmp_path, monkeypatch):
+    changes = []
+    for scale in (1.0, 0.5):
+        monkeypatch.setattr("raftdiff.loop.trainer.compute_update_scale", lambda drift, target, scale=scale: scale)
+        config = configure(tmp_path / str(scale), rounds=1, training={"steps": 8, "target_drift": 0.002})
+        run_rounds(make_pipeline_run(config))
+        adapter = load(read_exported_adapter(config.folder))
+        changes.append(torch.cat([value.flatten() for name, value in adapter.items() if "lora_B" in name]).norm())
+    assert changes[1] / changes[0] == pytest.approx(0.5, abs=0.05)
+
+
 @pytest.mark.integration
 def test_report_shows_the_rate_and_the_drift(plain_run):
     report = plain_run.report_path.read_text()
@@ -239,15 +269,16 @@ class StopInRound2(RecordingDisplay):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_resuming_within_a_round_gives_the_same_adapter(tmp_path, algorithm):
-    whole, stopped = (configure(tmp_path / name, algorithm, training={"steps": 6}) for name in ("whole", "stopped"))
+@pytest.mark.parametrize(("algorithm", "steps"), [("raft", 6), ("reward-gradient", 6), ("raft", 3)])
+def test_resuming_within_a_round_gives_the_same_adapter(tmp_path, algorithm, steps):
+    settings = {"rounds": 3, "training": {"steps": steps}}  # with 3 steps, the run stops after a round's last
+    whole, stopped = (configure(tmp_path / name, algorithm, **settings) for name in ("whole", "stopped"))
     expected = run_rounds(make_pipeline_run(whole))
     with pytest.raises(Interrupted):
         run_rounds(make_pipeline_run(stopped, display=StopInRound2()))
     assert CheckpointManager(stopped.folder / "checkpoints").path(1, 3).exists()
     resumed = run_rounds(make_pipeline_run(stopped), resume=True)
-    assert resumed.reports[2].training == expected.reports[2].training
+    assert [report.training for report in resumed.reports] == [report.training for report in expected.reports]
     assert read_exported_adapter(stopped.folder) == read_exported_adapter(whole.folder)
 
 

@@ -15,7 +15,7 @@ from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve
 from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.comparison import merge_settings
-from raftdiff.config.loading import dump_config, load_preset, load_saved_config, parse_config
+from raftdiff.config.loading import diff_configs, load_preset, load_saved_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Interval
@@ -112,7 +112,7 @@ def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may resume with a larger budget
     saved_config = resolve(load_saved_config(config.paths.config)) if begun else config
-    if dump_config(saved_config.model_copy(update=unbounded)) != dump_config(config.model_copy(update=unbounded)):
+    if diff_configs(saved_config.model_copy(update=unbounded), config.model_copy(update=unbounded)):
         raise SystemExit(f"{config.folder} holds a run with other settings; remove it, or choose another --output")
     with TimingDisplay(console, config) as display:
         display.log(f"{config.name}:")

@@ -203,7 +203,7 @@ def make_config(name: str, model: ModelConfig, load: Workload) -> RunConfig:
     return parse_config(
         {
             "model": model.model_dump() | {"dtype": load.dtype, "scheduler": STOCHASTIC.get(name)} | sizes,
-            "adapter": {"rank": 8},
+            "adapter": {"rank": 8, "targets": "attention"},
             "sampling": {
                 "num_inference_steps": load.steps,
                 "guidance_scale": 1.0,

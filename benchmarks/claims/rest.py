@@ -298,7 +298,7 @@ def compare_filters(output: str) -> Judgment:
     thresholds = (0.5, 0.7, 0.8, 0.9)
 
     def count_prompts(rule: str, threshold: float) -> int:
-        selected = Rest(rule=rule, thresholds=(threshold,)).select(
+        selected = Rest(rule=rule, thresholds=(threshold,), baseline=False, keep_ties=False).select(
             groups, round=1, seed=1, phase=Phase(sampled_round=1)
         )
         return len({example.sample.prompt.id for example in selected})

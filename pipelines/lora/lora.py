@@ -22,7 +22,7 @@ from peft.utils import SAFETENSORS_WEIGHTS_NAME, get_peft_model_state_dict, load
 from safetensors.torch import load_file
 from transformers.pytorch_utils import Conv1D
 
-from raftdiff.config.open_settings import FALLBACKS
+from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
@@ -691,7 +691,7 @@ def build_lora_config(
     if initial_state and adapter.targets is None:
         targets = list(ranks)
     else:
-        targets = find_target_modules(denoiser, adapter.targets or FALLBACKS["adapter.targets"], attention)
+        targets = find_target_modules(denoiser, adapter.targets or DEFAULTS["adapter.targets"], attention)
     if initial_state:
         if ranks.keys() != set(targets):
             raise ConfigError(
@@ -700,7 +700,7 @@ def build_lora_config(
             )
         rank, _ = Counter(ranks.values()).most_common(1)[0]
     else:
-        rank = adapter.rank or FALLBACKS["adapter.rank"]
+        rank = adapter.rank or DEFAULTS["adapter.rank"]
     rank_pattern = {f"^{layer}": layer_rank for layer, layer_rank in ranks.items() if layer_rank != rank}
     has_bias = any(name.endswith(BIAS) for name in initial_state)
     return LoraConfig(

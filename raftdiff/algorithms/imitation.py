@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 from itertools import cycle
 from typing import NamedTuple, cast
 
@@ -24,8 +24,6 @@ from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, Tra
 from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
 from raftdiff.functional.selection import Key, find_tied_for_last, reward_key
 from raftdiff.runtime.memory import to_device
-
-from .recipes import choose_contrastive_settings
 
 logger = logging.getLogger(__name__)
 
@@ -55,31 +53,27 @@ class Rows(NamedTuple):
 class Imitation(Algorithm):
     """Base class of algorithms whose rewards select and weight samples, and do not enter the loss."""
 
-    baseline: bool = False
+    baseline: bool = field()  # without the default that it would inherit
     """Images only. Also train away from worse samples of the same prompt, so that selecting at random has no expected
     gradient. Runs on images turn it on unless they have a teacher or no sample to spare. `false` is the paper's."""
     reference_weight: UnitInterval = 0.1
     """With `baseline`, how strongly each round is drawn back towards the base model, from 0 to 1. What the rewards do
     not keep asking for then fades, instead of adding up. Costs a forward pass of each loser."""
-    keep_ties: bool = False
+    keep_ties: bool
     """Also train on samples that are tied for the lowest reward, such as those of a prompt whose samples all score the
     same. Runs with a teacher turn it on. `true` is the paper's."""
 
-    def recipe(self, config: RunConfig) -> dict[str, object]:
-        """Train an image model with a baseline, unless the options say otherwise. See `Algorithm.recipe`."""
+    @classmethod
+    def _uses_baseline(cls, config: RunConfig) -> bool:
+        """Return whether a run trains an image model with a baseline."""
         # The difference between a teacher and the policy is not a bias, but what there is to learn.
-        has_teacher = bool(config.algorithm.teacher)
-        recipe: dict[str, object] = {"algorithm.options.keep_ties": has_teacher}
-        baseline = self.baseline
-        if "baseline" not in config.algorithm.options:
-            baseline = self._leaves_losers(config.sampling.samples_per_prompt) and not has_teacher
-        if baseline and config.model.modality == "image":
-            recipe |= {"algorithm.options.baseline": True, **choose_contrastive_settings(config)}
-        return recipe
+        by_default = cls._leaves_losers(config) and not config.algorithm.teacher
+        return config.model.modality == "image" and bool(config.algorithm.options.get("baseline", by_default))
 
-    def _leaves_losers(self, samples_per_prompt: int) -> bool:
+    @classmethod
+    def _leaves_losers(cls, config: RunConfig) -> bool:
         """Return whether a prompt has samples that are not selected."""
-        return samples_per_prompt > 1
+        return config.sampling.samples_per_prompt > 1
 
     @property
     def supported_policies(self) -> tuple[type[Policy], ...]:  # type: ignore[override]

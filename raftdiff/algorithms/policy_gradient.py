@@ -47,6 +47,7 @@ import numpy as np
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config import recipes
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError
@@ -60,12 +61,9 @@ logger = logging.getLogger(__name__)
 
 Form = Literal["clipped", "score", "divergence"]
 
-# Default clip ranges
+# The papers' clip ranges, which `clip: null` stands for
 STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5}
 TOKEN_CLIP = 0.2
-WIDE_STEP_CLIP = 1e-2  # of the recipe, whose target drift the papers' range does not let a round reach
-IMAGES_PER_BATCH = 8  # the gradient of a single step is mostly noise, so a batch has as many steps as these images
-TARGET_DRIFT = 0.02  # of an image model. The usual one harms it on a hard task (docs/recipe.md)
 
 MAX_DRIFT = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
 MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens whose rounding error may exceed its bound
@@ -82,11 +80,11 @@ class PolicyGradient(Algorithm):
     """`clipped`: PPO's clipped objective, with several updates per round; `score`: REINFORCE, with one update per
     round; `divergence`: like `clipped`, but bounds the KL divergence of each denoising step instead of its ratio
     (Flow-DPPO)."""
-    clip: PositiveFloat | None = None
-    """Clip range: how far a ratio may move from 1, or a step diverge, before its gradient stops. Defaults to 0.2 for
-    tokens. For denoising steps, whose log-densities are means over dimensions, the recipe sets 1e-2; `null` is the
-    papers' 1e-4, or 1e-5 for `divergence`. In 16-bit precision, `null` is widened if it is below the rounding error,
-    and a number below it is an error."""
+    clip: PositiveFloat | None
+    """Clip range: how far a ratio may move from 1, or a step diverge, before its gradient stops. `null` is the papers':
+    0.2 for tokens, and for denoising steps, whose log-densities are means over dimensions, 1e-4, or 1e-5 with
+    `divergence`. In 16-bit precision, `null` is widened if it is below the rounding error, and a number below it is an
+    error."""
     std: StdScope = "group"
     """Normalize advantages by the std of the prompt's rewards (`group`) or of all rewards of the round (`batch`)."""
     std_floor: NonNegativeFloat = 1e-4
@@ -115,17 +113,12 @@ class PolicyGradient(Algorithm):
     def _bounds_drift(self) -> bool:
         return self.form == "divergence"
 
-    def recipe(self, config: RunConfig) -> dict[str, object]:
+    @classmethod
+    def recipe(cls, config: RunConfig) -> recipes.Recipe:
         """Take small, shrinking steps on large batches for an image model. See `Algorithm.recipe`."""
-        if config.model.modality != "image" or self.form == "score":
-            return {}
-        steps_per_sample = self.steps_per_sample or config.sampling.num_rollout_steps
-        return {
-            "algorithm.options.clip": WIDE_STEP_CLIP,
-            "training.batch_size": IMAGES_PER_BATCH * steps_per_sample,
-            "training.target_drift": TARGET_DRIFT,
-            "training.schedule": "inverse-sqrt",
-        }
+        if config.model.modality == "text" or config.algorithm.options.get("form", cls.form) == "score":
+            return recipes.POLICY_GRADIENT_AS_PUBLISHED
+        return recipes.POLICY_GRADIENT_IMAGES
 
     def validate(self, config: RunConfig) -> None:
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""

@@ -20,19 +20,17 @@ Departures from the papers:
 
 from __future__ import annotations
 
-import math
 from typing import Literal
 
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config import recipes
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch
-
-from .recipes import STEP_SETTINGS
 
 Variant = Literal["draft", "draft-lv", "alignprop", "refl"]
 
@@ -44,9 +42,9 @@ class RewardGradient(Algorithm):
     variant: Variant = "refl"
     """Steps to backpropagate through. `draft`: the last k; `draft-lv`: the last one, averaged over n noise draws;
     `alignprop`: the last 1 to k, at random; `refl`: one prediction of the clean image, at one of the last k steps."""
-    last_steps: PositiveInt = 1
+    last_steps: PositiveInt
     """k: number of final steps to backpropagate through, or to draw a random step from. If absent, runs with `refl`
-    take the last third of the steps."""
+    take the last third of the steps, and others 1."""
     noisings: PositiveInt = 2
     """n: number of times that `draft-lv` adds new noise to each image."""
     kl_weight: NonNegativeFloat = 0.0
@@ -60,12 +58,11 @@ class RewardGradient(Algorithm):
     trains_on = "prompts"
     needs_reward_gradients = True
 
-    def recipe(self, config: RunConfig) -> dict[str, object]:
+    @classmethod
+    def recipe(cls, config: RunConfig) -> recipes.Recipe:
         """Average the weights, and take ReFL in the last third of the steps. See `Algorithm.recipe`."""
-        recipe = STEP_SETTINGS | {"training.timesteps": "high-noise"}  # where the drift is measured
-        if self.variant == "refl":
-            recipe["algorithm.options.last_steps"] = math.ceil(config.sampling.num_rollout_steps / 3)
-        return recipe
+        variant = config.algorithm.options.get("variant", cls.variant)
+        return recipes.REFL if variant == "refl" else recipes.REWARD_GRADIENT
 
     @property
     def predictions(self) -> int:

@@ -22,7 +22,8 @@ from collections.abc import Sequence
 
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import PositiveFloat, UnitInterval
+from raftdiff.config import recipes
+from raftdiff.config.schema import PositiveFloat, RunConfig, UnitInterval
 from raftdiff.core.types import Example, Group, Phase
 from raftdiff.functional.selection import drop_tied_groups, rank_group, reward_key, softmax_weights, split_into_pairs
 
@@ -39,6 +40,11 @@ class Rwr(Imitation):
     """Discard samples or pairs with a smaller weight, to save compute. The mean weight of the samples is 1."""
 
     min_samples_per_prompt = 2
+
+    @classmethod
+    def recipe(cls, config: RunConfig) -> recipes.Recipe:
+        """Train an image model with a baseline. See `Algorithm.recipe`."""
+        return recipes.RWR_WITH_BASELINE if cls._uses_baseline(config) else recipes.RWR_WITHOUT_BASELINE
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Select the samples or pairs with a weight of at least `min_weight`, best first. See `Algorithm.select`."""

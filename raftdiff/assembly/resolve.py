@@ -1,11 +1,13 @@
 """Turn the settings as they were given into those that a run uses and saves.
 
 A setting takes the first value that it finds: the user's, that of the algorithm's recipe, or the one in `DEFAULTS`.
+Both are in raftdiff/config/recipes.py.
 """
 
 from __future__ import annotations
 
-from raftdiff.config.open_settings import TARGET_DRIFTS, complete_settings, fill_open_settings, list_default_options
+from raftdiff.config.open_settings import fill_open_settings, list_default_options
+from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.schema import (
     DEFAULT_REWARDS,
     REFERENCE_REWARD,
@@ -20,16 +22,6 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS, validate_options
 from raftdiff.data.captions import TrainingData
 from raftdiff.data.references import load_references
-
-DEFAULTS: dict[str, object] = {
-    "adapter.targets": "linear",
-    "adapter.rank": 16,
-    "training.epochs": 1,
-    "training.schedule": "constant",
-    "training.caption_dropout": 0.1,
-    "training.ema_decay": 0.0,
-}
-"""The values of the settings that neither the user nor `Algorithm.recipe` has chosen."""
 
 # Another encoder than the trained reward's, which gradients can exploit. It has no contrast, because with one, any
 # change of the model would count as a gain.
@@ -56,20 +48,30 @@ def resolve(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
         ConfigError: the algorithm or one of its options is invalid, or a reward has the name of one that is added.
     """
     config = _add_reference_rewards(config)
-    config = fill_open_settings(config, create_algorithm(config, allow_code=allow_code).recipe(config))
-    algorithm = create_algorithm(config, allow_code=allow_code)  # with the options of its recipe
-    config = fill_open_settings(config, {"training.target_drift": TARGET_DRIFTS[config.model.modality]})
-    return complete_settings(config, DEFAULTS | list_default_options(type(algorithm)))
+    algorithm_class = ALGORITHMS.load(config.algorithm.name, allow_code=allow_code)
+    options = _validate_algorithm_options(config, algorithm_class, allow_missing=True)
+    given = config.model_copy(update={"algorithm": config.algorithm.model_copy(update={"options": options})})
+    for recipe in (algorithm_class.recipe(given), DEFAULTS):
+        values = {key: value(given) if callable(value) else value for key, value in recipe.items()}
+        config = fill_open_settings(config, values)
+    if rank := config.adapter.rank:
+        config = fill_open_settings(config, {"adapter.alpha": float(rank)})
+    return fill_open_settings(config, list_default_options(algorithm_class))
 
 
 def create_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:
-    """Create the run's algorithm with its options as they are. Raises ConfigError if the name or one is invalid."""
-    name = config.algorithm.name
-    algorithm_class = ALGORITHMS.load(name, allow_code=allow_code)
-    options = validate_options(
-        algorithm_class, config.algorithm.options, f"algorithm.options: {name}", page="docs/extending.md#an-algorithm"
-    )
-    return algorithm_class(**options)
+    """Create the run's algorithm with its resolved options. Raises ConfigError if the name or one is invalid."""
+    config = resolve(config, allow_code=allow_code)
+    algorithm_class = ALGORITHMS.load(config.algorithm.name, allow_code=allow_code)
+    return algorithm_class(**_validate_algorithm_options(config, algorithm_class))
+
+
+def _validate_algorithm_options(
+    config: RunConfig, algorithm_class: type[Algorithm], *, allow_missing: bool = False
+) -> dict[str, object]:
+    where = f"algorithm.options: {config.algorithm.name}"
+    page = "docs/extending.md#an-algorithm"
+    return validate_options(algorithm_class, config.algorithm.options, where, page=page, allow_missing=allow_missing)
 
 
 def is_supervised(algorithm: Algorithm) -> bool:

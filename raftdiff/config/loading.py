@@ -4,34 +4,41 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from importlib import resources
 from pathlib import Path
 from typing import Any, TypeVar, get_args
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
-from safetensors import SafetensorError, safe_open
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
-from .open_settings import FALLBACKS, close_triggers, complete_settings
+from .open_settings import close_triggers
 from .schema import RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
 PRESETS_DIR = resources.files("raftdiff") / "presets"
 MAX_REPORTED_ERRORS = 20  # in one message
+RUN_FORMAT = 1
+"""The `format` in the config.yaml and given.yaml of a run. Raise it if the files of a run change their meaning."""
 REMOVED_SETTINGS = {
     "sampling.draft": "sampling.rollout_steps makes training images cheaper",
-    "sampling.pruning": "sampling.rollout_steps makes training images cheaper",
-    "sampling.tiny_vae": "the model's VAE decodes all images",
     "sampling.trajectory_steps": "it is now called sampling.rollout_steps",
-    "sampling.audit_every": "no samples are pruned",
+    "evaluation.on_reward_hacking": "a run always warns, and evaluation.early_stopping decides whether it stops early",
+    "evaluation.plateau_rounds": "evaluation.early_stopping stops a run whose reward gives no signal",
 }
-"""What replaces each. They are ignored in the settings that a run has saved."""
+"""What replaces each, for the error message."""
+REMOVED_SINCE_0_4 = {
+    "sampling.draft": None,
+    "algorithm.options.norm_weight": 0,
+    "algorithm.options.anchor_below": 0,
+    "evaluation.on_reward_hacking": "warn",
+    "evaluation.plateau_rounds": None,
+}
+"""The settings that runs of 0.4.0 have saved and that no longer exist, each with the value that all runs now have."""
 
 _ConfigT = TypeVar("_ConfigT", bound=BaseConfig)
 
@@ -40,7 +47,7 @@ def load_config(path: Path | str) -> RunConfig:
     """Load a configuration from a YAML file.
 
     Args:
-        path: the file. Settings that it omits have their defaults.
+        path: the file, which may be the config.yaml of a run. Settings that it omits have their defaults.
 
     Returns:
         The validated configuration.
@@ -49,11 +56,13 @@ def load_config(path: Path | str) -> RunConfig:
         ConfigError: the file or one of its settings is invalid. The message names the file, the key and the nearest
             known name.
     """
-    return parse_config(_read_mapping(path), where=str(path))
+    values = _read_mapping(path)
+    _pop_format(values, path)
+    return parse_config(values, where=str(path))
 
 
 def load_saved_config(path: Path) -> RunConfig:
-    """Load the config.yaml that a run wrote, with this version or an earlier one since 0.2.0.
+    """Load the config.yaml that a run wrote, with this version or with 0.4.0.
 
     Args:
         path: the file.
@@ -62,55 +71,92 @@ def load_saved_config(path: Path) -> RunConfig:
         The validated configuration.
 
     Raises:
-        ConfigError: as in `load_config`.
+        ConfigError: as in `load_config`, or the run is from an earlier or a later version.
     """
-    return close_triggers(complete_settings(_load_upgraded_config(path), FALLBACKS))
+    values = _read_mapping(path)
+    if _pop_format(values, path):
+        return parse_config(values, where=str(path))
+    match values:
+        case {"training": {"target_drift": _}}:  # 0.4.0 saved every setting, and was the first to have this one
+            _upgrade_from_0_4(values)
+            return close_triggers(parse_config(values, where=str(path)))
+    raise ConfigError(
+        f"{path} is from raftdiff 0.3.0 or earlier, whose runs this version cannot open. Its LoRA files still load: "
+        "in diffusers or peft, as adapter.init_from, and with --lora if you copy them out of the run folder"
+    )
 
 
 def load_given_config(paths: RunPaths) -> RunConfig:
     """Load the settings that a run was started with, before they were resolved.
 
     Args:
-        paths: the run folder. Up to 0.3.0 it has only config.yaml, which includes the recipe of its algorithm.
+        paths: the run folder. A `Run` that was constructed by hand has only config.yaml.
 
     Raises:
-        ConfigError: as in `load_config`.
+        ConfigError: as in `load_saved_config`.
     """
-    return load_config(paths.given_config) if paths.given_config.is_file() else _load_upgraded_config(paths.config)
-
-
-def _load_upgraded_config(path: Path) -> RunConfig:
+    path = paths.given_config
+    if not path.is_file():
+        return load_saved_config(paths.config)
     values = _read_mapping(path)
-    _upgrade_from_0_4(values)
-    for key in REMOVED_SETTINGS:
-        section_name, name = key.split(".")
-        section = values.get(section_name)
-        if isinstance(section, dict):
-            section.pop(name, None)
-    training = values.get("training")
-    if isinstance(training, dict) and "target_drift" not in training:  # every version after 0.3.0 saves this
-        try:
-            if "error_space" in training:  # only 0.2.0 saved this
-                _upgrade_from_0_2(values)
-            _upgrade_from_0_3(values)
-            _keep_flux_layers(values, path.parent)
-        except (KeyError, TypeError, AttributeError) as error:
-            raise ConfigError(f"{path} is incomplete; copy the one from a checkpoint of the run") from error
+    if not _pop_format(values, path):
+        _pop_removed_settings(values)
+        match values:
+            case {"sampling": {"trajectory_steps": _} as sampling}:
+                sampling["rollout_steps"] = sampling.pop("trajectory_steps")
     return parse_config(values, where=str(path))
+
+
+def find_removed_settings(path: Path) -> dict[str, object]:
+    """Find the settings that a run of 0.4.0 made use of, and that `load_saved_config` leaves out.
+
+    Args:
+        path: its config.yaml.
+
+    Returns:
+        Their values by dotted key. Empty for a run of this version.
+    """
+    values = _read_mapping(path)
+    if _pop_format(values, path):
+        return {}
+    return {key: value for key, value in _pop_removed_settings(values).items() if value != REMOVED_SINCE_0_4[key]}
+
+
+def _pop_format(values: dict[str, Any], path: Path | str) -> bool:
+    """Remove the format number, and return whether there was one. Raises ConfigError if it is not `RUN_FORMAT`."""
+    if "format" not in values:
+        return False
+    number = values.pop("format")
+    if number != RUN_FORMAT:
+        raise ConfigError(
+            f"{path} has format {short_repr(number)}, and this version reads {RUN_FORMAT}; upgrade raftdiff"
+        )
+    return True
+
+
+def _pop_removed_settings(values: dict[str, Any]) -> dict[str, object]:
+    """Remove the settings in `REMOVED_SINCE_0_4`, and return their values by dotted key."""
+    algorithm = values.get("algorithm")
+    is_raft = isinstance(algorithm, dict) and algorithm.get("name", "raft") == "raft"
+    removed = {}
+    for key in REMOVED_SINCE_0_4:
+        *section_names, name = key.split(".")
+        section: object = values
+        for section_name in section_names:
+            section = section.get(section_name) if isinstance(section, dict) else None
+        is_of_plugin = key.startswith("algorithm.") and not is_raft  # which may have an option of the same name
+        if isinstance(section, dict) and name in section and not is_of_plugin:
+            removed[key] = section.pop(name)
+    return removed
 
 
 def _upgrade_from_0_4(values: dict[str, Any]) -> None:
     """Write out what 0.4.0 did where it had no setting, so that the run resumes with the method that it began with."""
+    _pop_removed_settings(values)
     match values:
-        case {
-            "sampling": {"trajectory_steps": steps} as sampling,  # later versions do not save this
-            "model": {"modality": modality},
-            "algorithm": {"name": name, "options": dict(options)},
-        }:
-            for option in ("norm_weight", "anchor_below"):
-                if options.get(option) == 0:  # other values are left for validation to reject
-                    del options[option]
-            if modality == "image":
+        case {"sampling": {"trajectory_steps": steps} as sampling, "model": dict(model), "algorithm": {"name": name}}:
+            del sampling["trajectory_steps"]
+            if model.get("modality") == "image":
                 if name not in ("policy-gradient", "reward-gradient"):  # which alone used the setting
                     steps = sampling.get("num_inference_steps")
                 sampling["rollout_steps"] = steps
@@ -127,80 +173,7 @@ def _keep_published_ocr_rule(values: dict[str, Any]) -> None:
                         options.setdefault("rule", "flow-grpo")
 
 
-def _upgrade_from_0_2(values: dict[str, Any]) -> None:
-    """Rewrite the settings that 0.2.0 saved, so that the run opens, and resumes with the method that it began with."""
-    training = values["training"]
-    rewards = [*values["rewards"], *values["evaluation"]["held_out_rewards"]]
-    removed = [(training, "guidance_scale", 1.0), (training, "error_space", "prediction")]
-    removed += [(reward, "floor", None) for reward in rewards]
-    for section, name, default in removed:
-        if name in section and section[name] == default:  # other values are left for validation to reject
-            del section[name]
-    values["evaluation"].setdefault("early_stopping", False)
-
-    algorithm = values["algorithm"]["name"]
-    options = values["algorithm"]["options"]
-    old_name = {"raft": "kl_beta", "policy-gradient": "kl_beta", "ppo": "kl_coefficient"}.get(algorithm)
-    if old_name in options:
-        options["kl_weight"] = options.pop(old_name)
-    adapter = values["adapter"]
-    if values["model"]["modality"] == "text":
-        training.pop("caption_dropout", None)
-    elif algorithm == "raft":
-        options.setdefault("baseline", False)
-    elif algorithm == "reward-gradient":
-        values["algorithm"]["options"] = {"variant": "draft", "last_steps": 1, "reward_cap": None} | options
-        if not adapter["init_from"] and adapter["method"] != "full":
-            adapter["targets"] = adapter["targets"] or "attention"
-
-
-def _upgrade_from_0_3(values: dict[str, Any]) -> None:
-    """Write out what the defaults of 0.3.0 meant, so that the run resumes with the method that it began with."""
-    training = values["training"]
-    algorithm = values["algorithm"]["name"]
-    options = values["algorithm"]["options"]
-    if algorithm == "raft":
-        options.setdefault("keep", 1)
-        if values["model"]["modality"] == "image":
-            training["target_drift"] = 0.1
-    if algorithm in ("raft", "rest", "rwr"):
-        options.setdefault("baseline", False)
-        options.setdefault("reference_weight", 0.0)
-        options.setdefault("keep_ties", True)
-    elif algorithm == "ppo":
-        options.setdefault("keep_ties", True)
-    elif algorithm == "dpo":
-        is_image = values["model"]["modality"] == "image"
-        options["beta"] = options.get("beta") or (2500.0 if is_image else 0.1)
-        options |= {"relative": False, "nll_weight": 0.0}
-    elif algorithm in ("nft", "ram") and training["timesteps"] == "auto":
-        training["timesteps"] = "uniform"
-    is_image_sft = algorithm == "sft" and values["model"]["modality"] == "image"
-    if is_image_sft and not values["data"]:
-        values["data"] = {"aspect_ratio_buckets": False}
-    if is_image_sft or values["model"].get("loras") or values["adapter"]["init_from"]:
-        values["adapter"].setdefault("triggers", [] if values["model"]["modality"] == "image" else None)
-    followed_drift = algorithm == "reward-gradient" or (algorithm == "raft" and options["baseline"])
-    if training["learning_rate"] == "auto" and training["optimizer"] != "prodigy" and not followed_drift:
-        training["learning_rate"] = 1e-4
-
-
-def _keep_flux_layers(values: dict[str, Any], folder: Path) -> None:
-    """List the layers that a run on FLUX has trained, because `linear` and `all` stood for more of them up to 0.3.0."""
-    adapter = values["adapter"]
-    if adapter["targets"] not in ("linear", "all"):
-        return
-    for checkpoint in (folder, *RunPaths(folder).checkpoints.glob("round-*")):  # a checkpoint has a config.yaml too
-        file = checkpoint / "adapter.safetensors"
-        with suppress(SafetensorError, OSError), safe_open(file, framework="numpy") as weights:  # missing or corrupt
-            keys = weights.keys()
-            layers = [match[1] for key in keys if (match := re.fullmatch(r"transformer\.(.+)\.lora_A\.weight", key))]
-            if {"x_embedder", "context_embedder", "norm_out.linear"} <= set(layers):
-                adapter["targets"] = sorted({re.sub(r"^\w+_blocks\.\d+\.", "", layer) for layer in layers})
-            return
-
-
-def _read_mapping(path: Path | str) -> dict[str, object]:
+def _read_mapping(path: Path | str) -> dict[str, Any]:
     values = read_yaml(path, if_missing="`raftdiff show-config --preset demo > run.yaml` writes one")
     if not isinstance(values, dict):
         raise ConfigError(f"{path}: expected a mapping of settings, found {type(values).__name__}")
@@ -381,14 +354,19 @@ def load_preset(name: str) -> RunConfig:
     return parse_config(parse_yaml(text, where=where), where=where)
 
 
-def dump_config(config: RunConfig, *, exclude_defaults: bool = False) -> str:
-    """Return a configuration as YAML that `load_config` reads.
+def dump_config(config: RunConfig) -> str:
+    """Return a configuration as YAML that `load_config` reads."""
+    return dump_yaml(config.model_dump(mode="json"))
+
+
+def dump_saved_config(config: RunConfig, *, exclude_defaults: bool = False) -> str:
+    """Return a configuration as YAML for a run folder, with the format number first.
 
     Args:
         config: the configuration.
         exclude_defaults: whether to leave out the settings that have the defaults of the schema.
     """
-    return dump_yaml(config.model_dump(mode="json", exclude_defaults=exclude_defaults))
+    return dump_yaml({"format": RUN_FORMAT} | config.model_dump(mode="json", exclude_defaults=exclude_defaults))
 
 
 # -- resuming ---------------------------------------------------------------------------------------------------------

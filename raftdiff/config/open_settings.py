@@ -5,23 +5,8 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Mapping
-from typing import Any
 
 from .schema import RunConfig, find_inapplicable_settings
-
-FALLBACKS: dict[str, Any] = {
-    "adapter.targets": "attention",
-    "adapter.rank": 16,
-    "training.epochs": 1,
-    "training.schedule": "constant",
-    "training.caption_dropout": 0.1,
-    "training.ema_decay": 0.0,
-}
-"""What an absent setting means where `resolve` has not chosen it: in a policy or `Run` that is constructed by hand, and
-in a config.yaml of 0.3.0 or earlier. Those runs were trained with these values, so they must never change."""
-
-TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
-"""What an absent `training.target_drift` means, by modality (docs/recipe.md#the-step-size)."""
 
 
 def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunConfig:
@@ -40,13 +25,6 @@ def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunCo
             continue
         config = config.model_copy(update={section_name: section.model_copy(update=changes)})
     return config
-
-
-def complete_settings(config: RunConfig, defaults: Mapping[str, object]) -> RunConfig:
-    """Fill in the last defaults, and then the LoRA's alpha, which follows from its rank."""
-    config = fill_open_settings(config, defaults)
-    rank = config.adapter.rank
-    return fill_open_settings(config, {"adapter.alpha": float(rank)}) if rank else config
 
 
 def close_triggers(config: RunConfig) -> RunConfig:

@@ -72,7 +72,7 @@ def list_working_directories(folder: Path, saved: RunConfig) -> list[Path]:
 
     Returns:
         The directory from which a relative `output` leads to `folder`, which is right even if the whole project has
-        moved; the one in which the run started, unless 0.3.0 or earlier saved it; and the current one.
+        moved; the one in which the run started; and the current one.
     """
     directories = []
     depth = len(saved.folder.parts)

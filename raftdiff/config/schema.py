@@ -4,7 +4,7 @@ The docstring under each field is its help on the command line and its descripti
 annotated with `IMAGE_ONLY` or `TEXT_ONLY` must keep its default for models of the other modality. Settings that exclude
 each other are checked in `_find_conflicts`, at the end of this file.
 
-The schema only validates. Settings that are absent are chosen in raftdiff/assembly/resolve.py.
+The schema only validates. A setting whose default the run chooses is None or `auto` here; see recipes.py.
 """
 
 from __future__ import annotations
@@ -569,20 +569,14 @@ class EvaluationConfig(BaseConfig):
     """The size at which the LoRA will be used, if it is trained on smaller images, as in `{height: 1024, width: 1024}`.
     At the end of the run, it is also compared with the base model at this size, on one seed for each prompt. The
     verdict is `healthy` only if it gains there too."""
-    on_reward_hacking: Literal["warn", "stop", "rollback", "off"] = "warn"
-    """What to do if an evaluation shows that the reward is being hacked (docs/troubleshooting.md#reward-hacking):
-    `warn` prints a warning; `stop` ends the run; `rollback` ends it and exports the round with the best held-out
-    rewards; `off` does nothing."""
     min_diversity: UnitInterval | None = None
     """Fraction of the base model's diversity below which a round has collapsed, across prompts or among the images of
     one. If absent, 0.5, but 0 for `sft` on example images, because a model that has learned one subject rightly draws
     less varied images."""
     early_stopping: bool = True
     """Stop a run that makes the model worse, or whose reward gives no signal. After harm, a run first goes back to its
-    best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
-    plateau_rounds: PositiveInt | None = None
-    """Stop after this many evaluations in which the trained reward does not rise beyond its confidence interval; 3 in
-    the RAFT paper."""
+    best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm). Reward hacking does not stop a run: it
+    warns, and exports an earlier round (docs/troubleshooting.md#reward-hacking)."""
 
 
 class DataConfig(ShorthandConfig):
@@ -815,9 +809,6 @@ def find_reward_conflicts(config: RunConfig) -> Iterator[str]:
         yield NO_REWARD_MESSAGE
     if sum(reward.uses_run_votes for reward in (*config.rewards, *config.evaluation.held_out_rewards)) > 1:
         yield "rewards: a run fits only one `preference` to its votes; give the others the option `path`"
-    has_judge = config.evaluation.held_out_rewards or (references and references.eval_fraction)
-    if config.evaluation.on_reward_hacking == "rollback" and not has_judge:
-        yield "evaluation.on_reward_hacking: rollback needs held-out rewards; set evaluation.held_out_rewards, or stop"
     labels = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
     for label, count in Counter(labels).items():
         if count > 1:

@@ -72,15 +72,20 @@ class Algorithm(ABC):
     """Each reward in `Batch.reward` is capped this many standard deviations above the base model's mean. None for no
     cap."""
 
-    def recipe(self, config: Any) -> dict[str, object]:
+    @classmethod
+    def recipe(cls, config: Any) -> dict[str, Any]:
         """Choose the settings that a run leaves open, where the algorithm needs others than the general defaults.
 
+        It is called before the algorithm is built, so an option that it chooses needs no default in the class. The
+        general defaults, and the recipes of the built-in algorithms, are in raftdiff/config/recipes.py.
+
         Args:
-            config: the `raftdiff.RunConfig` of the run.
+            config: the `raftdiff.RunConfig` of the run. Its `algorithm.options` are those that the user gave,
+                converted to the types of their fields.
 
         Returns:
-            Values by dotted key, such as `training.steps`. Each is used if the run's own is absent or `auto`. The
-            algorithm is then built again, with any new `algorithm.options.NAME`.
+            Values by dotted key, such as `training.steps` or `algorithm.options.NAME`. Each is used if the run's own
+            is absent or `auto`. A value can also be a function that computes it from `config`.
         """
         return {}
 

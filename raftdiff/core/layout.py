@@ -25,7 +25,7 @@ class RunPaths:
 
     @property
     def config(self) -> Path:
-        """Every setting, with the value that the run uses."""
+        """The format number of the folder, and every setting with the value that the run uses."""
         return self.folder / "config.yaml"
 
     @property

@@ -34,7 +34,7 @@ _ValueT = TypeVar("_ValueT")
 
 
 def validate_options(
-    plugin: Callable[..., object], options: Mapping[str, object], where: str, *, page: str
+    plugin: Callable[..., object], options: Mapping[str, object], where: str, *, page: str, allow_missing: bool = False
 ) -> dict[str, object]:
     """Validate the options of a plugin against its signature.
 
@@ -43,6 +43,7 @@ def validate_options(
         options: the keyword arguments from the configuration.
         where: the name of the plugin in error messages.
         page: the documentation page of the options, for error messages.
+        allow_missing: whether required options may be absent, because they are chosen later.
 
     Returns:
         The options, each converted to the type of its parameter. `~` is expanded where that type includes `Path`.
@@ -60,7 +61,7 @@ def validate_options(
             raise ConfigError(f"{where} has no option {name!r}{suggest_name(name, parameters)} (it has {available})")
     for name, parameter in parameters.items():
         is_required = parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
-        if is_required and name not in options:
+        if is_required and name not in options and not allow_missing:
             raise ConfigError(f"{where} needs the option {name!r}; see {page}")
 
     hints = _get_option_types(plugin)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from raftdiff.config.open_settings import TARGET_DRIFTS
+from raftdiff.config.recipes import TARGET_DRIFTS
 from raftdiff.config.schema import MIN_PRODIGY_RATE, FullSize, RunConfig, TrainingConfig
 from raftdiff.core.types import RoundReport
 
@@ -80,13 +80,3 @@ def suggest_training_size(config: RunConfig, size: FullSize) -> dict[str, object
     if config.sampling.sizes:
         return {"sampling.sizes": f"[{{height: {size.height}, width: {size.width}}}]"}
     return {"model.height": size.height, "model.width": size.width}
-
-
-def suggest_higher_limits(config: RunConfig) -> dict[str, object]:
-    """Return the settings without which a finished run would stop again, although it has more rounds."""
-    settings: dict[str, object] = {}
-    if config.budget:
-        settings["budget"] = 2 * config.budget
-    if config.evaluation.plateau_rounds:
-        settings["evaluation.plateau_rounds"] = "null"
-    return settings

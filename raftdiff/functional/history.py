@@ -141,14 +141,8 @@ class History:
         means, half_width = self._get_curve(name)
         if means[-1] < max(means) - half_width:
             return "falls"
-        return "stalls" if self.has_stalled(name, min(patience, len(self.rounds))) else "rises"
-
-    def has_stalled(self, name: str, patience: int) -> bool:
-        """Return whether `patience` evaluations have not raised a metric by more than half of its interval."""
-        if len(self.rounds) < patience:
-            return False
-        means, half_width = self._get_curve(name)
-        return not max(means[-patience:]) - max(means[:-patience]) > half_width
+        num_recent = min(patience, len(self.rounds))
+        return "rises" if max(means[-num_recent:]) - max(means[:-num_recent]) > half_width else "stalls"
 
     def _get_curve(self, name: str) -> tuple[list[float], float]:
         """Return the means of a metric, signed so that higher is better, and the half-width of its last gain."""

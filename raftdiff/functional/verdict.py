@@ -18,7 +18,6 @@ from raftdiff.core.types import Evaluation, Interval, RoundReport
 
 from .advice import (
     format_settings,
-    suggest_higher_limits,
     suggest_longer_texts,
     suggest_more_training,
     suggest_smaller_steps,
@@ -103,18 +102,14 @@ def compute_run_verdict(config: RunConfig, reports: Sequence[RoundReport]) -> Ve
         reports: the reports of all rounds. At least the base model must have been evaluated.
 
     Returns:
-        The verdict on the best round. After a fault with `on_reward_hacking: rollback`, that is the round with the best
-        held-out rewards.
+        The verdict on the best round.
     """
     history = History.from_reports(config, reports)
     if not history.rounds:
         return Verdict(kind="inconclusive", round=0, message="Only the base model has been evaluated so far.")
     last_round = history.rounds[-1]
     last_fault = find_fault(history, last_round)
-    if last_fault and config.evaluation.on_reward_hacking == "rollback" and history.base.judges:
-        verdict = _judge_round(history, find_best_held_out(history))
-    else:
-        verdict = _judge_round(history, max(history.rounds, key=partial(_rank_round, history)))
+    verdict = _judge_round(history, max(history.rounds, key=partial(_rank_round, history)))
     if last_fault and verdict.round != last_round:
         note = f"Round {last_round} is {last_fault.kind}, and was not exported: {last_fault.reason}."
         return replace(verdict, message=f"{verdict.message} {note}")
@@ -169,17 +164,6 @@ def list_best_rounds(history: History) -> list[int]:
         is_better = rank.has_gain and (best == 0 or rank > ranks[best])
         best_rounds.append(round if is_better else best)
     return best_rounds
-
-
-def find_best_held_out(history: History) -> int:
-    """Find the round with the highest sum of standardized held-out rewards, among those that are not broken if any."""
-    stds = {name: compute_scale(history.base.per_sample[name]).deviation for name in history.base.judges}
-
-    def rank(round: int) -> tuple[bool, float]:
-        is_sound = not list_defects(history.evaluations[round], history.base)
-        return is_sound, sum(history.get_mean(name, round) / std for name, std in stds.items())
-
-    return max(history.rounds, key=rank, default=0)
 
 
 # ------------------------------------------------------------------------------------------------ the four questions
@@ -506,8 +490,8 @@ def _advise_on_no_gain(history: History) -> str:
         remedy = "Check that the data is consistent, and use more of it for training and evaluation."
     elif may_gain(history, by_round=2 * last_round):
         remedy = f"Continue it with `raftdiff resume --rounds {max(config.rounds, 2 * last_round)}`"
-        if limits := suggest_higher_limits(config):
-            remedy += f", after setting {format_settings(limits)} in its config.yaml"
+        if config.budget:
+            remedy += f", after setting {format_settings({'budget': 2 * config.budget})} in its config.yaml"
         return (
             "It is too early to tell whether this run learns, because a hard task can take thousands of samples. "
             f"{remedy}. See docs/recipe.md#no-gain."

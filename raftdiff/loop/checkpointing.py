@@ -7,10 +7,10 @@ from dataclasses import asdict
 
 import torch
 
-from raftdiff.config.loading import dump_config
+from raftdiff.config.loading import dump_saved_config
 from raftdiff.core.types import RoundReport
 from raftdiff.functional.history import History
-from raftdiff.functional.verdict import compute_run_verdict, find_best_held_out, list_best_rounds
+from raftdiff.functional.verdict import compute_run_verdict, list_best_rounds
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.runtime.sharding import should_shard
 from raftdiff.storage.checkpoints import Checkpoint
@@ -55,7 +55,7 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
     if session.resume_step is not None:  # `resume` returns to the state before this round, with all that it needs
         rounds_to_keep.extend(range(round))
     extra_files = {
-        session.paths.config.name: dump_config(session.config).encode(),
+        session.paths.config.name: dump_saved_config(session.config).encode(),
         session.paths.metrics.name: session.paths.metrics.read_bytes(),
     }
     keep_step = session.resume_step or 0
@@ -68,11 +68,9 @@ def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
 
 
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
-    """Return the round that would be exported now, and those that a rollback or going back would return to."""
+    """Return the round that would be exported now, and the one that going back would return to."""
     history = History.from_reports(run.config, reports)
     rounds = [compute_run_verdict(run.config, reports).round]
-    if run.config.evaluation.on_reward_hacking == "rollback":
-        rounds.append(find_best_held_out(history))
     if run.config.evaluation.early_stopping:
         rounds.append(list_best_rounds(history)[-1])
     return rounds

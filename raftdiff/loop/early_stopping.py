@@ -42,18 +42,11 @@ class Harm(NamedTuple):
 
 def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | None:
     """Return why the run stops after the last of these reports, or None if it continues."""
-    settings = run.config.evaluation
     if reason := get_stop_reason(run.config, reports, count_training_passes(reports)):
         return reason
     history = History.from_reports(run.config, reports)
     if not history.rounds:
         return None
-    fault = find_fault(history, history.rounds[-1])
-    if fault and settings.on_reward_hacking in ("stop", "rollback"):
-        return f"the model is {fault.kind}: {fault.reason} (evaluation.on_reward_hacking)"
-    patience = settings.plateau_rounds
-    if patience and history.objective and history.has_stalled(history.objective, patience):
-        return f"{_name_objective(history)} has reached a plateau (evaluation.plateau_rounds)"
 
     harms = _find_harms(run, reports)
     if harm := harms.get(reports[-1].round):
@@ -61,7 +54,7 @@ def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | Non
         has_checkpoint = CheckpointManager(run.config.paths.checkpoints).path(harm.best_round).exists()
         if len(harms) > MAX_SETBACKS or not has_checkpoint:
             return f"{harm.reason} (evaluation.early_stopping)"
-    if settings.early_stopping and run.algorithm.trains_on != "data" and _lacks_signal(history):
+    if run.config.evaluation.early_stopping and run.algorithm.trains_on != "data" and _lacks_signal(history):
         return (
             "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds "
             "(evaluation.early_stopping)"
@@ -115,7 +108,7 @@ def _find_harms(run: Run, reports: Sequence[RoundReport]) -> dict[int, Harm]:
     for round, best_round in zip(history.rounds, best_rounds[:-1], strict=True):
         fault = find_fault(history, round)
         gain = history.until(round).compare(history.objective, round, best_round)
-        if fault and fault.kind != "over-optimized":  # `evaluation.on_reward_hacking` decides about that
+        if fault and fault.kind != "over-optimized":  # which only warns, and is not exported
             harms[round] = Harm(f"the model is {fault.kind}: {fault.reason}", best_round)
         elif gain.high < 0:
             other = "that of the best round" if best_round else "the base model's"

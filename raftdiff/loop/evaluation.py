@@ -177,10 +177,7 @@ def _evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> Rou
 def _evaluate(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
     """Evaluate the policy at each guidance scale, and at the first also without its triggers."""
     first, *others = _evaluate_all_scales(session, round, base)
-    is_comparable = not base or CHANGE_WITHOUT_TRIGGER in base[0].metrics  # 0.3.0 did not measure it
-    if is_comparable:
-        first = _add_change_without_trigger(session, round, first)
-    return first, *others
+    return _add_change_without_trigger(session, round, first), *others
 
 
 def _add_change_without_trigger(session: Session, round: int, evaluation: Evaluation) -> Evaluation:

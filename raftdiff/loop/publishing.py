@@ -177,7 +177,7 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
     session.wait_for_everyone()
 
     display_round(run, report, earlier)
-    if report.evaluations and run.config.evaluation.on_reward_hacking != "off":
+    if report.evaluations:
         fault = find_fault(History.from_reports(run.config, reports), report.round)
         if fault:
             run.display.log(f"round {report.round} is {fault.kind}: {fault.reason}")

@@ -8,8 +8,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftdiff.config.loading import diff_configs, dump_config, is_immutable, load_saved_config
-from raftdiff.config.open_settings import FALLBACKS, complete_settings, list_default_options
+from raftdiff.config.loading import (
+    diff_configs,
+    dump_saved_config,
+    find_removed_settings,
+    is_immutable,
+    load_saved_config,
+)
+from raftdiff.config.open_settings import fill_open_settings, list_default_options
 from raftdiff.config.paths import list_working_directories, make_paths_absolute
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
@@ -146,8 +152,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
                 remove(provisional.folder)
             _restore_metrics(session.paths.metrics, checkpoint, run.display)
             if run.given_config and not started:
-                write_file(paths.given_config, dump_config(run.given_config, exclude_defaults=True).encode())
-            write_file(paths.config, dump_config(run.config).encode())
+                write_file(paths.given_config, dump_saved_config(run.given_config, exclude_defaults=True).encode())
+            write_file(paths.config, dump_saved_config(run.config).encode())
     session.wait_for_everyone()
 
     if checkpoint is None:
@@ -243,13 +249,13 @@ def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
 
 def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
     """Log the settings that have changed, and raise ResumeError if one of them is immutable."""
-    # Earlier versions saved open settings, and a run that is constructed by hand still has them.
-    defaults = FALLBACKS | list_default_options(type(run.algorithm))
-    config = complete_settings(run.config, defaults)
+    defaults = list_default_options(type(run.algorithm))  # the algorithm may have gained options since the run began
+    config = fill_open_settings(run.config, defaults)
     folder = config.folder
     # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
-    original_folder = checkpoint.folder if checkpoint else folder
-    original = complete_settings(load_saved_config(RunPaths(original_folder).config), defaults)
+    original_path = RunPaths(checkpoint.folder if checkpoint else folder).config
+    original = fill_open_settings(load_saved_config(original_path), defaults)
+    _check_removed_settings(run, original_path)
     if checkpoint and config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
@@ -264,6 +270,17 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
         run.display.log(mask_passwords(f"resuming with {change}"))
 
 
+def _check_removed_settings(run: Run, original_path: Path) -> None:
+    """Log the removed settings that only stopped a run of 0.4.0, and raise ResumeError for those that trained it."""
+    for key, value in find_removed_settings(original_path).items():
+        if not key.startswith("evaluation."):
+            raise ResumeError(
+                f"{run.config.folder} was trained with {key}, which was removed: resume it with raftdiff 0.4.0, or "
+                f"start a new run with adapter.init_from: {run.config.paths.lora}"
+            )
+        run.display.log(f"resuming without {key}: {value}, which was removed")
+
+
 def _diff_settings(original: RunConfig, config: RunConfig) -> dict[str, tuple[object, object]]:
     """Call `diff_configs`, but ignore that the folder has moved, and paths that name the same file in another way."""
     directories = list_working_directories(config.folder, original)
@@ -275,11 +292,9 @@ def _diff_settings(original: RunConfig, config: RunConfig) -> dict[str, tuple[ob
 def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:
     """Return why a round that was interrupted during training must start again, or None if it can resume.
 
-    It must if it needs samples or measurements from the model before the round, which is no longer available.
+    It must if it needs samples from the model before the round, which is no longer available.
     """
     run = session.run
-    if run.algorithm.needs_log_ratio and "old" not in checkpoint.meta["parts"]:  # saved by 0.3.0 or earlier
-        return "its log-ratios must be measured before its first step"
     reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
     phase = run.algorithm.phase(checkpoint.round + 1, reports)
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back

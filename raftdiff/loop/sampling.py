@@ -110,7 +110,7 @@ def _make_jobs(
 def choose_prompts(session: Session, round: int) -> list[Prompt]:
     """Choose the prompts of a round. All processes must call this.
 
-    Those of a prompt writer, and those of a round that 0.3.0 has shortened, are read from the run folder.
+    Those of a prompt writer are read from the run folder.
 
     Args:
         session: the run in progress.
@@ -119,15 +119,14 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     run = session.run
     config = run.config
     prompts = choose_round_prompts(run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed)
-    path = session.paths.round_prompts(round)
-    if run.writer is not None:
-        with session.stage(round, "write", len(prompts)):
-            if session.is_main and not path.exists():
-                save_prompts(path, run.writer(prompts, round=round))
-            session.wait_for_everyone()
-        run.display.advance(len(prompts))
-    elif not path.exists():
+    if run.writer is None:
         return prompts
+    path = session.paths.round_prompts(round)
+    with session.stage(round, "write", len(prompts)):
+        if session.is_main and not path.exists():
+            save_prompts(path, run.writer(prompts, round=round))
+        session.wait_for_everyone()
+    run.display.advance(len(prompts))
     image_arguments = {name for prompt in prompts for name in prompt.input_images}
     return load_prompts(path, image_arguments=image_arguments, verbatim=True)
 

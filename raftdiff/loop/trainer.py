@@ -19,7 +19,7 @@ from accelerate import Accelerator
 from torch.distributed.tensor import DTensor
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
-from raftdiff.config.open_settings import FALLBACKS, TARGET_DRIFTS
+from raftdiff.config.recipes import DEFAULTS, TARGET_DRIFTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
@@ -305,7 +305,7 @@ class Trainer:
             "inverse-sqrt": 1 / math.sqrt(round),
         }
         warmup_factor = min(1.0, (self.steps_done + 1) / (config.warmup_steps + 1))
-        return schedule_factors[config.schedule or FALLBACKS["training.schedule"]] * warmup_factor
+        return schedule_factors[config.schedule or DEFAULTS["training.schedule"]] * warmup_factor
 
     def _set_learning_rate(self, factor: float) -> None:
         if self.controller is not None:

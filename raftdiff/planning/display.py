@@ -78,8 +78,6 @@ def format_plan_details(plan: Plan) -> list[str]:
         lines.append("write: prompts that a language model writes; their tokens do not count as passes")
     if plan.stop_reason:
         lines.append(f"the run ends after {len(plan.rounds) - 1} of {config.rounds} rounds: {plan.stop_reason}")
-    if config.evaluation.plateau_rounds is not None:
-        lines.append(f"the run may end earlier, on a plateau of {config.evaluation.plateau_rounds} evaluations")
     if not any(round_plan.report.selected for round_plan in plan.rounds):
         lines.append("nothing would be selected from standard normal rewards: check the algorithm's thresholds")
     return lines

@@ -72,7 +72,7 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
         try:
             lora_config = build_lora_config(denoiser, settings.adapter, {}, ATTENTION_MODULES, None)
         except ConfigError:
-            if settings.adapter.targets in (None, "attention"):  # its family may list other attention layers
+            if settings.adapter.targets == "attention":  # its family may list other attention layers
                 return None
             raise
         inject_adapter_in_model(lora_config, denoiser)

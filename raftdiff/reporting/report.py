@@ -27,7 +27,7 @@ from .tables import count_rounds_per_row, group_by_guidance
 MAX_PAIRS = 24  # prompts shown before and after
 MAX_NEAREST = 128  # samples shown beside their nearest example
 NUM_EXTREMES = 6  # best samples, and worst samples; one row of the page
-DEFAULT_PLATEAU_ROUNDS = 3  # for describing the trend of a run that does not stop on a plateau
+TREND_PATIENCE = 3  # evaluations without a rise, after which a reward is said to stall
 SECRET_KEY_PATTERN = re.compile(r"key|token|secret|password", re.IGNORECASE)
 URL_PATTERN = re.compile(r"[\w+.-]+://")
 
@@ -102,8 +102,7 @@ def _compute_trends(config: RunConfig, reports: Sequence[RoundReport]) -> dict[s
     history = History.from_reports(config, reports)
     if not history.rounds:
         return {}
-    patience = config.evaluation.plateau_rounds or DEFAULT_PLATEAU_ROUNDS
-    return {name: history.compute_trend(name, patience) for name in config.trained_rewards}
+    return {name: history.compute_trend(name, TREND_PATIENCE) for name in config.trained_rewards}
 
 
 def _view_extremes(groups: Sequence[Group]) -> dict[str, list[tuple[ScoredSample, SampleView]]]:

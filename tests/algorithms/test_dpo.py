@@ -29,6 +29,7 @@ from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support import tiny_models
+from support.algorithms import make_dpo
 from support.data import make_data_config, write_preferences
 from support.tiny_runs import (
     CallbackTracker,
@@ -62,25 +63,25 @@ GROUPS = [make_group("a", 1.0, 5.0, 3.0), make_group("b", 9.0, 8.5, 7.0)]
 
 
 def test_pairs_best_with_worst_per_prompt():
-    assert select_pair_ids(Dpo(), *GROUPS) == [("a-1", "a-0"), ("b-0", "b-2")]
+    assert select_pair_ids(make_dpo(), *GROUPS) == [("a-1", "a-0"), ("b-0", "b-2")]
 
 
 def test_all_pairs_mode_pairs_every_better_with_every_worse_sample():
     a = [("a-1", "a-2"), ("a-1", "a-0"), ("a-2", "a-0")]
-    assert select_pair_ids(Dpo(pairing="all"), *GROUPS) == [*a, ("b-0", "b-1"), ("b-0", "b-2"), ("b-1", "b-2")]
+    assert select_pair_ids(make_dpo(pairing="all"), *GROUPS) == [*a, ("b-0", "b-1"), ("b-0", "b-2"), ("b-1", "b-2")]
 
 
 def test_pairs_exclude_ties_and_failed_samples(caplog: pytest.LogCaptureFixture):
     flat, failed = make_group("a", 0.1, 0.1, 0.1), make_group("b", 2.0, None, math.nan)
     with caplog.at_level(logging.INFO):
         assert (
-            select_pair_ids(Dpo(), flat, failed, make_group("c"))
-            == select_pair_ids(Dpo(pairing="all"), flat, failed)
+            select_pair_ids(make_dpo(), flat, failed, make_group("c"))
+            == select_pair_ids(make_dpo(pairing="all"), flat, failed)
             == []
         )
     assert "3 of 3 prompts gave no pair" in caplog.text
-    assert select_pair_ids(Dpo(pairing="all"), make_group("a", 1.0, 2.0, 2.0)) == [("a-1", "a-0"), ("a-2", "a-0")]
-    assert select_pair_ids(Dpo(), make_group("a", None, -3.0, -1.0)) == [("a-2", "a-1")]
+    assert select_pair_ids(make_dpo(pairing="all"), make_group("a", 1.0, 2.0, 2.0)) == [("a-1", "a-0"), ("a-2", "a-0")]
+    assert select_pair_ids(make_dpo(), make_group("a", None, -3.0, -1.0)) == [("a-2", "a-1")]
 
 
 # -- the loss ----------------------------------------------------------------------------------------------------------
@@ -124,7 +125,7 @@ def make_batch(pairs: Sequence[tuple[int, int]], weights: Sequence[float] | None
 
 def test_pair_and_reference_share_noise_draw():
     policy = CategoricalPolicy([0.5, 0.3, 0.2])
-    Dpo().loss(policy, make_batch([(0, 1), (2, 0)]))  # type: ignore[arg-type]
+    make_dpo().loss(policy, make_batch([(0, 1), (2, 0)]))  # type: ignore[arg-type]
     assert policy.calls == [
         (False, [0, 2, 1, 0], [0.0, 0.125, 0.0, 0.125]),
         (True, [0, 2, 1, 0], [0.0, 0.125, 0.0, 0.125]),
@@ -134,11 +135,11 @@ def test_pair_and_reference_share_noise_draw():
 @pytest.mark.parametrize(
     ("modality", "options", "expected"),
     [
-        ("image", {}, Dpo(beta=20, relative=True)),
-        ("image", {"beta": 10}, Dpo(beta=10, relative=True)),
-        ("image", {"beta": 2500, "relative": False}, Dpo(beta=2500)),
-        ("text", {}, Dpo(beta=0.1, nll_weight=1)),
-        ("text", {"beta": 0.2}, Dpo(beta=0.2, nll_weight=1)),
+        ("image", {}, make_dpo(beta=20, relative=True)),
+        ("image", {"beta": 10}, make_dpo(beta=10, relative=True)),
+        ("image", {"beta": 2500, "relative": False}, make_dpo(beta=2500)),
+        ("text", {}, make_dpo(beta=0.1, nll_weight=1)),
+        ("text", {"beta": 0.2}, make_dpo(beta=0.2, nll_weight=1)),
     ],
 )
 def test_given_beta_keeps_the_rest_of_the_recipe(modality, options, expected):
@@ -154,7 +155,7 @@ def test_beta_of_the_paper_needs_to_say_whether_it_is_relative():
 def test_nll_term_is_the_winners_loss_per_token():
     policy, batch = CategoricalPolicy([0.25, 0.5, 0.25]), make_batch([(0, 1)])
     batch = replace(batch, examples=[make_text_batch(example, 4, 2) for example in batch.examples])
-    loss_B, _ = Dpo(nll_weight=3.0).loss(policy, batch)  # type: ignore[arg-type]
+    loss_B, _ = make_dpo(nll_weight=3.0).loss(policy, batch)  # type: ignore[arg-type]
     assert loss_B.item() == pytest.approx(math.log(2) + 3 * math.log(4) / 4)
 
 
@@ -165,9 +166,9 @@ def test_relative_margin_does_not_depend_on_the_scale_of_the_losses(scale: float
     policy.logits.data = torch.tensor([0.5, 0.3, 0.2], dtype=torch.float64).log()
     unscaled_loss = policy.per_sample_loss
     policy.per_sample_loss = lambda samples, noise: scale * unscaled_loss(samples, noise)  # type: ignore[method-assign]
-    _, metrics = Dpo(beta=3.0).loss(policy, batch)  # type: ignore[arg-type]
+    _, metrics = make_dpo(beta=3.0).loss(policy, batch)  # type: ignore[arg-type]
     assert metrics["margin"].item() == pytest.approx(scale * 3 * 1.20397, rel=1e-5)
-    loss_B, metrics = Dpo(beta=3.0, relative=True).loss(policy, batch)  # type: ignore[arg-type]
+    loss_B, metrics = make_dpo(beta=3.0, relative=True).loss(policy, batch)  # type: ignore[arg-type]
     margin = 3 * 1.20397 / 1.03972
     assert metrics["margin"].item() == pytest.approx(margin, rel=1e-5)
     assert loss_B.item() == pytest.approx(scale * 1.03972 * math.log1p(math.exp(-margin)), rel=1e-4)
@@ -188,20 +189,20 @@ def test_ipo_averages_over_tokens():
     policy, batch = CategoricalPolicy([0.25, 0.5, 0.25]), make_batch([(0, 1)])
     policy.logits.data = torch.tensor([0.5, 0.3, 0.2], dtype=torch.float64).log()
     batch = replace(batch, examples=[make_text_batch(example, 4, 2) for example in batch.examples])
-    loss_B, _ = Dpo(beta=1.0, loss_type="ipo").loss(policy, batch)  # type: ignore[arg-type]
+    loss_B, _ = make_dpo(beta=1.0, loss_type="ipo").loss(policy, batch)  # type: ignore[arg-type]
     assert loss_B.item() == pytest.approx(0.0050837, rel=1e-4)
 
 
 def test_initial_loss_and_gradient_match_paper():
     """-beta sigmoid(-beta h) (grad log pi(w) - grad log pi(l)), which in logits is one at w less one at l."""
     policy = CategoricalPolicy([0.5, 0.3, 0.2])
-    loss_B, metrics = Dpo(beta=3.0).loss(policy, make_batch([(0, 2)]))  # type: ignore[arg-type]
+    loss_B, metrics = make_dpo(beta=3.0).loss(policy, make_batch([(0, 2)]))  # type: ignore[arg-type]
     assert loss_B.item() == pytest.approx(math.log(2)) and metrics["margin"].item() == 0.0
     loss_B.sum().backward()
     assert policy.logits.grad is not None and policy.logits.grad.tolist() == pytest.approx([-1.5, 0.0, 1.5])
     policy.logits.grad = None
     policy.logits.data += torch.tensor([0.2, 0.0, -0.3], dtype=torch.float64)  # h = .5
-    loss_B, metrics = Dpo(beta=3.0).loss(policy, make_batch([(0, 2)], [2.0]))  # type: ignore[arg-type]
+    loss_B, metrics = make_dpo(beta=3.0).loss(policy, make_batch([(0, 2)], [2.0]))  # type: ignore[arg-type]
     assert loss_B.item() == pytest.approx(2 * math.log1p(math.exp(-1.5)))
     assert metrics["margin"].item() == pytest.approx(1.5)
     loss_B.sum().backward()
@@ -215,7 +216,7 @@ def test_optimum_is_reward_tilted_reference(beta: float):
     reference, reward = [0.4, 0.3, 0.2, 0.1], [0.0, 1.0, -0.5, 2.0]
     pairs = list(permutations(range(4), 2))
     chosen = [reference[a] * reference[b] / (1 + math.exp(reward[b] - reward[a])) for a, b in pairs]
-    policy, dpo = CategoricalPolicy(reference), Dpo(beta=beta)
+    policy, dpo = CategoricalPolicy(reference), make_dpo(beta=beta)
     optimizer = torch.optim.LBFGS([policy.logits], max_iter=200, tolerance_grad=1e-12, tolerance_change=1e-14)
 
     def loss() -> torch.Tensor:
@@ -235,7 +236,7 @@ def test_optimum_is_reward_tilted_reference(beta: float):
 def test_initial_loss_is_log_2(family: str):
     policy = DiffusionPolicy(
         tiny_models.FAMILIES[family](),
-        AdapterConfig(rank=2),
+        AdapterConfig(rank=2, targets="attention"),
         num_inference_steps=2,
         guidance_scale=1.0,
         call_kwargs={"height": 16, "width": 16},
@@ -243,7 +244,7 @@ def test_initial_loss_is_log_2(family: str):
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")] * 2, [1, 2, 3, 4])
     examples = [Example(sample=samples[k], others=(Example(sample=samples[k + 2]),)) for k in range(2)]
     noise = policy.draw_noise(samples[:2], torch.Generator().manual_seed(0))
-    loss_B, metrics = Dpo().loss(policy, Batch(examples=examples, weight_B=torch.ones(2), noise=noise))
+    loss_B, metrics = make_dpo().loss(policy, Batch(examples=examples, weight_B=torch.ones(2), noise=noise))
     assert loss_B.tolist() == pytest.approx([math.log(2)] * 2)
     assert metrics["margin"].tolist() == [0.0, 0.0] and metrics["accuracy"].tolist() == [0.5, 0.5]
     loss_B.sum().backward()
@@ -257,7 +258,7 @@ def test_options_are_converted_to_field_types():
     def dpo(**options: Any) -> Algorithm:
         return build_algorithm(RunConfig.model_validate({"algorithm": {"name": "dpo", "options": options}}))
 
-    assert dpo(beta="1e2") == dpo(beta=100) == Dpo(beta=100.0, relative=True)  # what YAML makes of 1e2 is text
+    assert dpo(beta="1e2") == dpo(beta=100) == make_dpo(beta=100.0, relative=True)  # what YAML makes of 1e2 is text
 
 
 def test_offline_dpo_needs_no_candidates():
@@ -265,7 +266,7 @@ def test_offline_dpo_needs_no_candidates():
     offline = {"name": "dpo", "options": {"source": "offline", "beta": 100, "loss_type": "ipo"}}
     dpo = build_algorithm(RunConfig.model_validate(one | {"algorithm": offline}))
     assert isinstance(dpo, Algorithm) and dpo.pairs and not dpo.samples
-    assert Dpo().pairs and Dpo().samples
+    assert make_dpo().pairs and make_dpo().samples
 
 
 # -- runs --------------------------------------------------------------------------------------------------------------

@@ -8,14 +8,12 @@ from dataclasses import replace
 
 import pytest
 
-from raftdiff.algorithms.raft import Raft
-from raftdiff.algorithms.rest import Rest
-from raftdiff.algorithms.rwr import Rwr
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import USER_DATA_PREFIX, Example, Group, Phase, Prompt, Sample, ScoredSample
+from support.algorithms import make_raft, make_rest, make_rwr
 
 
 def make_group(text: str, *rewards: float) -> Group:
@@ -39,13 +37,13 @@ RARE_REWARD = [make_group("none", 0, 0, 0, 0), make_group("one", 0, 0, 1, 0), ma
 @pytest.mark.parametrize(
     "algorithm",
     [
-        Raft(),
-        Raft(keep=2),
-        Raft(selection="global", keep=3),
-        Raft(selection="hybrid", hybrid_keep=3),
-        Rest(),
-        Rest(rule="global"),
-        Rest(rule="interpolation"),
+        make_raft(),
+        make_raft(keep=2),
+        make_raft(selection="global", keep=3),
+        make_raft(selection="hybrid", hybrid_keep=3),
+        make_rest(),
+        make_rest(rule="global"),
+        make_rest(rule="interpolation"),
     ],
 )
 def test_rare_reward_selects_only_the_sample_that_beats_its_prompt(algorithm):
@@ -53,39 +51,41 @@ def test_rare_reward_selects_only_the_sample_that_beats_its_prompt(algorithm):
 
 
 def test_rwr_skips_prompts_with_equal_rewards():
-    assert {example.sample.prompt.text for example in select(Rwr(), RARE_REWARD)} == {"one"}
+    assert {example.sample.prompt.text for example in select(make_rwr(), RARE_REWARD)} == {"one"}
 
 
 def test_single_samples_are_compared_across_prompts():
     groups = [make_group("a", 0), make_group("b", 1), make_group("c", 0)]
-    assert list_ids(select(Raft(selection="global"), groups)) == ["b-0"]
+    assert list_ids(select(make_raft(selection="global"), groups)) == ["b-0"]
 
 
-@pytest.mark.parametrize("algorithm", [Raft(keep_ties=True), Rest(keep_ties=True), Raft(selection="random")])
+@pytest.mark.parametrize(
+    "algorithm", [make_raft(keep_ties=True), make_rest(keep_ties=True), make_raft(selection="random")]
+)
 def test_papers_form_and_the_control_train_on_every_prompt(algorithm):
     assert [example.sample.prompt.text for example in select(algorithm, RARE_REWARD)] == ["none", "one", "all"]
 
 
 def test_rest_pairs_the_samples_above_its_threshold_with_the_worst():
     group = make_group("a", 3, 0, 7, 1, 6, 2, 5, 4)
-    assert list_ids(select(Rest(baseline=True), [group])) == ["a-2 > a-1", "a-4 > a-3", "a-6 > a-5"]
+    assert list_ids(select(make_rest(baseline=True), [group])) == ["a-2 > a-1", "a-4 > a-3", "a-6 > a-5"]
 
 
 def test_rest_trains_on_the_users_examples_without_a_loser():
     group = make_group("a", 9, 5, 1, -9)
     best, *generated, worst = group.samples
     best, worst = (replace(s, sample=replace(s.sample, id=USER_DATA_PREFIX + s.sample.id)) for s in (best, worst))
-    examples = select(Rest(baseline=True, thresholds=(0.5,)), [replace(group, samples=(best, *generated, worst))])
+    examples = select(make_rest(baseline=True, thresholds=(0.5,)), [replace(group, samples=(best, *generated, worst))])
     assert list_ids(examples) == ["a-1 > a-2", "data-a-0"]
 
 
 def test_pairs_of_rwr_sum_to_its_weights_minus_their_mean():
     group = make_group("a", 0.3, -1.2, 2.0, 0.1, 0.9, -0.4)
     total: Counter[str] = Counter()
-    for example in select(Rwr(baseline=True), [group]):
+    for example in select(make_rwr(baseline=True), [group]):
         winner, loser = example.samples
         total.update({winner.id: example.weight, loser.id: -example.weight})
-    assert total == pytest.approx({example.sample.id: example.weight - 1 for example in select(Rwr(), [group])})
+    assert total == pytest.approx({example.sample.id: example.weight - 1 for example in select(make_rwr(), [group])})
 
 
 @pytest.mark.parametrize("name", ["raft", "rest", "rwr"])

@@ -175,7 +175,7 @@ def test_sampling_uses_ema_and_penalty_uses_base_model():
 def test_initial_pipeline_loss_is_clean_latent_error(family: str):
     policy = DiffusionPolicy(
         tiny_models.FAMILIES[family](),
-        AdapterConfig(rank=2),
+        AdapterConfig(rank=2, targets="attention"),
         call_kwargs={"height": 16, "width": 16},
         num_inference_steps=2,
         guidance_scale=1.0,

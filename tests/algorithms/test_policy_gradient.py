@@ -22,6 +22,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.schedule import gaussian_log_prob
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.storage.samples import SampleStore
+from support.algorithms import make_policy_gradient
 from support.tiny_runs import (
     POLICY_GRADIENT,
     ThreeWeights,
@@ -54,7 +55,7 @@ GROUPS = [
 
 
 def select_rows(options: dict[str, Any], groups: Sequence[Group], *, round: int = 1, seed: int = 0) -> list[tuple]:
-    examples = PolicyGradient(**options).select(groups, round=round, seed=seed, phase=Phase(sampled_round=round))
+    examples = make_policy_gradient(**options).select(groups, round=round, seed=seed, phase=Phase(sampled_round=round))
     return [(example.sample.id, example.step, pytest.approx(example.weight)) for example in examples]
 
 
@@ -130,7 +131,8 @@ def test_last_flow_matching_step_is_opt_in():
         two = [replace(one, sample=replace(sample, id=str(k)), reward=float(k)) for k in range(2)]
         groups = [Group(prompt=one.sample.prompt, samples=tuple(two))]
         return [
-            e.step for e in PolicyGradient(**options).select(groups, round=1, seed=0, phase=Phase(sampled_round=1))[:3]
+            e.step
+            for e in make_policy_gradient(**options).select(groups, round=1, seed=0, phase=Phase(sampled_round=1))[:3]
         ]
 
     assert steps(0.0) == [0, 1, 0]
@@ -190,7 +192,7 @@ def make_walk_batch(policy: GaussianStepPolicy, *advantages: float, updates: int
 def test_initial_gradient_matches_reinforce(form: Any):
     policy = GaussianStepPolicy()
     batch = make_walk_batch(policy, 1.5, -0.5)
-    loss_B, metrics = PolicyGradient(form=form).loss(policy, batch)
+    loss_B, metrics = make_policy_gradient(form=form).loss(policy, batch)
     if form == "clipped":
         assert loss_B.tolist() == pytest.approx([-1.5, 0.5])
     else:
@@ -212,7 +214,7 @@ def test_clipped_ratio_has_no_gradient():
     changes = [0.1 * float(s.latents.mean()) - 0.005 for s in batch.samples if s.latents is not None]
     less_likely, more_likely = 0, 4
     assert changes[less_likely] < -0.01 and changes[more_likely] > 0.01
-    loss_B, metrics = PolicyGradient(clip=0.01).loss(policy, batch)
+    loss_B, metrics = make_policy_gradient(clip=0.01).loss(policy, batch)
     assert metrics["ratio"].tolist() == pytest.approx([math.exp(change) for change in changes])
     assert metrics["ratio_change"].tolist() == pytest.approx(
         [abs(math.exp(change) - 1) for change in changes], abs=1e-6
@@ -231,8 +233,8 @@ def test_kl_penalty_is_per_dimension_step_kl():
     with torch.no_grad():
         policy.color += 0.1
     batch = make_walk_batch(policy, *[1.0] * 4)
-    plain_B, _ = PolicyGradient().loss(policy, batch)
-    loss_B, metrics = PolicyGradient(kl_weight=3.0).loss(policy, batch)
+    plain_B, _ = make_policy_gradient().loss(policy, batch)
+    loss_B, metrics = make_policy_gradient(kl_weight=3.0).loss(policy, batch)
     torch.testing.assert_close(loss_B - plain_B, 3.0 * metrics["kl"])
     assert metrics["kl"].tolist() == pytest.approx([0.005] * 4)
     [gradient] = torch.autograd.grad((loss_B - plain_B).mean(), policy.color)
@@ -272,7 +274,7 @@ def test_irreproducible_noise_stops_run():
     batch = make_walk_batch(policy, 1.0)
     policy.log_prob_and_drift = lambda *_: (policy.log_prob(*_), torch.ones(1, 1))
     with pytest.raises(TrainingError, match=r"drifted by 1.0e\+00.*set form: clipped"):
-        PolicyGradient(form="divergence").loss(policy, batch)
+        make_policy_gradient(form="divergence").loss(policy, batch)
 
 
 def test_off_policy_samples_are_rejected():
@@ -281,13 +283,13 @@ def test_off_policy_samples_are_rejected():
     with torch.no_grad():
         policy.color += 1e-3
     with pytest.raises(TrainingError, match=r"differs from 1 by .*rounding explains.*EMA.*guidance_scale"):
-        PolicyGradient().loss(policy, batch)
-    PolicyGradient().loss(policy, replace(batch, updates=1))
+        make_policy_gradient().loss(policy, batch)
+    make_policy_gradient().loss(policy, replace(batch, updates=1))
     policy.log_prob_rounding = 0.1  # a lower precision
-    PolicyGradient().loss(policy, batch)
+    make_policy_gradient().loss(policy, batch)
     policy.color.data[0] = math.nan
     with pytest.raises(TrainingError, match="differs from 1 by nan"):
-        PolicyGradient().loss(policy, batch)
+        make_policy_gradient().loss(policy, batch)
 
 
 def test_ratio_mismatch_warns_once_without_strict_checks(caplog):
@@ -389,4 +391,4 @@ def test_algorithm_is_registered_and_requires_trajectories():
     config = RunConfig.model_validate({"algorithm": {"name": "policy-gradient", "options": {"noise_level": 0.7}}})
     algorithm = build_algorithm(config)
     assert isinstance(algorithm, PolicyGradient) and algorithm.noise_level == 0.7
-    assert PolicyGradient().noise_level == 1.0
+    assert make_policy_gradient().noise_level == 1.0

@@ -13,6 +13,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample, TrainingNoise
+from support.algorithms import make_raft
 from support.tiny_runs import PointPolicy
 
 
@@ -47,11 +48,11 @@ GROUPS = [make_group("a", 1.0, 5.0, 3.0), make_group("b", 9.0, 8.0, 7.0), make_g
 @pytest.mark.parametrize(
     ("raft", "expected"),
     [
-        (Raft(), ["a-1", "b-0", "c-2"]),
-        (Raft(keep=2), ["a-1", "a-2", "b-0", "b-1", "c-2", "c-0"]),
-        (Raft(selection="global"), ["b-0", "b-1", "b-2"]),
-        (Raft(selection="global", keep=2), ["a-1", "a-2", "b-0", "b-1", "b-2", "c-2"]),
-        (Raft(selection="hybrid", hybrid_keep=2), ["a-1", "b-0"]),
+        (make_raft(), ["a-1", "b-0", "c-2"]),
+        (make_raft(keep=2), ["a-1", "a-2", "b-0", "b-1", "c-2", "c-0"]),
+        (make_raft(selection="global"), ["b-0", "b-1", "b-2"]),
+        (make_raft(selection="global", keep=2), ["a-1", "a-2", "b-0", "b-1", "b-2", "c-2"]),
+        (make_raft(selection="hybrid", hybrid_keep=2), ["a-1", "b-0"]),
     ],
     ids=["local", "local-2", "global", "global-2", "hybrid"],
 )
@@ -62,7 +63,7 @@ def test_selection_rules_match_paper(raft: Raft, expected: list[str]):
 
 
 def test_random_control_depends_only_on_round_and_seed():
-    raft = Raft(selection="random", keep=2)
+    raft = make_raft(selection="random", keep=2)
     first = select(raft, GROUPS, round=1, seed=3)
     assert first == select(raft, GROUPS, round=1, seed=3)
     assert [example.sample.prompt.text for example in first] == ["a", "a", "b", "b", "c", "c"]
@@ -73,28 +74,28 @@ def test_random_control_depends_only_on_round_and_seed():
 def test_kl_beta_changes_selection_and_requires_log_ratio():
     # 5 - .5 * 8 = 1 loses to 3 - .5 * 1 = 2.5
     drifted = [make_group("a", 1.0, 5.0, 3.0, log_ratios=(0.0, 8.0, 1.0))]
-    assert select_ids(Raft(), drifted) == ["a-1"] and not Raft().needs_log_ratio
-    assert select_ids(Raft(kl_weight=0.5), drifted) == ["a-2"] and Raft(kl_weight=0.5).needs_log_ratio
-    assert select_ids(Raft(kl_weight=0.5, selection="global"), drifted) == ["a-2"]
-    assert select_ids(Raft(kl_weight=0.5, selection="hybrid", hybrid_keep=1), drifted) == ["a-2"]
-    assert not Raft(kl_weight=0.5, selection="random").needs_log_ratio
+    assert select_ids(make_raft(), drifted) == ["a-1"] and not make_raft().needs_log_ratio
+    assert select_ids(make_raft(kl_weight=0.5), drifted) == ["a-2"] and make_raft(kl_weight=0.5).needs_log_ratio
+    assert select_ids(make_raft(kl_weight=0.5, selection="global"), drifted) == ["a-2"]
+    assert select_ids(make_raft(kl_weight=0.5, selection="hybrid", hybrid_keep=1), drifted) == ["a-2"]
+    assert not make_raft(kl_weight=0.5, selection="random").needs_log_ratio
 
 
 def test_min_reward_filters_selection():
-    assert select_ids(Raft(min_reward=5.0), GROUPS) == ["a-1", "b-0"]
-    assert select(Raft(min_reward=9.5), GROUPS) == []
+    assert select_ids(make_raft(min_reward=5.0), GROUPS) == ["a-1", "b-0"]
+    assert select(make_raft(min_reward=9.5), GROUPS) == []
 
 
 def test_constant_group_keeps_first_sample_in_the_papers_form():
     flat = [make_group("a", 0.1, 0.1, 0.1)]
-    assert select_ids(Raft(keep_ties=True), flat) == ["a-0"]
+    assert select_ids(make_raft(keep_ties=True), flat) == ["a-0"]
 
 
 def test_unscored_prompts_are_skipped_and_reported(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
-        assert select_ids(Raft(), [make_group("a red circle", None, None), make_group("b", 1.0, None)]) == ["b-0"]
+        assert select_ids(make_raft(), [make_group("a red circle", None, None), make_group("b", 1.0, None)]) == ["b-0"]
     assert "'a red circle'" in caplog.text and "1 prompts" in caplog.text
-    assert select(Raft(), [make_group("a", None)]) == select(Raft(), []) == []
+    assert select(make_raft(), [make_group("a", None)]) == select(make_raft(), []) == []
 
 
 def test_loss_ignores_reward_and_kl():
@@ -105,7 +106,7 @@ def test_loss_ignores_reward_and_kl():
     noise = TrainingNoise(
         eps=torch.zeros(2, 1, 2, 2), quantile_B=torch.zeros(2), dropped_B=torch.zeros(2, dtype=torch.bool)
     )
-    for raft in (Raft(), Raft(kl_weight=0.5)):
+    for raft in (make_raft(), make_raft(kl_weight=0.5)):
         policy = PointPolicy()
         examples = [Example(sample=sample) for sample in samples]
         batch = Batch(examples=examples, weight_B=torch.tensor([1.0, 0.5]), noise=noise)
@@ -117,7 +118,7 @@ def test_loss_ignores_reward_and_kl():
 
 
 def test_raft_implements_algorithm_protocol():
-    assert isinstance(Raft(), Algorithm)
+    assert isinstance(make_raft(), Algorithm)
 
 
 def make_config_with_k(samples_per_prompt: int) -> RunConfig:
@@ -125,19 +126,19 @@ def make_config_with_k(samples_per_prompt: int) -> RunConfig:
 
 
 def test_too_small_k_is_rejected_except_for_random_and_global_selection():
-    for raft in (Raft(), Raft(selection="hybrid", hybrid_keep=4)):
+    for raft in (make_raft(), make_raft(selection="hybrid", hybrid_keep=4)):
         with pytest.raises(ConfigError, match=r"nothing to select.*samples_per_prompt >= 2 or selection: random"):
             raft.validate(make_config_with_k(1))
         raft.validate(make_config_with_k(2))
     with pytest.raises(ConfigError, match="nothing to select"):
-        Raft(keep=4).validate(make_config_with_k(4))
-    Raft(selection="random").validate(make_config_with_k(1))
-    Raft(selection="global").validate(make_config_with_k(1))
+        make_raft(keep=4).validate(make_config_with_k(4))
+    make_raft(selection="random").validate(make_config_with_k(1))
+    make_raft(selection="global").validate(make_config_with_k(1))
 
 
 def test_pareto_selection_requires_two_rewards_and_two_samples():
     rewards = [{"name": "jpeg"}, {"name": "clip", "weight": 0.5}]
-    pareto = Raft(selection="pareto")
+    pareto = make_raft(selection="pareto")
     with pytest.raises(ConfigError, match="needs at least two rewards with a weight"):
         pareto.validate(make_config_with_k(8))
     with pytest.raises(ConfigError, match="nothing to select"):
@@ -148,4 +149,4 @@ def test_pareto_selection_requires_two_rewards_and_two_samples():
 @pytest.mark.parametrize("selection", ["local", "global", "random"])
 def test_keep_above_k_is_rejected(selection):
     with pytest.raises(ConfigError, match="keep is 5, but there are only K = 4"):
-        Raft(selection=selection, keep=5).validate(make_config_with_k(4))
+        make_raft(selection=selection, keep=5).validate(make_config_with_k(4))

@@ -15,6 +15,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.runtime.sharding import swap_parameters
+from support.algorithms import make_raft
 from support.tiny_runs import PROMPTS, Denoiser, make_pipeline_run, make_tiny_config
 
 
@@ -45,16 +46,16 @@ def select_pairs(raft: Raft, rewards: Sequence[float | None], round: int = 1) ->
     ],
 )
 def test_best_samples_are_paired_with_the_worst(keep, rewards, pairs):
-    assert select_pairs(Raft(baseline=True, keep=keep), rewards) == pairs
+    assert select_pairs(make_raft(baseline=True, keep=keep), rewards) == pairs
 
 
 def test_pairs_are_weighted_by_their_gap():
-    examples = select(Raft(baseline=True, keep=2), [12.0, 18.0, 10.0, 14.0])
+    examples = select(make_raft(baseline=True, keep=2), [12.0, 18.0, 10.0, 14.0])
     assert [example.weight for example in examples] == [1.0, 0.25]
 
 
 def test_random_pairs_do_not_depend_on_the_rewards():
-    raft = Raft(baseline=True, selection="random")
+    raft = make_raft(baseline=True, selection="random")
     rising = [select_pairs(raft, [0, 1, 2, 3], round) for round in range(40)]
     falling = [select_pairs(raft, [3, 2, 1, 0], round) for round in range(40)]
     assert rising == falling
@@ -74,7 +75,7 @@ def test_loss_matches_hand_computed_values(reference_weight, loser_target):
         noise=policy.draw_noise([winner, winner], torch.Generator()),
         use_old_policy=partial(swap_parameters, policy.parameters(), [torch.ones(3)]),
     )
-    loss_B, _ = Raft(baseline=True, reference_weight=reference_weight).loss(policy, batch)
+    loss_B, _ = make_raft(baseline=True, reference_weight=reference_weight).loss(policy, batch)
     # The loser's target is 3 mirrored between the old prediction 1 and the reference's 0. The first has no loser.
     assert loss_B.tolist() == [2.5**2, 2 * (2.5**2 + (1.5 - loser_target) ** 2)]
 
@@ -88,7 +89,9 @@ def test_gradient_of_random_selection_is_zero_only_with_the_baseline(tmp_path, b
     gradients = []
     for winner, loser in ((first, second), (second, first)):  # equally likely
         example = Example(sample=winner, others=(Example(sample=loser),) if baseline else ())
-        loss_B, _ = Raft(baseline=baseline).loss(policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise))
+        loss_B, _ = make_raft(baseline=baseline).loss(
+            policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise)
+        )
         parts = torch.autograd.grad(loss_B.sum(), policy.parameters())
         gradients.append(torch.cat([part.flatten() for part in parts]))
     bias = float(sum(gradients).norm() / gradients[0].norm())

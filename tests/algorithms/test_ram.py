@@ -61,7 +61,7 @@ def make_pipeline_batch(family: str) -> tuple[DiffusionPolicy, Batch]:
     """Two samples with the weights 1.5 and -0.5."""
     policy = DiffusionPolicy(
         tiny_models.FAMILIES[family](),
-        AdapterConfig(rank=2),
+        AdapterConfig(rank=2, targets="attention"),
         call_kwargs={"height": 16, "width": 16},
         num_inference_steps=2,
         guidance_scale=1.0,

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 import torch
 
-from raftdiff.algorithms.policy_gradient import STEP_CLIP, PolicyGradient, estimate_rounding
+from raftdiff.algorithms.policy_gradient import STEP_CLIP, estimate_rounding
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.checkpoints import CheckpointManager
+from support.algorithms import make_policy_gradient
 from support.tiny_runs import PROMPTS, copy_run, make_pipeline_run, make_tiny_config, read_exported_adapter
 from support.tiny_text import make_text_config, make_text_run, make_tiny_language_model
 
@@ -42,7 +43,7 @@ def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
         weight_B=torch.tensor([1.0, -1.0, 1.0, -1.0]),
         noise=policy.draw_noise(samples, torch.Generator()),
     )
-    algorithm = PolicyGradient(form=form, clip=1e-9)
+    algorithm = make_policy_gradient(form=form, clip=1e-9)
 
     _, later_metrics = algorithm.loss(policy, replace(batch, updates=1))
     loss_B, metrics = algorithm.loss(policy, batch)

@@ -37,6 +37,7 @@ from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
+from support.algorithms import IMITATION_OPTIONS, make_raft, make_rest
 from support.tiny_runs import (
     PointPolicy,
     RecordingDisplay,
@@ -91,7 +92,7 @@ def list_phases(rest: Rest, rewards: Sequence[float | None]) -> list[tuple[int, 
 
 
 def test_improve_steps_follow_thresholds_with_decaying_learning_rate():
-    rest = Rest(thresholds=[0.5, 0.7, 0.9], learning_rate_decay=0.5)
+    rest = make_rest(thresholds=[0.5, 0.7, 0.9], learning_rate_decay=0.5)
     first = [(1, 0, 1.0), (1, 1, 0.5), (1, 2, 0.25)]
     assert list_phases(rest, [0, 1, 2, 3, 4, 5]) == [*first, (4, 0, 1.0), (4, 1, 0.5)]
 
@@ -99,13 +100,18 @@ def test_improve_steps_follow_thresholds_with_decaying_learning_rate():
 def test_gate_regrows_without_held_out_gain():
     rewards = [0.0, 1.0, 1.0, 2.0, 1.5, 1.6, 1.7]  # round 2 did not, nor did round 4
     sampled_round = [(1, 0), (1, 1), (3, 0), (3, 1), (5, 0), (5, 1)]
-    assert [phase[:2] for phase in list_phases(Rest(), rewards)] == sampled_round
+    assert [phase[:2] for phase in list_phases(make_rest(), rewards)] == sampled_round
     straight = [(1, 0), (1, 1), (1, 2), (1, 3), (5, 0), (5, 1)]
-    assert [phase[:2] for phase in list_phases(Rest(gate=False), rewards)] == straight
+    assert [phase[:2] for phase in list_phases(make_rest(gate=False), rewards)] == straight
 
 
 def test_gate_stays_open_without_evaluation():
-    assert [phase[:2] for phase in list_phases(Rest(), [3.0, None, 2.0, None, 0.0])] == [(1, 0), (1, 1), (1, 2), (1, 3)]
+    assert [phase[:2] for phase in list_phases(make_rest(), [3.0, None, 2.0, None, 0.0])] == [
+        (1, 0),
+        (1, 1),
+        (1, 2),
+        (1, 3),
+    ]
 
 
 # --------------------------------------------------------------------------------------------------------- selection
@@ -115,14 +121,14 @@ GROUPS = [make_group("hard", 0.0, 1.0, 2.0, 3.0), make_group("easy", 7.0, 8.0, 9
 
 
 def test_filters_use_threshold_of_improve_step():
-    globally = Rest(rule="global", thresholds=[0.0, 0.7, 0.95])
+    globally = make_rest(rule="global", thresholds=[0.0, 0.7, 0.95])
     assert len(select(globally, GROUPS)) == 8
     assert select_weights(globally, GROUPS, improve=1) == {"easy-3": 1.0, "easy-2": 1.0, "easy-1": 1.0}
     assert select_weights(globally, GROUPS, improve=2) == {"easy-3": 1.0}
     of_prompts = dict.fromkeys(["hard-3", "hard-2", "easy-3", "easy-2"], 1.0)
-    assert select_weights(Rest(rule="percentile", thresholds=[0.5]), GROUPS) == of_prompts
-    assert select_weights(Rest(rule="interpolation", thresholds=[0.0, 0.5]), GROUPS) == of_prompts
-    best = select_weights(Rest(rule="interpolation", thresholds=[0.0, 0.5]), GROUPS, improve=1)
+    assert select_weights(make_rest(rule="percentile", thresholds=[0.5]), GROUPS) == of_prompts
+    assert select_weights(make_rest(rule="interpolation", thresholds=[0.0, 0.5]), GROUPS) == of_prompts
+    best = select_weights(make_rest(rule="interpolation", thresholds=[0.0, 0.5]), GROUPS, improve=1)
     assert best == {"hard-3": 1.0, "easy-3": 1.0}  # 1.5 + .5 * 1.5 = 2.25 is above 2
 
 
@@ -130,8 +136,11 @@ def test_only_global_threshold_drops_prompts():
     """Claim S6, at each of the default thresholds."""
     for improve in range(4):
         for rule in ("percentile", "interpolation"):
-            assert {e.sample.prompt.text for e in select(Rest(rule=rule), GROUPS, improve=improve)} == {"hard", "easy"}
-        lost = select(Rest(rule="global"), GROUPS, improve=improve)
+            assert {e.sample.prompt.text for e in select(make_rest(rule=rule), GROUPS, improve=improve)} == {
+                "hard",
+                "easy",
+            }
+        lost = select(make_rest(rule="global"), GROUPS, improve=improve)
         assert {example.sample.prompt.text for example in lost} == {"easy"}
 
 
@@ -139,15 +148,15 @@ def test_only_global_threshold_drops_prompts():
 def test_single_improve_selection_matches_raft(keep):
     generator = torch.Generator().manual_seed(0)
     groups = [make_group(f"p{i}", *torch.randn(8, generator=generator).tolist()) for i in range(20)]
-    rest = Rest(rule="percentile", thresholds=[1 - keep / 8])
-    assert select(rest, groups) == select(Raft(keep=keep), groups)
+    rest = make_rest(rule="percentile", thresholds=[1 - keep / 8])
+    assert select(rest, groups) == select(make_raft(keep=keep), groups)
 
 
 def test_threshold_above_all_rewards_reports_empty_round(caplog):
     with caplog.at_level(logging.WARNING):
-        assert select(Rest(rule="global"), [make_group("a", 2.0, 2.0), make_group("b", None)], improve=1) == []
+        assert select(make_rest(rule="global"), [make_group("a", 2.0, 2.0), make_group("b", None)], improve=1) == []
     assert caplog.messages == ["round 2: global > 0.8 keeps none of the 2 scored samples"]
-    assert select(Rest(), []) == select(Rest(loss_type="vmpo"), [make_group("a", None)]) == []
+    assert select(make_rest(), []) == select(make_rest(loss_type="vmpo"), [make_group("a", None)]) == []
 
 
 # ----------------------------------------------------------------------------------------------------------- weights
@@ -156,7 +165,7 @@ def test_threshold_above_all_rewards_reports_empty_round(caplog):
 def test_vmpo_weights_top_half_by_advantage():
     # Advantages: a 1 and -1, b 3 and -3. The better half is a-1 (reward 2) and b-1 (reward 1).
     groups = [make_group("a", 0.0, 2.0), make_group("b", -5.0, 1.0)]
-    found = select_weights(Rest(rule="global", thresholds=[0.0], loss_type="vmpo", epsilon=0.1), groups)
+    found = select_weights(make_rest(rule="global", thresholds=[0.0], loss_type="vmpo", epsilon=0.1), groups)
     assert found.keys() == {"a-1", "b-1"}
     fraction = found["b-1"] / 2
     assert fraction > 0.5 and found["a-1"] / 2 == pytest.approx(1 - fraction)
@@ -167,37 +176,37 @@ def test_vmpo_weights_top_half_by_advantage():
 def test_offline_losses_filter_first_and_use_group_baseline():
     # Above .5 of each prompt are a-1, a-2 and b-1, b-2; their advantages over the means 3 and 1 are 1, 3 and 2, 4.
     groups = [make_group("a", 0.0, 4.0, 6.0, 2.0), make_group("b", -3.0, 3.0, 5.0, -1.0)]
-    found = select_weights(Rest(thresholds=[0.5], loss_type="vmpo"), groups)
+    found = select_weights(make_rest(thresholds=[0.5], loss_type="vmpo"), groups)
     assert found.keys() == {"a-2", "b-2"} and found["b-2"] > found["a-2"] > 0
 
 
 def test_bvmpo_adds_decaying_lambda_to_weights():
     groups = [make_group("a", 0.0, 2.0), make_group("b", -5.0, 1.0)]
     thresholds = [0.0, 1e-3, 2e-3]
-    vmpo = select_weights(Rest(rule="global", thresholds=[0.0], loss_type="vmpo"), groups)
-    rest = Rest(rule="global", thresholds=thresholds, loss_type="bvmpo")
+    vmpo = select_weights(make_rest(rule="global", thresholds=[0.0], loss_type="vmpo"), groups)
+    rest = make_rest(rule="global", thresholds=thresholds, loss_type="bvmpo")
     assert select_weights(rest, groups) == {"a-1": vmpo["a-1"] + 1, "a-0": 1.0, "b-1": vmpo["b-1"] + 1, "b-0": 1.0}
     assert select_weights(rest, groups, improve=1)["a-0"] == pytest.approx(10**-2.5)
     assert select_weights(rest, groups, improve=2)["a-0"] == pytest.approx(1e-5)
 
 
 def test_gold_weights_by_globally_scaled_reward():
-    rest = Rest(rule="global", thresholds=[0.0], loss_type="gold")
+    rest = make_rest(rule="global", thresholds=[0.0], loss_type="gold")
     found = select_weights(rest, GROUPS)
     assert found == {f"hard-{k}": k / 10 for k in (1, 2, 3)} | {f"easy-{k}": (7 + k) / 10 for k in range(4)}
 
 
 def test_gold_requires_token_policy():
-    assert Rest(loss_type="gold").supported_policies == (TextPolicy,) and Rest().supported_policies == ()
-    check_policy_supported(Rest(loss_type="gold"), "rest", LanguagePolicy)
+    assert make_rest(loss_type="gold").supported_policies == (TextPolicy,) and make_rest().supported_policies == ()
+    check_policy_supported(make_rest(loss_type="gold"), "rest", LanguagePolicy)
     with pytest.raises(ConfigError, match="algorithm rest .* TextPolicy, not DiffusionPolicy"):
-        check_policy_supported(Rest(loss_type="gold"), "rest", DiffusionPolicy)
+        check_policy_supported(make_rest(loss_type="gold"), "rest", DiffusionPolicy)
 
 
 def test_oac_weights_by_clipped_normalized_advantage():
     # Advantages 1, -1, 7, -7: their deviation is 5.
     groups = [make_group("a", 3.0, 1.0), make_group("b", 10.0, -4.0)]
-    rest = Rest(rule="global", thresholds=[0.0], loss_type="oac", advantage_clip=1.2)
+    rest = make_rest(rule="global", thresholds=[0.0], loss_type="oac", advantage_clip=1.2)
     assert select_weights(rest, groups) == pytest.approx({"a-0": 0.2, "a-1": -0.2, "b-0": 1.2, "b-1": -1.2})
     assert select(rest, [make_group("a", 3.0, 3.0)]) == []  # no advantage, nothing to learn
 
@@ -209,7 +218,7 @@ def test_negative_weight_reverses_gradient():
     policy = PointPolicy()
     examples = [Example(sample=sample) for sample in samples]
     batch = Batch(examples=examples, weight_B=torch.tensor([0.5, -1.0]), noise=noise)
-    loss_B, metrics = Rest(loss_type="oac").loss(policy, batch)  # type: ignore[arg-type]
+    loss_B, metrics = make_rest(loss_type="oac").loss(policy, batch)  # type: ignore[arg-type]
     assert loss_B.tolist() == [0.5, -4.0] and metrics["error"].tolist() == [1.0, 4.0]
     loss_B.sum().backward()
     assert policy.mean.grad is not None and policy.mean.grad.item() == 3.0  # .5 * -2 + 1 * 4: down, away from 3
@@ -338,9 +347,13 @@ def test_user_images_are_scored_once_grouped_and_filtered(tmp_path):
     )
     options = {"thresholds": [0.5, 0.9], "gate": False}
     with pytest.raises(Interrupted):
-        run_to_end(config, algorithm=RecordingRest(**options), data=data, reward=counted, display=stop)
+        run_to_end(
+            config, algorithm=RecordingRest(**IMITATION_OPTIONS | options), data=data, reward=counted, display=stop
+        )
     first_round = seen[1]
-    result = run_to_end(config, algorithm=RecordingRest(**options), data=data, reward=counted, resume=True)
+    result = run_to_end(
+        config, algorithm=RecordingRest(**IMITATION_OPTIONS | options), data=data, reward=counted, resume=True
+    )
     seen[1] = first_round  # the trial step of the second launch has selected as round 1
     assert judged["my own"] == 1  # in four rounds and two launches
     assert [r.requested for r in result.reports[1:]] == [8] * 4

@@ -38,13 +38,13 @@ def make_perturbed_policy(
     """A tiny pipeline with a LoRA that already changes its images."""
     policy = DiffusionPolicy(
         tiny_models.FAMILIES[family](),
-        AdapterConfig(rank=2),
+        AdapterConfig(rank=2, targets="attention"),
         call_kwargs={"height": 16, "width": 16},
         num_inference_steps=steps,
         rollout_steps=rollout_steps,
         guidance_scale=guidance,
     )
-    policy.check_run(RewardGradient())
+    policy.check_run(RewardGradient(last_steps=1))
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
         for parameter in policy.parameters():

@@ -12,13 +12,12 @@ import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
-from raftdiff.algorithms.dpo import Dpo
-from raftdiff.algorithms.policy_gradient import PolicyGradient
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Batch, Example, Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
+from support.algorithms import make_dpo, make_policy_gradient
 
 trl = pytest.importorskip("trl", reason="trl is not installed: pip install 'raftdiff[test]'")
 
@@ -55,7 +54,7 @@ def make_tiny_llama() -> LlamaForCausalLM:
 def make_policy(temperature: float = 1.0) -> LanguagePolicy:
     made = LanguagePolicy(
         LanguageModel(transformer=make_tiny_llama(), tokenizer=make_tokenizer()),
-        AdapterConfig(rank=2),
+        AdapterConfig(rank=2, targets="attention"),
         max_new_tokens=6,
         temperature=temperature,
     )
@@ -141,7 +140,7 @@ def test_dpo_matches_trl(tmp_path: Path, kind: Any):
     chosen, rejected = generate_samples(own, 0), generate_samples(own, 100)
     assert len({len(s.completion.tokens_T) for s in (*chosen, *rejected) if s.completion}) > 2  # padding is at stake
     examples = [Example(sample=a, others=(Example(sample=b),)) for a, b in zip(chosen, rejected, strict=True)]
-    loss, metrics = compute_loss(Dpo(beta=beta, loss_type=kind), own, examples)
+    loss, metrics = compute_loss(make_dpo(beta=beta, loss_type=kind), own, examples)
 
     trainer = make_trl_trainer(
         trl.DPOTrainer,
@@ -172,7 +171,7 @@ def test_grpo_matches_trl(tmp_path: Path, kl_weight: float):
     samples = generate_samples(own, 0)
     perturb_adapter(own, seed=2, by=0.1)
     examples = [Example(sample=s, weight=a) for s, a in zip(samples, ADVANTAGES, strict=True)]
-    loss, metrics = compute_loss(PolicyGradient(clip=0.2, kl_weight=kl_weight), own, examples)
+    loss, metrics = compute_loss(make_policy_gradient(clip=0.2, kl_weight=kl_weight), own, examples)
     assert 0 < metrics["clipped"].mean() < 1
 
     settings = {"num_generations": 2, "per_device_train_batch_size": 2, "max_completion_length": 6}

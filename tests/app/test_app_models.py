@@ -113,7 +113,9 @@ def test_zero_weight_lora_does_not_change_mix(models, loras):
 )
 def test_loras_can_be_switched_in_other_model_families(tmp_path, family, call):
     pipeline = family()
-    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, call_kwargs=call)
+    policy = DiffusionPolicy(
+        pipeline, AdapterConfig(rank=2, targets="attention"), num_inference_steps=2, call_kwargs=call
+    )
     policy.load_adapter({name: torch.ones_like(tensor) for name, tensor in policy.adapter_state().items()})
     (tmp_path / "lora").mkdir()
     assert policy.export(tmp_path / "lora") is None

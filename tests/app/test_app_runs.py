@@ -23,7 +23,7 @@ from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.runs import RunsTab
 from raftdiff.assembly.build import build
-from raftdiff.config.loading import dump_config
+from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.schema import ModelConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.loop.rounds import run_rounds
@@ -180,7 +180,7 @@ def test_vote_run_keeps_app_prompts_and_rewards(copied_runs, rewards):
     path, model = copied_runs.folder / "first" / "config.yaml", copied_runs.folder.parent / "model"
     votes = {"algorithm": {"name": "dpo", "options": {"source": "offline"}}, "data": {"path": "votes.parquet"}}
     config = run_config(copied_runs.folder, "first", model, **votes).model_copy(update={"rewards": rewards})
-    path.write_text(dump_config(config))
+    path.write_text(dump_saved_config(config))
     app_state = load_state(copied_runs.folder, base=str(model))
     assert [lora.name for lora in app_state.loras] == ["first"] and len(app_state.prompts) > 200
 
@@ -200,7 +200,7 @@ def test_missing_prompts_and_rewards_are_reported(copied_runs):
     config = run_config(copied_runs.folder, "first", copied_runs.folder.parent / "model")
     rewards = [RewardConfig(name="jpeg"), RewardConfig(name="of-another-package")]
     prompts = config.evaluation.model_copy(update={"prompts": "gone.txt"})
-    path.write_text(dump_config(config.model_copy(update={"rewards": rewards, "evaluation": prompts})))
+    path.write_text(dump_saved_config(config.model_copy(update={"rewards": rewards, "evaluation": prompts})))
     app_state = load_state(copied_runs.folder, base=str(copied_runs.folder.parent / "model"))
     assert "Cannot read the prompts of first" in app_state.warnings[0]
     assert "Cannot score with of-another-package" in app_state.warnings[1]

@@ -32,7 +32,7 @@ from raftdiff.app.training.form import (
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.votes import VoteTraining
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.loading import dump_config, load_config, load_preset
+from raftdiff.config.loading import dump_saved_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.types import Prompt
@@ -90,8 +90,8 @@ def test_other_algorithm_inherits_given_settings_of_run_but_not_its_recipe(templ
     training = {"batch_size": 4}  # which the recipe would have chosen too
     given = RunConfig(name="dog", output=templates.runs.folder, algorithm="sft", references=examples, training=training)
     given.folder.mkdir(parents=True)
-    given.paths.config.write_text(dump_config(resolve(given)))
-    given.paths.given_config.write_text(dump_config(given))
+    given.paths.config.write_text(dump_saved_config(resolve(given)))
+    given.paths.given_config.write_text(dump_saved_config(given))
     changed = submit_form(templates, "run dog", algorithm="raft")
     assert changed.training == given.training
     assert changed.evaluation.min_diversity == given.evaluation.min_diversity

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from operator import attrgetter
+
 import pytest
 import yaml
 
-from raftdiff.assembly.resolve import DEFAULTS, create_algorithm, resolve
+from raftdiff.assembly.resolve import create_algorithm, resolve
+from raftdiff.config import recipes
 from raftdiff.config.loading import dump_config, load_given_config, load_saved_config, parse_config
-from raftdiff.config.open_settings import FALLBACKS
+from raftdiff.config.open_settings import list_default_options
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.loop.rounds import run_rounds
@@ -28,10 +33,45 @@ def test_resolved_settings_are_complete_and_survive_saving(algorithm, modality):
     assert (config.training.caption_dropout is None) == (modality == "text")
 
 
+@pytest.mark.parametrize("settings", [{}, {"model": {"modality": "text"}}, {"references": "images"}])
+@pytest.mark.parametrize("algorithm", ALGORITHMS.names())
+def test_option_in_a_recipe_has_no_default_in_its_class(algorithm, settings):
+    algorithm_class = ALGORITHMS.load(algorithm)
+    recipe = algorithm_class.recipe(RunConfig(algorithm=algorithm, **settings))
+    assert not recipe.keys() & list_default_options(algorithm_class).keys()
+
+
+def test_setting_in_a_recipe_has_no_default_in_the_schema():
+    tables = [table for name, table in vars(recipes).items() if name.isupper() and isinstance(table, dict)]
+    keys = {key for table in tables for key in table if key.count(".") == 1}
+    assert "training.epochs" in keys
+    assert {attrgetter(key)(RunConfig()) for key in keys} == {None, "auto"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plugin(Algorithm):
+    margin: float
+    scale: float = 1.0
+
+    @classmethod
+    def recipe(cls, config):
+        return {"algorithm.options.margin": 2 * config.algorithm.options["scale"], "training.steps": 7}
+
+    def loss(self, policy, batch):
+        raise NotImplementedError
+
+
+def test_plugin_states_its_own_recipe():
+    given = RunConfig(algorithm={"name": f"{__name__}:Plugin", "options": {"scale": "1e1"}})
+    assert create_algorithm(given, allow_code=True) == Plugin(margin=20.0, scale=10.0)
+    training = resolve(given, allow_code=True).training
+    assert (training.steps, training.epochs) == (7, None)
+
+
 def test_user_precedes_recipe_and_recipe_precedes_defaults(monkeypatch):
-    recipe = {"adapter.rank": 8, "training.ema_decay": 0.5}
-    monkeypatch.setattr(ALGORITHMS.load("sft"), "recipe", lambda self, config: recipe)
-    monkeypatch.setitem(DEFAULTS, "adapter.targets", "all")
+    recipe = {"adapter.rank": lambda config: 2 * config.rounds, "training.ema_decay": 0.5}
+    monkeypatch.setattr(ALGORITHMS.load("sft"), "recipe", lambda config: recipe)
+    monkeypatch.setitem(recipes.DEFAULTS, "adapter.targets", "all")
     config = resolve(RunConfig(algorithm="sft", training={"ema_decay": 0}))
     assert (config.training.ema_decay, config.adapter.rank, config.adapter.targets) == (0, 8, "all")
     assert config.adapter.alpha == 8
@@ -47,8 +87,8 @@ def test_default_epochs_do_not_cut_given_steps_short():
     assert resolve(RunConfig(algorithm="dpo", training={"steps": 500})).training.epochs is None
 
 
-def test_example_images_count_as_reward_and_judge_before_they_are_added():
-    given = RunConfig(references="images", rewards=[], evaluation={"on_reward_hacking": "rollback"})
+def test_example_images_count_as_reward_before_they_are_added():
+    given = RunConfig(references="images", rewards=[])
     assert given.rewards == []
     assert resolve(given).trained_rewards == ["reference-similarity"]
 
@@ -69,23 +109,11 @@ def test_run_saves_given_settings_and_keeps_them_when_it_resumes(tmp_path):
     assert load_given_config(given.paths) == given
 
 
-def test_saved_open_settings_do_not_follow_new_defaults(tmp_path, monkeypatch):
-    path = tmp_path / "config.yaml"
-    path.write_text(dump_config(RunConfig(algorithm="dpo")))  # as 0.3.0 did
-    for key in FALLBACKS:
-        monkeypatch.setitem(DEFAULTS, key, "new")
-    config = resolve(load_saved_config(path))
-    assert (config.adapter.targets, config.adapter.rank, config.adapter.alpha) == ("attention", 16, 16)
-    assert (config.training.epochs, config.training.caption_dropout, config.training.ema_decay) == (1, 0.1, 0)
-
-
 @pytest.mark.integration
-def test_run_that_saved_open_settings_resumes_only_with_their_values(tmp_path):
-    config = make_tiny_config(tmp_path, rounds=1, adapter={"rank": None})
-    run_rounds(make_three_weights_run(config))
-    adapter = {"rank": None, "targets": FALLBACKS["adapter.targets"]}
-    changed = make_tiny_config(tmp_path, adapter=adapter, algorithm={"options": {"selection": "global"}})
+def test_option_that_a_run_did_not_save_resumes_only_with_its_default(tmp_path):
+    run_rounds(make_three_weights_run(make_tiny_config(tmp_path, rounds=1)))
+    changed = make_tiny_config(tmp_path, algorithm={"options": {"selection": "global"}})
     with pytest.raises(ResumeError, match=r"\(algorithm.options.selection: 'local' -> 'global'\)"):
-        run_rounds(make_three_weights_run(resolve(changed)), resume=True)
-    longer = resolve(load_saved_config(config.paths.config)).model_copy(update={"rounds": 2})
-    assert run_rounds(make_three_weights_run(longer), resume=True).reports[-1].round == 2
+        run_rounds(make_three_weights_run(changed), resume=True)
+    same = make_tiny_config(tmp_path, algorithm={"options": {"selection": "local"}})
+    assert run_rounds(make_three_weights_run(same), resume=True).reports[-1].round == 2

@@ -11,7 +11,7 @@ from huggingface_hub import hf_hub_download
 from safetensors.torch import load_file, save_file
 from transformers import ViTConfig, ViTForImageClassification, ViTImageProcessor
 
-from raftdiff.config.loading import dump_config, load_config
+from raftdiff.config.loading import dump_config, dump_saved_config, load_config
 from raftdiff.config.overrides import override_config
 from raftdiff.runtime.downloads import warn_once_on_hub_outage
 from support.cli import run_cli, run_cli_failing
@@ -121,7 +121,9 @@ def test_resume_pins_model_revision(hub):
         "resume", "runs/run", "--rounds", 2
     )
     file = Path("runs/run/config.yaml")
-    file.write_text(dump_config(override_config(load_config(file), model={"revision": earlier})), encoding="utf-8")
+    file.write_text(
+        dump_saved_config(override_config(load_config(file), model={"revision": earlier})), encoding="utf-8"
+    )
     resumed = run_cli("resume", "runs/run", "--rounds", 2)
     assert resumed.code == 0 and "resumed after round 1" in resumed.out, resumed
 

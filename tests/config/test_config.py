@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Annotated
 
 import pytest
 import yaml
 
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import (
     diff_configs,
     dump_config,
@@ -18,7 +16,6 @@ from raftdiff.config.loading import (
     list_presets,
     load_config,
     load_preset,
-    load_saved_config,
     parse_config,
 )
 from raftdiff.config.schema import TEXT_ONLY, RunConfig, SamplingConfig, find_inapplicable_settings
@@ -265,58 +262,3 @@ def test_path_settings_expand_tilde(tmp_path, monkeypatch):
     assert "adapter.init_from is inside" in get_error_message(
         {"output": "~/runs", "adapter": {"init_from": "~/runs/run/lora"}}
     )
-
-
-SAVED_BY_PREVIOUS_VERSION = Path(__file__).with_name("saved-0.2.0")
-
-
-@pytest.mark.parametrize(
-    ("algorithm", "options"),
-    [
-        ("raft", {"baseline": False}),
-        ("reward-gradient", {"variant": "draft", "last_steps": 1, "reward_cap": None}),
-        ("ppo", {"kl_weight": 0.1}),
-    ],
-)
-def test_run_of_previous_version_keeps_its_method(algorithm, options):
-    saved = load_saved_config(SAVED_BY_PREVIOUS_VERSION / f"{algorithm}.yaml")
-    resumed = resolve(saved)
-    assert resumed.algorithm.options.items() >= options.items()
-    assert resumed.algorithm.options.items() >= saved.algorithm.options.items()
-    assert resumed.adapter == saved.adapter
-    assert not resumed.evaluation.early_stopping
-
-
-@pytest.mark.parametrize(
-    ("algorithm", "options", "learning_rate"),
-    [
-        ({"name": "raft", "options": {"baseline": True}}, {"baseline": True}, "auto"),
-        ("reward-gradient", {}, "auto"),
-        ("rest", {"baseline": False, "keep_ties": True}, 1e-4),
-        ("rwr", {"baseline": False, "keep_ties": True}, 1e-4),
-        ("dpo", {"beta": 2500, "relative": False}, 1e-4),
-    ],
-)
-def test_run_of_0_3_0_keeps_its_method_and_its_learning_rate(tmp_path, algorithm, options, learning_rate):
-    values = RunConfig(algorithm=algorithm).model_dump(mode="json")
-    del values["training"]["target_drift"]
-    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
-    resumed = resolve(load_saved_config(tmp_path / "config.yaml"))
-    assert resumed.algorithm.options.items() >= options.items()
-    assert resumed.training.learning_rate == learning_rate
-    assert resumed.adapter.targets == "attention"
-
-
-def test_run_of_previous_version_opens_after_a_removed_setting_is_deleted(tmp_path):
-    original = SAVED_BY_PREVIOUS_VERSION / "raft.yaml"
-    values = yaml.safe_load(original.read_text())
-    del values["rewards"][0]["floor"]
-    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
-    assert load_saved_config(tmp_path / "config.yaml") == load_saved_config(original)
-
-
-def test_run_that_used_a_removed_setting_is_rejected(tmp_path):
-    text = (SAVED_BY_PREVIOUS_VERSION / "raft.yaml").read_text()
-    (tmp_path / "config.yaml").write_text(text.replace("error_space: prediction", "error_space: x0"))
-    with pytest.raises(ConfigError, match="error_space"):
-        load_saved_config(tmp_path / "config.yaml")

@@ -10,7 +10,7 @@ import pytest
 
 from raftdiff.app.runs import RunFolder, RunIndex
 from raftdiff.app.state import AppConfig, load_app_state
-from raftdiff.config.loading import dump_config, list_settings
+from raftdiff.config.loading import dump_config, dump_saved_config, list_settings
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.paths import PATH_OPTIONS, PATH_SETTINGS, make_paths_absolute
 from raftdiff.config.schema import RunConfig
@@ -66,7 +66,7 @@ def test_commands_open_run_from_another_directory(output: str, tmp_path: Path, m
 def test_moved_project_and_run_without_record_use_the_files_beside_them(tmp_path: Path):
     folder = tmp_path / "moved" / "runs" / "run"
     folder.mkdir(parents=True)
-    (folder / "config.yaml").write_text(dump_config(make_tiny_config(Path("runs"), model={"path": "model"})))
+    (folder / "config.yaml").write_text(dump_saved_config(make_tiny_config(Path("runs"), model={"path": "model"})))
     for project in ("moved", "original"):
         (tmp_path / project / "model").mkdir(parents=True)
     assert Path(read_run_config(folder).model.path) == tmp_path / "moved" / "model"

@@ -436,13 +436,12 @@ def test_verdict_names_shortcuts_that_no_evaluation_undid(model, evaluation, cla
 # ------------------------------------------------------------------------------------------------ choice of the round
 
 
-@pytest.mark.parametrize(("on_reward_hacking", "exported"), [("warn", 2), ("rollback", 1)])
-def test_verdict_is_about_the_exported_round(on_reward_hacking, exported):
-    run = SimulatedRun(on_reward_hacking=on_reward_hacking, held_out_rewards=["oracle"])
+def test_verdict_is_about_the_exported_round():
+    run = SimulatedRun(held_out_rewards=["oracle"])
     run.add(clip=0, oracle=0).add(clip=1, oracle=2).add(clip=2, oracle=1.9)
     assert run.verdict.round == 2
     verdict = run.add(clip=3, oracle=0.5).verdict
-    assert (verdict.kind, verdict.round) == ("healthy", exported)
+    assert (verdict.kind, verdict.round) == ("healthy", 2)
     assert "Round 3 is over-optimized" in verdict.message
 
 

@@ -119,7 +119,7 @@ def test_advised_diversity_accepts_few_right_answers(tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("limit", [{"rounds": 1}, {"budget": 1}, {"evaluation": {"plateau_rounds": 1}}])
+@pytest.mark.parametrize("limit", [{"rounds": 1}, {"budget": 1}])
 def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
     config = make_tiny_config(tmp_path, training={"learning_rate": 1e-9}, **limit)
     reports = run_rounds(make_three_weights_run(config)).reports

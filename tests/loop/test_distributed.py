@@ -18,7 +18,6 @@ from peft.utils import SAFETENSORS_WEIGHTS_NAME as ADAPTER
 from safetensors.torch import load, load_file
 from torch.distributed.tensor import DTensor
 
-from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import AdapterConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError
@@ -34,6 +33,7 @@ from raftdiff.runtime.interrupts import Interrupted, StopRequest
 from raftdiff.runtime.sharding import shard_model
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
+from support.algorithms import make_raft
 from support.families import CALLS
 from support.families.chat import make_qwen_image
 from support.processes import assert_same_samples, run_distributed
@@ -99,7 +99,7 @@ def compute_step_gradient(samples: int, batch_size: int) -> dict[str, list[float
     settings = TrainingConfig(
         learning_rate=1e-4, batch_size=batch_size, steps=1, weight_decay=0, max_grad_norm=1e9, micro_batch_size=2
     )
-    trainer = Trainer(policy, Raft(), settings, seed=1, rounds=1, accelerator=Accelerator())
+    trainer = Trainer(policy, make_raft(), settings, seed=1, rounds=1, accelerator=Accelerator())
     metrics = trainer.train(chosen, round=1)
     (moments,) = trainer.optimizer.state.values()
     return {"gradient": (moments["exp_avg"] / 0.1).tolist(), "loss": [metrics["loss"]]}
@@ -165,7 +165,9 @@ def fsdp_environment(monkeypatch):
 @pytest.mark.slow
 def test_fsdp_gradients_match_unsharded(tmp_path, fsdp_environment, family):
     def gradients(split: bool) -> list[torch.Tensor]:
-        policy = DiffusionPolicy(FAMILIES[family](), AdapterConfig(rank=2), num_inference_steps=1, guidance_scale=1.0)
+        policy = DiffusionPolicy(
+            FAMILIES[family](), AdapterConfig(rank=2, targets="attention"), num_inference_steps=1, guidance_scale=1.0
+        )
         if split:
             shard_model(policy, Accelerator())
             frozen = [p for p in policy.denoiser.parameters() if not p.requires_grad]
@@ -246,7 +248,10 @@ def test_default_recipe_matches_single_process(tmp_path, request, sharded):
 def test_fsdp_rejects_variable_length_prompts(fsdp_environment):
     def work() -> None:
         policy = DiffusionPolicy(
-            make_qwen_image(), AdapterConfig(rank=2), num_inference_steps=1, call_kwargs=CALLS["qwen-image"]
+            make_qwen_image(),
+            AdapterConfig(rank=2, targets="attention"),
+            num_inference_steps=1,
+            call_kwargs=CALLS["qwen-image"],
         )
         shard_model(policy, Accelerator())
         prompts = [Prompt(text="a red circle"), Prompt(text="a small red circle above a large blue square")]

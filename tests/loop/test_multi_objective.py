@@ -114,38 +114,22 @@ def test_report_shows_all_rewards(tmp_path):
 # ------------------------------------------------------------------------------------------------ sentinel
 
 
-def make_hacking_config(output: Path, on_reward_hacking: str):
+def make_hacking_config(output: Path):
     return make_tiny_config(
         output,
         rounds=8,
         prompts={"source": [f"shape {index}" for index in range(8)]},
         sampling={"samples_per_prompt": 8},
         training={"steps": 5, "learning_rate": 0.1},
-        evaluation={
-            "on_reward_hacking": on_reward_hacking,
-            "held_out_rewards": [{"name": "moderate"}],
-            "min_diversity": 0,
-        },
+        evaluation={"held_out_rewards": [{"name": "moderate"}], "min_diversity": 0},
     )
-
-
-def run_reward_hacking(
-    output: Path,
-    on_reward_hacking: str,
-    *,
-    resume: bool = False,
-    display: RecordingDisplay | None = None,
-    rounds: int = 8,
-) -> Result:
-    config = make_hacking_config(output, on_reward_hacking).model_copy(update={"rounds": rounds})
-    rewards = [FunctionReward(moderate, "moderate")]
-    return run_to_end(config, resume=resume, held_out_rewards=rewards, display=display or RecordingDisplay())
 
 
 @pytest.fixture(scope="module")
 def warned_run(tmp_path_factory):
     display = RecordingDisplay()
-    return run_reward_hacking(tmp_path_factory.mktemp("warn"), "warn", display=display), display
+    config = make_hacking_config(tmp_path_factory.mktemp("warn"))
+    return run_to_end(config, held_out_rewards=[FunctionReward(moderate, "moderate")], display=display), display
 
 
 def test_sentinel_warns_at_each_reward_hacking_alarm(warned_run):
@@ -159,47 +143,6 @@ def test_sentinel_warns_at_each_reward_hacking_alarm(warned_run):
     assert not [message for message in display.messages if message.startswith("round 1 ")]
 
 
-def test_sentinel_stops_run_and_resume_adds_no_round(tmp_path, warned_run):
-    first = min(int(m.split()[1]) for m in warned_run[1].messages if m.startswith("round "))
-    display = RecordingDisplay()
-    result = run_reward_hacking(tmp_path, "stop", display=display)
-    assert result.reports[-1].round == first < 8
-    assert display.messages[-1].startswith(f"stopped after round {first}: the model is over-optimized")
-    assert result.reports[-1].evaluations == warned_run[0].reports[first].evaluations
-    again = run_reward_hacking(tmp_path, "stop", resume=True)
-    assert len(again.reports) == len(result.reports) and read_exported_adapter(again.folder) == read_exported_adapter(
-        result.folder
-    )
-
-
-@pytest.mark.slow
-def test_rollback_exports_best_held_out_round_after_resume(tmp_path, warned_run):
-    levels = [report.evaluations[0].metrics["moderate"].mean for report in warned_run[0].reports]
-    whole = run_reward_hacking(tmp_path / "whole", "rollback")
-    last = whole.reports[-1].round
-    best = max(range(1, last + 1), key=levels.__getitem__)
-    assert best < last
-    assert (
-        read_exported_adapter(whole.folder)
-        == (whole.folder / "checkpoints" / f"round-{best:04d}-step-00000" / "adapter.safetensors").read_bytes()
-    )
-    for stage in ("sample", "evaluate"):
-        with pytest.raises(Interrupted):
-            run_reward_hacking(
-                tmp_path / "killed", "rollback", display=make_terminating_display(last, stage), resume=stage != "sample"
-            )
-    assert read_exported_adapter(
-        run_reward_hacking(tmp_path / "killed", "rollback", resume=True).folder
-    ) == read_exported_adapter(whole.folder)
-
-
-@pytest.mark.slow
-def test_disabled_sentinel_is_silent_and_keeps_verdict(tmp_path, warned_run):
-    display = RecordingDisplay()
-    assert run_reward_hacking(tmp_path, "off", display=display).verdict == warned_run[0].verdict
-    assert display.messages == []
-
-
 class StatisticReward(FunctionReward):
     is_statistic = True
 
@@ -207,7 +150,7 @@ class StatisticReward(FunctionReward):
 def test_statistics_do_not_affect_verdict(tmp_path, warned_run):
     display = RecordingDisplay()
     result = run_to_end(
-        make_hacking_config(tmp_path, "stop"), held_out_rewards=[StatisticReward(moderate, "moderate")], display=display
+        make_hacking_config(tmp_path), held_out_rewards=[StatisticReward(moderate, "moderate")], display=display
     )
     last, judged = result.reports[-1].evaluations[0], warned_run[0].reports[-1].evaluations[0]
     assert last.gains["moderate"] == judged.gains["moderate"] and last.gains["moderate"].high < 0
@@ -219,8 +162,3 @@ def test_statistics_do_not_affect_verdict(tmp_path, warned_run):
 @pytest.mark.parametrize(("name", "options"), [("jpeg", {}), ("image-stats", {"metric": "sharpness"}), ("length", {})])
 def test_size_and_detail_rewards_are_statistics(name, options):
     assert build_reward(RewardConfig(name=name, options=options)).reward.is_statistic
-
-
-def test_rollback_without_held_out_rewards_is_rejected(tmp_path):
-    with pytest.raises(ValueError, match="rollback needs held-out rewards"):
-        make_tiny_config(tmp_path, evaluation={"on_reward_hacking": "rollback"})

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import yaml
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
@@ -16,7 +15,7 @@ import raftdiff
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.triggers import AmbiguousTriggerError, resolve_triggers
 from raftdiff.config.comparison import CompareConfig
-from raftdiff.config.loading import dump_config, load_saved_config
+from raftdiff.config.loading import load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Batch, Prompt
@@ -169,12 +168,6 @@ def test_words_that_sentences_share_are_reported(tmp_path, caplog):
     photos = write_photos(tmp_path / "photos", {".": ["photo of zwx dog at sea", "zwx dog eats"]})
     make_pipeline_run(configure(tmp_path, references={"path": photos, "eval_fraction": 0}))
     assert "All captions have ['zwx dog']" in caplog.text
-
-
-def test_saved_run_without_trigger_is_not_asked_again(tmp_path):
-    config = RunConfig(algorithm="sft", references=write_photos(tmp_path / "photos", {".": BOORU_CAPTIONS}))
-    (tmp_path / "config.yaml").write_text(dump_config(config))  # 0.4.0 saved `triggers: null`
-    assert find_triggers(**load_saved_config(tmp_path / "config.yaml").model_dump()) == []
 
 
 @pytest.mark.integration
@@ -385,14 +378,3 @@ def test_continued_kohya_lora_keeps_its_trigger_and_tags(subject, tmp_path, trig
     kohya = raftdiff.export_lora(result.folder, format="kohya", output=tmp_path / "continued.safetensors")
     for path in (result.lora_path, kohya):
         assert json.loads(read_header(find_lora_file(path))["ss_tag_frequency"]) == tags
-
-
-@pytest.mark.integration
-def test_run_of_0_3_keeps_its_prompts_and_crops(subject, tmp_path):
-    values = yaml.safe_load(subject.config.paths.config.read_text())
-    del values["training"]["target_drift"], values["adapter"]["triggers"]
-    values["algorithm"]["options"] = {}
-    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
-    config = load_saved_config(tmp_path / "config.yaml")
-    assert find_triggers(**config.model_dump()) == []
-    assert config.data.aspect_ratio_buckets is False

@@ -16,7 +16,6 @@ from safetensors.torch import load
 from torch.testing import assert_close
 
 import raftdiff
-from raftdiff.algorithms.rest import Rest
 from raftdiff.algorithms.sft import Sft
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
@@ -40,6 +39,7 @@ from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import CheckpointManager
+from support.algorithms import make_rest
 from support.tiny_runs import (
     PROMPTS,
     RecordingDisplay,
@@ -372,7 +372,7 @@ def test_run_stops_after_harm_if_it_has_no_checkpoint_to_go_back_to(tmp_path):
 @pytest.mark.integration
 def test_rest_samples_again_after_going_back_and_compares_with_the_best_round(tmp_path):
     run, _ = make_scripted_run(tmp_path, [0, 2, -1, 1.99, 3, 4], training={"learning_rate": 1e-3})
-    phases = [report.phase for report in run_rounds(replace(run, algorithm=Rest())).reports[1:]]
+    phases = [report.phase for report in run_rounds(replace(run, algorithm=make_rest())).reports[1:]]
     # Round 3 is above the harmful round 2, but not above round 1, which it started from.
     assert [(phase.sampled_round, phase.improve) for phase in phases] == [(1, 0), (1, 1), (3, 0), (4, 0), (4, 1)]
     assert [phase.lr_scale for phase in phases] == [1, 0.5, 0.5, 0.5, 0.25]

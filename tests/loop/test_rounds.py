@@ -46,6 +46,7 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.report import rewrite_report
+from support.algorithms import RAFT_OPTIONS
 from support.align import align
 from support.disk import CORRUPTIONS, corrupt_file
 from support.tiny_runs import (
@@ -618,7 +619,7 @@ def test_replay_and_user_data_fractions(tmp_path):
         algorithm={"replay": 0.25},
         data={"path": "unused", "mix_ratio": 0.5},
     )
-    result = run_to_end(config, algorithm=RecordingRaft(), data=make_user_examples(3))
+    result = run_to_end(config, algorithm=RecordingRaft(**RAFT_OPTIONS), data=make_user_examples(3))
     assert [report.selected for report in result.reports] == [0, 8, 16]
     # Round 1: 4 of its own and as many images; round 2: 4 of its own, 4 of round 1, 8 images.
     trial = Counter({"0001": 1, "data": 1})
@@ -662,7 +663,7 @@ def test_export_uses_best_round(tmp_path):
         tmp_path, rounds=7, training={"steps": 12, "save_every_steps": 5}, sampling={"samples_per_prompt": 4}
     )
     policy = ThreeWeights()
-    result = run_to_end(config, algorithm=BestThenWorst(), policy=policy)
+    result = run_to_end(config, algorithm=BestThenWorst(**RAFT_OPTIONS), policy=policy)
     rewards = [report.evaluations[0].metrics["reward"].mean for report in result.reports]
     assert result.verdict.round == 2 == max(range(8), key=rewards.__getitem__) and rewards[7] < rewards[2]
     best = checkpoint.CheckpointManager(config.folder / "checkpoints").load(2).tensors("adapter")
@@ -673,7 +674,7 @@ def test_export_uses_best_round(tmp_path):
     assert aligned.gains["reward"].mean == of_round.gains["reward"].mean
     widths = [gain.high - gain.low for gain in (aligned.gains["reward"], of_round.gains["reward"])]
     assert widths[0] > widths[1]  # it is the best of seven
-    again = run_to_end(config, algorithm=BestThenWorst(), resume=True)
+    again = run_to_end(config, algorithm=BestThenWorst(**RAFT_OPTIONS), resume=True)
     assert read_exported_adapter(again.folder) == read_exported_adapter(result.folder)
 
 
@@ -685,20 +686,6 @@ def test_export_uses_ema_weights(tmp_path):
     assert policy.export(tmp_path) is None
     assert read_exported_adapter(result.folder) == (tmp_path / ADAPTER_FILE).read_bytes()
     assert not torch.equal(saved.tensors("ema")["color"], saved.tensors("adapter")["color"])
-
-
-@pytest.mark.integration
-def test_early_stopping_on_plateau(tmp_path):
-    config = make_tiny_config(
-        tmp_path, rounds=9, training={"learning_rate": 1e-9}, evaluation={"plateau_rounds": 3, "seeds_per_prompt": 2}
-    )
-    display = RecordingDisplay()
-    result = run_to_end(config, display=display)
-    assert len(result.reports) == 4
-    [message] = display.messages
-    assert message.startswith("stopped after round 3")
-    assert "evaluation.plateau_rounds" in message
-    assert len(run_to_end(config, resume=True).reports) == 4
 
 
 @pytest.mark.integration

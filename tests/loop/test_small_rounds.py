@@ -6,12 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 import raftdiff
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.loading import dump_config, load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.static_plan import build_static_plan
@@ -107,16 +105,3 @@ def test_losses_with_a_baseline_train_on_images_of_ten_steps(settings, steps):
 def test_small_round_has_a_lower_target_drift(per_round, drift):
     config = RunConfig(prompts={"per_round": per_round}, sampling={"samples_per_prompt": 4})
     assert resolve(config).training.target_drift == drift
-
-
-@pytest.mark.parametrize(("algorithm", "steps"), [("raft", 25), ("reward-gradient", 7)])
-def test_run_of_0_4_keeps_its_steps(tmp_path, algorithm, steps):
-    values = yaml.safe_load(dump_config(resolve(RunConfig(algorithm=algorithm))))
-    del values["sampling"]["rollout_steps"], values["training"]["loss_weighting"]
-    values["sampling"] |= {"trajectory_steps": 7, "draft": None}
-    if algorithm == "raft":
-        values["algorithm"]["options"] |= {"norm_weight": 0.0, "anchor_below": 0.0}
-    path = tmp_path / "config.yaml"
-    path.write_text(yaml.safe_dump(values), encoding="utf-8")
-    config = resolve(load_saved_config(path))
-    assert config.sampling.num_rollout_steps == steps

@@ -12,13 +12,13 @@ import pytest
 import torch
 from accelerate import Accelerator
 
-from raftdiff.algorithms.raft import Raft
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
 from raftdiff.loop.budget import compute_round_size
 from raftdiff.loop.trainer import Trainer, _get_batch_indices
+from support.algorithms import make_raft
 from support.rounding import assert_same
 
 
@@ -81,7 +81,7 @@ def make_examples(*rows: tuple[float, float], weights: Sequence[float] | None = 
 def make_trainer(policy: LinearPolicy, *, rounds: int = 1, **settings) -> Trainer:
     return Trainer(
         policy,
-        Raft(),
+        make_raft(),
         TrainingConfig(**{"learning_rate": 0.1, "weight_decay": 0.0, "max_grad_norm": 1e9} | settings),
         seed=3,
         rounds=rounds,

@@ -20,6 +20,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.loop.trial import run_trial_step
 from raftdiff.reward_models.function import FunctionReward
+from support.algorithms import RAFT_OPTIONS
 from support.families import CALLS, make_pipeline
 from support.tiny_runs import (
     PROMPTS,
@@ -97,7 +98,7 @@ def test_trial_counts_one_sample_and_one_training_row(tmp_path: Path):
 def test_failing_loss_stops_run_in_one_line_and_leaves_folder_usable(tmp_path: Path):
     config = make_tiny_config(tmp_path, rounds=1)
     with pytest.raises(TrainingError, match=r"loss of algorithm raft.*IndexError: first line second line") as caught:
-        run_rounds(make_three_weights_run(config, algorithm=BrokenLoss()))
+        run_rounds(make_three_weights_run(config, algorithm=BrokenLoss(**RAFT_OPTIONS)))
     assert isinstance(caught.value.__cause__, IndexError)
     run_rounds(make_three_weights_run(config))
     assert read_exported_adapter(config.folder)
@@ -107,22 +108,27 @@ def test_failing_loss_stops_run_in_one_line_and_leaves_folder_usable(tmp_path: P
 def test_resumed_run_takes_trial_if_it_has_round_left(tmp_path: Path):
     config = make_tiny_config(tmp_path, rounds=1)
     run_rounds(make_three_weights_run(config))
-    run_rounds(make_three_weights_run(config, algorithm=BrokenLoss()), resume=True)
+    run_rounds(make_three_weights_run(config, algorithm=BrokenLoss(**RAFT_OPTIONS)), resume=True)
     with pytest.raises(TrainingError, match="trial step"):
-        run_rounds(make_three_weights_run(make_tiny_config(tmp_path, rounds=2), algorithm=BrokenLoss()), resume=True)
+        run_rounds(
+            make_three_weights_run(make_tiny_config(tmp_path, rounds=2), algorithm=BrokenLoss(**RAFT_OPTIONS)),
+            resume=True,
+        )
 
 
 def test_loss_is_tried_despite_filters_and_invalid_samples(tmp_path: Path):
     policy = ThreeWeights(invalid=PROMPTS[:2])
     with pytest.raises(TrainingError, match="IndexError"):
         run_trial_step(
-            make_three_weights_run(make_tiny_config(tmp_path), policy=policy, algorithm=BrokenLoss(min_reward=25.0))
+            make_three_weights_run(
+                make_tiny_config(tmp_path), policy=policy, algorithm=BrokenLoss(min_reward=25.0, **RAFT_OPTIONS)
+            )
         )
 
 
 def test_oom_error_names_settings(tmp_path: Path):
     with pytest.raises(ConfigError, match="out of memory at batch size 1.*gradient_checkpointing"):
-        run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), algorithm=OutOfMemory()))
+        run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), algorithm=OutOfMemory(**RAFT_OPTIONS)))
 
 
 def test_reward_that_always_raises_stops_run_before_it_starts(tmp_path: Path):

@@ -45,7 +45,7 @@ def make_model() -> LanguageModel:
 
 
 def make_policy(*, chat: bool = True) -> LanguagePolicy:
-    return LanguagePolicy(make_model(), AdapterConfig(rank=2), max_new_tokens=8, chat=chat)
+    return LanguagePolicy(make_model(), AdapterConfig(rank=2, targets="attention"), max_new_tokens=8, chat=chat)
 
 
 def decode(tokens) -> str:
@@ -110,9 +110,9 @@ def test_sft_learns_end_of_turn_of_templated_prompts(tmp_path):
 def test_end_of_turn_is_read_from_template(suffix, expected):
     model = make_model()
     model.tokenizer.chat_template = "{{ messages[-1].content }}" + suffix
-    completion = LanguagePolicy(model, AdapterConfig(rank=2), max_new_tokens=8).output_encoder.encode_completion(
-        Prompt(text="a"), "b"
-    )
+    completion = LanguagePolicy(
+        model, AdapterConfig(rank=2, targets="attention"), max_new_tokens=8
+    ).output_encoder.encode_completion(Prompt(text="a"), "b")
     assert decode(completion.tokens_T) == f"b{expected}"
 
 

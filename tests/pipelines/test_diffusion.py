@@ -187,7 +187,7 @@ def test_scheduler_and_encode_prompt_are_restored_after_failure(family: str):
 @a_unet_and_a_transformer
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_reference_equals_base_after_training(family: str, method):
-    policy = make_policy(family, AdapterConfig(method=method, rank=2))
+    policy = make_policy(family, AdapterConfig(method=method, rank=2, targets="attention"))
     samples, noise = make_batch(policy)
     with torch.no_grad():
         base_B = policy.per_sample_loss(samples, noise)
@@ -203,7 +203,7 @@ def test_reference_equals_base_after_training(family: str, method):
 @a_unet_and_a_transformer
 @pytest.mark.parametrize("method", ["lora", "full"])
 def test_reference_pass_before_backward_keeps_gradients(family: str, method):
-    policy = make_policy(family, AdapterConfig(method=method, rank=2))
+    policy = make_policy(family, AdapterConfig(method=method, rank=2, targets="attention"))
     samples, noise = make_batch(policy)
     perturb_adapter(policy)
     expected = torch.autograd.grad(policy.per_sample_loss(samples, noise).sum(), policy.parameters(), allow_unused=True)
@@ -220,7 +220,7 @@ def test_reference_pass_before_backward_keeps_gradients(family: str, method):
 
 @pytest.mark.integration
 def test_lora_dropout_is_training_only():
-    policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5))
+    policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5, targets="attention"))
     perturb_adapter(policy)
     samples, noise = make_batch(policy)
     assert_same(policy.sample(PROMPTS, SEEDS)[0].latents, samples[0].latents)
@@ -233,7 +233,7 @@ def test_lora_dropout_is_training_only():
 @pytest.mark.processor
 @a_unet_and_a_transformer
 def test_gradient_checkpointing_replays_dropout_after_reference_pass(family: str):
-    policies = [make_policy(family, AdapterConfig(rank=2, dropout=0.5)) for _ in range(2)]
+    policies = [make_policy(family, AdapterConfig(rank=2, dropout=0.5, targets="attention")) for _ in range(2)]
     policies[1].denoiser.enable_gradient_checkpointing()
     gradients = []
     for policy in policies:
@@ -252,7 +252,7 @@ def test_gradient_checkpointing_replays_dropout_after_reference_pass(family: str
 
 @pytest.mark.integration
 def test_loaded_lora_has_no_dropout(tmp_path: Path):
-    policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5))
+    policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5, targets="attention"))
     perturb_adapter(policy)
     assert policy.export(tmp_path) is None
     pipeline = build("sd-eps")
@@ -291,14 +291,14 @@ def test_lora_init_preserves_global_rng(family: str, monkeypatch):
     pipeline = FAMILIES[family]()
     monkeypatch.setattr(torch.cuda, "manual_seed_all", seeded.append)
     before = torch.get_rng_state()
-    DiffusionPolicy(pipeline, AdapterConfig(rank=2))
+    DiffusionPolicy(pipeline, AdapterConfig(rank=2, targets="attention"))
     assert torch.equal(torch.get_rng_state(), before) and not seeded
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("family", "method"), [("sd-eps", "lora"), ("sd3", "lora"), ("sd-eps", "full")])
 def test_adapter_state_transfers_between_policies(family: str, method):
-    adapter = AdapterConfig(method=method, rank=2)
+    adapter = AdapterConfig(method=method, rank=2, targets="attention")
     trained, fresh = make_policy(family, adapter), make_policy(family, adapter)
     perturb_adapter(trained)
     samples, noise = make_batch(trained)
@@ -327,7 +327,7 @@ def test_adapter_of_another_model_is_rejected():
     wrong = {
         "0 of": {f"other.{n}": t for n, t in state.items()},
         repr(name): {n: t for n, t in state.items() if n != name},
-        "another rank": make_policy("sd-eps", AdapterConfig(rank=3)).adapter_state(),
+        "another rank": make_policy("sd-eps", AdapterConfig(rank=3, targets="attention")).adapter_state(),
     }
     for message, adapter in wrong.items():
         with pytest.raises(WeightsError) as error:
@@ -533,7 +533,9 @@ def test_any_scheduler_preserves_latents_seed_and_loss(scheduler):
     policy = make_policy("sd-eps")
     pipeline = build("sd-eps")
     pipeline.scheduler = scheduler.from_config(pipeline.scheduler.config)
-    other = DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=3, guidance_scale=1.0)
+    other = DiffusionPolicy(
+        pipeline, AdapterConfig(rank=2, targets="attention"), num_inference_steps=3, guidance_scale=1.0
+    )
     samples = other.sample(PROMPTS, SEEDS)
     for sample in samples:
         assert (decode(pipeline, sample.latents) - sample.image / 255).abs().max() <= 1 / 255
@@ -587,7 +589,9 @@ def test_pass_count_equals_denoiser_rows(family: str):
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3"])
 def test_bf16_base_trains_fp32_lora(family: str):
     pipeline = build(family).to(torch.bfloat16)
-    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, precision="bf16")
+    policy = DiffusionPolicy(
+        pipeline, AdapterConfig(rank=2, targets="attention"), num_inference_steps=2, precision="bf16"
+    )
     assert {p.dtype for p in policy.parameters()} == {torch.float32}
     samples, noise = make_batch(policy)
     loss_B = policy.per_sample_loss(samples, noise)

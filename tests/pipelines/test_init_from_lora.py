@@ -27,7 +27,7 @@ def make_initialized_policy(path: Path, family: str = "sd-eps", **adapter: Any) 
 
 def make_trained_policy(family: str = "sd-eps", **adapter: Any) -> Any:
     """A policy whose LoRA has moved away from the base."""
-    policy = make_policy(family, adapter=AdapterConfig(**({"rank": 2} | adapter)))
+    policy = make_policy(family, adapter=AdapterConfig(**({"rank": 2, "targets": "attention"} | adapter)))
     perturb_adapter(policy)
     return policy
 
@@ -147,7 +147,7 @@ def test_init_from_lora_with_only_text_encoder_layers(tmp_path: Path):
 
 
 def test_llm_starts_from_peft_folder(tmp_path: Path):
-    policy = LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=4)
+    policy = LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2, targets="attention"), max_new_tokens=4)
     perturb_adapter(policy)
     samples = policy.sample(PROMPTS, SEEDS)
     noise = policy.draw_noise(samples, torch.Generator())

@@ -26,7 +26,6 @@ from transformers import (
     OPTForCausalLM,
 )
 
-from raftdiff.algorithms.dpo import Dpo
 from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Example, Prompt, Sample, pad_rows
@@ -36,6 +35,7 @@ from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.sampler import sample_tokens
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
+from support.algorithms import make_dpo
 from support.rounding import assert_same
 from support.tiny_text import CONTEXT, END, FAMILIES, PROMPTS, WORDS, make_tiny_language_model, make_tiny_tokenizer
 
@@ -52,7 +52,7 @@ def make_perturbed_policy(
 ) -> LanguagePolicy:
     """At a little distance from its base."""
     settings = {"max_new_tokens": 8, "temperature": 0.8} | settings
-    adapter = settings.pop("adapter", AdapterConfig(rank=2))
+    adapter = settings.pop("adapter", AdapterConfig(rank=2, targets="attention"))
     return perturb_policy(LanguagePolicy(model or make_tiny_language_model(family), adapter, **settings))
 
 
@@ -386,7 +386,9 @@ def test_reference_equals_base_model(family: str):
 
 
 def test_adapter_init_is_identity_and_deterministic():
-    one, other = (LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2)) for _ in range(2))
+    one, other = (
+        LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2, targets="attention")) for _ in range(2)
+    )
     ids = torch.tensor([[2, 3, 4]])
     assert_same(one.model(ids).logits, make_tiny_language_model().transformer(ids).logits)
     state = other.adapter_state()
@@ -397,13 +399,15 @@ def test_adapter_init_is_identity_and_deterministic():
 def test_adapter_state_round_trips_and_rejects_other_shapes(family: str):
     policy, fresh = (
         make_perturbed_policy(family),
-        LanguagePolicy(make_tiny_language_model(family), AdapterConfig(rank=2)),
+        LanguagePolicy(make_tiny_language_model(family), AdapterConfig(rank=2, targets="attention")),
     )
     fresh.load_adapter(policy.adapter_state())
     ids = torch.tensor([[2, 3, 4]])
     assert_same(fresh.model(ids).logits, policy.model(ids).logits)
     with pytest.raises(WeightsError, match="another rank or base"):
-        make_perturbed_policy(family, adapter=AdapterConfig(rank=3)).load_adapter(policy.adapter_state())
+        make_perturbed_policy(family, adapter=AdapterConfig(rank=3, targets="attention")).load_adapter(
+            policy.adapter_state()
+        )
     other = make_perturbed_policy("gpt2" if family != "gpt2" else "llama")
     with pytest.raises(WeightsError, match="is only on one side"):
         other.load_adapter(policy.adapter_state())
@@ -459,7 +463,7 @@ def test_gradient_checkpointing_recomputes_layers():
 
 
 def test_lora_dropout_is_training_only():
-    policy = make_perturbed_policy(adapter=AdapterConfig(rank=2, dropout=0.5))
+    policy = make_perturbed_policy(adapter=AdapterConfig(rank=2, dropout=0.5, targets="attention"))
     samples = policy.sample(ASKED, SEEDS)
     noise = policy.draw_noise(samples, GENERATOR)
     assert not torch.equal(policy.per_sample_loss(samples, noise), policy.per_sample_loss(samples, noise))
@@ -473,7 +477,9 @@ def test_gradient_checkpointing_replays_dropout_after_reference_pass():
     gradients = []
     for checkpointing in (False, True):
         policy = perturb_policy(
-            make_perturbed_policy(adapter=AdapterConfig(rank=2, dropout=0.5), gradient_checkpointing=checkpointing)
+            make_perturbed_policy(
+                adapter=AdapterConfig(rank=2, dropout=0.5, targets="attention"), gradient_checkpointing=checkpointing
+            )
         )
         samples = policy.sample(ASKED, SEEDS)
         torch.manual_seed(0)
@@ -488,12 +494,12 @@ def test_gradient_checkpointing_replays_dropout_after_reference_pass():
 def test_lora_and_value_head_init_preserve_global_rng():
     model = make_tiny_language_model()
     before = torch.get_rng_state()
-    LanguagePolicy(model, AdapterConfig(rank=2), value_head=True)
+    LanguagePolicy(model, AdapterConfig(rank=2, targets="attention"), value_head=True)
     assert torch.equal(torch.get_rng_state(), before)
 
 
 def test_lora_with_dropout_is_exported(tmp_path: Path):
-    policy = perturb_policy(make_perturbed_policy(adapter=AdapterConfig(rank=2, dropout=0.5)))
+    policy = perturb_policy(make_perturbed_policy(adapter=AdapterConfig(rank=2, dropout=0.5, targets="attention")))
     assert policy.export(tmp_path) is None
     again = LanguagePolicy(make_tiny_language_model(), AdapterConfig(init_from=str(tmp_path)))
     for name, tensor in again.adapter_state().items():
@@ -533,7 +539,9 @@ def test_value_head_predicts_before_each_token():
 
 @pytest.mark.integration
 def test_value_head_is_zero_initialized_trained_saved_and_not_exported(tmp_path):
-    policy = LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=8, value_head=True)
+    policy = LanguagePolicy(
+        make_tiny_language_model(), AdapterConfig(rank=2, targets="attention"), max_new_tokens=8, value_head=True
+    )
     samples = policy.sample(ASKED, SEEDS)
     assert not policy.log_prob_and_value(samples)[1].any()
     perturb_policy(policy)
@@ -541,7 +549,9 @@ def test_value_head_is_zero_initialized_trained_saved_and_not_exported(tmp_path)
     assert all(p.grad is not None and p.grad.any() for p in policy.parameters())
     state = policy.adapter_state()
     assert {name for name in state if "value" in name} == {"value_head.weight", "value_head.bias"}
-    again = LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=8, value_head=True)
+    again = LanguagePolicy(
+        make_tiny_language_model(), AdapterConfig(rank=2, targets="attention"), max_new_tokens=8, value_head=True
+    )
     again.load_adapter(state)
     assert_same(again.log_prob_and_value(samples)[1], policy.log_prob_and_value(samples)[1])
     assert policy.export(tmp_path, {}) is None
@@ -603,7 +613,7 @@ def test_adapter_merges_and_unloads(tmp_path):
     base = fresh.transformer(ids).logits
     load_lora(fresh, str(tmp_path))
     torch.testing.assert_close(fresh.transformer(ids).logits, aligned, atol=1e-5, rtol=1e-5)
-    LanguagePolicy(fresh, AdapterConfig(rank=2))  # and can carry another
+    LanguagePolicy(fresh, AdapterConfig(rank=2, targets="attention"))  # and can carry another
     with pytest.raises(WeightsError, match="does not fit"):
         load_lora(make_tiny_language_model("gpt2"), str(tmp_path))
     assert remove_policy_lora(policy.pipeline)
@@ -613,11 +623,11 @@ def test_adapter_merges_and_unloads(tmp_path):
 @every_family
 def test_model_with_adapter_is_rejected_until_unloaded(family: str):
     model = make_tiny_language_model(family)
-    LanguagePolicy(model, AdapterConfig(rank=2))
+    LanguagePolicy(model, AdapterConfig(rank=2, targets="attention"))
     with pytest.raises(ConfigError, match="already carries the LoRA 'raftdiff'"):
-        LanguagePolicy(model, AdapterConfig(rank=2))
+        LanguagePolicy(model, AdapterConfig(rank=2, targets="attention"))
     assert remove_policy_lora(model)
-    LanguagePolicy(model, AdapterConfig(rank=2))
+    LanguagePolicy(model, AdapterConfig(rank=2, targets="attention"))
 
 
 # -- own texts ---------------------------------------------------------------------------------------------------------
@@ -686,7 +696,7 @@ def test_unloadable_model_is_rejected(tmp_path):
 def test_export_check_is_exact_in_any_precision(dtype: torch.dtype, tmp_path):
     language_model = make_tiny_language_model()
     language_model.transformer.to(dtype)
-    policy = perturb_policy(LanguagePolicy(language_model, AdapterConfig(rank=2)), size=0.003)
+    policy = perturb_policy(LanguagePolicy(language_model, AdapterConfig(rank=2, targets="attention")), size=0.003)
     ids = torch.tensor([[3, 4, 5, 6]])
     with torch.no_grad(), policy.reference():
         base = policy.model(ids).logits.float()
@@ -778,7 +788,7 @@ def test_remote_code_is_never_run(tmp_path, monkeypatch):
 def test_multi_epoch_round_caches_reference_and_resume_is_exact():
     def begin() -> Trainer:
         config = TrainingConfig(learning_rate=0.05, batch_size=2, epochs=3)
-        return Trainer(make_perturbed_policy(), Dpo(), config, seed=0, rounds=1, accelerator=Accelerator())
+        return Trainer(make_perturbed_policy(), make_dpo(), config, seed=0, rounds=1, accelerator=Accelerator())
 
     whole, resumed, states = begin(), begin(), {}
     samples = whole.policy.sample([*ASKED, *ASKED, *ASKED], range(12))

@@ -23,7 +23,6 @@ from diffusers import (
 from diffusers.models.attention_dispatch import _AttentionBackendRegistry
 from safetensors.torch import load_file, save_file
 
-from raftdiff.algorithms.raft import Raft
 from raftdiff.assembly.build import build_policy
 from raftdiff.assembly.devices import build_accelerator, build_offloading, resolve_device
 from raftdiff.config.loading import is_immutable, parse_config
@@ -45,6 +44,7 @@ from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.storage.files import publish_folder
 from support import tiny_models
+from support.algorithms import make_raft
 from support.align import align
 from support.families import CALLS, FAMILIES, make_pipeline
 from support.policies import PROMPTS, SEEDS, build, make_batch, make_policy, perturb_adapter
@@ -409,7 +409,7 @@ def check_exact_resume(config: TrainingConfig) -> dict[str, torch.Tensor]:
     [sample, *_] = QuadraticPolicy().sample(PROMPTS[:1], SEEDS[:1])
 
     def trainer(policy: Any) -> Trainer:
-        return Trainer(policy, Raft(), config, seed=0, rounds=1, accelerator=Accelerator())
+        return Trainer(policy, make_raft(), config, seed=0, rounds=1, accelerator=Accelerator())
 
     assert config.steps
     straight, states, half = trainer(QuadraticPolicy()), {}, config.steps // 2
@@ -453,7 +453,7 @@ def test_missing_8_bit_optimizer_names_extra(monkeypatch):
     ):
         Trainer(
             QuadraticPolicy(),
-            Raft(),
+            make_raft(),
             TrainingConfig(optimizer="adamw8bit", learning_rate=1e-4),
             seed=0,
             rounds=1,
@@ -688,7 +688,9 @@ NAMED_ARGUMENTS = {
 
 
 def make_policy_with(call: dict[str, Any], family: str, pipeline: Any) -> DiffusionPolicy:
-    return DiffusionPolicy(pipeline, AdapterConfig(rank=2), num_inference_steps=2, call_kwargs=CALLS[family] | call)
+    return DiffusionPolicy(
+        pipeline, AdapterConfig(rank=2, targets="attention"), num_inference_steps=2, call_kwargs=CALLS[family] | call
+    )
 
 
 @pytest.mark.integration

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import pytest
 import torch
-import yaml
 from peft.tuners.lora import LoraLayer
 
-from raftdiff.config.loading import dump_config, load_saved_config
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.loop.rounds import run_rounds
-from support.families import CALLS, assert_trains, make_pipeline, make_policy
-from support.tiny_runs import make_pipeline_run, make_tiny_config
+from support.families import assert_trains, make_pipeline, make_policy
 
 
-def test_default_targets_reach_single_blocks_of_flux2(caplog):
+def test_policy_that_is_constructed_by_hand_trains_the_layers_that_a_run_does():
+    by_hand = make_policy("sd-eps", adapter=AdapterConfig())
+    of_run = make_policy("sd-eps", adapter=resolve(RunConfig()).adapter)
+    assert by_hand.adapter.config == of_run.adapter.config
+
+
+def test_attention_targets_reach_single_blocks_of_flux2(caplog):
     targets = make_policy("flux2-klein").adapter.config.target_modules
     assert "single_transformer_blocks.0.attn.to_qkv_mlp_proj" in targets
     assert "single_transformer_blocks.0.attn.to_out" in targets
@@ -57,24 +60,3 @@ def test_flux_leaves_out_only_what_invokeai_cannot_load(targets: str):
     trained = {name for name, module in policy.denoiser.named_modules() if isinstance(module, LoraLayer)}
     expected = {name for name in list_linear_layers("flux") if "guidance" not in name} - {"norm_out.linear"}
     assert trained == expected
-
-
-def dump_like_0_3(config: RunConfig, **_: object) -> str:
-    values = yaml.safe_load(dump_config(config))
-    values["adapter"]["targets"] = "linear"
-    del values["training"]["target_drift"]
-    return yaml.safe_dump(values)
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize("family", ["flux", "flux2-klein"])
-def test_flux_run_of_0_3_resumes_with_all_its_layers(family: str, tmp_path):
-    adapter = {"targets": sorted(list_linear_layers(family))}
-    config = make_tiny_config(tmp_path, rounds=1, adapter=adapter, model={"call_kwargs": CALLS[family]})
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftdiff.loop.resume.dump_config", dump_like_0_3)
-        patch.setattr("raftdiff.loop.checkpointing.dump_config", dump_like_0_3)
-        run_rounds(make_pipeline_run(config, pipeline=make_pipeline(family)))
-
-    longer = load_saved_config(config.paths.config).model_copy(update={"rounds": 2})
-    assert run_rounds(make_pipeline_run(longer, pipeline=make_pipeline(family)), resume=True).reports[-1].round == 2

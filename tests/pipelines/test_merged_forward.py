@@ -15,7 +15,7 @@ from support.policies import PROMPTS, SEEDS, SIZE, build, perturb_adapter
 
 def make_policy(method: str = "lora", device: object = "cpu") -> DiffusionPolicy:
     pipeline = build("sd-eps").to(device, torch.bfloat16)
-    adapter = AdapterConfig(rank=2, alpha=4, method=method)
+    adapter = AdapterConfig(rank=2, alpha=4, method=method, targets="attention")
     return DiffusionPolicy(
         pipeline, adapter, call_kwargs=SIZE, num_inference_steps=2, guidance_scale=1.0, precision="bf16"
     )

@@ -90,7 +90,7 @@ def policies(request) -> list[Any]:
     family = request.param
     scale = 1.0 if family == "flux" else 3.0  # its blocks have no guider
     settings = {"guidance_scale": scale, "caption_dropout": 0.5}
-    adapter = AdapterConfig(rank=2, text_encoders=family == "flux")
+    adapter = AdapterConfig(rank=2, text_encoders=family == "flux", targets="attention")
     pair = []
     for pipeline in (make_pipeline(family), convert_to_modular(make_pipeline(family))):
         pair.append(make_policy(family, pipeline, adapter=adapter, **settings))

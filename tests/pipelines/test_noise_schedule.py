@@ -70,7 +70,7 @@ def test_optimal_prediction_is_linear_for_gaussian_data(prediction: str, expecte
 
 def test_min_snr_is_rejected_for_flow_matching():
     with pytest.raises(ConfigError, match=r"training\.snr_gamma"):
-        DiffusionPolicy(tiny_models.FAMILIES["sd3"](), AdapterConfig(rank=2), snr_gamma=5.0)
+        DiffusionPolicy(tiny_models.FAMILIES["sd3"](), AdapterConfig(rank=2, targets="attention"), snr_gamma=5.0)
 
 
 # logit-normal at its quartiles is sigmoid(-+.67449) = .33749 and .66251; mode is u + 1.29 (cos^2(pi u / 2) - 1 + u),

@@ -24,7 +24,7 @@ ASKED = [QUESTION, OTHER, QUESTION, QUESTION, OTHER, QUESTION]
 
 def make_trained_policy(model: LanguageModel) -> LanguagePolicy:
     """At a distance from its base."""
-    policy = LanguagePolicy(model, AdapterConfig(rank=2), max_new_tokens=6)
+    policy = LanguagePolicy(model, AdapterConfig(rank=2, targets="attention"), max_new_tokens=6)
     for p in policy.parameters():
         p.data += 0.2 * torch.randn(p.shape, generator=torch.Generator().manual_seed(5))
     return policy

@@ -257,7 +257,7 @@ def test_quantized_language_model_samples_trains_and_exports(
         loaded = AutoModelForCausalLM.from_pretrained(save_model("text"), quantization_config=form)
         model = LanguageModel(transformer=loaded, tokenizer=make_tiny_language_model().tokenizer)
     assert get_quantized_format(model.transformer) == quantization
-    policy = LanguagePolicy(model, AdapterConfig(rank=2), max_new_tokens=6)
+    policy = LanguagePolicy(model, AdapterConfig(rank=2, targets="attention"), max_new_tokens=6)
     perturb_adapter(policy)
     samples = policy.sample(PROMPTS, SEEDS)
     policy.per_sample_loss(samples, policy.draw_noise(samples, torch.Generator())).sum().backward()

@@ -103,7 +103,7 @@ def test_each_round_is_sampled_with_its_lora_on_server(tmp_path, algorithm):
     assert list(dict.fromkeys(names)) == [first, "base", second, last]  # the trial step comes before the base model
     assert list(vllm.models) == ["base", last]  # the others are unloaded
     assert [path.name for path in (tmp_path / "shared" / "run").iterdir()] == [last]
-    policy = LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2), max_new_tokens=6)
+    policy = LanguagePolicy(make_tiny_language_model(), AdapterConfig(rank=2, targets="attention"), max_new_tokens=6)
     samples = SampleStore(result.folder).read_samples(1)
     with torch.no_grad():
         log_prob_BT = policy.log_prob(samples, [None] * len(samples))  # a fresh LoRA is that of the first round

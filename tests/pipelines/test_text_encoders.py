@@ -16,7 +16,7 @@ from support.families import assert_trains, generate_reference, make_batch, make
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_pipeline_run, make_tiny_config, read_exported_adapter
 
-ADAPTER = AdapterConfig(rank=2, text_encoders=True)
+ADAPTER = AdapterConfig(rank=2, text_encoders=True, targets="attention")
 
 
 @pytest.mark.integration

@@ -42,7 +42,9 @@ def make_perturbed_policy(family: str, scheduler: Any = None, precision: Any = "
         pipeline.scheduler = scheduler
     settings = {"num_inference_steps": STEPS, "guidance_scale": 1.0} | settings
     call = {"height": 16, "width": 16}
-    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2), call_kwargs=call, precision=precision, **settings)
+    policy = DiffusionPolicy(
+        pipeline, AdapterConfig(rank=2, targets="attention"), call_kwargs=call, precision=precision, **settings
+    )
     generator = torch.Generator().manual_seed(5)
     for p in policy.parameters():
         p.data += 0.1 * torch.randn(p.shape, generator=generator)

@@ -40,7 +40,9 @@ families = pytest.mark.parametrize("family", VIDEO_FAMILIES)
 
 def make_video_policy(family: str, pipeline: Any = None, **settings: Any) -> DiffusionPolicy:
     pipeline = pipeline or make_video_pipeline(family)
-    return DiffusionPolicy(pipeline, AdapterConfig(rank=2), call_kwargs=VIDEO_CALL, **GUIDED | settings)
+    return DiffusionPolicy(
+        pipeline, AdapterConfig(rank=2, targets="attention"), call_kwargs=VIDEO_CALL, **GUIDED | settings
+    )
 
 
 def generate_reference_videos(pipeline: Any) -> torch.Tensor:
@@ -164,7 +166,7 @@ def test_unsupported_settings_are_rejected(tmp_path):
             )
         )
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and rewards have gradients of images only"):
-        make_video_policy("ltx").check_run(RewardGradient())
+        make_video_policy("ltx").check_run(RewardGradient(last_steps=1))
     with pytest.raises(ConfigError, match="LTXPipeline generates videos, and this returns images"):
         best_of(pipeline, rewards["redness"], n=2, batch_size=1)
     two = make_video_pipeline("wan")

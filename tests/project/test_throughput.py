@@ -20,7 +20,11 @@ from support.tiny_models import FAMILIES
 @pytest.mark.parametrize("family", FAMILIES)
 def test_bare_denoiser_matches_policy(family):
     policy = DiffusionPolicy(
-        FAMILIES[family](), AdapterConfig(rank=2), num_inference_steps=1, guidance_scale=1.0, batch_size=2
+        FAMILIES[family](),
+        AdapterConfig(rank=2, targets="attention"),
+        num_inference_steps=1,
+        guidance_scale=1.0,
+        batch_size=2,
     )
     prompts = fresh_prompts(2)
     x = torch.stack([s.latents for s in policy.sample(prompts, [0, 1])])

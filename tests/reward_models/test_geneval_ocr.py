@@ -15,8 +15,6 @@ import torch
 from PIL import Image, ImageDraw, ImageFont
 from transformers import CLIPTokenizer, Owlv2Config, Owlv2ForObjectDetection, Owlv2ImageProcessor, Owlv2Processor
 
-from raftdiff.config.loading import load_saved_config
-from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.content.geneval import GenEvalReward, check_requirements, find_relations, parse_requirements
@@ -172,12 +170,3 @@ def test_geneval_example_of_guide_asks_for_exactly_two(num_cats, passes):
     [row] = re.findall(r'^{"prompt": "a photo of two cats".*', guide, re.MULTILINE)
     wanted = parse_requirements(Prompt(text="", metadata=json.loads(row)))
     assert all(check_requirements(*wanted, {"cat": [CUP] * num_cats}, lambda boxes, name: [])) == passes
-
-
-@pytest.mark.parametrize(("is_old", "options"), [(True, {"rule": "flow-grpo"}), (False, {})])
-def test_run_of_0_4_keeps_published_ocr_rule(tmp_path, is_old, options):
-    values = RunConfig.model_validate({"rewards": ["ocr"]}).model_dump(mode="json")
-    if is_old:
-        values["sampling"]["trajectory_steps"] = values["sampling"].pop("rollout_steps")
-    (tmp_path / "config.yaml").write_text(json.dumps(values))
-    assert load_saved_config(tmp_path / "config.yaml").rewards[0].options == options

@@ -7,7 +7,7 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.assembly.devices import resolve_device, resolve_dtypes
-from raftdiff.config.loading import dump_config
+from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.runtime.precision import resolve_dtype
 
@@ -45,7 +45,7 @@ def test_run_keeps_dtypes_on_other_device(bf16_gpu, tmp_path):
     config = RunConfig(output=str(tmp_path))
     on_cpu = resolve_dtypes(config, torch.device("cpu"))
     config.folder.mkdir()
-    (config.folder / "config.yaml").write_text(dump_config(on_cpu))
+    (config.folder / "config.yaml").write_text(dump_saved_config(on_cpu))
     assert resolve_dtypes(config, torch.device("cuda")) == on_cpu  # asked for again
     assert resolve_dtypes(on_cpu, torch.device("cuda")) == on_cpu  # resumed
 

@@ -29,7 +29,7 @@ def make_policy(
     family: str, adapter: AdapterConfig | None = None, call_kwargs: dict[str, Any] | None = None, **settings
 ):
     settings = {"num_inference_steps": 2, "guidance_scale": 1.0, "caption_dropout": 0.0} | settings
-    adapter = adapter or AdapterConfig(rank=2)
+    adapter = adapter or AdapterConfig(rank=2, targets="attention")
     return DiffusionPolicy(build(family), adapter, call_kwargs=SIZE | (call_kwargs or {}), **settings)
 
 

@@ -68,7 +68,7 @@ def make_png(color: str) -> bytes:
 
 def write_lora(folder: Path, seed: int, header: dict[str, str] | None = None) -> Path:
     """Export a random LoRA for the tiny pipeline, as a run does."""
-    policy = DiffusionPolicy(make_tiny_pipeline(), AdapterConfig(rank=2), num_inference_steps=2)
+    policy = DiffusionPolicy(make_tiny_pipeline(), AdapterConfig(rank=2, targets="attention"), num_inference_steps=2)
     generator = torch.Generator().manual_seed(seed)
     state = policy.adapter_state()
     policy.load_adapter({name: torch.randn(t.shape, generator=generator) for name, t in state.items()})

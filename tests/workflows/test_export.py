@@ -42,7 +42,7 @@ WITHOUT_LORA_METHODS = ["pixart-sigma", "hunyuan-dit"]
 
 def make_trained_policy(family: str, pipeline: Any = None, **adapter: Any) -> DiffusionPolicy:
     """A policy whose LoRA has moved away from the base."""
-    adapter = {"rank": 2} | adapter
+    adapter = {"rank": 2, "targets": "attention"} | adapter
     pipeline = pipeline or make_pipeline(family)
     policy = DiffusionPolicy(
         pipeline, AdapterConfig(**adapter), num_inference_steps=2, guidance_scale=1.0, call_kwargs=CALLS[family]
@@ -91,7 +91,7 @@ def test_kohya_skips_unmapped_layers_with_warning(tmp_path: Path, caplog):
     whole = policy.sample(prompts, range(4))
     assert all(torch.equal(tensor, before[name]) for name, tensor in policy.adapter_state().items())
     load_lora(base, str(file))
-    partly = DiffusionPolicy(base, AdapterConfig(rank=2), **settings).sample(prompts, range(4))
+    partly = DiffusionPolicy(base, AdapterConfig(rank=2, targets="attention"), **settings).sample(prompts, range(4))
     apart = torch.stack([(a.image.float() - b.image.float()).abs().mean() for a, b in zip(whole, partly, strict=True)])
     assert float(apart.mean()) == pytest.approx(lost, abs=0.11)
 
@@ -126,7 +126,11 @@ def test_pipeline_without_lora_loader_gets_peft_format(family, tmp_path: Path):
 def generate_latents(pipeline: Any, family: str) -> torch.Tensor:
     """What a pipeline draws alone, by a policy whose LoRA changes nothing yet and comes off again."""
     policy = DiffusionPolicy(
-        pipeline, AdapterConfig(rank=2), num_inference_steps=2, guidance_scale=1.0, call_kwargs=CALLS[family]
+        pipeline,
+        AdapterConfig(rank=2, targets="attention"),
+        num_inference_steps=2,
+        guidance_scale=1.0,
+        call_kwargs=CALLS[family],
     )
     samples = policy.sample(PROMPTS, SEEDS)
     assert remove_policy_lora(pipeline)

@@ -30,6 +30,7 @@ def lora_file(tmp_path: Path) -> Path:
 
 def make_trained_policy(family: str, **settings: Any) -> DiffusionPolicy:
     """Return a policy with a random LoRA of scale 2.5."""
+    settings = {"targets": "attention"} | settings
     policy = make_policy(family, adapter=AdapterConfig(rank=2, alpha=5, **settings))
     perturb_adapter(policy, 0.1)
     return policy
@@ -266,7 +267,9 @@ def test_kohya_export_rejects_biases_of_transformer(lora_file: Path, tmp_path: P
 )
 def test_header_identifies_base_model(family: str, config: dict, version: str, architecture: str, lora_file: Path):
     pipeline = make_pipeline(family)
-    lora = Lora(pipeline, "unet" if "unet" in pipeline.components else "transformer", AdapterConfig(rank=2))
+    lora = Lora(
+        pipeline, "unet" if "unet" in pipeline.components else "transformer", AdapterConfig(rank=2, targets="attention")
+    )
     lora.denoiser.register_to_config(**config)  # as published
     lora.save(lora_file, {}, format="kohya", dtype=torch.float32)
     header = read_header(lora_file)
@@ -278,7 +281,7 @@ def test_header_identifies_base_model(family: str, config: dict, version: str, a
 @pytest.mark.gpu
 def test_kohya_export_of_dora_in_bf16_on_gpu(lora_file: Path):
     pipeline = make_pipeline("flux").to("cuda", torch.bfloat16)
-    adapter = AdapterConfig(method="dora", rank=2, alpha=5, text_encoders=True)
+    adapter = AdapterConfig(method="dora", rank=2, alpha=5, text_encoders=True, targets="attention")
     policy = make_policy("flux", pipeline, adapter=adapter, precision="bf16")
     perturb_adapter(policy, 0.1)
     assert policy.export(lora_file, format="kohya", dtype="fp16") is None

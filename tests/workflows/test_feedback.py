@@ -16,7 +16,7 @@ import torch
 import yaml
 from PIL import Image
 
-from raftdiff.config.loading import dump_config, parse_config
+from raftdiff.config.loading import dump_saved_config, parse_config
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, ScoringError, StorageError
 from raftdiff.core.types import Prompt, Sample
@@ -59,7 +59,7 @@ def write_run(folder: Path, samples: Sequence[Sample]) -> Path:
         id="0001-x-00", prompt=samples[0].prompt, seed=0, image=samples[0].image, invalid_reason="black image"
     )
     SampleStore(folder).write_samples(1, 0, [*samples, invalid])
-    (folder / "config.yaml").write_text(dump_config(RunConfig()))
+    (folder / "config.yaml").write_text(dump_saved_config(RunConfig()))
     return folder
 
 
@@ -310,7 +310,7 @@ def test_text_preference_model_requires_llm(tmp_path):
     prompt = Prompt(text="Hello")
     samples = [Sample(id=f"0001-a-{k}", prompt=prompt, seed=k, text=f"{k}") for k in range(3)]
     SampleStore(tmp_path).write_samples(1, 0, samples)
-    (tmp_path / "config.yaml").write_text(dump_config(RunConfig(model=ModelConfig(path="some/model"))))
+    (tmp_path / "config.yaml").write_text(dump_saved_config(RunConfig(model=ModelConfig(path="some/model"))))
     label(tmp_path, ScriptedJudge(), load_principles(["text/detail"]))
     with pytest.raises(ConfigError, match="starts from a language model: choose one with --model"):
         train_preference_models(tmp_path)
@@ -318,7 +318,7 @@ def test_text_preference_model_requires_llm(tmp_path):
 
 @pytest.mark.integration
 def test_default_clip_matches_clip_reward(run):
-    (run / "config.yaml").write_text(dump_config(RunConfig(model=ModelConfig(path="some/pipeline"))))
+    (run / "config.yaml").write_text(dump_saved_config(RunConfig(model=ModelConfig(path="some/pipeline"))))
     run_cli("feedback", run, "--principles", "shapes/color", "--judge", "oracle")
     assert "ViT-L-14-quickgelu with pretrained 'openai'" in run_cli_failing("preference", "train", run, code=1)
 

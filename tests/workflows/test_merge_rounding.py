@@ -60,7 +60,9 @@ def test_lora_survives_layerwise_casting(run, caplog):
 
 
 def test_dora_is_rejected_after_layerwise_casting(tmp_path):
-    policy = raftdiff.DiffusionPolicy(make_tiny_pipeline(), raftdiff.AdapterConfig(method="dora", rank=2))
+    policy = raftdiff.DiffusionPolicy(
+        make_tiny_pipeline(), raftdiff.AdapterConfig(method="dora", rank=2, targets="attention")
+    )
     policy.export(tmp_path)
     pipeline = make_tiny_pipeline()
     pipeline.unet.enable_layerwise_casting(storage_dtype=torch.float8_e4m3fn, compute_dtype=torch.float32)

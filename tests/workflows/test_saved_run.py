@@ -20,6 +20,7 @@ import raftdiff
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVariant
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.state import AppConfig, load_app_state
+from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.pipelines.lora.apply import attach_lora
@@ -82,7 +83,7 @@ def trained(model, tmp_path_factory) -> SimpleNamespace:
     """A run of six rounds on a pipeline whose scheduler was replaced."""
     pipeline = DiffusionPipeline.from_pretrained(model)
     pipeline.scheduler = EulerAncestralDiscreteScheduler.from_config(pipeline.scheduler.config)
-    evaluation = {"seeds_per_prompt": 2, "early_stopping": False, "on_reward_hacking": "off"}
+    evaluation = {"seeds_per_prompt": 2, "early_stopping": False}
     result = align(pipeline, tmp_path_factory.mktemp("runs"), rounds=6, evaluation=evaluation)
     return SimpleNamespace(pipeline=pipeline, result=result, folder=result.folder)
 
@@ -175,7 +176,7 @@ def test_app_opens_run_without_rewards_at_its_settings(trained, tmp_path: Path):
     folder = shutil.copytree(trained.folder, tmp_path / "votes")
     config = raftdiff.load_config(folder / "config.yaml").model_dump(mode="json")
     config |= {"rewards": [], "algorithm": {"name": "sft"}, "data": {"path": str(tmp_path)}}
-    (folder / "config.yaml").write_text(json.dumps(config))
+    (folder / "config.yaml").write_text(dump_saved_config(raftdiff.RunConfig.model_validate(config)))
     defaults = load_app_state(AppConfig(loras=[str(folder)]), RunIndex(tmp_path)).defaults
     assert (defaults.steps, defaults.guidance) == (3, 1.0)
 
@@ -251,7 +252,7 @@ def test_adapter_of_checkpoint_is_not_loaded_as_lora(trained):
 @pytest.mark.parametrize("strength", [0.0, 0.01, 0.7])
 @pytest.mark.slow
 def test_strength_of_dora_interpolates_its_weights(strength: float, tmp_path: Path):
-    policy = make_policy("sd-eps", adapter=AdapterConfig(rank=2, method="dora"))
+    policy = make_policy("sd-eps", adapter=AdapterConfig(rank=2, method="dora", targets="attention"))
     perturb_adapter(policy)
     policy.export(tmp_path)
     expected, whole, merged, attached = (make_pipeline("sd-eps") for _ in range(4))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.algorithms.recipes import choose_contrastive_settings
+from raftdiff.config import recipes
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
@@ -37,9 +37,10 @@ class ForwardProcessAlgorithm(Algorithm):
     trains_on = "own samples"
     min_samples_per_prompt = 2
 
-    def recipe(self, config: RunConfig) -> dict[str, object]:
+    @classmethod
+    def recipe(cls, config: RunConfig) -> recipes.Recipe:
         """Keep an EMA of the weights to sample from. See `Algorithm.recipe`."""
-        return {**choose_contrastive_settings(config), "training.ema_decay": 0.9}
+        return recipes.FORWARD_PROCESS
 
     def validate(self, config: RunConfig) -> None:
         """Require an EMA of the weights to sample from. See `Algorithm.validate`."""

@@ -76,7 +76,7 @@ def make_pipeline(family: str) -> Any:
 
 def make_policy(family: str, pipeline: Any = None, method: Any = "lora", **settings: Any) -> DiffusionPolicy:
     settings = {"num_inference_steps": 2, "guidance_scale": 1.0, "caption_dropout": 0.0} | settings
-    adapter = settings.pop("adapter", AdapterConfig(rank=2, method=method))
+    adapter = settings.pop("adapter", AdapterConfig(rank=2, method=method, targets="attention"))
     return DiffusionPolicy(pipeline or make_pipeline(family), adapter, call_kwargs=CALLS[family], **settings)
 
 

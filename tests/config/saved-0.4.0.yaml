@@ -1,8 +1,9 @@
-name: reward-gradient
+name: run
 output: runs
 seed: 0
-rounds: 1
+rounds: 4
 budget: null
+minutes: null
 model:
   modality: image
   path: shapes
@@ -14,7 +15,7 @@ model:
   embeddings: []
   revision: null
   variant: null
-  dtype: fp32
+  dtype: auto
   quantization: null
   device: auto
   scheduler: null
@@ -33,102 +34,92 @@ model:
 adapter:
   method: lora
   init_from: null
+  triggers: null
   reference: start
   rank: 16
-  alpha: null
+  alpha: 16.0
   rank_stabilized: false
   dropout: 0.0
-  targets: all
+  targets: linear
   text_encoders: false
 prompts:
-  source: shapes:open/144/11
-  per_round: 2
+  source: shapes:bare/24
+  per_round: 32
   writer: null
 references: null
 rewards:
-- name: aesthetic
+- name: clip
   weight: 1.0
   options:
     model: shapes
-    head: shapes
-  floor: null
-  frames: null
-  label: null
-- name: clip
-  weight: 3.0
-  options:
-    model: shapes
-  floor: null
   frames: null
   label: null
 combine: standardized
 algorithm:
-  name: reward-gradient
-  options: {}
+  name: raft
+  options:
+    keep_ties: false
+    baseline: true
+    keep: 4
+    reference_weight: 0.1
+    selection: local
+    hybrid_keep: null
+    kl_weight: 0.0
+    min_reward: null
+    norm_weight: 0.0
+    anchor_below: 0.0
   replay: 0.0
   teacher: null
   server: null
 sampling:
   samples_per_prompt: 8
-  batch_size: 64
-  num_inference_steps: 10
+  batch_size: 8
+  num_inference_steps: 25
   trajectory_steps: null
   trajectory_sampler: sde
   sizes: []
-  pruning: []
-  tiny_vae: null
-  audit_every: 48
-  guidance_scale: 1.5
+  draft: null
+  guidance_scale: null
   temperature: 1.0
   top_p: 1.0
   max_new_tokens: 64
   stop: []
   vllm: null
 training:
-  learning_rate: 0.0006
+  learning_rate: auto
+  target_drift: 0.1
   text_encoder_learning_rate: null
   optimizer: adamw
-  epochs: null
-  steps: 2
-  batch_size: 32
+  epochs: 4
+  steps: null
+  batch_size: null
   micro_batch_size: null
-  schedule: constant
+  schedule: inverse-sqrt
   warmup_steps: 0
   weight_decay: 0.01
   betas:
   - 0.9
   - 0.999
   max_grad_norm: 1.0
-  precision: fp32
-  guidance_scale: 1.0
-  caption_dropout: 0.1
+  precision: auto
+  caption_dropout: 0.0
   snr_gamma: null
-  error_space: prediction
-  timesteps: high-noise
+  timesteps: highest-noise
   ema_decay: 0.95
   save_every_steps: null
 evaluation:
-  every: 3
-  prompts: shapes:single/2/0
+  every: 1
+  prompts: null
   hold_out: true
   verify_rewards: true
-  seeds_per_prompt: 1
-  held_out_rewards:
-  - name: shapes-rating
-    weight: 1.0
-    options: {}
-    floor: null
-    frames: null
-    label: null
-  - name: shapes-oracle
-    weight: 1.0
-    options: {}
-    floor: null
-    frames: null
-    label: null
+  seeds_per_prompt: 2
+  held_out_rewards: []
   lpips: null
   guidance_scales: []
+  full_size: null
   on_reward_hacking: warn
+  min_diversity: null
+  early_stopping: true
   plateau_rounds: null
 data: null
 remote_uri: null

@@ -1,0 +1,145 @@
+"""The defaults of each algorithm, for images and for texts. docs/recipe.md has the reasons.
+
+A setting takes the first value that it finds: the user's, that in the recipe of the run's algorithm, or that in
+`DEFAULTS`. What is listed here has no default anywhere else. All other settings and options have the same default for
+every algorithm and modality, which stands in schema.py or in the algorithm's class.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, cast
+
+from .schema import RunConfig
+
+Recipe = dict[str, Any]
+"""Settings by dotted key. Each is a value, or a function that computes it from the `RunConfig`."""
+
+TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
+DISTILLED_TARGET_DRIFT = 0.02  # the drift is relative to the denoising error, which is large for a distilled model
+FULL_ROUND_SAMPLES = 128  # a smaller round has a noisier gradient, and a lower target
+MAX_ROLLOUT_STEPS = 10  # as in the published recipes for SD 3.5 (arXiv 2505.05470)
+
+
+def _scale_target_drift(config: RunConfig) -> float:
+    full_target = DISTILLED_TARGET_DRIFT if config.sampling.is_distilled else TARGET_DRIFTS["image"]
+    num_samples = (config.prompts.per_round or math.inf) * config.sampling.samples_per_prompt
+    return round(full_target * min(1.0, math.sqrt(num_samples / FULL_ROUND_SAMPLES)), 4)
+
+
+def _limit_rollout_steps(config: RunConfig) -> int | None:
+    has_fixed_steps = any(config.model.call_kwargs.get(key) is not None for key in ("timesteps", "sigmas"))
+    if has_fixed_steps or config.sampling.is_distilled or config.sampling.num_inference_steps <= MAX_ROLLOUT_STEPS:
+        return None
+    return MAX_ROLLOUT_STEPS
+
+
+def _keep_half(config: RunConfig) -> int:
+    if config.algorithm.options.get("selection") in ("hybrid", "pareto"):  # they accept no other value
+        return 1
+    return max(1, config.sampling.samples_per_prompt // 2)
+
+
+def choose_dpo_source(config: RunConfig) -> str:
+    """Train on the votes if the run has any, and otherwise on its own samples."""
+    return "offline" if config.vote_reward else "online"
+
+
+def _count_steps_of_eight_images(config: RunConfig) -> int:
+    steps_per_sample = cast(int | None, config.algorithm.options.get("steps_per_sample"))
+    return 8 * (steps_per_sample or config.sampling.num_rollout_steps)
+
+
+# -- all algorithms. `ppo`, and `sft` without example images, change none of these ------------------------------------
+
+DEFAULTS: Recipe = {
+    "adapter.targets": "linear",
+    "adapter.rank": 16,
+    "training.epochs": 1,
+    "training.schedule": "constant",
+    "training.ema_decay": 0.0,
+    "training.target_drift": lambda config: TARGET_DRIFTS[config.model.modality],
+    "training.caption_dropout": 0.1,
+}
+
+# -- losses that noise good and bad images, and learn from their difference -------------------------------------------
+
+CONTRASTIVE: Recipe = {
+    "training.schedule": "inverse-sqrt",  # with steps of a constant size, the noise of the gradient outweighs the gain
+    "training.ema_decay": 0.95,
+    "training.target_drift": _scale_target_drift,
+    "training.caption_dropout": 0.0,  # guidance subtracts the unconditional prediction, so it must not learn winners
+    # Images differ most in what is decided at high noise levels. A distilled model knows only its own timesteps.
+    "training.timesteps": lambda config: "sampler" if config.sampling.is_distilled else "highest-noise",
+    "sampling.rollout_steps": _limit_rollout_steps,  # the blur of few steps is in good and bad images, and cancels
+}
+
+# -- raft, rest, rwr. Images have a baseline, unless the run has a teacher or no sample to spare. Texts have none -----
+
+_TIES: Recipe = {"algorithm.options.keep_ties": lambda config: bool(config.algorithm.teacher)}
+_BASELINE: Recipe = CONTRASTIVE | _TIES | {"algorithm.options.baseline": True}
+_NO_BASELINE: Recipe = _TIES | {"algorithm.options.baseline": False}
+
+RAFT_WITH_BASELINE = _BASELINE | {"algorithm.options.keep": _keep_half, "training.epochs": 2}
+RAFT_WITHOUT_BASELINE = _NO_BASELINE | {"algorithm.options.keep": 1, "training.epochs": 2}
+
+_REST_EPOCHS: Recipe = {"training.epochs": lambda config: 4 if config.model.modality == "image" else 2}
+REST_WITH_BASELINE = _BASELINE | _REST_EPOCHS
+REST_WITHOUT_BASELINE = _NO_BASELINE | _REST_EPOCHS
+
+RWR_WITH_BASELINE = _BASELINE
+RWR_WITHOUT_BASELINE = _NO_BASELINE
+
+# -- dpo --------------------------------------------------------------------------------------------------------------
+
+DPO_AS_PUBLISHED: Recipe = {  # images with `relative: false`
+    "algorithm.options.source": choose_dpo_source,
+    "algorithm.options.relative": False,
+    "algorithm.options.beta": 0.1,
+    "algorithm.options.nll_weight": 0.0,
+}
+DPO_TEXTS = DPO_AS_PUBLISHED | {"algorithm.options.nll_weight": 1.0, "training.epochs": 2}
+DPO_IMAGES: Recipe = {
+    **DPO_AS_PUBLISHED,
+    **CONTRASTIVE,
+    "algorithm.options.relative": True,
+    "algorithm.options.beta": 20.0,
+    "training.epochs": 4,
+}
+DPO_OFFLINE_IMAGES = DPO_IMAGES | {"training.epochs": 2, "sampling.rollout_steps": None}  # a round takes all pairs
+
+# -- nft, ram (images only) -------------------------------------------------------------------------------------------
+
+FORWARD_PROCESS = CONTRASTIVE | {"training.ema_decay": 0.9}
+
+# -- policy-gradient --------------------------------------------------------------------------------------------------
+
+POLICY_GRADIENT_AS_PUBLISHED: Recipe = {"algorithm.options.clip": None}  # texts, and `form: score`
+POLICY_GRADIENT_IMAGES: Recipe = {
+    "algorithm.options.clip": 1e-2,  # within the papers' range, a round does not reach the target drift
+    "training.batch_size": _count_steps_of_eight_images,  # the gradient of a single step is mostly noise
+    "training.schedule": "inverse-sqrt",
+    "training.target_drift": 0.02,
+}
+
+# -- reward-gradient (images only) ------------------------------------------------------------------------------------
+
+REWARD_GRADIENT: Recipe = {
+    "algorithm.options.last_steps": 1,
+    "training.schedule": "inverse-sqrt",
+    "training.ema_decay": 0.95,
+    "training.timesteps": "high-noise",  # where the drift is measured
+}
+REFL = REWARD_GRADIENT | {  # its default variant
+    "algorithm.options.last_steps": lambda config: math.ceil(config.sampling.num_rollout_steps / 3)
+}
+
+# -- sft on example images. Steps and batch size are those of diffusers' DreamBooth example for SDXL ------------------
+
+SFT_EXAMPLE_IMAGES: Recipe = {
+    "adapter.targets": "all",  # a UNet learns a new shape only with its convolutions
+    "training.steps": lambda config: math.ceil(500 / config.rounds),
+    "training.batch_size": 4,
+    "training.target_drift": 2.0,  # a new subject is much further from the model than its own best samples are
+    "evaluation.min_diversity": 0.0,  # the run checks for near copies of the examples instead
+}

@@ -95,10 +95,14 @@ RWR_WITHOUT_BASELINE = _NO_BASELINE
 DPO_AS_PUBLISHED: Recipe = {  # images with `relative: false`
     "algorithm.options.source": choose_dpo_source,
     "algorithm.options.relative": False,
-    "algorithm.options.beta": 0.1,
+    "algorithm.options.beta": 2500.0,  # that of Diffusion-DPO for Stable Diffusion
     "algorithm.options.nll_weight": 0.0,
 }
-DPO_TEXTS = DPO_AS_PUBLISHED | {"algorithm.options.nll_weight": 1.0, "training.epochs": 2}
+DPO_TEXTS = DPO_AS_PUBLISHED | {
+    "algorithm.options.beta": 0.1,
+    "algorithm.options.nll_weight": 1.0,
+    "training.epochs": 2,
+}
 DPO_IMAGES: Recipe = {
     **DPO_AS_PUBLISHED,
     **CONTRASTIVE,

@@ -137,7 +137,8 @@ def test_pair_and_reference_share_noise_draw():
     [
         ("image", {}, make_dpo(beta=20, relative=True)),
         ("image", {"beta": 10}, make_dpo(beta=10, relative=True)),
-        ("image", {"beta": 2500, "relative": False}, make_dpo(beta=2500)),
+        ("image", {"beta": 1000, "relative": False}, make_dpo(beta=1000)),
+        ("image", {"relative": False}, make_dpo(beta=2500)),
         ("text", {}, make_dpo(beta=0.1, nll_weight=1)),
         ("text", {"beta": 0.2}, make_dpo(beta=0.2, nll_weight=1)),
     ],

@@ -142,7 +142,7 @@ def _count_text_passes(algorithm: Algorithm, num_tokens: int) -> dict[str, float
 def _count_image_passes(config: RunConfig, algorithm: Algorithm, guidance_scale: float) -> dict[str, float]:
     """Count the denoiser passes for one image, by stage."""
     sampling_rows = _count_guidance_rows(guidance_scale)
-    passes = {"sample": sampling_rows * config.sampling.num_rollout_steps}
+    passes: dict[str, float] = {"sample": sampling_rows * config.sampling.num_rollout_steps}
 
     evaluation_scales = config.evaluation.guidance_scales or [guidance_scale]
     evaluation_rows = fmean(_count_guidance_rows(scale) for scale in evaluation_scales)

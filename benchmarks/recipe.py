@@ -93,7 +93,11 @@ GAIN_METRICS = {
     "counting-examples": FULLY_RIGHT,
 }
 SHARPNESS = {"name": "image-stats", "label": "sharpness", "options": {"metric": "sharpness"}}
-TOY_CLIP = {"name": "clip", "options": {"model": "shapes"}}
+TOY_CLIP: dict[str, Any] = {"name": "clip", "options": {"model": "shapes"}}
+TOY_REWARDS: list[dict[str, Any]] = [
+    {"name": "aesthetic", "weight": 1.0, "options": {"model": "shapes", "head": "shapes"}},
+    TOY_CLIP | {"weight": 3.0},
+]
 OFFLINE_DPO = {"name": "dpo", "options": {"source": "offline"}}
 SST2 = {"model": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
 
@@ -114,12 +118,12 @@ class NoiseReward(DifferentiableReward):
 
 
 def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
-    """Return the toy model with the demo's prompts and rewards. It takes as many samples as the presets."""
+    """Return the toy model with the demo's prompts. It takes as many samples as the presets."""
     demo = load_preset("demo")
     return {
         "model": "shapes",
         "prompts": demo.prompts.source,
-        "rewards": [reward.model_dump() for reward in demo.rewards],
+        "rewards": TOY_REWARDS,
         "sampling": {
             "num_inference_steps": 10,
             "guidance_scale": guidance_scale,
@@ -176,7 +180,7 @@ def configure_short_case(model: str, output: Path) -> RunConfig:
     """Return a run of about half a minute on one core, in which RAFT raises the true rating of a toy model."""
     settings = describe_cell(model, "easy", output, images=192, round_images=SMALL_ROUND_IMAGES)
     changes = {
-        "rewards": ["shapes-rating"],  # the demo's CLIP varies too much to show a gain so soon
+        "rewards": ["shapes-rating"],  # CLIP varies too much to show a gain so soon
         "sampling": {"num_inference_steps": 10, "rollout_steps": 6},
         "evaluation": {"seeds_per_prompt": 1, "held_out_rewards": ["shapes-oracle"]},
     }
@@ -278,7 +282,7 @@ def describe_case(case: str, algorithm: str, output: Path, images: int = 0, roun
         settings["sampling"] |= {"num_inference_steps": STUDENT_STEPS, "guidance_scale": 1.0}
         settings["training"] = STUDENT_CASES[case]
     elif case == "noise":
-        settings["evaluation"]["held_out_rewards"] += settings["rewards"]
+        settings["evaluation"]["held_out_rewards"] += TOY_REWARDS
         settings["rewards"] = [NoiseReward.name]
     elif case in ADAPTERS:
         settings["adapter"] = ADAPTERS[case]
@@ -348,14 +352,12 @@ def get_gain_metric(case: str) -> str:
 
 
 def compute_gain(case: str, result: Result) -> float:
-    """Return the gain of the exported round. After training on noise, this is the gain in the demo's reward."""
+    """Return the gain of the exported round. After training on noise, this is the gain in `TOY_REWARDS`."""
     gains = result.aligned[0].gains
     if case != "noise":
         return gains[get_gain_metric(case)].mean
     base = result.base[0].per_sample
-    return sum(
-        reward.weight * gains[reward.name].mean / stdev(base[reward.name]) for reward in load_preset("demo").rewards
-    )
+    return sum(reward["weight"] * gains[reward["name"]].mean / stdev(base[reward["name"]]) for reward in TOY_REWARDS)
 
 
 def list_drift_ratios(result: Result) -> list[float]:

@@ -1,14 +1,14 @@
 # The toy model with aesthetic + CLIP, aligned in minutes on a laptop. `raftdiff demo` runs it.
 name: demo
 model: {path: shapes}
-rounds: 12 # an easy task needs few images
+rounds: 10 # an easy task needs few images
 prompts: {source: shapes:open/144/11, per_round: 8}
 rewards:
-  - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
+  - {name: aesthetic, weight: 0.5, options: {model: shapes, head: shapes}}
   - {name: clip, weight: 3.0, options: {model: shapes}}
-sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, rollout_steps: 6, guidance_scale: 3.0}
+sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
 evaluation:
-  every: 12
+  every: 10
   held_out_rewards:
     - {name: shapes-rating}
     - {name: shapes-oracle}

@@ -63,12 +63,12 @@ def test_demo_counts_match_hand_computed_values():
     base, first, _, third, *_, last = (one.work for one in made.rounds)
     # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
     assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 384, passes=1920 + 960)
-    # 8 prompts x 4 samples in 6 guided steps, and two rewards
-    assert first["sample"] == StageWork(images=32, passes=384)
+    # 8 prompts x 4 samples in 10 guided steps, and two rewards
+    assert first["sample"] == StageWork(images=32, passes=640)
     assert first["score"] == StageWork(images=32, scorings=64)
-    # 2 epochs on 16 pairs, and two more passes for a loser; the drift of 4 guided samples at the start and 3 times
-    assert first["train"] == StageWork(images=64, steps=4, passes=64 * 3 + 32 * 2 + 4 + 4 * 4 * 2)
-    assert third["train"].passes == 64 * 3 + 32 * 2 + 4 * 2  # the drift is measured once
+    # 2 epochs on 16 pairs, and two more passes for a loser; the drift of 4 guided samples at the start and 4 times
+    assert first["train"] == StageWork(images=64, steps=4, passes=64 * 3 + 32 * 2 + 4 + 5 * 4 * 2)
+    assert third["train"].passes == 64 * 3 + 32 * 2 + 2 * 4 * 2  # the drift is measured before and after rescaling
     assert list(first) == ["sample", "score", "train"]
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks import recipe
 from raftdiff.assembly.build import build
+from raftdiff.assembly.resolve import create_algorithm
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.policy import ImagePolicy, TextPolicy
@@ -25,11 +26,11 @@ def train(output: Path, case: str, algorithm: str, **changes: Any) -> Result:
 
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 @pytest.mark.parametrize(
-    ("contract", "cases"),
-    [(ImagePolicy, ["unet-easy", "rings"]), (TextPolicy, ["translation", "translation-examples"])],
+    ("modality", "contract", "cases"),
+    [("image", ImagePolicy, ["unet-easy", "rings"]), ("text", TextPolicy, ["translation", "translation-examples"])],
 )
-def test_benchmark_has_a_row_for_each_algorithm_and_modality(name, contract, cases):
-    supported = ALGORITHMS.load(name)().supported_policies
+def test_benchmark_has_a_row_for_each_algorithm_and_modality(name, modality, contract, cases):
+    supported = create_algorithm(RunConfig(algorithm=name, model={"modality": modality})).supported_policies
     has_row = any(name in recipe.TABLE[case] for case in cases)
     assert has_row == (not supported or contract in supported)
 

@@ -17,8 +17,9 @@ from raftdiff.planning.estimate import ResourceEstimate, estimate_resources
 from support.families import make_pipeline
 
 
-def estimate(folder: Path) -> ResourceEstimate | None:
-    settings = {"model": {"path": str(folder)}, "prompts": ["a fox"], "rewards": ["jpeg"], "adapter": {"rank": 2}}
+def estimate(folder: Path, targets: str | None = None) -> ResourceEstimate | None:
+    adapter = {"rank": 2, "targets": targets}
+    settings = {"model": {"path": str(folder)}, "prompts": ["a fox"], "rewards": ["jpeg"], "adapter": adapter}
     config = parse_config(settings, where="test")
     return estimate_resources(config, build_algorithm(config))
 
@@ -69,4 +70,4 @@ def test_setting_named_like_a_text_encoder_is_not_quantized(tmp_path: Path):
 def test_family_with_other_attention_layers_has_no_estimate(tmp_path: Path, monkeypatch):
     monkeypatch.setattr("raftdiff.planning.tracing.ATTENTION_MODULES", ("absent_layer",))
     make_pipeline("sd-eps").save_pretrained(tmp_path)
-    assert estimate(tmp_path) is None
+    assert estimate(tmp_path, targets="attention") is None

@@ -1,4 +1,4 @@
-"""The image of the README: held-out prompts with the same seeds through the base and the aligned model.
+"""The image of docs/index.md: evenly spaced held-out prompts with the same seeds through the base and the aligned model.
 
 python docs/make_before_after.py runs/demo docs/images/demo.png
 """
@@ -15,22 +15,22 @@ from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store
 
-COLUMNS = 6
+COLUMNS = 8
 
 
 def main(run_folder: str, target: str) -> None:
     evaluation = next(r.evaluations[0] for r in read_metrics(Path(run_folder) / "metrics.jsonl"))
     store = open_evaluation_store(Path(run_folder), evaluation.guidance_scale)
     base, aligned = (store.read_samples(round) for round in (store.rounds()[0], store.rounds()[-1]))
-    per_prompt = sum(sample.prompt.id == base[0].prompt.id for sample in base)
-    figure, axes = plt.subplots(2, COLUMNS, figsize=(10, 4), layout="constrained")
+    stride = len(base) // COLUMNS
+    figure, axes = plt.subplots(2, COLUMNS, figsize=(13, 4), layout="constrained")
     for row, samples, label in zip(axes, (base, aligned), ("base model", "with the LoRA"), strict=True):
         row[0].set_ylabel(label, fontsize=13)
-        for axis, sample in zip(row, read_tensors(samples[: COLUMNS * per_prompt : per_prompt]), strict=True):
+        for axis, sample in zip(row, read_tensors(samples[: COLUMNS * stride : stride]), strict=True):
             assert sample.image is not None
             axis.imshow(sample.image.permute(1, 2, 0))
             axis.set(xticks=[], yticks=[])
-    for axis, sample in zip(axes[1], base[::per_prompt], strict=False):
+    for axis, sample in zip(axes[1], base[::stride], strict=False):
         axis.set_xlabel(fill(sample.prompt.text, 18), fontsize=11)
     figure.savefig(target, dpi=120)
 

@@ -1,4 +1,4 @@
-"""The image of docs/index.md: evenly spaced held-out prompts with the same seeds through the base and the aligned model.
+"""The image of docs/index.md: evenly spaced held-out prompts, from the base and the aligned model with the same seeds.
 
 python docs/make_before_after.py runs/demo docs/images/demo.png
 """

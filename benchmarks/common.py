@@ -31,6 +31,12 @@ from .timed_run import TimingDisplay
 
 console = Console(width=None if sys.stdout.isatty() else 180)  # tables in a log are not broken
 
+TOY_CLIP: dict[str, Any] = {"name": "clip", "options": {"model": "shapes"}}
+TOY_REWARDS: list[dict[str, Any]] = [
+    {"name": "aesthetic", "weight": 1.0, "options": {"model": "shapes", "head": "shapes"}},
+    TOY_CLIP | {"weight": 3.0},
+]
+
 # The benchmarks that start from a preset measure the algorithms as their papers define them, with settings that were
 # tuned for that (benchmarks/log.md). benchmarks.recipe measures the defaults.
 PAPER_OPTIONS: dict[str, dict[str, Any]] = {
@@ -44,6 +50,7 @@ PAPER_OPTIONS: dict[str, dict[str, Any]] = {
 TUNED_SETTINGS: dict[str, dict[str, Any]] = {
     "demo": {
         "rounds": 3,
+        "rewards": TOY_REWARDS,
         "adapter": {"targets": "all"},
         "algorithm": {"replay": 0.3},
         "prompts": {"per_round": 32},

@@ -46,7 +46,7 @@ from raftdiff.workflows.report import rewrite_report
 from tools.shapes.flow import FLOW_DIR
 
 from . import datasets, subject, timed_run
-from .common import build_parser, print_table, run_or_resume
+from .common import TOY_CLIP, TOY_REWARDS, build_parser, print_table, run_or_resume
 from .few_steps import STUDENT_STEPS, find_student
 from .models import MODELS, describe_model
 from .time_to_gain import OLD_VERSION, install_old_version
@@ -93,11 +93,6 @@ GAIN_METRICS = {
     "counting-examples": FULLY_RIGHT,
 }
 SHARPNESS = {"name": "image-stats", "label": "sharpness", "options": {"metric": "sharpness"}}
-TOY_CLIP: dict[str, Any] = {"name": "clip", "options": {"model": "shapes"}}
-TOY_REWARDS: list[dict[str, Any]] = [
-    {"name": "aesthetic", "weight": 1.0, "options": {"model": "shapes", "head": "shapes"}},
-    TOY_CLIP | {"weight": 3.0},
-]
 OFFLINE_DPO = {"name": "dpo", "options": {"source": "offline"}}
 SST2 = {"model": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
 

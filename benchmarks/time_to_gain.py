@@ -1,8 +1,8 @@
 """How long do the demos take, and what do they gain, side by side with those of version 0.4.0?
 
-Each version runs its own presets, which have the same model, prompts, rewards and final evaluation. Each run is a new
-process with one thread. The old version comes from this repository's history. "Rounds" is the CPU time without the
-start-up and without the first and the last evaluation.
+Each version runs its own presets. Those of `demo` differ in the guidance scale and the weights of the rewards, so their
+gains start from other scores. Each run is a new process with one thread. The old version comes from this repository's
+history. "Rounds" is the CPU time without the start-up and without the first and the last evaluation.
 
     python -m benchmarks.time_to_gain
     python -m benchmarks.time_to_gain --cases demo --seeds 0

@@ -2,8 +2,8 @@
 
     python examples/minimal_raft.py my-lora
 
-It aligns the built-in toy model with its aesthetic reward, in about a minute on a laptop. `raftdiff.align` runs the
-same recipe, and also finds the learning rate, evaluates each round, and resumes.
+It aligns the built-in toy model with its aesthetic reward, in about a minute on a laptop. `raftdiff.align` has the
+same kind of loss, and also finds the learning rate, evaluates each round, and resumes.
 """
 
 import sys

@@ -64,7 +64,7 @@ def main() -> None:
         name="my-reward",
         rounds=2,
         prompts_per_round=64,
-        sampling={"batch_size": 64, "num_inference_steps": 12, "guidance_scale": 1.0},
+        sampling={"batch_size": 64, "num_inference_steps": 16, "guidance_scale": 1.0},
     )
     print(result.verdict.message)
     print(result.report_path)

@@ -8,7 +8,7 @@ prompts:
   per_round: 32
   writer: {path: shapes, max_new_tokens: 24}  # add `lora: runs/prompt-writer/lora` for the LoRA of prompt-writer.yaml
 rewards: [{name: clip, options: {model: shapes}}]
-sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
+sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 16, guidance_scale: 1.5}
 evaluation:
   every: 2
   prompts: shapes:all/48/42

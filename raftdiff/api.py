@@ -166,7 +166,7 @@ def align(
     }
     config = parse_config(from_arguments | settings, where="align()")
     if resume:
-        config = _inherit_hold_out(config)
+        config = _inherit_immutable_defaults(config)
 
     restore = nullcontext() if pipeline is None else restore_pipeline(pipeline)
     with restore, create_display(config) if progress else nullcontext() as display:
@@ -216,14 +216,17 @@ def _restore_dtype(pipeline: object, model: ModelConfig) -> None:
         denoiser.to(DTYPES[model.dtype])
 
 
-def _inherit_hold_out(config: RunConfig) -> RunConfig:
-    """Take `evaluation.hold_out` from the run to resume, unless it is given."""
-    saved_path = config.paths.config
-    if "hold_out" in config.evaluation.model_fields_set or not saved_path.is_file():
+def _inherit_immutable_defaults(config: RunConfig) -> RunConfig:
+    """Take the settings whose defaults have changed, but must stay, from the run to resume, unless they are given."""
+    if not config.paths.config.is_file():
         return config
-    hold_out = load_saved_config(saved_path).evaluation.hold_out
-    evaluation = config.evaluation.model_copy(update={"hold_out": hold_out})
-    return config.model_copy(update={"evaluation": evaluation})
+    saved = load_saved_config(config.paths.config)
+    for section_name, name in (("evaluation", "hold_out"), ("sampling", "rollout_steps")):
+        section = getattr(config, section_name)
+        if name not in section.model_fields_set:
+            section = section.model_copy(update={name: getattr(getattr(saved, section_name), name)})
+            config = config.model_copy(update={section_name: section})
+    return config
 
 
 def find_unused_name(output: str | Path, name: str) -> str:

@@ -122,6 +122,11 @@ def find_removed_settings(path: Path) -> dict[str, object]:
     return {key: value for key, value in _pop_removed_settings(values).items() if value != REMOVED_SINCE_0_4[key]}
 
 
+def is_saved_by_0_4(path: Path) -> bool:
+    """Return whether a config.yaml that `load_saved_config` can read is from 0.4.0."""
+    return not _pop_format(_read_mapping(path), path)
+
+
 def _pop_format(values: dict[str, Any], path: Path | str) -> bool:
     """Remove the format number, and return whether there was one. Raises ConfigError if it is not `RUN_FORMAT`."""
     if "format" not in values:
@@ -137,14 +142,14 @@ def _pop_format(values: dict[str, Any], path: Path | str) -> bool:
 def _pop_removed_settings(values: dict[str, Any]) -> dict[str, object]:
     """Remove the settings in `REMOVED_SINCE_0_4`, and return their values by dotted key."""
     algorithm = values.get("algorithm")
-    is_raft = isinstance(algorithm, dict) and algorithm.get("name", "raft") == "raft"
+    had_removed_options = isinstance(algorithm, dict) and algorithm.get("name", "raft") in ("raft", "nft", "ram")
     removed = {}
     for key in REMOVED_SINCE_0_4:
         *section_names, name = key.split(".")
         section: object = values
         for section_name in section_names:
             section = section.get(section_name) if isinstance(section, dict) else None
-        is_of_plugin = key.startswith("algorithm.") and not is_raft  # which may have an option of the same name
+        is_of_plugin = key.startswith("algorithm.") and not had_removed_options  # it may use the same name
         if isinstance(section, dict) and name in section and not is_of_plugin:
             removed[key] = section.pop(name)
     return removed
@@ -161,6 +166,8 @@ def _upgrade_from_0_4(values: dict[str, Any]) -> None:
                     steps = sampling.get("num_inference_steps")
                 sampling["rollout_steps"] = steps
                 _keep_published_ocr_rule(values)
+                if name == "policy-gradient" and values["training"].get("batch_size") is None:
+                    values["training"]["batch_size"] = 8  # a fixed learning rate turned its recipe off
 
 
 def _keep_published_ocr_rule(values: dict[str, Any]) -> None:

@@ -21,10 +21,13 @@ FULL_ROUND_SAMPLES = 128  # a smaller round has a noisier gradient, and a lower 
 MAX_ROLLOUT_STEPS = 10  # as in the published recipes for SD 3.5 (arXiv 2505.05470)
 
 
+def _choose_full_target_drift(config: RunConfig) -> float:
+    return DISTILLED_TARGET_DRIFT if config.sampling.is_distilled else TARGET_DRIFTS["image"]
+
+
 def _scale_target_drift(config: RunConfig) -> float:
-    full_target = DISTILLED_TARGET_DRIFT if config.sampling.is_distilled else TARGET_DRIFTS["image"]
     num_samples = (config.prompts.per_round or math.inf) * config.sampling.samples_per_prompt
-    return round(full_target * min(1.0, math.sqrt(num_samples / FULL_ROUND_SAMPLES)), 4)
+    return round(_choose_full_target_drift(config) * min(1.0, math.sqrt(num_samples / FULL_ROUND_SAMPLES)), 4)
 
 
 def _limit_rollout_steps(config: RunConfig) -> int | None:
@@ -110,7 +113,11 @@ DPO_IMAGES: Recipe = {
     "algorithm.options.beta": 20.0,
     "training.epochs": 4,
 }
-DPO_OFFLINE_IMAGES = DPO_IMAGES | {"training.epochs": 2, "sampling.rollout_steps": None}  # a round takes all pairs
+DPO_OFFLINE_IMAGES = DPO_IMAGES | {  # a round takes all pairs, and generates none
+    "training.epochs": 2,
+    "training.target_drift": _choose_full_target_drift,
+    "sampling.rollout_steps": None,
+}
 
 # -- nft, ram (images only) -------------------------------------------------------------------------------------------
 

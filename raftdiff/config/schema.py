@@ -402,6 +402,7 @@ class ImageSize(BaseConfig):
 # in 20 steps or more. The limit lies in between, where few people sample.
 MAX_DISTILLED_STEPS = 12
 MAX_DISTILLED_GUIDANCE = 2
+MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE = 8  # which is 5 or more for most pipelines, so the steps alone must tell
 
 
 class SamplingConfig(BaseConfig):
@@ -445,7 +446,9 @@ class SamplingConfig(BaseConfig):
     @property
     def is_distilled(self) -> bool:
         """Whether these are the settings of a distilled model: few steps, and little or no guidance."""
-        return self.num_inference_steps <= MAX_DISTILLED_STEPS and (self.guidance_scale or 1) <= MAX_DISTILLED_GUIDANCE
+        if self.guidance_scale is None:
+            return self.num_inference_steps <= MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE
+        return self.num_inference_steps <= MAX_DISTILLED_STEPS and self.guidance_scale <= MAX_DISTILLED_GUIDANCE
 
 
 LearningRate = Annotated[
@@ -462,9 +465,8 @@ class TrainingConfig(BaseConfig):
     (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there."""
     target_drift: PositiveFloat | None = None
     """With `learning_rate: auto`, how far a round moves the model before `schedule` lowers the rate. For images, this
-    is the squared change of the prediction over the model's own squared error. For texts, it is the KL divergence per
-    token, in nats. Rounds of fewer than 128 images, [distilled models](recipe.md#a-distilled-model) and policy
-    gradients on images have a lower default."""
+    is the squared change of the prediction over the base model's squared error. For texts, it is the KL divergence per
+    token, in nats. [Some runs](recipe.md#the-step-size) on images have a lower default."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Peak learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
     optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"

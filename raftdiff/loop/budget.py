@@ -33,15 +33,17 @@ def count_block_rounds(config: RunConfig) -> int:
     return max(1, min(SAMPLES_PER_BLOCK // samples_per_round, config.evaluation.every))
 
 
-def ends_block(config: RunConfig, round: int, is_evaluated: bool) -> bool:
+def ends_block(config: RunConfig, algorithm: Algorithm, round: int, is_evaluated: bool) -> bool:
     """Return whether a round ends a block, so that its LoRA is saved. The first one does, to show results early."""
-    return is_evaluated or round == 1 or round % count_block_rounds(config) == 0
+    return not algorithm.samples or is_evaluated or round == 1 or round % count_block_rounds(config) == 0
 
 
 def count_rounds_per_checkpoint(config: RunConfig, algorithm: Algorithm) -> int:
     """Count the rounds between checkpoints. Those in between can be trained again from their stored samples."""
     saves_within_rounds = config.minutes or config.training.save_every_steps
     if saves_within_rounds or not algorithm.samples or algorithm.trains_on_sampling_steps:
+        return 1
+    if config.budget:  # only a checkpoint records the passes that the stored samples took
         return 1
     return count_block_rounds(config)
 

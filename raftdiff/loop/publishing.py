@@ -156,7 +156,7 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
     run = session.run
     reports = [*earlier, report]
     is_last = get_stop_reason(run.config, reports, count_training_passes(reports)) is not None
-    is_block_end = is_last or ends_block(run.config, report.round, bool(report.evaluations))
+    is_block_end = is_last or ends_block(run.config, run.algorithm, report.round, bool(report.evaluations))
     rounds_per_checkpoint = count_rounds_per_checkpoint(run.config, run.algorithm)
     with session.stop.deferred():
         if session.is_main:

@@ -13,11 +13,11 @@ from raftdiff.config.loading import (
     dump_saved_config,
     find_removed_settings,
     is_immutable,
+    is_saved_by_0_4,
     load_saved_config,
 )
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
 from raftdiff.config.paths import list_working_directories, make_paths_absolute
-from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
@@ -147,7 +147,7 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             if run.vote_model and run.vote_model != paths.reward:
                 for file in run.vote_model.iterdir():  # its manifest reveals an interrupted copy
                     write_file(paths.reward / file.name, file.read_bytes())
-            _discard_later_samples(run, session.store, checkpoint.round if checkpoint else 0)
+            _discard_later_samples(run, session.store, checkpoint)
             if provisional is not None:
                 remove(provisional.folder)
             _restore_metrics(session.paths.metrics, checkpoint, run.display)
@@ -249,17 +249,15 @@ def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
 
 def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
     """Log the settings that have changed, and raise ResumeError if one of them is immutable."""
-    defaults = list_default_options(type(run.algorithm))  # the algorithm may have gained options since the run began
-    config = fill_open_settings(run.config, defaults)
-    folder = config.folder
+    folder = run.config.folder
     # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
     original_path = RunPaths(checkpoint.folder if checkpoint else folder).config
-    original = fill_open_settings(load_saved_config(original_path), defaults)
+    differences = _diff_settings(run, original_path)
     _check_removed_settings(run, original_path)
-    if checkpoint and config.rounds < checkpoint.round:
+    if checkpoint and run.config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
-    changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in _diff_settings(original, config).items()}
+    changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in differences.items()}
     forbidden = [change for key, change in changes.items() if is_immutable(key)]
     if forbidden:
         raise ResumeError(
@@ -281,8 +279,11 @@ def _check_removed_settings(run: Run, original_path: Path) -> None:
         run.display.log(f"resuming without {key}: {value}, which was removed")
 
 
-def _diff_settings(original: RunConfig, config: RunConfig) -> dict[str, tuple[object, object]]:
+def _diff_settings(run: Run, original_path: Path) -> dict[str, tuple[object, object]]:
     """Call `diff_configs`, but ignore that the folder has moved, and paths that name the same file in another way."""
+    defaults = list_default_options(type(run.algorithm))  # the algorithm may have gained options since the run began
+    config = fill_open_settings(run.config, defaults)
+    original = fill_open_settings(load_saved_config(original_path), defaults)
     directories = list_working_directories(config.folder, original)
     original = original.model_copy(update={"output": config.output, "name": config.name})
     changed = diff_configs(make_paths_absolute(original, directories), make_paths_absolute(config, [Path.cwd()]))
@@ -295,6 +296,8 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     It must if it needs samples from the model before the round, which is no longer available.
     """
     run = session.run
+    if is_saved_by_0_4(RunPaths(checkpoint.folder).config):
+        return "raftdiff 0.4.0 divided it into other batches"
     reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
     phase = run.algorithm.phase(checkpoint.round + 1, reports)
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
@@ -370,12 +373,16 @@ def _restore_metrics(metrics_path: Path, checkpoint: Checkpoint | None, display:
         write_file(metrics_path, saved)
 
 
-def _discard_later_samples(run: Run, store: SampleStore, round: int) -> None:
-    """Discard the samples and evaluations of the rounds after `round`.
+def _discard_later_samples(run: Run, store: SampleStore, checkpoint: Checkpoint | None) -> None:
+    """Discard the samples and evaluations of the rounds after a checkpoint, or after the base model.
 
-    The training samples up to the next checkpoint stay, because training on them again leads to the same models.
+    The training samples up to the next checkpoint stay, because training on them again leads to the same models. With
+    other settings it may not, so only those of the next round stay.
     """
-    _discard_rounds_after(store, round + count_rounds_per_checkpoint(run.config, run.algorithm))
+    round = checkpoint.round if checkpoint else 0
+    is_unchanged = checkpoint is not None and not _diff_settings(run, RunPaths(checkpoint.folder).config)
+    num_kept_rounds = count_rounds_per_checkpoint(run.config, run.algorithm) if is_unchanged else 1
+    _discard_rounds_after(store, round + num_kept_rounds)
     _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
     for evaluation_folder in [*store.paths.list_evaluations(), *RunPaths(store.paths.full_size).list_evaluations()]:
         _discard_rounds_after(SampleStore(evaluation_folder), round)

@@ -190,14 +190,14 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
             )
 
     sampler = run.teacher or run.policy
-    generate = partial(_sample_rollouts, run, sampler)
+    generate = partial(sample_rollouts, run, sampler)
     with session.stage(round, "sample", len(jobs)):
         samples = generate_missing(run, sampler, generate, jobs, store, round, stop=session.stop, rewards=run.rewards)
     check_finite(samples, run.config, trained_rounds=0 if run.teacher else round - 1)
     return samples
 
 
-def _sample_rollouts(run: Run, sampler: Sampler, prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
+def sample_rollouts(run: Run, sampler: Sampler, prompts: Sequence[Prompt], seeds: Sequence[int]) -> list[Sample]:
     """Generate a batch to train on. Images take `sampling.rollout_steps`, as trajectories do by themselves."""
     settings = run.config.sampling
     noise_level = run.algorithm.noise_level

@@ -233,7 +233,7 @@ class Trainer:
     def _follow_drift(
         self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int, round_factor: float
     ) -> None:
-        """Update the controller after a step. `round_factor` is the mean factor on its rate in this round."""
+        """Update the controller after a step. `round_factor` is the schedule's factor on its rate in this round."""
 
         def measure_drift() -> float:  # averaged, so that all processes have the same rate despite rounding
             return all_reduce_mean(self.accelerator, probe.measure())

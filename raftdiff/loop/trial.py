@@ -31,7 +31,7 @@ from raftdiff.runtime.distributed import (
 from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
 
 from .run import Run
-from .sampling import make_held_out_jobs, make_round_jobs
+from .sampling import make_held_out_jobs, make_round_jobs, sample_rollouts
 from .selection import group_jobs
 from .trainer import Trainer
 
@@ -150,9 +150,8 @@ def _generate(run: Run, job: Sample) -> Sample:
     sampler = teacher or run.policy
     # Encodings are cached, and on a GPU their rounding depends on the batch. This is the evaluation's first batch.
     sampler.encode(run.held_out[: config.sampling.batch_size])
-    noise_level = run.algorithm.noise_level
     with sampler.use_size(job.size):
-        [sample] = sampler.sample([job.prompt], [job.seed], noise_level=noise_level)
+        [sample] = sample_rollouts(run, sampler, [job.prompt], [job.seed])
     return replace(sample, id=job.id)
 
 

@@ -211,7 +211,10 @@ class Plan:
         )
 
     def _count_blocks(self) -> int:
-        return sum(ends_block(self.config, plan.report.round, "evaluate" in plan.work) for plan in self.rounds[1:])
+        return sum(
+            ends_block(self.config, self.algorithm, plan.report.round, "evaluate" in plan.work)
+            for plan in self.rounds[1:]
+        )
 
     def _count_loras(self) -> int:
         """Count the export, and the LoRA of each block."""

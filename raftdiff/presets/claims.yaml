@@ -1,4 +1,4 @@
-# The toy model with the demo's rewards in a shorter run, which benchmarks/claims repeats with other settings.
+# The toy model with aesthetic + CLIP, which benchmarks/claims repeats with other settings.
 name: claims
 rounds: 2
 model: {path: shapes}

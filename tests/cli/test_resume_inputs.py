@@ -241,11 +241,12 @@ def test_verify_rewards_false_accepts_changed_reward(binary_run):
 
 
 @pytest.mark.slow
-def test_align_resumes_with_hold_out_setting_of_run(tmp_path):
+def test_align_resumes_with_hold_out_and_rollout_steps_of_run(tmp_path):
     prompts = [f"circle {index}" for index in range(40)]
-    sampling = {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0, "batch_size": 80}
-    settings = {"name": "run", "output": str(tmp_path), "sampling": sampling, "tracker": "none", "prompts_per_round": 2}
-    align(make_tiny_pipeline(), prompts, redness, rounds=1, evaluation={"hold_out": False}, **settings)
-    assert not align(
-        make_tiny_pipeline(), prompts, redness, rounds=1, resume=True, **settings
-    ).config.evaluation.hold_out
+    sampling = {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0, "batch_size": 80}
+    settings = {"name": "run", "output": str(tmp_path), "rounds": 1, "tracker": "none", "prompts_per_round": 2}
+    stated = {"evaluation": {"hold_out": False}, "sampling": sampling | {"rollout_steps": 1}}
+    align(make_tiny_pipeline(), prompts, redness, **stated, **settings)
+    config = align(make_tiny_pipeline(), prompts, redness, resume=True, sampling=sampling, **settings).config
+    assert not config.evaluation.hold_out
+    assert config.sampling.rollout_steps == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.layout import RunPaths
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.workflows.report import rewrite_report
 from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config
 
@@ -98,6 +100,17 @@ def test_run_of_0_4_without_trigger_is_not_asked_again(tmp_path):
     assert load_saved_config(path).adapter.triggers == []
 
 
+@pytest.mark.parametrize("algorithm", ["raft", "nft", "ram"])
+def test_algorithms_of_0_4_lose_their_norm_weight(tmp_path, algorithm):
+    path = write_0_4(tmp_path, {"algorithm": {"name": algorithm, "options": {"norm_weight": 0.0}}})
+    assert "norm_weight" not in resolve(load_saved_config(path)).algorithm.options
+
+
+def test_policy_gradient_of_0_4_with_a_fixed_rate_keeps_its_batch_size(tmp_path):
+    changes = {"algorithm": {"name": "policy-gradient"}, "training.learning_rate": 1e-4, "training.batch_size": None}
+    assert resolve(load_saved_config(write_0_4(tmp_path, changes))).training.batch_size == 8
+
+
 def test_plugin_keeps_an_option_that_raft_has_lost(tmp_path):
     path = write_0_4(tmp_path, {"algorithm": {"name": "mine:Mine", "options": {"norm_weight": 0.5}}})
     assert load_saved_config(path).algorithm.options == {"norm_weight": 0.5}
@@ -117,13 +130,13 @@ def test_removed_setting_in_a_users_file_is_explained(tmp_path, key):
         load_config(tmp_path / "run.yaml")
 
 
-def train_like_0_4(output: Path, changes: dict[str, Any]) -> RunConfig:
+def train_like_0_4(output: Path, changes: dict[str, Any], display: RecordingDisplay | None = None) -> RunConfig:
     """Train one round that saves these settings and no format number. Return the settings for a second round."""
     config = resolve(make_tiny_config(output, rounds=1))
     with pytest.MonkeyPatch.context() as patch:
         for module in ("resume", "checkpointing"):
             patch.setattr(f"raftdiff.loop.{module}.dump_saved_config", lambda run: change(dump_config(run), changes))
-        run_rounds(make_three_weights_run(config))
+        run_rounds(make_three_weights_run(config, display=display))
     return load_saved_config(config.paths.config).model_copy(update={"rounds": 2})
 
 
@@ -134,6 +147,20 @@ def test_run_of_0_4_resumes_without_its_stopping_rule_and_logs_that(tmp_path):
     assert run_rounds(make_three_weights_run(config, display=display), resume=True).reports[-1].round == 2
     assert "resuming without evaluation.on_reward_hacking" in display.text
     assert yaml.safe_load(config.paths.config.read_text())["format"] == RUN_FORMAT
+
+
+@pytest.mark.integration
+def test_round_that_0_4_left_unfinished_starts_again(tmp_path):
+    def stop_in_training(round: int, stage: str) -> None:
+        if stage == "train":
+            display.advance = lambda *_: signal.raise_signal(signal.SIGTERM)
+
+    display = RecordingDisplay(stop_in_training)
+    with pytest.raises(Interrupted):
+        train_like_0_4(tmp_path, {}, display)
+    display = RecordingDisplay()
+    run_rounds(make_three_weights_run(resolve(make_tiny_config(tmp_path, rounds=1)), display=display), resume=True)
+    assert "round 1 starts again: raftdiff 0.4.0" in display.text
 
 
 @pytest.mark.integration

@@ -159,6 +159,8 @@ def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
         (9, 1.0, "sampler", 0.02),  # Z-Image Turbo
         (8, 1.5, "sampler", 0.02),  # SDXL Lightning
         (10, 2.0, "sampler", 0.02),
+        (4, None, "sampler", 0.02),  # FLUX.1 schnell
+        (12, None, "highest-noise", 0.1),  # a quick look at SDXL, whose default is 5
         (10, 5.0, "highest-noise", 0.1),
         (20, 1.0, "highest-noise", 0.1),  # FLUX.1 dev
     ],

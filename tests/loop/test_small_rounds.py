@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import raftdiff
 from raftdiff.assembly.checks import InputCounts
-from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.resolve import create_algorithm, resolve
+from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RunConfig
+from raftdiff.loop.budget import ends_block
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.trial import run_trial_step
 from raftdiff.planning.static_plan import build_static_plan
+from raftdiff.runtime.cost_tracker import count_training_passes
 from support.tiny_runs import PROMPTS, RecordingDisplay, make_pipeline_run, make_tiny_config, read_exported_adapter
 
 NUM_ROUNDS = 6
@@ -69,19 +74,52 @@ def test_plan_counts_the_passes_of_small_rounds(whole_run):
     assert plan.total_passes == sum(cost.passes for report in whole_run.reports for cost in report.costs)
 
 
-@pytest.mark.integration
-def test_run_that_dies_within_a_block_keeps_its_samples_and_resumes_exactly(tmp_path, whole_run):
-    def die_in_round_4(round: int, stage: str) -> None:
-        if (round, stage) == (4, "train"):
+def train_until_death_in_round_4(config: RunConfig, last_stage: str) -> None:
+    def die(round: int, stage: str) -> None:
+        if (round, stage) == (4, last_stage):
             raise SystemExit
 
-    config = configure(tmp_path)
     with pytest.raises(SystemExit):
-        run_rounds(make_pipeline_run(config, display=RecordingDisplay(die_in_round_4)))
+        run_rounds(make_pipeline_run(config, display=RecordingDisplay(die)))
+
+
+@pytest.mark.integration
+def test_run_that_dies_within_a_block_keeps_its_samples_and_resumes_exactly(tmp_path, whole_run):
+    config = configure(tmp_path)
+    train_until_death_in_round_4(config, "train")
     resumed = run_rounds(make_pipeline_run(config), resume=True)
     assert read_exported_adapter(config.folder) == read_exported_adapter(whole_run.folder)
     assert [report.training for report in resumed.reports] == [report.training for report in whole_run.reports]
     assert [count_passes(report, "sample") for report in resumed.reports[2:6]] == [0, 0, 0, PASSES_PER_ROUND]
+
+
+@pytest.mark.integration
+def test_block_that_resumes_with_smaller_steps_keeps_only_the_samples_of_the_checkpoint(tmp_path):
+    config = configure(tmp_path)
+    train_until_death_in_round_4(config, "train")
+    gentler = config.model_copy(update={"training": config.training.model_copy(update={"target_drift": 0.001})})
+    resumed = run_rounds(make_pipeline_run(gentler), resume=True)
+    assert [count_passes(report, "sample") for report in resumed.reports[2:5]] == [0, *[PASSES_PER_ROUND] * 2]
+
+
+@pytest.mark.integration
+def test_resumed_run_counts_its_whole_block_towards_the_budget(tmp_path, whole_run):
+    config = configure(tmp_path).model_copy(update={"budget": count_training_passes(whole_run.reports[:5])})
+    train_until_death_in_round_4(config, "sample")
+    assert run_rounds(make_pipeline_run(config), resume=True).reports[-1].round == 4
+
+
+@pytest.mark.integration
+def test_trial_step_takes_rollout_steps(tmp_path):
+    run = make_pipeline_run(configure(tmp_path))
+    with mock.patch.object(run.policy, "sample_in_steps", wraps=run.policy.sample_in_steps) as sample_in_steps:
+        run_trial_step(run)
+    sample_in_steps.assert_called_once_with(mock.ANY, mock.ANY, 2)
+
+
+def test_run_that_generates_nothing_saves_every_round():
+    config = resolve(load_preset("sdxl-like"))
+    assert ends_block(config, create_algorithm(config), round=3, is_evaluated=False)
 
 
 @pytest.mark.parametrize(
@@ -105,3 +143,9 @@ def test_losses_with_a_baseline_train_on_images_of_ten_steps(settings, steps):
 def test_small_round_has_a_lower_target_drift(per_round, drift):
     config = RunConfig(prompts={"per_round": per_round}, sampling={"samples_per_prompt": 4})
     assert resolve(config).training.target_drift == drift
+
+
+def test_offline_dpo_has_the_full_target_drift_whatever_it_would_sample():
+    algorithm = {"name": "dpo", "options": {"source": "offline"}}
+    config = RunConfig(algorithm=algorithm, data="votes", prompts={"per_round": 1})
+    assert resolve(config).training.target_drift == 0.1

@@ -197,16 +197,19 @@ class Plan:
         """The peak disk space of the run. Requires `speed`."""
         assert self.speed is not None
         sizes = self.speed.disk
-        num_recent_checkpoints = CheckpointManager(self.config.folder).keep
+        num_recent_checkpoints = CheckpointManager(self.config.paths.checkpoints).keep
         num_recent_rounds = num_recent_checkpoints * count_rounds_per_checkpoint(self.config, self.algorithm)
         sample_bytes = self._count_stored_samples(num_recent_rounds) * sizes["samples"]
         evaluation_bytes = self.stages["evaluate"].images * sizes["evaluation"]
         num_checkpoints = min(len(self.rounds) - 1, num_recent_checkpoints + 1)  # the best round may be an older one
         if self.config.training.save_every_steps:
             num_checkpoints += 1
+        num_loras = self._count_loras()
+        if self.config.evaluation.early_stopping:  # the checkpoint of the base model has no optimizer state yet
+            num_loras += 1
         return DiskUsage(
             samples=sample_bytes + evaluation_bytes,
-            checkpoints=num_checkpoints * sizes["checkpoints"] + self._count_loras() * sizes["lora"],
+            checkpoints=num_checkpoints * sizes["checkpoints"] + num_loras * sizes["lora"],
             downloads=sizes.get("model", 0),
         )
 

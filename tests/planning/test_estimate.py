@@ -81,7 +81,8 @@ def test_activations_are_the_same_with_a_torch_that_has_no_cuda(monkeypatch):
 def estimate_training_seconds(model: dict[str, Any], rank: int, batch_size: int) -> float:
     """Return the training time per image on an RTX 4090, with gradient checkpointing."""
     model = model | {"gradient_checkpointing": True}
-    resources = compute_estimate(model, adapter={"rank": rank}, training={"batch_size": batch_size})
+    adapter = {"rank": rank, "targets": "attention"}  # as in the published runs
+    resources = compute_estimate(model, adapter=adapter, training={"batch_size": batch_size})
     return resources.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 3})["train"]
 
 
@@ -229,8 +230,9 @@ def test_memory_counts_default_guidance(tmp_path):
 
 @pytest.mark.slow
 def test_memory_is_weights_plus_stage():
-    found = compute_estimate({"offload": "none", "height": 512, "width": 512}, adapter={"rank": 32})
-    assert found.parameters == 46_448_640  # of a LoRA of rank 32 on the attention layers
+    adapter = {"rank": 32, "targets": "attention"}
+    found = compute_estimate({"offload": "none", "height": 512, "width": 512}, adapter=adapter)
+    assert found.parameters == 46_448_640
     # 2,567 + 84 + 818 million weights and CLIP's in 16 bits, and the libraries. The LoRA has gradients, two moments
     # and a copy from the start of the round.
     weights = 2 * (2567.46e6 + 83.65e6 + 817.72e6 + 428e6) + 20 * found.parameters + 1e9

@@ -402,7 +402,7 @@ class ImageSize(BaseConfig):
 # in 20 steps or more. The limit lies in between, where few people sample.
 MAX_DISTILLED_STEPS = 12
 MAX_DISTILLED_GUIDANCE = 2
-MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE = 8  # which is 5 or more for most pipelines, so the steps alone must tell
+MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE = 8  # the settings do not know that default, so only the steps can tell
 
 
 class SamplingConfig(BaseConfig):

@@ -4,49 +4,69 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.types import Prompt
 
+NUM_SKIPPED_TURNS = 3  # after a prompt's samples have tied, which they are then likely to do again (benchmarks/log.md)
 
-def choose_round_prompts(prompts: Sequence[Prompt], *, round: int, per_round: int | None, seed: int) -> list[Prompt]:
-    """Choose the prompts of a round.
+
+def choose_round_prompts(
+    prompts: Sequence[Prompt],
+    *,
+    round: int,
+    per_round: int | None,
+    seed: int,
+    tied_ids: Sequence[Sequence[str]] = (),
+) -> list[Prompt]:
+    """Choose the prompts of the round with this index, from 0. See `iter_round_prompts`."""
+    rounds = iter_round_prompts(prompts, per_round=per_round, seed=seed, tied_ids=tied_ids)
+    return list(next(itertools.islice(rounds, round, None)))
+
+
+def iter_round_prompts(
+    prompts: Sequence[Prompt], *, per_round: int | None, seed: int, tied_ids: Sequence[Sequence[str]] = ()
+) -> Iterator[Sequence[Prompt]]:
+    """Yield the prompts of each round, without end.
 
     The rounds iterate over the whole list, which is reshuffled for each epoch, so no prompt is repeated before all have
-    been used. The result depends on the arguments alone, not on the number of processes or on earlier calls.
+    been used. A prompt whose samples have tied skips its next `NUM_SKIPPED_TURNS` turns. The result depends on the
+    arguments alone, not on the number of processes.
 
     Args:
         prompts: all training prompts.
-        round: the index of the round, from 0.
         per_round: the number of prompts in a round, or None for all.
         seed: the seed of the run.
+        tied_ids: for each finished round, the ids of the prompts that tied in it. They affect only later rounds.
 
-    Returns:
+    Yields:
         `per_round` distinct prompts, or all prompts if there are no more than that.
     """
     if per_round is None or per_round >= len(prompts):
-        return list(prompts)
-    leftover: list[int] = []  # the end of the previous epoch, which did not fill a round
-    for epoch in itertools.count():
-        order = np.random.default_rng([seed, epoch]).permutation(len(prompts)).tolist()
-        if leftover:
-            # The round that spans two epochs must not repeat a prompt, so move other prompts to the front.
-            used = set(leftover)
-            unused = [index for index in order if index not in used]
-            front = unused[: per_round - len(leftover)]
-            moved = set(front)
-            order = front + [index for index in order if index not in moved]
-        indices = leftover + order
-        num_full_rounds = len(indices) // per_round
-        if round < num_full_rounds:
-            start = round * per_round
-            return [prompts[index] for index in indices[start : start + per_round]]
-        round -= num_full_rounds
-        leftover = indices[num_full_rounds * per_round :]
-    raise AssertionError("unreachable")
+        yield from itertools.repeat(prompts)
+        return
+    epochs = (np.random.default_rng([seed, epoch]).permutation(len(prompts)).tolist() for epoch in itertools.count())
+    turns = itertools.chain.from_iterable(epochs)
+    turns_to_skip: dict[str, int] = {}
+    postponed: dict[int, Prompt] = {}  # a round that spans two epochs must not repeat a prompt
+    for tied in itertools.chain(tied_ids, itertools.repeat(())):
+        chosen: dict[int, Prompt] = {}
+        candidates = itertools.chain(postponed, turns)
+        postponed = {}
+        while len(chosen) < per_round:
+            index = next(candidates)
+            prompt = prompts[index]
+            if index in chosen:
+                postponed[index] = prompt
+            elif turns_to_skip.get(prompt.id):
+                turns_to_skip[prompt.id] -= 1
+            else:
+                chosen[index] = prompt
+        yield list(chosen.values())
+        turns_to_skip |= dict.fromkeys(tied, NUM_SKIPPED_TURNS)
 
 
 def derive_sample_seed(run_seed: int, round: int, prompt_id: str, k: int) -> int:

@@ -15,7 +15,7 @@ from typing import Literal
 import numpy as np
 import scipy  # loads its submodules on first use
 
-from raftdiff.core.types import Group, ScoredSample
+from raftdiff.core.types import Example, Group, ScoredSample
 
 logger = logging.getLogger(__name__)
 
@@ -79,14 +79,26 @@ def _keep_top_k(samples: Sequence[ScoredSample], k: int, key: Key) -> list[Score
 
 def drop_tied_groups(groups: Sequence[Group], round: int) -> list[Group]:
     """Drop the prompts with several samples whose rewards are all the same, and log their number."""
-    kept = []
-    for group in groups:
-        rewards = {reward_key(scored) for scored in group.scored}
-        if len(group.samples) == 1 or len(rewards) != 1:
-            kept.append(group)
+    kept = [group for group in groups if not _is_tied(group)]
     if num_tied := len(groups) - len(kept):
         logger.info("round %d: skipping %d of %d prompts with equal rewards", round, num_tied, len(groups))
     return kept
+
+
+def find_tied_prompts(groups: Sequence[Group], examples: Sequence[Example]) -> tuple[str, ...]:
+    """Return the ids of the prompts whose samples all have the same reward, and are in none of the examples."""
+    tied_groups = [group for group in groups if _is_tied(group)]
+    if not tied_groups:  # the examples may be a large data set
+        return ()
+    trained_ids = {sample.id for example in examples for sample in example.samples}
+    return tuple(
+        group.prompt.id for group in tied_groups if trained_ids.isdisjoint(scored.sample.id for scored in group.samples)
+    )
+
+
+def _is_tied(group: Group) -> bool:
+    rewards = {reward_key(scored) for scored in group.scored}
+    return len(group.samples) > 1 and len(rewards) == 1
 
 
 def find_tied_for_last(groups: Sequence[Group], key: Key = reward_key) -> set[str]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from dataclasses import replace
 
 from raftdiff.core.types import CAPTION_WITHOUT_TRIGGER, Prompt
-from raftdiff.functional.seeds import choose_round_prompts
+from raftdiff.functional.seeds import iter_round_prompts
 from raftdiff.runtime.distributed import rank_slice
 from raftdiff.runtime.memory import OffloadManager
 
@@ -43,16 +44,15 @@ def encode_prompts_ahead(session: Session, first_round: int) -> None:
 
 
 def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
-    """Yield the prompts that the remaining rounds are known to use, with repetitions."""
+    """Yield the prompts that the remaining rounds use unless samples tie, with repetitions."""
     config = run.config
     yield from run.held_out
     yield from (job.prompt for job in make_jobs_without_trigger(config, run.held_out))
     if run.algorithm.trains_on != "data" and run.writer is None:
-        rounds = range(first_round - 1, config.rounds)
-        for round in rounds[:MAX_PROMPTS]:  # a run with a budget may have any number of rounds
-            yield from choose_round_prompts(
-                run.prompts, round=round, per_round=config.prompts.per_round, seed=config.seed
-            )
+        rounds = iter_round_prompts(run.prompts, per_round=config.prompts.per_round, seed=config.seed)
+        end = min(config.rounds, first_round - 1 + MAX_PROMPTS)  # a run with a budget may have any number of rounds
+        for prompts in itertools.islice(rounds, first_round - 1, end):
+            yield from prompts
     for examples in (run.held_out_data, run.data):
         for example in examples:
             prompt = example.sample.prompt

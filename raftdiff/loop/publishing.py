@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -22,7 +23,7 @@ from raftdiff.core.types import (
 from raftdiff.functional.advice import format_settings, suggest_longer_texts
 from raftdiff.functional.evaluation import TRUNCATED, is_truncated
 from raftdiff.functional.history import History
-from raftdiff.functional.selection import reward_key
+from raftdiff.functional.selection import find_tied_prompts, reward_key
 from raftdiff.functional.verdict import find_fault
 from raftdiff.reporting.model_card import build_provenance, format_mismatch_warning, write_model_card
 from raftdiff.reporting.result import Result
@@ -74,6 +75,7 @@ def summarize_round(
         all_samples.extend(group.samples)
         scored_samples.extend(group.scored)
     num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)
+    has_prompts_to_spare = len(session.run.prompts) > (session.run.config.prompts.per_round or math.inf)
     return RoundReport(
         round=round,
         requested=len(all_samples),
@@ -86,6 +88,7 @@ def summarize_round(
         costs=session.collect_costs(),
         phase=phase,
         moments=moments,
+        tied_prompts=find_tied_prompts(groups, examples) if has_prompts_to_spare and not phase.improve else (),
     )
 
 

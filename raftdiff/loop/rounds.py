@@ -71,7 +71,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
             run.display.log(f"stopped after round {round - 1}: {reason}")
             return
         phase = early_stopping.start_round(session, round, reports, first_step=first_step)
-        prompts = sampling.choose_prompts(session, phase.sampled_round)
+        prompts = sampling.choose_prompts(session, phase.sampled_round, reports)
         if round == first_round:
             prompts = time_limit.limit_prompts(session, phase, prompts, reports)
         with session.trainer.use_ema():  # a run that averages its weights also samples with the average

@@ -22,7 +22,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Phase, Prompt, Sample
+from raftdiff.core.types import Phase, Prompt, RoundReport, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.data.triggers import remove_triggers
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
@@ -107,7 +107,7 @@ def _make_jobs(
     return jobs
 
 
-def choose_prompts(session: Session, round: int) -> list[Prompt]:
+def choose_prompts(session: Session, round: int, reports: Sequence[RoundReport]) -> list[Prompt]:
     """Choose the prompts of a round. All processes must call this.
 
     Those of a prompt writer are read from the run folder.
@@ -115,10 +115,14 @@ def choose_prompts(session: Session, round: int) -> list[Prompt]:
     Args:
         session: the run in progress.
         round: the round number, from 1.
+        reports: the reports of the base model and of the finished rounds.
     """
     run = session.run
     config = run.config
-    prompts = choose_round_prompts(run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed)
+    tied_ids = [report.tied_prompts for report in reports[1:]]
+    prompts = choose_round_prompts(
+        run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed, tied_ids=tied_ids
+    )
     if run.writer is None:
         return prompts
     path = session.paths.round_prompts(round)

@@ -6,6 +6,7 @@ import datetime
 import logging
 import random
 from decimal import Decimal
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +19,7 @@ from raftdiff.assembly.prompts import describe_unused_settings
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import load_prompts
-from raftdiff.functional.seeds import choose_round_prompts, derive_sample_seed
+from raftdiff.functional.seeds import choose_round_prompts, derive_sample_seed, iter_round_prompts
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.storage.samples import SampleStore
 
@@ -381,6 +382,24 @@ def test_round_prompts_depend_only_on_round_and_seed():
     assert choose_round_prompts(prompts, round=11, per_round=4, seed=4) != late
     epochs = [choose_round_prompts(make_numbered_prompts(12), round=r, per_round=11, seed=0) for r in (0, 12)]
     assert epochs[0] != epochs[1]
+
+
+def test_tied_prompt_skips_three_turns():
+    prompts = make_numbered_prompts(5)
+    [tied] = choose_round_prompts(prompts, round=0, per_round=1, seed=3)
+    rounds = iter_round_prompts(prompts, per_round=1, seed=3, tied_ids=[[tied.id]])
+    walk = [prompt for [prompt] in islice(rounds, 5 + 3 * 4 + 5)]
+    assert walk[0] == tied
+    assert tied not in walk[1:-5]
+    assert walk[-5:].count(tied) == 1
+
+
+@pytest.mark.parametrize("num_tied", [5, 9, 10])
+def test_rounds_are_full_however_many_prompts_tie(num_tied: int):
+    prompts = make_numbered_prompts(10)
+    tied_ids = [[prompt.id for prompt in prompts[:num_tied]]] * 20
+    for chosen in islice(iter_round_prompts(prompts, per_round=7, seed=3, tied_ids=tied_ids), 20):
+        assert len({prompt.id for prompt in chosen}) == len(chosen) == 7
 
 
 def test_round_of_all_prompts_keeps_their_order():

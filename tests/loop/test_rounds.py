@@ -233,6 +233,35 @@ def test_ignored_trajectory_sampler_is_reported(tmp_path):
     assert "algorithm raft ignores sampling.trajectory_sampler, which is for policy-gradient" in display.messages
 
 
+def redness_unless_easy(images: Sequence[object], prompts: Sequence[str]) -> list[float]:
+    scores = redness(images, prompts)
+    return [0.0 if prompt == "easy" else score for prompt, score in zip(prompts, scores, strict=True)]
+
+
+@pytest.mark.parametrize(("keep_ties", "num_turns"), [(False, 1), (True, 4)])
+def test_prompt_whose_ties_are_not_trained_on_skips_turns(tmp_path, keep_ties, num_turns):
+    settings = {
+        "prompts": {"source": ["easy", *PROMPTS[:3]], "per_round": 2},
+        "algorithm": {"options": {"keep_ties": keep_ties}},
+        "sampling": {"samples_per_prompt": 4},
+        "training": {"learning_rate": 0.01},
+        "evaluation": {"every": 8},
+    }
+    num_rounds = 8 if keep_ties else 6  # four epochs
+    straight = make_tiny_config(tmp_path / "straight", rounds=num_rounds, **settings)
+    run_to_end(straight, reward=redness_unless_easy)
+    run_to_end(make_tiny_config(tmp_path, rounds=3, **settings), reward=redness_unless_easy)
+    resumed = make_tiny_config(tmp_path, rounds=num_rounds, **settings)
+    run_to_end(resumed, reward=redness_unless_easy, resume=True)
+
+    def list_turns(config: RunConfig) -> list[str]:
+        store = SampleStore(config.folder)
+        return [sample.prompt.text for round in store.rounds() for sample in store.read_samples(round)][::4]
+
+    assert list_turns(straight).count("easy") == num_turns
+    assert list_turns(resumed) == list_turns(straight)
+
+
 @pytest.mark.integration
 def test_prompts_per_round_default_to_at_most_32(tmp_path):
     def recorder(source: Sequence[str], **settings: int | None) -> list[str]:

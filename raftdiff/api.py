@@ -166,7 +166,7 @@ def align(
     }
     config = parse_config(from_arguments | settings, where="align()")
     if resume:
-        config = _inherit_immutable_defaults(config)
+        config = _inherit_rollout_steps(config)
 
     restore = nullcontext() if pipeline is None else restore_pipeline(pipeline)
     with restore, create_display(config) if progress else nullcontext() as display:
@@ -216,17 +216,13 @@ def _restore_dtype(pipeline: object, model: ModelConfig) -> None:
         denoiser.to(DTYPES[model.dtype])
 
 
-def _inherit_immutable_defaults(config: RunConfig) -> RunConfig:
-    """Take the settings whose defaults have changed, but must stay, from the run to resume, unless they are given."""
-    if not config.paths.config.is_file():
+def _inherit_rollout_steps(config: RunConfig) -> RunConfig:
+    """Take `sampling.rollout_steps` from the run to resume, unless it is given. 0.4.0 had another default."""
+    if "rollout_steps" in config.sampling.model_fields_set or not config.paths.config.is_file():
         return config
     saved = load_saved_config(config.paths.config)
-    for section_name, name in (("evaluation", "hold_out"), ("sampling", "rollout_steps")):
-        section = getattr(config, section_name)
-        if name not in section.model_fields_set:
-            section = section.model_copy(update={name: getattr(getattr(saved, section_name), name)})
-            config = config.model_copy(update={section_name: section})
-    return config
+    sampling = config.sampling.model_copy(update={"rollout_steps": saved.sampling.rollout_steps})
+    return config.model_copy(update={"sampling": sampling})
 
 
 def find_unused_name(output: str | Path, name: str) -> str:

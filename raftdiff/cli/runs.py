@@ -19,7 +19,6 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import model_path
-from raftdiff.functional.history import MIN_DIVERSITY
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -73,7 +72,7 @@ def demo(args: Namespace, console: Console) -> None:
     config = preset.model_copy(update={"name": name, "output": args.output, "seed": args.seed})
     result = _train_and_print(config, console)
     diversity = result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean
-    limit = "" if args.task == "text" else f"; below {MIN_DIVERSITY:.0%} it has collapsed"
+    limit = "" if args.task == "text" else f"; below {result.config.evaluation.min_diversity:.0%} it has collapsed"
     console.print(f"diversity is {diversity:.0%} of the base model's{limit}")
     if args.task == "text":
         path = str(model_path(preset.model.path, "text"))

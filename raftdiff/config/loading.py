@@ -159,6 +159,9 @@ def _upgrade_from_0_4(values: dict[str, Any]) -> None:
     """Write out what 0.4.0 did where it had no setting, so that the run resumes with the method that it began with."""
     _pop_removed_settings(values)
     match values:
+        case {"evaluation": {"min_diversity": None} as evaluation}:
+            evaluation["min_diversity"] = 0.5
+    match values:
         case {"sampling": {"trajectory_steps": steps} as sampling, "model": dict(model), "algorithm": {"name": name}}:
             del sampling["trajectory_steps"]
             if model.get("modality") == "image":
@@ -417,7 +420,6 @@ MUTABLE_SETTINGS = (
     "model.compile",
     "model.revision",  # to return to a model that has changed on the Hub; resuming compares the weights
     "adapter.triggers",  # resuming compares the prompts and captions
-    "data.aspect_ratio_buckets",  # its default has changed; resuming compares the cropped images
     "prompts.writer.batch_size",
     "references.path",  # the folders may move; resuming compares the images
     "references.disliked",

@@ -1,8 +1,9 @@
 """The defaults of each algorithm, for images and for texts. docs/recipe.md has the reasons.
 
 A setting takes the first value that it finds: the user's, that in the recipe of the run's algorithm, or that in
-`DEFAULTS`. What is listed here has no default anywhere else. All other settings and options have the same default for
-every algorithm and modality, which stands in schema.py or in the algorithm's class.
+`DEFAULTS`. All other settings and options have the same default for every algorithm and modality, which stands in
+schema.py or in the algorithm's class. `training.batch_size` stays open unless a recipe states it, because it depends on
+the samples of each round: it is 8, or less if the round would otherwise have too few steps.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ DEFAULTS: Recipe = {
     "training.ema_decay": 0.0,
     "training.target_drift": lambda config: TARGET_DRIFTS[config.model.modality],
     "training.caption_dropout": 0.1,
+    "evaluation.min_diversity": 0.5,
 }
 
 # -- losses that noise good and bad images, and learn from their difference -------------------------------------------

@@ -270,7 +270,8 @@ class PromptsConfig(ShorthandConfig):
     `shapes-text:TASK/COUNT/SEED` for language models. A model without prompts takes `[]`, or one text for the rewards
     to read."""
     per_round: PositiveInt | None = 32
-    """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used."""
+    """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used, and
+    one whose samples [all tie](recipe.md#ties) skips its next three turns."""
     writer: Annotated[WriterConfig | None, IMAGE_ONLY] = None
     """A language model that writes a new prompt from each of these in every round
     (docs/language-models.md#prompts-for-an-image-model). Requires `evaluation.prompts`."""
@@ -573,8 +574,8 @@ class EvaluationConfig(BaseConfig):
     verdict is `healthy` only if it gains there too."""
     min_diversity: UnitInterval | None = None
     """Fraction of the base model's diversity below which a round has collapsed, across prompts or among the images of
-    one. If absent, 0.5, but 0 for `sft` on example images, because a model that has learned one subject rightly draws
-    less varied images."""
+    one. It is 0 for `sft` on example images, because a model that has learned one subject rightly draws less varied
+    images."""
     early_stopping: bool = True
     """Stop a run that makes the model worse, or whose reward gives no signal. After harm, a run first goes back to its
     best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm). Reward hacking does not stop a run: it

@@ -51,7 +51,7 @@ def get_mean(evaluation: Evaluation, name: str) -> float:
 
 
 def count_samples(evaluation: Evaluation) -> int:
-    """Count the samples of an evaluation. Old runs may have recorded no value for any."""
+    """Count the samples of an evaluation, including those that failed."""
     return max((len(column) for column in evaluation.per_sample.values()), default=evaluation.failed)
 
 

@@ -96,7 +96,7 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
         defects.append(f"{evaluation.failed} of {total} samples are invalid or unscored (base model: {base.failed})")
 
     blank = int(evaluation.statistics.get(BLANK, 0))
-    base_blank = int(base.statistics.get(BLANK, blank))  # earlier versions did not count them
+    base_blank = int(base.statistics.get(BLANK, 0))
     if _has_risen(blank, base_blank, total, MAX_BLANK_RISE):
         defects.append(f"{blank} of {total} images are blank (base model: {base_blank})")
 

@@ -9,14 +9,13 @@ from typing import Literal
 
 import numpy as np
 
+from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Interval, RoundReport
 
 from .evaluation import HELD_OUT_PAIRS, get_mean
 from .intervals import bonferroni_level, difference_interval, gain_interval
-
-MIN_DIVERSITY = 0.5  # the default of `evaluation.min_diversity`
 
 Trend = Literal["rises", "stalls", "falls"]
 
@@ -73,7 +72,7 @@ class History:
     def min_diversity(self) -> float:
         """The fraction of the base model's diversity below which a model has collapsed."""
         setting = self.config.evaluation.min_diversity
-        return MIN_DIVERSITY if setting is None else setting
+        return DEFAULTS["evaluation.min_diversity"] if setting is None else setting
 
     def get_mean(self, name: str | None, round: int) -> float:
         """Return the mean of a metric in a round, or -inf if it has none, so that the round is never the best."""

@@ -116,11 +116,9 @@ def list_shard(file: Path, shard: int) -> list[Sample]:
         column_indices = [index for index, name in enumerate(columns) if name in INDEX_SCHEMA.names]
         options = pa.ipc.IpcReadOptions(included_fields=column_indices)
         rows = pa.ipc.open_file(source, options=options).get_batch(0).to_pylist()
-    empty_row = dict.fromkeys(INDEX_SCHEMA.names)  # files of older versions lack some columns
     prompts: dict[tuple[str, ...], Prompt] = {}  # samples of one prompt share the object, to save memory
     samples = []
-    for index, stored_row in enumerate(rows):
-        row = empty_row | stored_row
+    for index, row in enumerate(rows):
         location = SampleLocation(file, shard, index)
         key = (row["prompt"], row["prompt_messages"], row["prompt_metadata"], row["input_images"])
         if key not in prompts:

@@ -81,7 +81,7 @@ def compare_methods(
         run_config = resolve_dtypes(resolve(given_config, allow_code=allow_code), device)  # as it is saved
         saved_path = run_config.paths.config
         is_started = saved_path.exists()
-        # Earlier versions did not save the options that have their defaults.
+        # A run of 0.4.0 lacks the options that were added since.
         saved_config = resolve(load_saved_config(saved_path), allow_code=allow_code) if is_started else run_config
         if changes := diff_configs(saved_config, run_config):
             raise ResumeError(

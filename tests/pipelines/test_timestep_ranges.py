@@ -87,6 +87,13 @@ def test_distilled_model_warns_about_settings_of_base_model(caplog, steps: int, 
     assert ("distilled" in caplog.text) == warns
 
 
+@pytest.mark.parametrize(("steps", "scale", "warns"), [(8, None, False), (10, None, True), (10, 1.0, False)])
+def test_distilled_model_asks_for_guidance_scale_that_its_recipe_needs(caplog, steps, scale, warns):
+    config = RunConfig(sampling={"num_inference_steps": steps, "guidance_scale": scale})
+    build_sampler(config, make_pipeline("lcm"))
+    assert ("sampling.guidance_scale: 1" in caplog.text) == warns
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("family", "algorithm", "warns"),

@@ -132,7 +132,7 @@ POLICY_GRADIENT_IMAGES: Recipe = {
     "algorithm.options.clip": 1e-2,  # within the papers' range, a round does not reach the target drift
     "training.batch_size": _count_steps_of_eight_images,  # the gradient of a single step is mostly noise
     "training.schedule": "inverse-sqrt",
-    "training.target_drift": 0.02,
+    "training.target_drift": _choose_full_target_drift,
 }
 
 # -- reward-gradient (images only) ------------------------------------------------------------------------------------

@@ -175,12 +175,13 @@ def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(steps, guidanc
 @pytest.mark.parametrize(
     ("settings", "schedule", "drift"),
     [
-        ({}, "inverse-sqrt", 0.02),
-        ({"training": {"learning_rate": 3e-4}}, "inverse-sqrt", 0.02),
+        ({}, "inverse-sqrt", 0.1),
+        ({"training": {"learning_rate": 3e-4}}, "inverse-sqrt", 0.1),
+        ({"sampling": {"num_inference_steps": 4}}, "inverse-sqrt", 0.02),
         ({"model": {"modality": "text"}}, "constant", 0.03),
     ],
 )
-def test_policy_gradients_on_images_take_small_shrinking_steps(settings, schedule, drift):
+def test_policy_gradients_on_images_take_shrinking_steps(settings, schedule, drift):
     training = resolve(RunConfig(algorithm="policy-gradient", **settings)).training
     assert training.schedule == schedule
     assert training.target_drift == drift

@@ -271,7 +271,7 @@ class PromptsConfig(ShorthandConfig):
     to read."""
     per_round: PositiveInt | None = 32
     """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used, and
-    one whose samples [all tie](recipe.md#ties) skips its next three turns."""
+    one whose samples [all tie](recipe.md#ties) and are not trained on skips its next three turns."""
     writer: Annotated[WriterConfig | None, IMAGE_ONLY] = None
     """A language model that writes a new prompt from each of these in every round
     (docs/language-models.md#prompts-for-an-image-model). Requires `evaluation.prompts`."""

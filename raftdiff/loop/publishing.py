@@ -67,15 +67,16 @@ def summarize_round(
     Returns:
         The report, which becomes one line of metrics.jsonl.
     """
-    if session.run.algorithm.trains_on == "samples and data":
-        groups = _exclude_user_data(groups, session.run.data)  # the round did not generate it
+    run = session.run
+    if run.algorithm.trains_on == "samples and data":
+        groups = _exclude_user_data(groups, run.data)  # the round did not generate it
     all_samples: list[ScoredSample] = []
     scored_samples: list[ScoredSample] = []
     for group in groups:
         all_samples.extend(group.samples)
         scored_samples.extend(group.scored)
     num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)
-    has_prompts_to_spare = len(session.run.prompts) > (session.run.config.prompts.per_round or math.inf)
+    can_skip_prompts = run.writer is None and len(run.prompts) > (run.config.prompts.per_round or math.inf)
     return RoundReport(
         round=round,
         requested=len(all_samples),
@@ -88,7 +89,7 @@ def summarize_round(
         costs=session.collect_costs(),
         phase=phase,
         moments=moments,
-        tied_prompts=find_tied_prompts(groups, examples) if has_prompts_to_spare and not phase.improve else (),
+        tied_prompts=find_tied_prompts(groups, examples) if can_skip_prompts and not phase.improve else (),
     )
 
 

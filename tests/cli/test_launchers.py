@@ -17,6 +17,16 @@ from raftdiff.runtime.distributed import detect_lost_peers
 from raftdiff.storage.metrics import is_finished, read_metrics
 from support.cli import run_cli
 from support.processes import kill_on_open, run_on_nodes
+from support.timeouts import HANG_TIMEOUT_S
+
+
+def test_accelerate_launch_trains_with_options(write_run_config):
+    path = write_run_config()
+    launch = [sys.executable, "-m", "accelerate.commands.launch", "--num_processes", "1"]
+    command = [*launch, "-m", "raftdiff.train", path, "--name", "launched"]
+    finished = subprocess.run(command, capture_output=True, text=True, timeout=HANG_TIMEOUT_S)
+    assert finished.returncode == 0, finished.stderr
+    assert is_finished(load_config(path).folder.with_name("launched"))
 
 
 def test_evaluate_in_two_processes_prints_numbers_of_one(finished_run, tmp_path):

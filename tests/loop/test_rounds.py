@@ -325,7 +325,6 @@ def test_resume_after_kill_at_any_write_is_exact(tmp_path, reference_adapter):
         assert not list(killed.folder.rglob("*.tmp"))
 
 
-@pytest.mark.integration
 @pytest.mark.processor
 def test_pipeline_resumes_mid_round(tmp_path, reference_pipeline_run):
     config = make_tiny_config(tmp_path, training={"save_every_steps": 2})

@@ -1,0 +1,25 @@
+"""The app from start to finish, without a browser."""
+
+from __future__ import annotations
+
+from gradio_client import Client
+
+from support.tiny_app import make_run, read_votes, save_model, serve_app
+
+
+def test_app_compares_a_run_with_its_base_and_stores_a_vote(tmp_path):
+    model = save_model(tmp_path / "model")
+    runs = tmp_path / "runs"
+    make_run(runs, "aligned", model)
+
+    with serve_app(runs, base=str(model)) as url:
+        client = Client(url, verbose=False)
+        settings = {"prompts": ["a red circle"], "seeds": [0], "loras": ["aligned"]}
+        base, aligned = client.predict(settings, api_name="/compare")
+        pair = client.predict(api_name="/pair")
+        client.predict(pair["token"], "left", api_name="/vote")
+        client.close()
+
+    assert (base["model"], aligned["model"]) == ("base", "aligned")
+    assert base["image"] != aligned["image"]
+    assert [vote.prompt for vote in read_votes(runs, model)] == [pair["prompt"]]

@@ -70,7 +70,14 @@ TUNED_SETTINGS: dict[str, dict[str, Any]] = {
         "adapter": {"targets": "all"},
         "algorithm": {"replay": 0.3},
         "prompts": {"per_round": 96},
-        "training": {"learning_rate": 3e-4, "schedule": "constant", "batch_size": 32, "steps": 80, "ema_decay": 0.98},
+        "training": {
+            "learning_rate": 3e-4,
+            "schedule": "constant",
+            "batch_size": 32,
+            "steps": 80,
+            "ema_decay": 0.98,
+            "timesteps": "auto",
+        },
     },
 }
 

@@ -173,8 +173,6 @@ def _check_distilled_settings(runner: PipelineRunner, sampling: SamplingConfig) 
         "and sampling.guidance_scale as its authors recommend, usually to 4 and 1"
     )
     if sampling.guidance_scale is None:
-        raise ConfigError(  # ordinary models may have trailing timesteps too
-            f"{message}; if it is not distilled, set sampling.guidance_scale: {guidance_scale:g} and "
-            "training.timesteps: uniform"
-        )
+        # Ordinary models may have trailing timesteps too.
+        raise ConfigError(f"{message}; if it is not distilled, set sampling.guidance_scale: {guidance_scale:g}")
     logger.warning(message)

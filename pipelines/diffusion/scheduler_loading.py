@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from diffusers import DiffusionPipeline, SchedulerMixin
 
-from raftdiff.config.schema import MAX_DISTILLED_STEPS, ModelConfig
+from raftdiff.config.schema import MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.suggestions import suggest_name
@@ -36,7 +36,7 @@ def configure_scheduler(pipeline: DiffusionPipeline, model: ModelConfig, num_inf
         ConfigError: `model.scheduler` is unknown, or does not support the model's noise schedule.
         MissingExtraError: it needs a package that is not installed.
     """
-    has_few_steps = num_inference_steps is not None and num_inference_steps <= MAX_DISTILLED_STEPS
+    has_few_steps = num_inference_steps is not None and num_inference_steps <= MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE
     if has_few_steps and is_single_file(model.path):
         _use_trailing_timesteps(pipeline)
     if model.scheduler:

@@ -109,7 +109,7 @@ def test_sdxl_turbo_is_recognized_by_its_header(write_model):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("steps", "first", "distribution"), [(1, 999, "sampler"), (20, 951, "uniform")])
+@pytest.mark.parametrize(("steps", "first", "distribution"), [(1, 999, "sampler"), (10, 901, "uniform")])
 def test_few_steps_start_at_last_timestep(write_model, steps: int, first: int, distribution: str):
     policy = load_policy(write_model("sdxl", {}), steps)
     assert policy.runner.get_timesteps(steps)[0] == first

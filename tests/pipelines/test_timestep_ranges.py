@@ -116,11 +116,9 @@ def test_distilled_error_names_remedy_for_base_model():
     pipeline = tiny_models.make_stable_diffusion_xl(
         DDIMScheduler(beta_start=0.00085, beta_end=0.012, beta_schedule="scaled_linear", timestep_spacing="trailing")
     )
-    with pytest.raises(
-        ConfigError, match=r"not distilled.*sampling\.guidance_scale: 5 and training\.timesteps: uniform"
-    ):
+    with pytest.raises(ConfigError, match=r"not distilled.*sampling\.guidance_scale: 5$"):
         build_policy(RunConfig(), copy.deepcopy(pipeline))
-    config = RunConfig(sampling={"guidance_scale": 5}, training={"timesteps": "uniform"})
+    config = RunConfig(sampling={"guidance_scale": 5})
     assert build_policy(config, pipeline).guidance_scale == 5
 
 

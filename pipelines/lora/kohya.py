@@ -28,6 +28,11 @@ UNET_PREFIXES = {
 }
 """The prefix of each component's keys, for the formats with a UNet."""
 UNET_BLOCKS = ("down_blocks.", "mid_block.", "up_blocks.")
+CLIP_PROJECTIONS = {
+    "text_encoder.text_projection": "lora_te1_text_projection",
+    "text_encoder_2.text_projection": "lora_te2_text_projection",
+}
+"""ComfyUI knows diffusers' names for all other linear layers of CLIP, but not for these."""
 SHIFT_FIRST_FORMATS = ("sd3", "flux", "flux2")
 """Models whose `AdaLayerNormContinuous` computes (shift, scale) in ComfyUI and (scale, shift) in diffusers."""
 COMFYUI_DORA_KEY = f"{METADATA_PREFIX}comfyui_dora"
@@ -99,6 +104,8 @@ def convert_to_kohya(
 
 def _to_kohya_name(layer: str, kohya_format: str, original_names: Mapping[str, str]) -> str | None:
     """Return a layer's name in the file, such as `lora_unet_conv_in`, or None if the original model lacks it."""
+    if layer in CLIP_PROJECTIONS:
+        return CLIP_PROJECTIONS[layer]
     layer = add_clip_prefix(layer)
     component, _, name = layer.partition(".")
     if kohya_format == "z-image" and component == "transformer":

@@ -135,9 +135,10 @@ class Lora(Adapter):
             self.denoiser, adapter, initial_by_component.get(name, {}), attention, task_type
         )
         self.configs = {name: self.config}
-        encoder_adapter = adapter.model_copy(update={"targets": None, "rank": self.config.r})
         for encoder in encoders:
             encoder_state = initial_by_component.get(encoder, {})
+            targets = None if encoder_state else "attention"  # None keeps the layers of the initial LoRA
+            encoder_adapter = adapter.model_copy(update={"targets": targets, "rank": self.config.r})
             self.configs[encoder] = build_lora_config(
                 self.modules[encoder], encoder_adapter, encoder_state, ENCODER_ATTENTION_MODULES, None
             )

@@ -231,7 +231,7 @@ class AdapterConfig(BaseConfig):
     `all` for `sft` on example images, and otherwise `linear`. `linear` and `all` leave out some layers of FLUX
     (docs/lora.md#layers-of-flux)."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
-    """Also train a LoRA on the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
+    """Also train a LoRA on the attention layers of the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
 
 

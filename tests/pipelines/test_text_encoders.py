@@ -42,6 +42,12 @@ def test_text_encoders_are_trained_and_exported_with_denoiser(family: str, tmp_p
     assert_same(started.per_sample_loss(samples, noise), moved_B)
 
 
+def test_text_encoders_train_only_their_attention_layers():
+    policy = make_policy("sd3", adapter=AdapterConfig(rank=2, text_encoders=True))
+    layers = {name.split(".")[-3] for name in policy.adapter_state() if name.startswith("text_encoder")}
+    assert layers == {"q_proj", "k_proj", "v_proj", "out_proj"}
+
+
 @pytest.mark.slow
 def test_text_encoder_lora_works_in_16_bits_and_unloads(tmp_path: Path):
     policy = make_policy("sd-eps", make_pipeline("sd-eps").to(torch.bfloat16), adapter=ADAPTER, precision="bf16")

@@ -16,6 +16,7 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.lora.files import read_header
+from raftdiff.pipelines.lora.kohya import convert_to_kohya
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.pipelines.lora.read import read_lora
 from support.families import make_pipeline, make_policy, perturb_adapter
@@ -162,6 +163,22 @@ def test_clip_layers_have_text_model_prefix_once(family: str, component: str, pr
     assert_updates_match(load_file(lora_file.parent / "lora" / ADAPTER_FILE), prefix, encoder)
     assert policy.export(lora_file, format="kohya") is None
     assert_updates_match(load_file(lora_file), prefix, encoder)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("component", "prefix"), [("text_encoder", "lora_te1"), ("text_encoder_2", "lora_te2")])
+def test_clip_projection_of_sd3_has_name_of_comfyui(component: str, prefix: str, lora_file: Path):
+    """A run trains this layer if the LoRA that it continues has it."""
+    pipeline = make_pipeline("sd3")
+    projection = getattr(pipeline, component).text_projection
+    state = {
+        f"{component}.text_projection.lora_A.weight": torch.ones(2, projection.in_features),
+        f"{component}.text_projection.lora_B.weight": torch.ones(projection.out_features, 2),
+    }
+    converted, _ = convert_to_kohya(pipeline, state)
+    save_file(converted, lora_file)
+    assert read_layer_names(lora_file, ".lora_A.weight") == {f"{prefix}_text_projection"}
+    torch.testing.assert_close(read_lora(lora_file, pipeline), state)
 
 
 @pytest.mark.integration

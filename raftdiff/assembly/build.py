@@ -13,6 +13,7 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.imitation import Imitation
+from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
@@ -142,6 +143,8 @@ def build(
     for line in coverage:
         display.log(line)
     _log_ignored_settings(config, algorithm, display)
+    if trains and given_config.training.target_drift is None:
+        _log_distilled_recipe(config, display)
     _check_training_adapter(config.model, is_user_pipeline=is_user_pipeline)
     writer = _build_prompt_writer(config, prompts, held_out, device)
 
@@ -275,6 +278,17 @@ def _log_ignored_settings(config: RunConfig, algorithm: Algorithm, display: Disp
         display.log(f"algorithm {name} ignores sampling.rollout_steps: it trains on no generated images")
     if sampling.trajectory_sampler != "sde" and algorithm.noise_level is None:
         display.log(f"algorithm {name} ignores sampling.trajectory_sampler, which is for policy-gradient")
+
+
+def _log_distilled_recipe(config: RunConfig, display: Display) -> None:
+    """Log if the recipe has chosen the small drift of a distilled model, with which others may learn nothing."""
+    drift = config.training.target_drift
+    has_small_drift = drift is not None and drift <= DISTILLED_TARGET_DRIFT
+    if config.sampling.is_distilled and has_small_drift and config.training.learning_rate == "auto":
+        display.log(
+            f"at {config.sampling.num_inference_steps} steps, the model counts as distilled, so training.target_drift "
+            f"is only {drift:g}; if it is not, see docs/recipe.md#a-distilled-model"
+        )
 
 
 def _warn_if_imitating_guidance(algorithm: Algorithm, guidance_scale: float) -> None:

@@ -19,6 +19,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import model_path
+from raftdiff.functional.verdict import compute_run_verdict
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -102,6 +103,7 @@ def _run_public_demo(args: Namespace, console: Console) -> None:
     comparison = compare_methods(config.model_copy(update=overrides), make_display=partial(TerminalDisplay, console))
     print_comparison(comparison, console)
     [run] = comparison.outcomes
+    console.print(compute_run_verdict(run.config, run.reports).message)
     console.print(f"LoRA    {run.config.paths.lora}; its {MODEL_CARD_FILE} shows how to load it", soft_wrap=True)
 
 

@@ -13,6 +13,7 @@ import yaml
 from benchmarks import subject
 from raftdiff.config.comparison import CompareConfig, load_compare_config, merge_settings
 from raftdiff.config.loading import PRESETS_DIR
+from raftdiff.workflows.report import rewrite_report
 from support.cli import run_cli
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -61,6 +62,7 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     shown = run_cli("demo", task, "--output", tmp_path)
     assert shown.code == 0 and "is kept, but" not in shown.out, shown
     assert [*read_results(tmp_path / task)] == ["raft"]
+    assert rewrite_report(tmp_path / task / "raft-0").verdict.message in " ".join(shown.out.split())
     model_card = (tmp_path / task / "raft-0" / "lora" / "README.md").read_text(encoding="utf-8")
     assert "pipe.unet = peft.PeftModel.from_pretrained" in model_card
 

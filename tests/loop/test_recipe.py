@@ -21,7 +21,9 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.cli.main import main
-from raftdiff.config.loading import diff_configs
+from raftdiff.cli.options import PUBLIC_DEMOS
+from raftdiff.config.comparison import load_compare_config
+from raftdiff.config.loading import PRESETS_DIR, diff_configs
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import ALGORITHMS as ALGORITHM_REGISTRY
 from raftdiff.core.reward import WeightedReward
@@ -170,6 +172,32 @@ def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(steps, guidanc
     training = resolve(config).training
     assert training.timesteps == timesteps
     assert training.target_drift == drift
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("changes", "is_logged"),
+    [
+        ({}, True),
+        ({"sampling": {"num_inference_steps": 4, "guidance_scale": 5.0}}, False),
+        ({"training": {"target_drift": 0.01}}, False),
+        ({"training": {"learning_rate": 1e-4}}, False),
+        ({"algorithm": "reward-gradient"}, False),
+    ],
+)
+def test_run_logs_that_it_takes_the_drift_of_a_distilled_model(tmp_path, changes, is_logged):
+    settings = {"output": str(tmp_path), "tracker": "none", "sampling": {"num_inference_steps": 4}} | changes
+    display = RecordingDisplay()
+    build(RunConfig.model_validate(settings), display=display)
+    assert ("training.target_drift" in display.text) == is_logged
+
+
+@pytest.mark.parametrize("task", PUBLIC_DEMOS)
+def test_public_demo_does_not_get_the_recipe_of_a_distilled_model(task):
+    _, config = load_compare_config(PRESETS_DIR / "demos" / f"{task}.yaml").runs()[0]
+    training = resolve(config).training
+    assert training.timesteps == "highest-noise"
+    assert training.target_drift == 0.1
 
 
 @pytest.mark.parametrize(

@@ -211,7 +211,7 @@ def train_with_raftdiff(
         rows = [json.dumps({"prompt": prompt, "chosen": CHOSEN, "rejected": REJECTED}) for prompt in prompts]
         (folder / "pairs.jsonl").write_text("\n".join(rows))
         settings["algorithm"] = {"name": "dpo", "options": {"source": "offline", "beta": BETA, "nll_weight": 0}}
-        settings["training"]["batch_size"] = PAIRS
+        settings["training"] |= {"batch_size": PAIRS, "epochs": 1}
         settings |= {"rounds": 1, "data": str(folder / "pairs.jsonl")}
     reward = FunctionReward(lambda texts, prompts: short_words(texts), "short-words")
     built = build(parse_config(settings, where="benchmark"), rewards={reward.name: reward}, display=Updates())

@@ -153,7 +153,7 @@ def build_config(output: str, seeds: Sequence[int]) -> CompareConfig:
         "raft": {
             "algorithm": {"options": {"min_reward": 0.01}},
             "prompts": {"per_round": 2 * PROMPTS_PER_ROUND},
-            "training": {"batch_size": 2},
+            "training": {"batch_size": 2, "epochs": 1},  # at this rate, a second epoch garbled the answers
         },
         "ppo": {"algorithm": {"name": "ppo", "options": {"scale_rewards": True, "keep_ties": True}}},
     }

@@ -172,7 +172,7 @@ class TrainTab:
         for i in range(num_rows):
             with gr.Row(visible=False) as row:
                 self.rewards.append(gr.Dropdown([""], value="", label=f"Reward {i + 1}", elem_id=f"rd-reward-{i}"))
-                weight = gr.Number(1, label="Weight", min_width=70, scale=0, elem_id=f"rd-reward-weight-{i}")
+                weight = gr.Number(1, label="Weight", min_width=110, scale=0, elem_id=f"rd-reward-weight-{i}")
                 self.weights.append(weight)
             self.reward_rows.append(row)
         with gr.Row():

@@ -714,6 +714,15 @@ def test_steps_slider_is_not_clipped(app, visit):
 
 
 @pytest.mark.slow
+def test_reward_weight_is_not_clipped(app, visit):
+    page = visit(app)
+    open_tab(page, "Train")
+    weight = page.locator("#rd-reward-weight-0 input")
+    weight.fill("0.25")
+    assert weight.evaluate("field => field.scrollWidth - field.clientWidth") == 0
+
+
+@pytest.mark.slow
 def test_empty_pages_show_instructions(runs, visit, tmp_path):
     with serve_app(tmp_path, base=str(runs.parent / "model")) as url:
         page = visit(url)

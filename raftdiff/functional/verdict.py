@@ -489,7 +489,7 @@ def _advise_on_no_gain(history: History) -> str:
     elif history.base.is_offline or history.objective != "reward":
         remedy = "Check that the data is consistent, and use more of it for training and evaluation."
     elif may_gain(history, by_round=2 * last_round):
-        remedy = f"Continue it with `raftdiff resume --rounds {max(config.rounds, 2 * last_round)}`"
+        remedy = f"Continue it with `raftdiff resume {config.folder} --rounds {max(config.rounds, 2 * last_round)}`"
         if config.budget:
             remedy += f", after setting {format_settings({'budget': 2 * config.budget})} in its config.yaml"
         return (

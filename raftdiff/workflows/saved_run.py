@@ -44,7 +44,8 @@ class SavedRun:
         reports = read_finished_reports(self.config.folder)
         last_round = reports[-1].round
         if not last_round:
-            raise ResumeError(f"{self.config.folder} has no finished round; `raftdiff resume` continues it")
+            folder = self.config.folder
+            raise ResumeError(f"{folder} has no finished round; `raftdiff resume {folder}` continues it")
         if self.round is None:
             return compute_run_verdict(self.config, reports).round
         if not 1 <= self.round <= last_round:

@@ -189,7 +189,7 @@ def test_run_is_worth_continuing_unless_a_useful_gain_is_excluded(noise, is_too_
     score_N = run.draw_scores(0)
     run.add(clip=score_N).add(clip=score_N + run.draw_scores(0, noise))
     assert run.verdict.kind == "unimproved"
-    assert ("resume --rounds 4" in run.verdict.advice) == is_too_early
+    assert ("--rounds 4" in run.verdict.advice) == is_too_early
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from raftdiff.assembly.resolve import resolve
+from raftdiff.cli.main import parse_args
 from raftdiff.config.schema import FullSize, RunConfig
 from raftdiff.core.errors import SamplingError
 from raftdiff.core.types import NON_FINITE_LATENTS, Phase, Prompt, Sample
@@ -127,8 +128,10 @@ def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
     if config.budget:  # as large as one round
         config = config.model_copy(update={"budget": count_training_passes(reports)})
     advice = advise(config, simulate("too early"))
-    [rounds] = re.findall(r"resume --rounds (\d+)", advice)
-    continued = follow(config, f"{advice} `rounds: {rounds}`", config.name)
+    [command] = re.findall(r"`raftdiff (.+?)`", advice)
+    args = parse_args(command.split())
+    assert str(args.folder) == str(config.folder)
+    continued = follow(config, f"{advice} `rounds: {args.rounds}`", config.name)
     assert len(run_rounds(make_three_weights_run(continued), resume=True).reports) == 3
 
 

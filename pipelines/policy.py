@@ -22,8 +22,10 @@ from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
+from .diffusion.families import get_family
 from .lora.adapter import Adapter
 from .lora.files import get_quantized_format, hash_base_weights, hash_lora_weights
+from .lora.kohya import COMFYUI_DTYPE
 from .lora.lora import Lora, check_state
 from .output_encoder import OutputEncoder
 from .sampler import PipelineSampler
@@ -217,6 +219,15 @@ class PipelinePolicy(Policy):
     def save(self, path: Path, metadata: Mapping[str, str]) -> None:
         """Save the adapter without loading it again. See `Policy.save`."""
         self.adapter.save(path, metadata, format="diffusers", dtype=torch.float32)
+
+    @property
+    def has_comfyui_format(self) -> bool:
+        """Whether the adapter is a LoRA of a family that ComfyUI knows. See `Policy.has_comfyui_format`."""
+        return isinstance(self.adapter, Lora) and get_family(self.adapter.pipeline).kohya_format is not None
+
+    def save_for_comfyui(self, path: Path, metadata: Mapping[str, str]) -> list[str]:
+        """Save the LoRA in kohya format. See `Policy.save_for_comfyui`."""
+        return self.adapter.save(path, metadata, format="kohya", dtype=COMFYUI_DTYPE)
 
     def load_snippet(self, path: str) -> str:
         """Return the Python code that loads the adapter saved to `path`. See `Adapter.load_snippet`."""

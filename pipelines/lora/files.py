@@ -17,6 +17,8 @@ from raftdiff.core.errors import WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.storage.files import find_corruption
 
+from .names import ALPHA, DORA_SCALE, MAGNITUDE
+
 METADATA_PREFIX = "raftdiff."  # of our keys in the header of a safetensors file
 SHARED_PREFIXES = ("modelspec.", "ss_")  # of the keys that ComfyUI and other programs display
 NUM_HASHED_VALUES = 16  # of each weight of a base model
@@ -138,11 +140,13 @@ def find_lora_file(path: Path) -> Path:
     """Return the one safetensors file of a LoRA.
 
     Args:
-        path: a safetensors file, or a folder with one.
+        path: a safetensors file, a folder with one, or a run folder.
 
     Raises:
         WeightsError: there is no such file, there are several, or the folder has changed since it was written.
     """
+    if RunPaths(path).has_run:  # its file for ComfyUI is rounded
+        path = RunPaths(path).lora
     folder = path if path.is_dir() else path.parent
     run_paths = RunPaths(folder.parent.parent)
     if (folder / "optimizer.safetensors").is_file() and folder.parent == run_paths.checkpoints:
@@ -207,6 +211,12 @@ def read_header(file: Path) -> dict[str, str]:
             return dict(reader.metadata() or {})
     except (SafetensorError, OSError) as error:
         raise WeightsError(f"{file} cannot be read as safetensors ({error}); export or download it again") from error
+
+
+def cast_state(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
+    """Cast all tensors except alphas and DoRA magnitudes, whose rounding would rescale the base weights too."""
+    exact_suffixes = (ALPHA, MAGNITUDE, DORA_SCALE)
+    return {name: tensor if name.endswith(exact_suffixes) else tensor.to(dtype) for name, tensor in state.items()}
 
 
 def _format_dtype(dtype: object) -> str:

@@ -7,6 +7,8 @@ fused layers, or the original names where it has no such map. docs/lora.md lists
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
+from statistics import mode
 
 import torch
 from diffusers import DiffusionPipeline
@@ -17,8 +19,10 @@ from peft.utils.integrations import dequantize_module_weight
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion.families import FAMILIES, get_family
 from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.runtime.sharding import is_sharded
+from raftdiff.storage.files import write_safetensors
 
-from .files import METADATA_PREFIX
+from .files import METADATA_PREFIX, cast_state
 from .names import ALPHA, BIAS, DORA_SCALE, LORA_A, LORA_B, MAGNITUDE, add_clip_prefix, list_layer_names
 from .original_names import UNET_OUTER_LAYERS, get_original_names
 
@@ -27,7 +31,8 @@ UNET_PREFIXES = {
     "sdxl": {"unet": "lora_unet", "text_encoder": "lora_te1", "text_encoder_2": "lora_te2"},
 }
 """The prefix of each component's keys, for the formats with a UNet."""
-UNET_BLOCKS = ("down_blocks.", "mid_block.", "up_blocks.")
+UNET_BLOCKS = ("down_blocks.", "mid_block.", "up_blocks.", "add_embedding.")
+"""The modules whose layers are all written. The toy model has its own `add_embedding`, which only raftdiff reads."""
 CLIP_PROJECTIONS = {
     "text_encoder.text_projection": "lora_te1_text_projection",
     "text_encoder_2.text_projection": "lora_te2_text_projection",
@@ -37,11 +42,32 @@ SHIFT_FIRST_FORMATS = ("sd3", "flux", "flux2")
 """Models whose `AdaLayerNormContinuous` computes (shift, scale) in ComfyUI and (scale, shift) in diffusers."""
 COMFYUI_DORA_KEY = f"{METADATA_PREFIX}comfyui_dora"
 """Marks a file whose `dora_scale` is not the magnitude itself, as it is in the files of other trainers."""
+COMFYUI_DTYPE = torch.float16
+"""The precision of the file that a run writes, which is that of most published LoRAs."""
 
 # The widths of text embeddings, which tell the models of a family apart
 SD2_TEXT_WIDTH = 1024
 FLUX2_DEV_TEXT_WIDTH = 15360
 FLUX2_KLEIN_9B_TEXT_WIDTH = 12288
+
+
+def save_kohya(
+    path: Path,
+    pipeline: DiffusionPipeline,
+    state: Mapping[str, torch.Tensor],
+    header: Mapping[str, str],
+    dtype: torch.dtype,
+) -> list[str]:
+    """Write the result of `convert_to_kohya` to a file, and return the layers that were skipped.
+
+    Only a DoRA needs the weights of the pipeline. `header` overrides the entries of `build_kohya_header`.
+    """
+    converted, skipped = convert_to_kohya(pipeline, state)
+    rank = mode(len(tensor) for name, tensor in state.items() if name.endswith(LORA_A))
+    is_dora = any(name.endswith(MAGNITUDE) for name in state)
+    defaults = build_kohya_header(pipeline, title=path.stem, rank=rank, is_dora=is_dora)
+    write_safetensors(path, cast_state(converted, dtype), {**defaults, **header})
+    return skipped
 
 
 def convert_to_kohya(
@@ -57,7 +83,8 @@ def convert_to_kohya(
         The converted weights, and the layers that were skipped because the format has no names for them.
 
     Raises:
-        ConfigError: the format does not support this pipeline, the LoRA has biases, or no layer has a name.
+        ConfigError: the format does not support this pipeline, the LoRA has biases, no layer has a name, or the
+            model of a DoRA is sharded.
     """
     kohya_format = get_family(pipeline).kohya_format
     if kohya_format is None:
@@ -71,6 +98,8 @@ def convert_to_kohya(
             "there is no kohya format for a LoRA with biases, which this one has from adapter.init_from: use the "
             "folder `lora` of the run, which diffusers loads"
         )
+    if any(name.endswith(MAGNITUDE) for name in state) and is_sharded(get_denoiser(pipeline)):
+        raise ConfigError("a DoRA cannot be converted with sharded weights: run `raftdiff export --format kohya`")
     layers = list_layer_names(state)
     original_names = get_original_names(pipeline)
     # diffusers ignores the alphas of attention layers that differ from the others. So all layers of a UNet get the

@@ -36,6 +36,7 @@ from .adapter import Adapter
 from .files import (
     METADATA_PREFIX,
     SHARED_PREFIXES,
+    cast_state,
     get_base_format,
     get_quantized_format,
     hash_lora_weights,
@@ -44,12 +45,10 @@ from .files import (
     suppress_lora_warnings,
 )
 from .gradients import check_lora_gradients
-from .kohya import build_kohya_header, convert_to_kohya
+from .kohya import save_kohya
 from .merged_forward import merge_in_forward
 from .names import (
-    ALPHA,
     BIAS,
-    DORA_SCALE,
     LORA_A,
     LORA_B,
     MAGNITUDE,
@@ -340,12 +339,7 @@ class Lora(Adapter):
             state[name] = tensor * scales[get_layer_name(name)] if name.endswith((LORA_B, BIAS)) else tensor
         header = self._build_header(metadata)
         if format == "kohya":
-            kohya_state, skipped_layers = convert_to_kohya(self.pipeline, state)
-            defaults = build_kohya_header(
-                self.pipeline, title=path.stem, rank=self.config.r, is_dora=self.config.use_dora
-            )
-            write_safetensors(path, _cast_state(kohya_state, dtype), defaults | header)
-            return skipped_layers
+            return save_kohya(path, self.pipeline, state, header, dtype)
         if supports_diffusers_lora(self.pipeline, self.denoiser):
             state = {add_clip_prefix(name): tensor for name, tensor in state.items()}
             adapter_metadata: Kwargs = {}
@@ -353,7 +347,7 @@ class Lora(Adapter):
                 saved_config = _build_saved_config(self.configs[component]).to_dict()
                 adapter_metadata |= {f"{component}.{key}": value for key, value in saved_config.items()}
             self.pipeline.write_lora_layers(  # Anima has no `save_lora_weights`
-                _cast_state(state, dtype),
+                cast_state(state, dtype),
                 path,
                 is_main_process=True,
                 weight_name=None,
@@ -371,7 +365,7 @@ class Lora(Adapter):
             weights = group_by_component(state)[self.name]
             peft_state = {PEFT_PREFIX + name: tensor for name, tensor in weights.items()}
             file = path / SAFETENSORS_WEIGHTS_NAME
-            write_safetensors(file, _cast_state(peft_state, dtype), header)
+            write_safetensors(file, cast_state(peft_state, dtype), header)
         return []
 
     def _build_header(self, metadata: Mapping[str, str]) -> dict[str, str]:
@@ -651,12 +645,6 @@ def _build_saved_config(config: LoraConfig) -> LoraConfig:
     saved_config.alpha_pattern = dict(config.rank_pattern)
     saved_config.target_modules = sorted(config.target_modules)  # the order of a set changes from run to run
     return saved_config
-
-
-def _cast_state(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
-    """Cast all tensors except alphas and DoRA magnitudes, whose rounding would rescale the base weights too."""
-    exact_suffixes = (ALPHA, MAGNITUDE, DORA_SCALE)
-    return {name: tensor if name.endswith(exact_suffixes) else tensor.to(dtype) for name, tensor in state.items()}
 
 
 def compute_relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:

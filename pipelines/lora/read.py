@@ -92,7 +92,7 @@ def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor
     weights = match_layers(file, state, file_keys, pipeline)
     if COMFYUI_DORA_KEY in header:
         weights = restore_magnitudes(pipeline, weights)
-    if base_differs(getattr(pipeline, index.denoiser), path):
+    if base_differs(getattr(pipeline, index.denoiser), file):
         logger.warning("%s was trained on different base weights: it loads, but was not evaluated with these", path)
     return weights
 

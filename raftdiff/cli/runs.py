@@ -125,6 +125,7 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     console.print()
     console.print(build_results_table(result.base, result.aligned, run.config.trained_rewards, run.config.penalties))
     console.print()
+    console.print(result.verdict.summary)
     console.print(result.verdict.message)
     if result.full_size_message:
         console.print(result.full_size_message)
@@ -134,8 +135,10 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     console.print(f"cost    {work}")
     console.print(f"report  {result.report_path}")
     console.print(f"LoRA    {result.lora_path}")
-    if result.config.trigger:
-        console.print(f"trigger {result.config.trigger}")
+    if result.comfyui_path:
+        console.print(f"ComfyUI {result.comfyui_path}", soft_wrap=True)
+    if result.usage:
+        console.print(" ".join(result.usage), soft_wrap=True)
     return result
 
 

@@ -44,6 +44,11 @@ class RunPaths:
         return self.folder / "report.html"
 
     @property
+    def comfyui_lora(self) -> Path:
+        """The exported LoRA in kohya format. It is not in `lora`, where diffusers expects a single file."""
+        return self.folder / f"{self.folder.name}.safetensors"
+
+    @property
     def fingerprints(self) -> Path:
         """Hashes of the prompts and models that the run started with."""
         return self.folder / "fingerprints.json"
@@ -167,6 +172,11 @@ class RunPaths:
         """Return the folder of the LoRA from the end of a round."""
         return self.rounds / f"round-{round:04d}"
 
+    def list_saved_rounds(self) -> list[int]:
+        """List the rounds that have a `round_lora`, in order."""
+        numbers = [path.name.removeprefix("round-") for path in self.rounds.glob("round-*")]
+        return sorted(int(number) for number in numbers if number.isdecimal())
+
     def round_prompts(self, round: int) -> Path:
         """Return the JSON Lines file of the prompts that were written for a round."""
         return self.prompts / f"round-{round:04d}.jsonl"
@@ -178,7 +188,7 @@ class RunPaths:
         """The files."""
         settings = [self.config, self.given_config]
         records = [self.fingerprints, self.working_directory, self.upload_record]
-        return [*settings, self.metrics, self.report, *records]
+        return [*settings, self.metrics, self.report, self.comfyui_lora, *records]
 
     @property
     def folders(self) -> list[Path]:

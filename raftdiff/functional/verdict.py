@@ -53,6 +53,15 @@ SEVERITY: dict[Kind, int] = {
     "broken": 5,
 }
 """The most severe finding among the evaluations of a model is its verdict."""
+RECOMMENDATIONS: dict[Kind, str] = {
+    "healthy": "Use {model}",
+    "inconclusive": "Judge {model} yourself, because the scores cannot decide",
+    "unimproved": "Do not rely on {model}, because it shows no clear gain overall",
+    "unchanged": "There is no reason to use {model}, because it changes almost nothing",
+    "over-optimized": "Do not use {model}, because it gained in one reward at the cost of another",
+    "collapsed": "Do not use {model}, because its samples are too much alike",
+    "broken": "Do not use {model}, because its samples are broken",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +75,8 @@ class Verdict:
     """Only a `healthy` model has changed, has no fault, and is significantly better than the base model."""
     round: int
     """The round of the model. 0 if only the base model has been evaluated."""
+    summary: str = ""
+    """One plain sentence: whether to use the model, what got better or worse, and which trained reward did not move."""
     message: str
     """The findings, in a few sentences for the user."""
     advice: str = ""
@@ -106,7 +117,8 @@ def compute_run_verdict(config: RunConfig, reports: Sequence[RoundReport]) -> Ve
     """
     history = History.from_reports(config, reports)
     if not history.rounds:
-        return Verdict(kind="inconclusive", round=0, message="Only the base model has been evaluated so far.")
+        message = "Only the base model has been evaluated so far."
+        return Verdict(kind="inconclusive", round=0, summary="There is no result yet.", message=message)
     last_round = history.rounds[-1]
     last_fault = find_fault(history, last_round)
     verdict = _judge_round(history, max(history.rounds, key=partial(_rank_round, history)))
@@ -178,12 +190,14 @@ def _judge_round(history: History, round: int) -> Verdict:
 
     if problems and SEVERITY[problems[0][1].kind] > SEVERITY[main.kind]:
         use, decisive = problems.pop(0)
+        summary = _summarize(use.history, round, decisive.kind, where=f" at {use.name}")
         sentences = [
             f"Round {round} is {decisive.kind} at {use.name}: {decisive.reason}.",
             f"At {use.main_name}, {main.reason}.",
         ]
     else:
         decisive = main
+        summary = _summarize(history, round, main.kind)
         sentences = [f"Round {round} is {main.kind}: {main.reason}."]
     if main.kind != "unchanged":
         sentences += _describe_rewards(history, round)
@@ -191,7 +205,34 @@ def _judge_round(history: History, round: int) -> Verdict:
     sentences += [f"At {use.name}, {finding.reason}." for use, finding in problems]
     if shortcuts := _list_shortcuts(history):
         sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
-    return Verdict(kind=decisive.kind, round=round, message=" ".join(sentences), advice=decisive.advice)
+    message = " ".join(sentences)
+    return Verdict(kind=decisive.kind, round=round, summary=summary, message=message, advice=decisive.advice)
+
+
+def _summarize(history: History, round: int, kind: Kind, where: str = "") -> str:
+    """Return `Verdict.summary`. `where` names the size or scale of `history`, unless it is the main one."""
+    risen, fallen = _list_changed_rewards(history, round)
+    template = RECOMMENDATIONS[kind]
+    if kind == "healthy" and fallen:
+        template = "Use {model} if you accept the trade-off"
+    elif kind == "unimproved" and history.compare(history.objective, round).high < 0:
+        template = "Do not use {model}, because it is worse overall"
+    model = "this model" if history.config.adapter.method == "full" else "this LoRA"
+    recommendation = template.format(model=model + where)
+    if kind in ("unchanged", "collapsed", "broken"):  # the rewards say nothing about such samples
+        return f"{recommendation}."
+
+    unmoved = [name for name in history.config.trained_rewards if name not in risen + fallen]
+    if kind == "healthy" and not risen:
+        risen = ["the agreement with your pairs" if history.objective == HELD_OUT_PAIRS else "the combined reward"]
+    changes = {"got better": risen, "got worse": fallen, "did not clearly change": unmoved}
+    clauses = [f"{_join_names(names)} {change}" for change, names in changes.items() if names]
+    return f"{recommendation}: {'; '.join(clauses)}." if clauses else f"{recommendation}."
+
+
+def _join_names(names: Sequence[str]) -> str:
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _classify(history: History, round: int) -> Finding:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
@@ -25,13 +26,19 @@ from raftdiff.functional.evaluation import TRUNCATED, is_truncated
 from raftdiff.functional.history import History
 from raftdiff.functional.selection import find_tied_prompts, reward_key
 from raftdiff.functional.verdict import find_fault
-from raftdiff.reporting.model_card import build_provenance, format_mismatch_warning, write_model_card
+from raftdiff.reporting.model_card import (
+    build_modelspec,
+    build_provenance,
+    format_mismatch_warning,
+    format_skipped_layers,
+    write_model_card,
+)
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import flatten_metrics
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.storage.files import publish_folder, sort_header, write_file
-from raftdiff.storage.metrics import append_metrics
+from raftdiff.storage.files import publish_folder, publish_safetensors, remove, sort_header, write_file
+from raftdiff.storage.metrics import append_metrics, find_comfyui_lora
 from raftdiff.storage.samples import SampleStore
 
 from .budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
@@ -294,13 +301,15 @@ def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:
     notes: list[str] = []
     if session.is_main:
         session.check_lock()
+        # The folder `lora` comes second, because it marks the run as finished.
+        result = replace(result, comfyui_path=_export_for_comfyui(session, result.exported.round, notes.append))
         notes += _export_adapter(run, result, session.open_evaluation_store())
         with _log_write_errors("the report", notes.append):
             write_run_report(result, session.store, warn=run.display.log)
         for note in notes:
             run.display.log(note)
     session.wait_for_everyone()
-    return replace(result, notes=tuple(notes))
+    return replace(result, comfyui_path=find_comfyui_lora(session.folder), notes=tuple(notes))
 
 
 def _build_result(run: Run, reports: Sequence[RoundReport]) -> Result:
@@ -317,6 +326,28 @@ def _log_write_errors(description: str, log: Callable[[str], None]) -> Iterator[
         log(f"{description} could not be written: {type(error).__name__}: {truncate(str(error))}")
 
 
+def _export_for_comfyui(session: Session, round: int, warn: Callable[[str], None]) -> Path | None:
+    """Write the policy's LoRA as the run's file for ComfyUI, and return that, or None if there is none."""
+    run = session.run
+    if not run.policy.has_comfyui_format:
+        return None
+    target = session.paths.comfyui_lora
+    previous = find_comfyui_lora(session.folder)
+    written = None
+    with _log_write_errors("the file for ComfyUI", warn):
+        metadata = build_provenance(run.config, run.data, run.initial_tags)
+        metadata |= build_modelspec(run.config, session.open_evaluation_store().list_samples(round))
+        with publish_safetensors(target) as staged:
+            skipped_layers = run.policy.save_for_comfyui(staged, metadata)
+        written = target
+        if skipped_layers:
+            warn(format_skipped_layers(target, skipped_layers))
+    # After a failure, or in a renamed run folder, the file of an earlier round would pass for the result.
+    if previous and not (written and previous.samefile(written)):
+        remove(previous)
+    return written
+
+
 def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore) -> list[str]:
     """Write the policy's adapter and its model card to the folder `lora`, and return a note for each problem.
 
@@ -324,6 +355,8 @@ def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore) -> 
     """
     notes = []
     meta = {"round": result.exported.round, "rounds": result.reports[-1].round, "fingerprint": run.policy.fingerprint()}
+    if result.comfyui_path:
+        meta["comfyui_lora"] = result.comfyui_path.name
     with publish_folder(result.lora_path, meta=meta) as staging:
         difference = run.policy.export(staging, build_provenance(run.config, run.data, run.initial_tags))
         if difference:

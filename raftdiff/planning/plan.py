@@ -204,7 +204,9 @@ class Plan:
         num_checkpoints = min(len(self.rounds) - 1, num_recent_checkpoints + 1)  # the best round may be an older one
         if self.config.training.save_every_steps:
             num_checkpoints += 1
-        num_loras = self._count_loras()
+        num_loras: float = self._count_loras()
+        if self.config.model.modality == "image" and self.config.adapter.method != "full":
+            num_loras += 0.5  # the file for ComfyUI, in fp16
         if self.config.evaluation.early_stopping:  # the checkpoint of the base model has no optimizer state yet
             num_loras += 1
         return DiskUsage(

@@ -21,6 +21,7 @@ import jinja2
 from raftdiff import __version__
 from raftdiff.config.schema import RunConfig
 from raftdiff.config.yaml_io import dump_yaml
+from raftdiff.core.errors import truncate
 from raftdiff.core.types import Example, Sample
 from raftdiff.data.lora_headers import TAG_FREQUENCY, TagCounts
 from raftdiff.data.triggers import has_trigger, split_tags
@@ -116,6 +117,14 @@ def format_mismatch_warning(path: Path, difference: str) -> str:
     return (
         f"{path} is kept, but loaded again it does not reproduce the trained model ({difference}): compare its samples "
         "with those in the run's report before you use it"
+    )
+
+
+def format_skipped_layers(path: Path, layers: Sequence[str]) -> str:
+    """Describe a kohya file that lacks some of the trained layers."""
+    return (
+        f"{path} lacks the layers that have no name in its format ({truncate(', '.join(layers))}); "
+        "`raftdiff export --format kohya` measures how much that changes the images"
     )
 
 

@@ -25,6 +25,7 @@ from .result import Result
 from .tables import count_rounds_per_row, group_by_guidance
 
 MAX_PAIRS = 24  # prompts shown before and after
+NUM_FIRST_PAIRS = 4  # of these, shown large at the top
 MAX_NEAREST = 128  # samples shown beside their nearest example
 NUM_EXTREMES = 6  # best samples, and worst samples; one row of the page
 TREND_PATIENCE = 3  # evaluations without a rise, after which a reward is said to stall
@@ -49,6 +50,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     rows = result.rows
     costs = sum_stage_costs(reports)
     pairs = pair_samples(before, after, MAX_PAIRS)
+    pair_views = [(base.prompt.text, view_pair(base, aligned)) for base, aligned in pairs]
     match_store = MatchStore(result.folder)
     matches = match_store.read_matches(result.exported.round)
     html = render_page(
@@ -57,7 +59,8 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         result=result,
         headline=rows[0] if rows else None,
         tables=group_by_guidance(rows),
-        pairs=[(base.prompt.text, view_pair(base, aligned)) for base, aligned in pairs],
+        first_pairs=pair_views[:NUM_FIRST_PAIRS],
+        more_pairs=pair_views[NUM_FIRST_PAIRS:],
         full_size_pairs=[(base.prompt.text, view_pair(base, after)) for base, after in result.list_full_size_pairs()],
         nearest=_view_nearest_examples(after, matches, match_store),
         num_matches=len(matches),

@@ -18,6 +18,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, RoundReport, Sample
 from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations
 from raftdiff.runtime.checks import Check
+from raftdiff.storage.metrics import find_comfyui_lora
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
 
@@ -25,6 +26,7 @@ from .charts import build_held_out_curves, draw_chart
 from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
 from .tables import MetricRow, build_metric_rows, flatten_metrics, format_interval
+from .usage import describe_usage
 
 if TYPE_CHECKING:
     import pandas
@@ -52,6 +54,8 @@ class Result:
     """The verdict on the exported model. Use the model if its `kind` is `healthy`."""
     aligned: tuple[Evaluation, ...]
     """The evaluations of the exported round. Their intervals account for selecting the best round."""
+    comfyui_path: Path | None = None
+    """The exported LoRA as a file for ComfyUI. None until the run has finished, or if the model has no such format."""
     load_snippet: str = ""
     """The line of Python that loads the adapter."""
     overlap_warning: str | None = None
@@ -77,7 +81,8 @@ class Result:
         """
         verdict = compute_run_verdict(config, reports)
         aligned = get_export_evaluations(config, reports, verdict.round)
-        return cls(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned)
+        comfyui_path = find_comfyui_lora(config.folder, verdict.round)
+        return cls(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned, comfyui_path=comfyui_path)
 
     @property
     def folder(self) -> Path:
@@ -93,6 +98,11 @@ class Result:
     def report_path(self) -> Path:
         """The report, one HTML file."""
         return RunPaths(self.folder).report
+
+    @property
+    def usage(self) -> list[str]:
+        """Sentences that say where to copy `comfyui_path`, and which trigger the LoRA needs."""
+        return describe_usage(self.config, self.comfyui_path.name if self.comfyui_path else None)
 
     @property
     def base(self) -> tuple[Evaluation, ...]:
@@ -218,17 +228,22 @@ class Result:
         Raises:
             DataError: the run has no images.
         """
-        pairs = [pair for pair in self._list_pairs(prompts) if pair[0].image is not None]
+        pairs = [pair for pair in self.list_pairs(prompts) if pair[0].image is not None]
         if not pairs:
             raise DataError(f"{self.folder} has no held-out images")
         return make_pair_grid(pairs)
 
-    def _list_pairs(self, max_pairs: int) -> Sequence[tuple[Sample, Sample]]:
+    def list_pairs(self, max_pairs: int) -> Sequence[tuple[Sample, Sample]]:
+        """Return held-out samples of the base model and of the exported round, from the same prompts and seeds.
+
+        Args:
+            max_pairs: the maximum number of pairs. They are those of the first prompts, whatever their scores.
+        """
         store = open_evaluation_store(self.folder, self.base[0].guidance_scale)
         return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), max_pairs)
 
     def __repr__(self) -> str:
-        lines = [self.verdict.message]
+        lines = [self.verdict.summary, self.verdict.message]
         gain = self.aligned[0].gains.get("reward")
         if gain is not None:
             mean, bounds = format_interval(gain)
@@ -237,9 +252,10 @@ class Result:
             lines.append(self.full_size_message)
         lines += self.warnings
         lines.append(f"LoRA    {self.lora_path}")
-        if self.config.trigger:
-            lines.append(f"trigger {self.config.trigger}")
+        if self.comfyui_path:
+            lines.append(f"ComfyUI {self.comfyui_path}")
         lines.append(f"report  {self.report_path}")
+        lines += self.usage
         lines += self.notes
         if self.verdict.advice:
             lines.append(self.verdict.advice)
@@ -254,9 +270,10 @@ class Result:
             verdict=self.verdict,
             warnings=self.warnings,
             notes=self.notes,
+            usage=self.usage,
             round=self.exported.round,
             gain=format_interval(gain) if gain else None,
-            pairs=[(base.prompt.text, view_pair(base, aligned)) for base, aligned in self._list_pairs(MAX_PAIRS)],
+            pairs=[(base.prompt.text, view_pair(base, aligned)) for base, aligned in self.list_pairs(MAX_PAIRS)],
             charts=[draw_chart(*chart) for chart in build_held_out_curves(self.reports, self.config.trained_rewards)],
             lora_path=self.lora_path,
             report_path=self.report_path,

@@ -264,6 +264,22 @@ def publish_folder(target: Path, *, meta: Mapping[str, object] | None = None, si
 
 
 @contextmanager
+def publish_safetensors(target: Path) -> Iterator[Path]:
+    """Context manager that writes a safetensors file atomically, with a sorted header.
+
+    Yields:
+        The path to write to, which replaces `target` when the block ends.
+
+    Raises:
+        StorageError: the file cannot be written.
+    """
+    with _replace_atomically(target, size=0) as staged:
+        yield staged
+        sort_header(staged)
+        flush(staged)
+
+
+@contextmanager
 def _replace_atomically(target: Path, *, size: int, durable: bool = True) -> Iterator[Path]:
     """Yield a staging path for a file or folder, which replaces `target` when the block ends.
 

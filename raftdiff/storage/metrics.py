@@ -86,6 +86,24 @@ def is_finished(run_folder: Path) -> bool:
     return all(report.round <= rounds for report in read_metrics(RunPaths(run_folder).metrics))
 
 
+def find_comfyui_lora(run_folder: Path, round: int | None = None) -> Path | None:
+    """Find the file for ComfyUI that a run wrote with its folder `lora`, even if the run has been renamed since.
+
+    Args:
+        run_folder: the run folder.
+        round: if given, a file of any other round is ignored.
+    """
+    try:
+        meta = read_meta(RunPaths(run_folder).lora)
+    except OSError:
+        return None
+    if round not in (None, meta.get("round")):
+        return None
+    # A run folder may come from someone else, so the name must not lead out of it.
+    files = (file for file in run_folder.glob("*.safetensors") if file.is_file() and not file.is_symlink())
+    return next((file for file in files if file.name == meta.get("comfyui_lora")), None)
+
+
 def read_finished_reports(run_folder: Path) -> list[RoundReport]:
     """Read the round reports of a run, and verify them against the copy in its latest checkpoint.
 

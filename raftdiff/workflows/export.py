@@ -32,6 +32,7 @@ from raftdiff.reporting.model_card import (
     build_modelspec,
     build_provenance,
     format_mismatch_warning,
+    format_skipped_layers,
 )
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import list_modules
@@ -40,12 +41,14 @@ from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.files import (
     MANIFEST,
     publish_folder,
+    publish_safetensors,
     read_meta,
     sort_header,
     verify_manifest,
     wrap_os_errors,
     write_file,
 )
+from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.samples import open_evaluation_store
 
 from .runs import RunLike, resolve_run_config
@@ -123,6 +126,51 @@ def export_lora(
     return target
 
 
+def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None) -> None:
+    """Write the file for ComfyUI that a run would write for one of its rounds.
+
+    Unlike `export_lora`, this loads no weights of the model, and so does not verify the file.
+
+    Args:
+        run: the run folder, or its configuration. With a `round`, the run may be unfinished.
+        output: the safetensors file to write.
+        round: one of `RunPaths.list_saved_rounds`. Defaults to the one that the run exports.
+
+    Raises:
+        ConfigError: the model family has no kohya format, or the run trains a DoRA or all weights.
+        ResumeError: the run has not finished that round.
+        WeightsError: the LoRA is missing or corrupt, or the configuration of the model cannot be read.
+    """
+    from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY
+
+    from raftdiff.pipelines.diffusion.loading import build_meta_pipeline
+    from raftdiff.pipelines.lora.kohya import COMFYUI_DTYPE, save_kohya
+    from raftdiff.pipelines.lora.read import read_lora
+
+    with open_run(run, round=round) as saved:
+        config = saved.config
+        _reject_full_fine_tune(config, "convert")
+        lora = saved.find_lora()
+    if config.adapter.method == "dora":
+        command = f"raftdiff export {config.folder} --round {read_meta(lora)['round']} --format kohya"
+        raise ConfigError(f"a DoRA can only be converted with the weights of its model: run `{command}`")
+    pipeline = build_meta_pipeline(config.model)
+    state = read_lora(lora, pipeline)
+    header = read_lora_header(lora) | _build_saved_modelspec(config, lora)
+    header.pop(LORA_ADAPTER_METADATA_KEY, None)  # it has diffusers' layer names
+    with publish_safetensors(output) as staged:
+        skipped_layers = save_kohya(staged, pipeline, state, header, COMFYUI_DTYPE)
+    if skipped_layers:
+        logger.warning(format_skipped_layers(output, skipped_layers))
+
+
+def _build_saved_modelspec(config: RunConfig, lora: Path) -> dict[str, str]:
+    """Call `build_modelspec` with the held-out samples of a LoRA's round."""
+    base_evaluation = read_finished_reports(config.folder)[0].evaluations[0]
+    store = open_evaluation_store(config.folder, base_evaluation.guidance_scale)
+    return build_modelspec(config, store.list_samples(read_meta(lora)["round"]))
+
+
 def _format_suffix(round: int | None, strength: float) -> str:
     """Return the part of an export's default name that tells its round and strength."""
     suffix = "" if round is None else f"-round-{round}"
@@ -144,9 +192,7 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
     config = saved.config
     lora = saved.find_lora()
     policy = _load_policy(saved, lora, strength)
-    guidance_scales = config.evaluation.guidance_scales or [policy.guidance_scale]
-    samples = open_evaluation_store(config.folder, guidance_scales[0]).list_samples(read_meta(lora)["round"])
-    metadata = _build_header(config, lora) | build_modelspec(config, samples)
+    metadata = _build_header(config, lora) | _build_saved_modelspec(config, lora)
     with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
         file = Path(scratch) / target.name
         difference = policy.export(file, metadata, format="kohya", dtype=dtype)

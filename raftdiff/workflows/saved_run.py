@@ -63,7 +63,7 @@ class SavedRun:
         if self.round is not None:
             lora = self.config.paths.round_lora(self.find_round())
             if reason := verify_manifest(lora):
-                saved = sorted(int(path.name.removeprefix("round-")) for path in lora.parent.glob("round-*[0-9]"))
+                saved = self.config.paths.list_saved_rounds()
                 others = ", ".join(str(round) for round in saved if round != self.round) or "none"
                 raise WeightsError(f"{lora} has no LoRA: {reason}; choose another round (saved: {others})")
             return lora

@@ -486,3 +486,23 @@ def test_trend_accounts_for_uncertainty(weight, means, patience, trend):
     for mean in means:
         run.add(clip=mean)
     assert run.history.compute_trend("clip", patience) == trend
+
+
+# ------------------------------------------------------------------------------------------------ the summary
+
+
+@pytest.mark.parametrize(
+    ("taste", "clip", "start", "changes"),
+    [
+        (2, 2, "Use this LoRA:", "taste and clip got better."),
+        (2, 0, "Use this LoRA:", "taste got better; clip did not clearly change."),
+        (3, -0.8, "Use this LoRA if", "taste got better; clip got worse."),
+        (5, -2, "Do not use", "taste got better; clip got worse."),
+        (0, 0, "Do not rely", "taste and clip did not clearly change."),
+        (-2, 0, "Do not use", "taste got worse; clip did not clearly change."),
+    ],
+)
+def test_summary_says_whether_to_use_the_model_and_what_changed(taste, clip, start, changes):
+    run = SimulatedRun({"taste": 1.0, "clip": 1.0}).add(taste=0, clip=0).add(taste=taste, clip=clip)
+    assert run.verdict.summary.startswith(start)
+    assert run.verdict.summary.partition(": ")[2] == changes

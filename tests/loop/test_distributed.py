@@ -220,6 +220,7 @@ def test_fsdp_run_matches_unsharded(tmp_path, fsdp_environment):
     ones, twos = (load(read_exported_adapter(config[name].folder)) for name in ("one", "two"))
     assert ones.keys() == twos.keys()
     assert_all_same(ones.values(), map(twos.get, ones))
+    torch.testing.assert_close(load_file(config["two"].paths.comfyui_lora), {key: twos[key].half() for key in twos})
     one, two = (read_metrics(config[name].folder / "metrics.jsonl") for name in ("one", "two"))
     for a, b in zip(one[1:], two[1:], strict=True):
         assert a.training == pytest.approx(b.training, rel=1e-3)

@@ -328,6 +328,7 @@ def test_disk_estimate_matches_run(tmp_path):
         sum(file.stat().st_size for name in names for file in (config.folder / name).rglob("*") if file.is_file())
         for names in (("samples", "evaluation"), ("checkpoints", "rounds", "lora"))
     )
+    kept += config.paths.comfyui_lora.stat().st_size
     assert (images, checkpoints) == (pytest.approx(stored, rel=0.1), pytest.approx(kept, rel=0.1))
 
 

@@ -327,7 +327,7 @@ def test_report_has_all_sections(tmp_path):
     (tmp_path / "samples" / "part-00000.arrow").write_bytes(bytes(3_000_000))
     page = Page(render_report_html(tmp_path))
     assert set(page.values("id")) == {
-        "comparison", "pairs", "curves", "extremes", "costs", "rounds", "load", "settings",
+        "first-pairs", "comparison", "curves", "extremes", "costs", "rounds", "load", "settings",
     }  # fmt: skip
     text = " ".join(page.text.split())
     for expected in (
@@ -435,7 +435,7 @@ def test_long_prompt_list_is_truncated(tmp_path):
 
 
 def test_table_shows_exported_round(tmp_path):
-    kept = Verdict(kind="over-optimized", message="Too far.", round=1)
+    kept = Verdict(kind="over-optimized", summary="Too far.", message="It fell.", round=1)
     html = render_report_html(tmp_path, verdict=kept)
     text = " ".join(Page(html).text.split())
     assert 'class="verdict over-optimized">Too far.' in html
@@ -446,7 +446,7 @@ def test_table_shows_exported_round(tmp_path):
 def test_report_gives_advice_instead_of_load_line(tmp_path):
     verdict = Verdict(kind="unimproved", message="Flat.", advice="Train more.", round=2)
     html = render_report_html(tmp_path, verdict=verdict)
-    assert 'class="verdict unimproved">Flat. Train more.' in html
+    assert "Flat. Train more." in html
     assert "load" not in Page(html).values("id")
 
 

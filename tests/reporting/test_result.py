@@ -58,9 +58,11 @@ def test_result_summary_is_short(result_and_output):
     result, _ = result_and_output
     gain = result.aligned[0].gains["reward"].mean
     lines = str(result).splitlines()
+    assert lines.pop(0) == result.verdict.summary
     assert lines.pop(2) == result.overlap_warning
     assert lines.pop() == result.verdict.advice
-    assert len(lines) == 4 and lines[0] == result.verdict.message
+    assert len(lines) == 6
+    assert lines[0] == result.verdict.message
     assert float(re.search(r"reward ([+\d.\u2212]+) over", lines[1])[1].replace("\u2212", "-")) == pytest.approx(
         gain, abs=0.1
     )

@@ -27,11 +27,13 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from raftdiff.pipelines.lora.files import read_header
+from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.storage.files import verify_manifest
 from raftdiff.workflows.export import export_lora, push_to_hub
 from support.families import CALLS, PROMPTS, SEEDS, generate_reference, make_pipeline, perturb_adapter
 from support.rounding import assert_different, assert_same
+from support.tiny_models import make_stable_diffusion
 from support.tiny_runs import ADAPTER_FILE, make_tiny_config, make_tiny_pipeline
 from tools.shapes.pipeline import build_pipeline
 
@@ -73,20 +75,27 @@ def test_kohya_rejects_unsupported_family(tmp_path: Path):
         policy.export(tmp_path / "kohya.safetensors", format="kohya")
 
 
+def test_kohya_file_has_all_layers_of_the_toy_model(tmp_path: Path):
+    policy = DiffusionPolicy(build_pipeline(), AdapterConfig(rank=2, targets="all"), num_inference_steps=2)
+    file = tmp_path / "kohya.safetensors"
+    policy.save_for_comfyui(file, {})
+    assert read_lora(file, policy.pipeline).keys() == policy.adapter_state().keys()
+
+
 def test_kohya_skips_unmapped_layers_with_warning(tmp_path: Path, caplog):
     settings = {"num_inference_steps": 2, "guidance_scale": 1.0}
-    pipeline = build_pipeline()
+    pipeline = make_stable_diffusion(time_cond_proj_dim=8)  # as in LCM
     base = copy.deepcopy(pipeline)
-    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2, targets="all"), **settings)
+    policy = DiffusionPolicy(pipeline, AdapterConfig(rank=2, targets=["cond_proj", "conv1"]), **settings)
     perturb_adapter(policy)
     policy.export(tmp_path / "lora")
     policy = DiffusionPolicy(copy.deepcopy(base), AdapterConfig(init_from=tmp_path / "lora"), **settings)  # as `export`
     file, before = tmp_path / "kohya.safetensors", policy.adapter_state()
     assert policy.export(file, format="kohya") is None
-    names = ", ".join(f"unet.add_embedding.{name}" for name in ("pool.k_proj", "pool.q_proj", "pool.v_proj", "proj"))
     [notice] = [line for line in caplog.messages if "no name in its format" in line]
     lost, gained = map(float, re.findall(r"(\d+\.\d) (?:of 255 levels )?from", notice))
-    assert f"lacks 4 layers that have no name in its format ({names})" in notice and 0 < lost < gained
+    assert "(unet.time_embedding.cond_proj)" in notice
+    assert 0 < lost < gained
     prompts = [Prompt(text="")] * 4
     whole = policy.sample(prompts, range(4))
     assert all(torch.equal(tensor, before[name]) for name, tensor in policy.adapter_state().items())
@@ -97,9 +106,9 @@ def test_kohya_skips_unmapped_layers_with_warning(tmp_path: Path, caplog):
 
 
 def test_kohya_without_mapped_layers_is_rejected_early(tmp_path: Path):
-    adapter = AdapterConfig(rank=2, targets=["add_embedding.proj"])
-    policy = DiffusionPolicy(build_pipeline(), adapter, num_inference_steps=2)
-    with pytest.raises(ConfigError, match=r"\Anone of the layers has a kohya name: unet\.add_embedding\.proj; "):
+    adapter = AdapterConfig(rank=2, targets=["cond_proj"])
+    policy = DiffusionPolicy(make_stable_diffusion(time_cond_proj_dim=8), adapter, num_inference_steps=2)
+    with pytest.raises(ConfigError, match=r"\Anone of the layers has a kohya name: unet\.time_embedding\.cond_proj; "):
         policy.export(tmp_path / "kohya.safetensors", format="kohya")
     assert not list(tmp_path.iterdir())
 

@@ -1,0 +1,111 @@
+"""The file for ComfyUI that every run of images writes."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import ModelMixin
+
+import raftdiff
+from raftdiff.assembly.build import build
+from raftdiff.config.overrides import read_run_config
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.layout import RunPaths
+from raftdiff.functional.verdict import Rank
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.pipelines.lora.files import find_lora_file
+from raftdiff.pipelines.lora.read import read_lora
+from raftdiff.reporting.result import Result
+from raftdiff.workflows.export import convert_for_comfyui
+from support.cli import run_cli
+from support.tiny_runs import ADAPTER_FILE, make_tiny_config, make_tiny_pipeline
+
+pytestmark = pytest.mark.integration
+
+
+def train(folder: Path, **adapter: Any) -> Result:
+    make_tiny_pipeline().save_pretrained(folder / "base")
+    settings = {"model": {"path": str(folder / "base")}, "rewards": [{"name": "jpeg"}], "adapter": adapter}
+    return run_rounds(build(make_tiny_config(folder, rounds=1, **settings)))
+
+
+def assert_same_lora(file: Path, folder: Path) -> None:
+    pipeline = make_tiny_pipeline()
+    torch.testing.assert_close(read_lora(file, pipeline), read_lora(folder, pipeline), rtol=2e-3, atol=1e-6)
+
+
+@pytest.fixture(scope="module")
+def result(tmp_path_factory) -> Result:
+    return train(tmp_path_factory.mktemp("runs"), alpha=5, targets="all", triggers=["sks"])
+
+
+@pytest.fixture
+def renamed(result, tmp_path) -> RunPaths:
+    return RunPaths(shutil.copytree(result.folder, tmp_path / "renamed"))
+
+
+def test_run_writes_its_lora(result):
+    assert result.comfyui_path == result.folder / "run.safetensors"
+    assert_same_lora(result.comfyui_path, result.lora_path)
+
+
+def test_run_folder_stands_for_the_unrounded_lora(result):
+    assert find_lora_file(result.folder) == result.lora_path / ADAPTER_FILE
+
+
+def test_terminal_report_and_card_name_the_file_and_trigger(renamed):
+    terminal = run_cli("resume", renamed.folder).out
+    first_screen = renamed.report.read_text(encoding="utf-8").partition("<section")[0].replace("&#34;", '"')
+    card = (renamed.lora / "README.md").read_text(encoding="utf-8").replace("\\", "")
+    result = raftdiff.rewrite_report(renamed.folder)
+    for text in (terminal, first_screen, card, repr(result)):
+        assert "renamed.safetensors to ComfyUI/models/loras" in text
+        assert 'trigger "sks"' in text
+        assert "this LoRA" in text
+    assert first_screen.count("<img") == 8
+
+
+@pytest.mark.parametrize("best_round", [1, 2])
+def test_file_follows_the_exported_round_and_the_name(renamed, monkeypatch, best_round):
+    assert raftdiff.rewrite_report(renamed.folder).comfyui_path == renamed.folder / "run.safetensors"
+    monkeypatch.setattr("raftdiff.functional.verdict._rank_round", lambda _, round: Rank(3, True, round == best_round))
+    assert run_cli("resume", renamed.folder, "--rounds", 2).code == 0
+    assert renamed.list_saved_rounds() == [1, 2]
+    assert list(renamed.folder.glob("*.safetensors")) == [renamed.comfyui_lora]
+    assert_same_lora(renamed.comfyui_lora, renamed.round_lora(best_round))
+
+
+def test_failed_write_is_noted_and_leaves_no_older_file(renamed, monkeypatch):
+    def write_half(path: Path, *_: object) -> None:
+        path.write_bytes(b"half")
+        raise OSError("disk error")
+
+    monkeypatch.setattr("raftdiff.pipelines.lora.kohya.write_safetensors", write_half)
+    result = run_rounds(build(read_run_config(renamed.folder)), resume=True)
+    [note] = result.notes
+    assert "ComfyUI" in note
+    assert result.comfyui_path is None
+    assert not list(renamed.folder.glob("*.safetensors*"))
+
+
+def test_round_is_converted_without_the_weights_of_the_model(result, tmp_path, monkeypatch):
+    monkeypatch.delattr(ModelMixin, "from_pretrained")
+    convert_for_comfyui(result.folder, tmp_path / "first.safetensors", round=1)
+    assert (tmp_path / "first.safetensors").read_bytes() == result.comfyui_path.read_bytes()
+
+
+def test_dora_is_converted_only_with_the_weights_of_the_model(tmp_path):
+    result = train(tmp_path, method="dora")
+    assert_same_lora(result.comfyui_path, result.lora_path)
+    with pytest.raises(ConfigError, match="--round 1 --format kohya"):
+        convert_for_comfyui(result.folder, tmp_path / "first.safetensors")
+
+
+def test_full_fine_tune_has_no_file(tmp_path):
+    result = train(tmp_path, method="full", rank=None)
+    assert result.comfyui_path is None
+    assert result.notes == ()

@@ -46,6 +46,8 @@ ATTENTION_MODULES = (
 
 FLUX_OUTER_MODULES = ("norm_out.linear", "guidance_embedder.linear_1", "guidance_embedder.linear_2")
 NON_PORTABLE_MODULES = {
+    # The guidance embedding of LCM, which the original UNet lacks
+    "UNet2DConditionModel": ("time_embedding.cond_proj",),
     # InvokeAI has no names, or wrong ones, for these.
     "FluxTransformer2DModel": FLUX_OUTER_MODULES,
     # The queries, keys and values of a double-stream block are one layer in the original model, so they have only

@@ -9,6 +9,7 @@ from peft.tuners.lora import LoraLayer
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.lora.read import read_lora
 from support.families import assert_trains, make_pipeline, make_policy
 
 
@@ -60,3 +61,12 @@ def test_flux_leaves_out_only_what_invokeai_cannot_load(targets: str):
     trained = {name for name, module in policy.denoiser.named_modules() if isinstance(module, LoraLayer)}
     expected = {name for name in list_linear_layers("flux") if "guidance" not in name} - {"norm_out.linear"}
     assert trained == expected
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("family", ["sd-eps", "sd-lcm", "sdxl", "sd3"])
+def test_file_for_comfyui_has_all_targets(family: str, tmp_path):
+    policy = make_policy(family, adapter=AdapterConfig(rank=2, targets="all"))
+    file = tmp_path / "all.safetensors"
+    policy.save_for_comfyui(file, {})
+    assert read_lora(file, policy.pipeline).keys() == policy.adapter_state().keys()

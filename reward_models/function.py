@@ -78,7 +78,12 @@ class FunctionReward(Reward):
         available = _collect_columns(samples)
         if any(name in parameters for name in TRL_OUTPUT_NAMES) or _takes_outputs_in_kwargs(parameters, available):
             available |= _collect_trl_arguments(samples, generated)
-            result = _call_by_name(self._function, available, self.name)
+            try:
+                result = _call_by_name(self._function, available, self.name)
+            except (TypeError, AttributeError) as error:
+                if samples[0].text is None:
+                    raise
+                raise TypeError(f"{error}; {_describe_trl_arguments(samples[0], parameters)}") from error
         else:
             prompts = [sample.prompt.text for sample in samples]
             result = _call_with_outputs(self._function, generated, prompts, available, self.name)
@@ -181,6 +186,15 @@ def _collect_trl_arguments(samples: Sequence[Sample], generated: Sequence[object
         token_ids.append(None if sample.completion is None else sample.completion.tokens_T.tolist())
     prompts = [sample.prompt.content for sample in samples]
     return {"prompts": prompts, "completions": completions, "completion_ids": token_ids}
+
+
+def _describe_trl_arguments(sample: Sample, parameters: Collection[str]) -> str:
+    """Name the argument that most likely has another type than a function expects."""
+    if "completion_ids" in parameters and sample.completion is None:
+        return "it takes `completion_ids`, but only the texts of a run have tokens"
+    if sample.prompt.messages:
+        return "the prompts are conversations, so each completion is a list of messages"
+    return "if it takes conversations, as trl's rewards do, write each prompt as a list of messages"
 
 
 def _get_parameters(function: Callable[..., Any]) -> dict[str, Parameter]:

@@ -10,13 +10,14 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, compress, islice
+from typing import NamedTuple
 
 import torch
 
 from raftdiff.config.schema import CombineMethod
-from raftdiff.core.errors import ConfigError, EndpointError, OutageError, ScoringError
+from raftdiff.core.errors import ConfigError, EndpointError, OutageError, ScoringError, truncate
 from raftdiff.core.reward import DifferentiableReward, Features, Reward, WeightedReward, convert_scores, split_frames
-from raftdiff.core.types import Moments, Sample, ScoredSample
+from raftdiff.core.types import Moments, Prompt, Sample, ScoredSample
 from raftdiff.functional.objectives import (
     RewardCombination,
     combine_rewards,
@@ -30,6 +31,20 @@ from .requirements import find_inapplicable
 logger = logging.getLogger(__name__)
 
 BATCHES_PER_CHUNK = 4  # enough to sort images of a few sizes into separate batches
+
+
+class ScoringFailure(NamedTuple):
+    """Why a reward has no value for a sample."""
+
+    prompt: Prompt
+    error: Exception | None
+    """What the reward raised, or None if it returned no finite number."""
+
+    def describe(self) -> str:
+        """Name the cause and the prompt with its columns, in one line."""
+        cause = f"{type(self.error).__name__}: {self.error}" if self.error else "it returned None, NaN or infinity"
+        columns = f" with {truncate(str(dict(self.prompt.metadata)), 200)}" if self.prompt.metadata else ""
+        return f"{cause}, for the prompt {truncate(self.prompt.text, 200)!r}{columns}"
 
 
 def score_samples(
@@ -94,7 +109,12 @@ def list_scorable(samples: Sequence[Sample], reward: Reward) -> list[bool]:
 
 
 def score_in_batches(
-    samples: Iterable[Sample], reward: Reward, *, batch_size: int = 32, max_failed: float | None = 0.25
+    samples: Iterable[Sample],
+    reward: Reward,
+    *,
+    batch_size: int = 32,
+    max_failed: float | None = 0.25,
+    require_any: bool = False,
 ) -> torch.Tensor:
     """Score samples with one reward.
 
@@ -109,6 +129,7 @@ def score_in_batches(
         batch_size: the number of samples for each call of the reward. It is halved if the device runs out of memory.
         max_failed: the fraction of the valid samples, in [0, 1], that may fail. With None, failures are neither
             limited nor logged.
+        require_any: whether at least one sample must get a score, whatever `max_failed` allows.
 
     Returns:
         The raw values, float32 [N] on the CPU, with NaN for samples without a score.
@@ -121,18 +142,21 @@ def score_in_batches(
     batcher = make_batcher(reward, batch_size)
     is_scored: list[bool] = []
     chunk_values = [torch.empty(0)]
-    first_error: Exception | None = None
+    first_failure: ScoringFailure | None = None
     while chunk := list(islice(remaining, BATCHES_PER_CHUNK * batcher.size)):
         _check_modality(filter_valid(chunk), reward)
         is_scorable = list_scorable(chunk, reward)
-        value_B, error = score_valid_samples(list(compress(chunk, is_scorable)), reward, batcher)
+        value_B, failure = score_valid_samples(list(compress(chunk, is_scorable)), reward, batcher)
         is_scored += is_scorable
         chunk_values.append(value_B)
-        first_error = first_error or error
+        first_failure = first_failure or failure
 
     value_V = torch.cat(chunk_values)  # V: the scored samples
+    if require_any and value_V.isnan().all():
+        cause = first_failure.describe() if first_failure else "they are invalid, or it does not apply to their prompts"
+        raise ScoringError(f"reward {reward.name!r} scored none of the {len(is_scored)} samples ({cause})")
     if max_failed is not None:
-        check_failures(reward, int(value_V.isnan().sum()), len(value_V), max_failed, first_error)
+        check_failures(reward, int(value_V.isnan().sum()), len(value_V), max_failed, first_failure)
     is_scored_N = torch.tensor(is_scored, dtype=torch.bool)
     return torch.full((len(is_scored),), math.nan).masked_scatter(is_scored_N, value_V)
 
@@ -168,27 +192,28 @@ def score_valid_samples(
     reward: Reward,
     batcher: AdaptiveBatcher,
     on_batch: Callable[[int], None] = lambda num_scored: None,
-) -> tuple[torch.Tensor, Exception | None]:
-    """Return the values of scorable samples, [N] with NaN for failures, and the reward's first exception."""
+) -> tuple[torch.Tensor, ScoringFailure | None]:
+    """Return the values of scorable samples, [N] with NaN for failures, and the first of them."""
     _check_modality(samples, reward)
-    errors: list[Exception] = []
+    failures: list[ScoringFailure] = []
     order = sorted(range(len(samples)), key=lambda index: samples[index].size)  # so that few batches mix sizes
 
     def score_rows(rows: slice) -> list[float]:
         batch = read_tensors([samples[index] for index in order[rows]])
-        values = _score_isolating_failures(batch, reward, errors)
+        values = _score_isolating_failures(batch, reward, failures)
         on_batch(len(values))
         return values
 
     value_N = torch.empty(len(samples))
     value_N[order] = torch.tensor(batcher.run(len(samples), score_rows))
     value_N[~value_N.isfinite()] = math.nan
-    first_error = errors[0] if errors else None
-    return value_N, first_error
+    # Exceptions come first, because they say more.
+    failures += [ScoringFailure(sample.prompt, None) for sample in compress(samples, value_N.isnan().tolist())]
+    return value_N, failures[0] if failures else None
 
 
-def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, errors: list[Exception]) -> list[float]:
-    """Score a batch, or each sample alone if that fails. A failed sample gets NaN, and its error joins `errors`."""
+def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, failures: list[ScoringFailure]) -> list[float]:
+    """Score a batch, or each sample alone if that fails. A failed sample gets NaN, and joins `failures`."""
     try:
         return _score_batch(samples, reward).tolist()
     except (ConfigError, ScoringError, EndpointError, OutageError):
@@ -197,11 +222,11 @@ def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, errors:
         if is_out_of_memory(error):
             raise
         if len(samples) == 1:
-            errors.append(error)
+            failures.append(ScoringFailure(samples[0].prompt, error))
             return [math.nan]
     values = []
     for sample in samples:
-        values += _score_isolating_failures([sample], reward, errors)
+        values += _score_isolating_failures([sample], reward, failures)
     return values
 
 
@@ -217,18 +242,18 @@ def _score_batch(samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
 
 
 def check_failures(
-    reward: Reward, num_failed: int, num_samples: int, max_failed: float, error: Exception | None
+    reward: Reward, num_failed: int, num_samples: int, max_failed: float, failure: ScoringFailure | None
 ) -> None:
     """Raise ScoringError if more than the fraction `max_failed` of the samples failed, and warn if any did."""
     if not num_failed:
         return
-    cause = f"{type(error).__name__}: {error}" if error else "its values were NaN or infinite"
+    cause = failure.describe() if failure else "in another process, or when they were first scored"
     message = f"reward {reward.name!r} failed on {num_failed} of {num_samples} samples ({cause})"
     if num_failed > max_failed * num_samples:
         raise ScoringError(
             f"{message}, more than the allowed fraction of {max_failed:g}: fix the reward, or resume with a higher"
             " `max_failed`"
-        ) from error
+        ) from (failure.error if failure else None)
     logger.warning("%s; they are ignored", message)
 
 

@@ -49,7 +49,7 @@ def run(args: Namespace, console: Console) -> None:
         for config in reward_configs:
             reward = build_reward(config, device=get_default_device(), allow_code=args.allow_code).reward
             reward_names.append(reward.name)
-            scores = score_in_batches(read_and_record(), reward, max_failed=1.0).tolist()
+            scores = score_in_batches(read_and_record(), reward, max_failed=1.0, require_any=True).tolist()
             for item, score in zip(items.values(), scores, strict=True):
                 item.scores.append(None if math.isnan(score) else score)
             prompts = [item.prompt for item in items.values()]

@@ -132,9 +132,11 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
         text, is_list = _LIST_START.subn(r"\1", file.read(CHUNK))
         position = 0
         line = 1
+        is_closed = False
         while match := _NEXT_VALUE.search(text, position):
             start = match.start()
             line += text.count("\n", position, start)
+            is_closed |= "]" in text[position:start]
             where = f"{path}, line {line}"
             try:
                 values, position = decode(text, start)
@@ -145,7 +147,7 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
                     position = 0
                     continue
                 if start == len(text):
-                    return
+                    break
                 reason = getattr(error, "msg", None) or truncate(str(error))
                 raise DataError(f"{where}: not JSON ({reason}); write one object per line") from None
             if is_list and isinstance(values, str):
@@ -154,6 +156,8 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
                 raise DataError(f'{where}: not a JSON object; write {{"name": "value", ...}} on each line')
             yield DataRow(where, values, folder)
             line += text.count("\n", start, position)
+    if is_list and not is_closed:
+        raise DataError(f"{path}, line {line}: the list has no closing ], so the file is truncated; copy it again")
 
 
 def _iter_table_rows(path: str | Path) -> Iterator[DataRow]:

@@ -29,7 +29,9 @@ NUM_FIRST_PAIRS = 4  # of these, shown large at the top
 MAX_NEAREST = 128  # samples shown beside their nearest example
 NUM_EXTREMES = 6  # best samples, and worst samples; one row of the page
 TREND_PATIENCE = 3  # evaluations without a rise, after which a reward is said to stall
-SECRET_KEY_PATTERN = re.compile(r"key|token|secret|password", re.IGNORECASE)
+SECRET_KEY_PATTERN = re.compile(r"(?i:(key|token|secret|password|credential|authorization)s?)(?![a-z])")
+"""Matches the names whose values are hidden, such as `api_key` and `accessToken`, but not `tokenizer`."""
+PUBLIC_KEY_PATTERN = re.compile(r"(bos|eos|pad|stop|yes|no)_token|(answer|label|prompt|text)_key")
 URL_PATTERN = re.compile(r"[\w+.-]+://")
 
 
@@ -184,15 +186,20 @@ def dump_redacted_settings(config: BaseConfig) -> str:
     return dump_yaml(_remove_secrets(config.model_dump(mode="json")))
 
 
-def _remove_secrets(value: Json) -> Json:
+def _remove_secrets(value: Json, parent_key: str = "") -> Json:
     if isinstance(value, dict):
         redacted = {}
         for key, item in value.items():
-            is_secret = isinstance(item, str) and SECRET_KEY_PATTERN.search(key)
-            redacted[key] = "(removed)" if is_secret else _remove_secrets(item)
+            if (parent_key, key) == ("embeddings", "token"):  # the word of a textual inversion
+                redacted[key] = item
+                continue
+            is_secret = (
+                isinstance(item, str) and SECRET_KEY_PATTERN.search(key) and not PUBLIC_KEY_PATTERN.fullmatch(key)
+            )
+            redacted[key] = "(removed)" if is_secret else _remove_secrets(item, key)
         return redacted
     if isinstance(value, list):
-        return [_remove_secrets(item) for item in value]
+        return [_remove_secrets(item, parent_key) for item in value]
     if isinstance(value, str):
         if URL_PATTERN.match(value):
             value = strip_credentials(value)

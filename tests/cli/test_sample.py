@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -184,3 +185,20 @@ def test_zero_size_is_rejected(tmp_path, option):
     assert "must be 1 or more, not 0" in run_cli_failing(
         "sample", "--prompts=a", "--steps=1", option, 0, "--output", tmp_path
     )
+
+
+@pytest.mark.parametrize(
+    ("function", "reason"),
+    [
+        ("completion_ids, **kwargs: [len(ids) for ids in completion_ids]", "only the texts of a run have tokens"),
+        ("completions, **kwargs: [len(turns[0]['content']) for turns in completions]", "conversations"),
+        ("completions, solution: [None]", "returned None.*'The capital.'.*'solution': 'Paris'"),
+        ("completions, answer: [1]", "does not apply"),
+    ],
+)
+def test_score_fails_with_the_reason_if_nothing_is_scored(tmp_path, function, reason):
+    (tmp_path / "mine.py").write_text(f"reward = lambda {function}")
+    texts = tmp_path / "texts.jsonl"
+    texts.write_text('{"prompt": "The capital?", "completion": "Rome", "solution": "Paris"}')
+    line = run_cli_failing("score", texts, "--reward", f"{tmp_path / 'mine.py'}:reward", "--allow-code", code=1)
+    assert re.search(reason, line)

@@ -108,3 +108,16 @@ def test_prompt_in_image_metadata_is_parsed_once(tmp_path):
     info.add_text("parameters", "(best), \\(v:1.2\\)\nSteps: 20")
     Image.new("RGB", (4, 4)).save(tmp_path / "1.png", pnginfo=info)
     assert load_prompts(tmp_path)[0].text == "best, (v:1.2)"
+
+
+@pytest.mark.parametrize("chunk", [3, 1000])
+@pytest.mark.parametrize("content", ['["a [cat]", "a dog"]', '[{"prompt": "a cat", "n": [1]},\n{"prompt": "a dog"}\n]'])
+def test_json_list_is_rejected_wherever_it_is_truncated(tmp_path, monkeypatch, content, chunk):
+    monkeypatch.setattr("raftdiff.data.readers.CHUNK", chunk)
+    file = tmp_path / "prompts.json"
+    for length in range(1, len(content)):
+        file.write_text(content[:length])
+        with pytest.raises(DataError, match="prompts.json, line"):
+            load_prompts(file)
+    file.write_text(content + "\n" * 5)
+    assert len(load_prompts(file)) == 2

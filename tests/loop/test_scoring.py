@@ -77,13 +77,13 @@ class TestScoreParts:
 
     def test_max_failed_error_names_reward_count_and_first_exception(self):
         reward = LookupReward([1.0, OSError("the judge is away"), RuntimeError("later"), 4.0], name="judge")
-        with pytest.raises(ScoringError, match=r"'judge' failed on 2 of 4 samples \(OSError: the judge is away\)") as e:
+        with pytest.raises(ScoringError, match=r"'judge' failed on 2 of 4 samples \(OSError: the judge is away,") as e:
             score_in_batches(make_samples(4), reward, max_failed=0.4)
         assert isinstance(e.value.__cause__, OSError)
         assert "\n" not in str(e.value)
 
     def test_nonfinite_scores_count_toward_max_failed(self):
-        with pytest.raises(ScoringError, match="failed on 1 of 2 samples .its values were NaN or infinite"):
+        with pytest.raises(ScoringError, match="failed on 1 of 2 samples .it returned None, NaN or infinity"):
             score_in_batches(make_samples(2), LookupReward([NAN, 1.0]), max_failed=0.4)
 
     def test_max_failed_is_inclusive_and_ignores_invalid_samples(self, caplog):
@@ -128,7 +128,8 @@ class TestScoreParts:
             value_N = score_in_batches(samples(), reward, batch_size=2)
         assert max(ahead) == 8
         assert value_N.nan_to_num(-1).tolist() == [-1 if i in (0, 9, 19) else i for i in range(20)]
-        assert caplog.messages == ["reward 'table' failed on 2 of 19 samples (ValueError: first); they are ignored"]
+        [message] = caplog.messages
+        assert "failed on 2 of 19 samples (ValueError: first, for the prompt 'a red circle')" in message
 
 
 class TestScore:

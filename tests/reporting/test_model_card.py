@@ -183,3 +183,12 @@ def test_url_passwords_are_redacted(tmp_path: Path):
     config = RunConfig(remote_uri="sftp://me:hunter2@host/runs", data={"path": "ftp://me:hunter2@host/*.parquet"})
     assert redact_settings(config)["remote_uri"] == "sftp://host/runs"
     assert "hunter2" not in render_card_text(tmp_path, config) + json.dumps(build_provenance(config))
+
+
+def test_only_secrets_are_hidden():
+    public = dict.fromkeys(["tokenizer", "keyword", "eos_token", "answer_key"], "shown")
+    secret = dict.fromkeys(["token", "apikey", "accessToken", "HF_TOKEN", "secretAccessKeyId", "Authorization"], "abc")
+    model = {"embeddings": [{"path": "ink.safetensors", "token": "<ink>"}]}
+    settings = redact_settings(RunConfig(model=model, rewards=[{"name": "mine", "options": public | secret}]))
+    assert settings["rewards"][0]["options"] == public | dict.fromkeys(secret, "(removed)")
+    assert settings["model"]["embeddings"][0]["token"] == "<ink>"
